@@ -1,4 +1,5 @@
-//! The program: from flags to a running member, from a signal to an orderly end. Everything else is in the library.
+//! The `kelson` binary: dispatches subcommands, starts a member from its flags, and shuts it down
+//! gracefully on a signal. The server itself is in the library.
 
 #![deny(unsafe_code)]
 
@@ -47,7 +48,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
-/// What the first word may be.
+/// All subcommand names, for typo suggestions.
 const COMMANDS: [&str; 19] = [
     "server",
     "dev",
@@ -70,10 +71,10 @@ const COMMANDS: [&str; 19] = [
     "help",
 ];
 
-/// The commands that etcd's binary has.
+/// The subcommands of the `etcd` binary.
 const ETCD_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 
-/// What people ask of running clusters. Endpoints, TLS and users are as for `ctl`.
+/// The command tree for `explain` and `top`, which share the connection flags of `ctl`.
 const DIAGNOSTICS: args::Command = args::Command {
     name: "kelson",
     footer: "\nEndpoints, TLS and credentials use the flags and ETCDCTL_ variables of kelson ctl; see kelson ctl options.",
@@ -82,42 +83,42 @@ const DIAGNOSTICS: args::Command = args::Command {
     ..args::Command::EMPTY
 };
 
-/// What the first words ask for.
+/// The subcommand selected by the program name or the first argument.
 #[derive(Debug, PartialEq, Eq)]
 enum Command {
-    /// A member with its data on disk.
+    /// Runs a member with persistent storage.
     Server,
-    /// Which version this is.
+    /// Prints the version.
     Version,
-    /// Members in memory for as long as the parent lives.
+    /// Runs in-memory members until the parent process exits.
     Dev,
-    /// A look at the flags of one.
+    /// Validates server flags.
     CheckConfig,
-    /// Work on snapshot files.
+    /// Manages snapshot files.
     Snapshot,
-    /// Work on backups.
+    /// Manages backups.
     Backup,
-    /// A data directory from backups or from a snapshot file.
+    /// Restores a data directory from backups or a snapshot file.
     Restore,
-    /// The way back to etcd.
+    /// Creates an etcd data directory.
     Export,
-    /// A look into a data directory.
+    /// Summarizes a data directory.
     Inspect,
-    /// A move out of a running cluster.
+    /// Migrates data from a running cluster.
     Migrate,
-    /// Whether data is whole, and the same on all members.
+    /// Checks data integrity, and consistency between members.
     Verify,
-    /// What can still be read of a damaged directory.
+    /// Salvages a corrupt data directory.
     Recover,
-    /// A door in front of a cluster.
+    /// Runs a TCP proxy.
     Gateway,
-    /// One for gRPC.
+    /// Runs a gRPC proxy.
     GrpcProxy,
-    /// A look at running clusters.
+    /// Runs `explain` or `top`.
     Diagnostics,
-    /// etcd's client.
+    /// Acts as `etcdctl`.
     Ctl,
-    /// etcd's tool for files.
+    /// Acts as `etcdutl`.
     Utl,
 }
 
@@ -158,7 +159,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether the program runs under etcd's name, and is taken for it.
+/// Returns true if the binary was invoked as `etcd`.
 fn is_etcd(program: &OsStr) -> bool {
     is_invoked_as(program, "etcd")
 }
@@ -167,8 +168,8 @@ fn is_invoked_as(program: &OsStr, name: &str) -> bool {
     Path::new(program).file_name() == Some(OsStr::new(name))
 }
 
-/// Takes the command from the front of the arguments; without one, flags are the server's. Under the name `etcd` there
-/// are only etcd's own, as scripts written for it expect.
+/// Removes the subcommand from the front of `args`; the default is the server. When invoked as
+/// `etcd`, the binary recognizes only etcd's subcommands, as existing scripts expect.
 fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, OsString> {
     for (name, command) in [("etcdctl", Command::Ctl), ("etcdutl", Command::Utl)] {
         if is_invoked_as(program, name) {
@@ -196,12 +197,12 @@ fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, Os
         Some(Some("recover")) => Command::Recover,
         Some(Some("gateway")) => Command::Gateway,
         Some(Some("grpc-proxy")) => Command::GrpcProxy,
-        // The word stays: which of them it is, their table says.
+        // Keep the name in `args`, because the `DIAGNOSTICS` tree dispatches on it.
         Some(Some("explain" | "top")) => return Ok(Command::Diagnostics),
         Some(Some("ctl")) => Command::Ctl,
         Some(Some("utl")) => Command::Utl,
         Some(Some("help")) => {
-            // `help dev` is `dev --help`.
+            // Rewrite `help dev` to `dev --help`.
             args.remove(0);
             args.push("--help".into());
             return take_command(program, args);
@@ -212,8 +213,8 @@ fn take_command(program: &OsStr, args: &mut Vec<OsString>) -> Result<Command, Os
     Ok(command)
 }
 
-/// `kelson NAME start [flags]`, as etcd has some commands. As there, flags may stand before `start`, and more words behind it
-/// mean nothing.
+/// Runs `kelson NAME start [flags]`. As in etcd, flags may precede `start`, and further positional
+/// arguments are ignored.
 fn start_proxy(
     name: &str,
     args: Vec<OsString>,
@@ -226,7 +227,7 @@ fn start_proxy(
     let outcome = match flags::Given::parse_with_lists(args, known_flags, &["endpoints", "listen-cipher-suites"]) {
         Ok(None) => return print_help(),
         Ok(Some(given)) if given.positional.first().is_some_and(|first| first == "start") => run(&given),
-        // Whoever gives flags wants more than to read about them.
+        // Flags show that the user meant to start the proxy, so fail instead of printing help.
         Ok(Some(_)) if has_flags => Err(format!("missing subcommand; use kelson {name} start …")),
         Ok(Some(_)) => return print_help(),
         Err(reason) => Err(reason),
@@ -234,7 +235,7 @@ fn start_proxy(
     outcome.unwrap_or_else(|reason| print_error(&format!("Error: {reason}\nsee: kelson {name} start --help")))
 }
 
-/// `kelson [server] [flags]`.
+/// Runs `kelson [server] [flags]`.
 fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
     let redacted = config::without_passwords(&args);
     let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
@@ -266,7 +267,7 @@ fn serve(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
     })
 }
 
-/// Runs a member until `asked` says why to stop, or until it fails.
+/// Runs a member until it fails or `shutdown_signal` resolves with the name of a signal.
 async fn run_member(
     config: Config,
     on_ready: impl FnOnce(&str),
@@ -291,7 +292,8 @@ async fn run_member(
             Ok(())
         }
         never = memory_tuning::tune_purge_delay(|| server.node().store().sizes().put_bytes) => match never {},
-        // Nothing more is written, answered or flushed: what was acknowledged is in the log, the rest is unknown.
+        // Exit without writing, responding or flushing. Acknowledged writes are already in the WAL,
+        // and the outcome of the others is unknown.
         reason = server.failed() => {
             if server.was_removed() {
                 log_removal(&reason);
@@ -303,8 +305,8 @@ async fn run_member(
     }
 }
 
-/// Says that the cluster has no such member any more. As with etcd that is no failure: whoever starts members again when
-/// they fail should leave this one alone.
+/// Logs that this member was removed from the cluster. As in etcd, the process then exits
+/// successfully, so that a supervisor that restarts on failure leaves it stopped.
 fn log_removal(reason: &str) {
     tracing::warn!(error = reason, "server error");
     tracing::warn!("data-dir used by this member must be removed");
@@ -313,13 +315,13 @@ fn log_removal(reason: &str) {
 fn init_log(log: &config::Log) -> Result<(), logging::Error> {
     let (clock, mut log) = (Clock::system(), log.clone());
     if std::env::args_os().next().is_some_and(|program| is_etcd(&program)) {
-        // On a terminal as well: whoever reads etcd's log there reads it with tools.
+        // Default to JSON even on a terminal, because tools parse etcd's log there too.
         log.format.get_or_insert(LogFormat::Json);
     }
     logging::init(&log, move || clock.now())
 }
 
-/// What an operator should not be able to forget.
+/// Warns about builds and settings that are unsuitable for production.
 fn log_production_warnings(config: &Config) {
     if cfg!(debug_assertions) {
         tracing::warn!("this is an unoptimized debug build; use `cargo build --release` for production");
@@ -329,7 +331,7 @@ fn log_production_warnings(config: &Config) {
     }
 }
 
-/// Lets this process open as many files as it may: a connection is one.
+/// Raises the soft open file limit to the hard limit, because each connection needs a descriptor.
 fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
@@ -359,12 +361,13 @@ fn notify_service_manager(state: &str) {
     }
 }
 
-/// Ends because of flags: unreadable ones are shown in a line, forbidden ones are logged, as etcd does.
+/// Reports a configuration error and returns the exit code. As in etcd, usage errors are printed
+/// and validation errors are logged.
 fn report_config_error(error: &config::Error) -> ExitCode {
     report_config_error_for("kelson", error)
 }
 
-/// The same for a command that has a help of its own.
+/// Like [`report_config_error`], but refers the user to the help of `command`.
 fn report_config_error_for(command: &str, error: &config::Error) -> ExitCode {
     match error {
         config::Error::Usage(text) => {
@@ -381,9 +384,9 @@ fn report_config_error_for(command: &str, error: &config::Error) -> ExitCode {
     }
 }
 
-/// Writes to standard error before there is a log.
+/// Prints a line to stderr, without needing the logger, and returns a failure exit code.
 fn print_error(text: &str) -> ExitCode {
-    // If even this cannot be written, the exit code has to say it.
+    // If stderr is not writable, only the exit code can report the failure.
     match writeln!(io::stderr(), "{text}") {
         Ok(()) | Err(_) => ExitCode::FAILURE,
     }
@@ -392,7 +395,7 @@ fn print_error(text: &str) -> ExitCode {
 fn print(text: &str) -> ExitCode {
     match write_stdout(text) {
         Ok(()) => ExitCode::SUCCESS,
-        // `kelson --help | head` closes early, and has what it wanted.
+        // A reader that closes the pipe early, as in `kelson --help | head`, is not an error.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }

@@ -1,20 +1,22 @@
-//! Tables as etcd's tools draw them.
+//! Renders tables in the style of etcdctl and etcdutl.
 
-/// Makes a value stand out on a terminal, and ends that.
+/// Escape sequences that start and end reverse video.
 const HIGHLIGHT: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
 
-/// Rows below a header, each column as wide as it must be: titles in the middle, values to the right.
+/// Renders a table with centered headings and right-aligned values. Each column fits its widest
+/// cell.
 pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     let titles: Vec<_> = titles.iter().map(|title| heading(title)).collect();
     highlighted_table(&titles, rows, |_, _| false)
 }
 
-/// How a title stands above its column.
+/// Converts a column title to its heading: uppercase, with spaces for underscores.
 pub fn heading(title: &str) -> String {
     title.to_uppercase().replace('_', " ")
 }
 
-/// As [`table`], with titles as they are, for a terminal: `is_marked` says by row and column what stands out.
+/// Like [`table`], but uses `titles` verbatim and highlights each cell for which
+/// `is_highlighted(row, column)` is true.
 pub fn highlighted_table(
     titles: &[String],
     rows: &[Vec<String>],

@@ -1,4 +1,4 @@
-//! A terminal that shows a picture instead of lines, drawn anew until somebody has seen enough: for `top` and `ctl … --watch`.
+//! Full-screen terminal output for `kelson top` and `kelson ctl --watch`.
 
 use std::io::{self, IsTerminal, Read};
 
@@ -7,17 +7,17 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwins
 use crate::args::{ExitError, print};
 use crate::process::signals;
 
-/// To another screen without a cursor, and back.
+/// Escape sequences that enter and leave the alternate screen, with the cursor hidden in between.
 const ENTER_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
-/// What a mark on letters begins and ends with; it takes no room.
+/// First and last characters of an SGR (text style) escape sequence, which has no display width.
 const SGR_DELIMITERS: [char; 2] = ['\x1b', 'm'];
 
-/// The terminal while it is drawn on; dropped, it is as before.
+/// Guard for full-screen mode. Dropping it restores the terminal.
 pub struct Screen(Option<Termios>);
 
 impl Screen {
-    /// Takes the terminal.
+    /// Enters the alternate screen and disables echo and line buffering.
     pub fn open() -> Result<Self, ExitError> {
         let original = tcgetattr(io::stdin()).ok();
         if let Some(original) = &original {
@@ -32,7 +32,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing.
+        // Ignore errors: a closed terminal needs no restoring.
         drop(print(LEAVE_SCREEN));
         if let Some(original) = &self.0 {
             let _is_restored = tcsetattr(io::stdin(), OptionalActions::Now, original).is_ok();
@@ -40,7 +40,8 @@ impl Drop for Screen {
     }
 }
 
-/// Returns when somebody types `q`, or asks the program to end; that may be before anybody waits for it.
+/// Resolves when the user presses `q` or a shutdown signal arrives, even one sent before the first
+/// poll.
 pub fn quit_requested() -> impl Future<Output = ()> {
     let shutdown = signals::shutdown_requested();
     async {
@@ -59,17 +60,18 @@ async fn wait_for_quit_key() {
     }
 }
 
-/// Columns and rows of the terminal.
+/// Returns the terminal size as `[columns, rows]`.
 pub fn size() -> [usize; 2] {
     size_or_default(tcgetwinsize(io::stdout()).map_or([0, 0], |size| [size.ws_col.into(), size.ws_row.into()]))
 }
 
-/// A terminal on a serial line says 0, for nobody has told it.
+/// Substitutes 80 columns or 24 rows for a dimension of zero, which serial consoles report.
 fn size_or_default([columns, rows]: [usize; 2]) -> [usize; 2] {
     [(columns, 80), (rows, 24)].map(|(reported, fallback)| if reported == 0 { fallback } else { reported })
 }
 
-/// As much of a frame as there is room for, written over the one before.
+/// Clips `frame` to the terminal size and adds the escape sequences that overwrite the previous
+/// frame.
 pub fn fit(frame: &str, [columns, rows]: [usize; 2]) -> String {
     let lines: Vec<_> =
         frame.lines().take(rows).map(|line| format!("{}\x1b[K", truncate_line(line, columns))).collect();
@@ -80,7 +82,7 @@ fn truncate_line(line: &str, columns: usize) -> String {
     let (mut remaining, mut in_escape) = (columns, false);
     let fits = |c: &char| {
         if in_escape || *c == SGR_DELIMITERS[0] {
-            // Also behind the last column, where one may end.
+            // Keep escape sequences past the last column, because one may reset the style.
             in_escape = *c != SGR_DELIMITERS[1];
             return true;
         }
@@ -95,7 +97,7 @@ fn truncate_line(line: &str, columns: usize) -> String {
 mod tests {
     use super::*;
 
-    /// On a serial console the picture was empty.
+    /// A serial console reports a size of zero.
     #[test]
     fn unknown_size_falls_back_to_default() {
         let frame = format!("{}\n", "x".repeat(100)).repeat(30);

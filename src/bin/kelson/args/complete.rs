@@ -1,13 +1,14 @@
-//! Completion of words in a shell: `completion SHELL` prints a script that asks `__complete` what may stand at the
-//! cursor.
+//! Shell completion and the `help` command. `completion SHELL` prints a script, which calls the
+//! hidden `__complete` command to get the candidates at the cursor.
 
 use std::ffi::OsString;
 
 use super::{Command, ExitError, Kind, Matches, help, print, resolve};
 
-/// What the scripts call, with the words up to the cursor; the last one is to be completed.
+/// The hidden command that the scripts call with the words up to the cursor. The last word is the
+/// one to complete.
 pub const COMPLETE_COMMAND: &str = "__complete";
-/// The shells.
+/// The supported shells.
 pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 
 const BASH: &str = r#"_TOOL() {
@@ -38,7 +39,7 @@ const POWERSHELL: &str = r#"Register-ArgumentCompleter -Native -CommandName 'TOO
 }
 "#;
 
-/// `completion SHELL`.
+/// Runs `completion SHELL`.
 pub async fn print_script(matches: Matches) -> Result<(), ExitError> {
     let script = match &matches.args[0][..] {
         b"bash" => BASH,
@@ -49,7 +50,8 @@ pub async fn print_script(matches: Matches) -> Result<(), ExitError> {
     print(script.replace("TOOL", matches.path[0].name))
 }
 
-/// What may stand at the cursor, one a line, with a tabulator and what it is for.
+/// Returns the completions of the last word, one per line, each followed by a tab and a
+/// description.
 pub fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
     let last = words.pop().unwrap_or_default().to_string_lossy().into_owned();
     let previous = words.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
@@ -69,7 +71,7 @@ pub fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
     candidates.iter().map(|(name, description)| format!("{name}\t{description}\n")).collect()
 }
 
-/// `help [command]`.
+/// Runs `help [command]`.
 pub async fn print_help(matches: Matches) -> Result<(), ExitError> {
     let root = matches.path[0];
     let words = matches.args.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>();

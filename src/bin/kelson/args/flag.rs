@@ -1,42 +1,42 @@
-//! Flags, of which the table of a tool is made.
+//! Flag definitions, with `const` constructors for use in a tool's command tree.
 
 use super::number;
 
-/// What a value is.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Anything.
+    /// Any string.
     Text,
-    /// On or off; alone it means on.
+    /// A boolean. The flag without a value means true.
     Switch,
-    /// A whole number.
+    /// A signed integer.
     Int,
-    /// One without a sign.
+    /// An unsigned integer.
     Uint,
-    /// A time such as `5s`.
+    /// A Go duration such as `5s`.
     Duration,
-    /// A time, in seconds unless it says otherwise; alone the flag means its default.
+    /// A duration whose unit defaults to seconds. The flag without a value selects its default.
     Interval,
-    /// Texts separated by commas; given twice, it has all of them.
+    /// Comma-separated strings. Repeating the flag appends to the list.
     List,
 }
 
-/// One flag.
+/// The definition of a flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
-    /// Without dashes.
+    /// The long name, without leading dashes.
     pub name: &'static str,
-    /// One letter that means the same.
+    /// The one-letter shorthand.
     pub short: Option<char>,
-    /// What may follow.
+    /// The type of the value.
     pub kind: Kind,
-    /// What holds if it is not given.
+    /// The value used if the flag is not set.
     pub default: &'static str,
-    /// A sentence.
+    /// The description in the usage.
     pub help: &'static str,
-    /// Whether the usage leaves it out.
+    /// True if the usage omits the flag.
     pub is_hidden: bool,
-    /// Whether there is nothing to do without it.
+    /// True if the command fails without the flag.
     pub is_required: bool,
 }
 
@@ -44,63 +44,63 @@ const fn flag(kind: Kind, name: &'static str, default: &'static str, help: &'sta
     Flag { name, short: None, kind, default, help, is_hidden: false, is_required: false }
 }
 
-/// A flag with any value.
+/// Defines a string flag.
 pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Text, name, default, help)
 }
 
-/// A flag that is off, until it is given.
+/// Defines a boolean flag that defaults to false.
 pub const fn switch(name: &'static str, help: &'static str) -> Flag {
     flag(Kind::Switch, name, "false", help)
 }
 
-/// A flag with a number.
+/// Defines a signed integer flag.
 pub const fn int(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Int, name, default, help)
 }
 
-/// A flag with a number that has no sign.
+/// Defines an unsigned integer flag.
 pub const fn uint(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Uint, name, default, help)
 }
 
-/// A flag with a time.
+/// Defines a duration flag.
 pub const fn duration(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Duration, name, default, help)
 }
 
-/// A flag that may have a time.
+/// Defines a flag with an optional duration; see [`Kind::Interval`].
 pub const fn interval(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Interval, name, default, help)
 }
 
-/// A flag with several values.
+/// Defines a list flag.
 pub const fn list(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::List, name, default, help)
 }
 
 impl Flag {
-    /// With a letter.
+    /// Adds a one-letter shorthand.
     pub const fn short(self, letter: char) -> Self {
         Self { short: Some(letter), ..self }
     }
 
-    /// A switch that is on until it is given as `=false`.
+    /// Makes a boolean flag default to true. `--flag=false` turns it off.
     pub const fn default_true(self) -> Self {
         Self { default: "true", ..self }
     }
 
-    /// Left out of the usage.
+    /// Omits the flag from the usage.
     pub const fn hidden(self) -> Self {
         Self { is_hidden: true, ..self }
     }
 
-    /// Which must be given.
+    /// Makes the flag mandatory.
     pub const fn required(self) -> Self {
         Self { is_required: true, ..self }
     }
 
-    /// Whether a value is one for it; why not, in Go's words.
+    /// Validates a value for this flag. The error message matches pflag's.
     pub fn validate(&self, value: &str) -> Result<(), String> {
         let checked = match self.kind {
             Kind::Text | Kind::List => Ok(()),

@@ -1,13 +1,14 @@
-//! The usage of a tool, laid out as cobra does it.
+//! Renders help and usage text in cobra's layout. A `path` lists the commands from the root to the
+//! selected command.
 
 use super::{Command, Flag, Kind, quote::quote};
 
-/// A command's name with those above it.
+/// Returns the full name of a command, such as `etcdctl lease grant`.
 pub fn full_name(path: &[&'static Command]) -> String {
     path.iter().map(|command| command.name).collect::<Vec<_>>().join(" ")
 }
 
-/// What `--help` shows: what the command is for, and its usage.
+/// Renders the output of `--help`: the description, the usage and the footer.
 pub fn render(path: &[&'static Command]) -> String {
     let (root, command) = (path[0], path[path.len() - 1]);
     if root.footer.is_empty() {
@@ -17,7 +18,7 @@ pub fn render(path: &[&'static Command]) -> String {
     format!("{}\n\n{}{}\n", description.trim_end(), usage(path), root.footer)
 }
 
-/// How the command is used.
+/// Renders the synopsis, examples, subcommands and flags.
 pub fn usage(path: &[&'static Command]) -> String {
     let (command, name) = (path[path.len() - 1], full_name(path));
     let mut text = "Usage:".to_owned();
@@ -70,7 +71,8 @@ fn render_flag_section(title: &str, flags: &[Flag], help: Option<&String>) -> St
     if text.is_empty() { text } else { format!("{title}{}", text.trim_end()) }
 }
 
-/// The flags in order, one a line; `help` is what is said of `--help`.
+/// Renders one line per flag, sorted by name. If `help` is set, adds `--help` with that
+/// description.
 pub fn render_flags(flags: &[Flag], help: Option<&str>) -> String {
     let mut lines: Vec<_> = flags.iter().map(|flag| (flag.name, flag_synopsis(flag), flag_description(flag))).collect();
     lines.extend(help.map(|help| ("help", "  -h, --help".to_owned(), help.to_owned())));

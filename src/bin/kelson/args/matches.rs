@@ -1,6 +1,6 @@
-//! What stands behind a command, taken apart by the rules of the library that etcd's tools use (pflag): flags anywhere
-//! between the arguments, letters together or with their value, `--` before what is no flag; and told in its words what
-//! is wrong.
+//! Parses a command's flags and positional arguments with the rules and error messages of Go's
+//! pflag. Flags may appear in any position, shorthands may be combined or joined to their value,
+//! and `--` ends the flags.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,23 +13,23 @@ use bytes::Bytes;
 use super::quote::quote;
 use super::{Command, ExitError, Flag, Kind, number, resolve};
 
-/// The flags and arguments of one command.
+/// The parsed flags and arguments of a command.
 #[derive(Clone)]
 pub struct Matches {
-    /// What is no flag; any bytes.
+    /// The positional arguments, which need not be UTF-8.
     pub args: Vec<Bytes>,
-    /// How many of them stand before the `--`, if there is one.
+    /// The number of positional arguments before `--`, if it is present.
     pub args_before_dashes: Option<usize>,
-    /// The command, below the commands that it is one of.
+    /// The commands from the root to the selected command.
     pub path: Vec<&'static Command>,
     values: BTreeMap<&'static str, Vec<String>>,
 }
 
-/// Arguments that are not read yet.
+/// The arguments that have not been consumed yet.
 type RemainingArgs = vec::IntoIter<OsString>;
 
 impl Matches {
-    /// Takes the arguments of the last command of `path` apart.
+    /// Parses the arguments of the last command in `path`.
     pub fn parse(path: &[&'static Command], args: Vec<OsString>) -> Result<Self, String> {
         let mut matches =
             Self { args: Vec::new(), args_before_dashes: None, path: path.to_vec(), values: BTreeMap::new() };
@@ -49,7 +49,7 @@ impl Matches {
         Ok(matches)
     }
 
-    /// `--name`, `--name=value` or `--name value`.
+    /// Parses `--name`, `--name=value` or `--name value`.
     fn parse_long_flag(&mut self, arg: &str, flags: &[&'static Flag], rest: &mut RemainingArgs) -> Result<(), String> {
         let text = &arg[2..];
         if text.starts_with(['-', '=']) {
@@ -61,7 +61,7 @@ impl Matches {
         self.set(flag, value.ok_or_else(|| format!("flag needs an argument: --{name}"))?)
     }
 
-    /// `-abc`, `-a=value`, `-avalue` or `-a value`.
+    /// Parses `-abc`, `-a=value`, `-avalue` or `-a value`.
     fn parse_short_flags(
         &mut self,
         arg: &str,
@@ -96,7 +96,7 @@ impl Matches {
         Ok(())
     }
 
-    /// Whether all is there that the command needs, as its table says.
+    /// Checks the positional arguments and required flags against the command's definition.
     pub fn validate(&self) -> Result<(), String> {
         let command = self.command();
         if let Some(count) = command.args.filter(|count| *count != self.args.len()) {
@@ -111,7 +111,7 @@ impl Matches {
         if missing.is_empty() { Ok(()) } else { Err(format!("required flag(s) {} not set", missing.join(", "))) }
     }
 
-    /// So many names, and nothing else; otherwise the command fails with what it `needs`.
+    /// Returns exactly `N` positional arguments as strings, or fails with `message`.
     pub fn exact_args<const N: usize>(&self, message: &str) -> Result<[String; N], ExitError> {
         let names: Vec<_> = self.args.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         names.try_into().map_err(|_| ExitError::args(message))
@@ -121,18 +121,18 @@ impl Matches {
         self.path.last().expect("the path contains the root")
     }
 
-    /// Whether somebody gave the flag, here or in the environment.
+    /// Returns true if the flag was set on the command line or in the environment.
     pub fn is_given(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// A flag's value, or its default.
+    /// Returns the last value of a flag, or its default.
     pub fn text(&self, name: &str) -> &str {
         let last = self.values.get(name).and_then(|values| values.last());
         last.map_or_else(|| self.flag(name).map_or("", |flag| flag.default), String::as_str)
     }
 
-    /// All values of a list.
+    /// Returns all items of a list flag.
     pub fn list(&self, name: &str) -> Vec<String> {
         let default = [self.text(name).to_owned()];
         let values = self.values.get(name).map_or(&default[..], |values| values);
@@ -140,27 +140,27 @@ impl Matches {
         parts.map(str::to_owned).collect()
     }
 
-    /// Whether a switch is on.
+    /// Returns the value of a boolean flag.
     pub fn is_on(&self, name: &str) -> bool {
         number::parse_switch(self.text(name)).unwrap_or(false)
     }
 
-    /// A number.
+    /// Returns the value of a signed integer flag.
     pub fn int(&self, name: &str) -> i64 {
         number::parse_int_literal(self.text(name)).expect("validated during parsing")
     }
 
-    /// A number without a sign.
+    /// Returns the value of an unsigned integer flag.
     pub fn uint(&self, name: &str) -> u64 {
         number::parse_uint_literal(self.text(name)).expect("validated during parsing")
     }
 
-    /// A time.
+    /// Returns the value of a duration flag.
     pub fn duration(&self, name: &str) -> Duration {
         number::parse_duration(self.text(name)).expect("validated during parsing")
     }
 
-    /// A time that may be missing behind its flag; `None` without the flag.
+    /// Returns the value of an interval flag, or `None` if the flag is not set.
     pub fn interval(&self, name: &str) -> Option<Duration> {
         self.is_given(name).then(|| number::parse_interval(self.text(name)).expect("validated during parsing"))
     }
@@ -169,7 +169,7 @@ impl Matches {
         resolve::flags(&self.path).into_iter().find(|flag| flag.name == name)
     }
 
-    /// The flags that the command has from those above it, by name, and what each says.
+    /// Returns the flags inherited from parent commands with their values, sorted by name.
     pub fn global_flags(&self) -> impl Iterator<Item = (&'static Flag, String)> {
         let ancestors = &self.path[..self.path.len().saturating_sub(1)];
         let mut flags: Vec<&'static Flag> = ancestors.iter().flat_map(|command| command.persistent_flags).collect();
@@ -180,9 +180,11 @@ impl Matches {
         })
     }
 
-    /// Takes from the environment what was not given, as `PREFIX_FLAG_NAME`: only flags that the command has from those
-    /// above it, and nothing that cannot be read. Returns what it says beside the flags; `Err` names a variable for a
-    /// flag that was given.
+    /// Sets global flags from environment variables named `PREFIX_FLAG_NAME`. Empty and invalid
+    /// values are ignored. Returns the variables that have the prefix but match no global flag.
+    ///
+    /// # Errors
+    /// Returns the name of a variable whose flag is also set on the command line.
     pub fn read_environment(
         &mut self,
         prefix: &str,
@@ -207,12 +209,13 @@ impl Matches {
     }
 }
 
-/// What a flag is called in the environment, behind the tool's name.
+/// Returns the name of a flag's environment variable, without the tool's prefix.
 pub fn env_var_suffix(flag: &str) -> String {
     flag.to_uppercase().replace('-', "_")
 }
 
-/// A flag's value where none is joined to it: some need none.
+/// Returns the value of a flag that has no inline value, consuming the next argument if the flag
+/// takes it.
 fn take_value(flag: &Flag, rest: &mut RemainingArgs) -> Option<String> {
     let is_interval = |next: &OsString| next.to_str().is_some_and(|next| number::parse_interval(next).is_ok());
     match flag.kind {

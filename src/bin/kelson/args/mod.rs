@@ -1,6 +1,10 @@
-//! Command lines as etcd's tools take them: words that may be shortened, flags anywhere between the arguments, and the
-//! texts of Go's libraries when something is wrong, which scripts look for. A tool is a tree of [`Command`]s; `ctl` and
-//! `utl` have one each, and nothing here knows what they do.
+//! A command-line parser compatible with cobra and pflag, the Go libraries used by etcd's tools. A
+//! tool is a static tree of [`Command`]s. `etcdctl` and `etcdutl` each define one, and `explain`
+//! and `top` share a third.
+//!
+//! The parser is our own because scripts depend on the exact behaviour of those libraries:
+//! abbreviated commands, flags in any position, the help layout and Go's error messages. Rust's
+//! argument parsers do not reproduce these byte for byte.
 
 pub mod complete;
 mod flag;
@@ -18,41 +22,41 @@ use std::process::ExitCode;
 pub use flag::{Flag, Kind, duration, int, interval, list, switch, text, uint};
 pub use matches::{Matches, env_var_suffix};
 
-/// What a command does when it is found.
+/// The function that executes a command.
 pub type Handler = fn(Matches) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;
 
-/// One word of a tool, with what stands behind it.
+/// A node in a tool's command tree, modelled on `cobra.Command`.
 pub struct Command {
-    /// The word.
+    /// The name typed on the command line.
     pub name: &'static str,
-    /// What follows it, for the usage.
+    /// The argument synopsis for the usage line.
     pub usage: &'static str,
-    /// One line, in the list of commands.
+    /// A one-line summary for the parent's command list.
     pub short: &'static str,
-    /// Its own help, if that says more.
+    /// The description in the command's own help. If empty, `short` is used.
     pub long: &'static str,
-    /// Lines of examples.
+    /// Example invocations.
     pub example: &'static str,
-    /// Of the root: ends each help. A tool without it shows usages instead.
+    /// Root only: text appended to every help page. If empty, help pages show only the usage.
     pub footer: &'static str,
-    /// The heading below which it is listed; empty where there are none.
+    /// The heading under which the parent lists this command; empty for the default heading.
     pub group: &'static str,
-    /// Its flags.
+    /// Flags of this command only.
     pub flags: &'static [Flag],
-    /// Flags of it and of every command below it.
+    /// Flags of this command and all its descendants.
     pub persistent_flags: &'static [Flag],
-    /// The commands below it.
+    /// The subcommands.
     pub commands: &'static [&'static Command],
-    /// The only words that it takes, one of them; none: any.
+    /// The allowed positional arguments; empty allows any.
     pub choices: &'static [&'static str],
-    /// So many arguments must be given, if it is not for the command itself to say so.
+    /// The exact number of positional arguments, or `None` if the handler checks them.
     pub args: Option<usize>,
-    /// What it does; nothing but to show its help, if it has commands below it.
+    /// The handler, or `None` for a command group, which only prints its help.
     pub run: Option<Handler>,
 }
 
 impl Command {
-    /// To be filled in.
+    /// Defaults for struct update syntax in constants.
     pub const EMPTY: Self = Self {
         name: "",
         usage: "",
@@ -70,54 +74,54 @@ impl Command {
     };
 }
 
-/// Why a command ended badly.
+/// A command failure with its exit code.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ExitError {
-    /// Of the process.
+    /// The process exit code.
     pub code: u8,
-    /// Printed behind `Error: `; nothing if all is said.
+    /// The message to print after `Error: `, or `None` if the failure was already reported.
     pub text: Option<String>,
 }
 
 /// The exit codes of etcd's tools.
 pub mod exit {
-    /// Anything.
+    /// A general error.
     pub const ERROR: u8 = 1;
-    /// Nobody was reached, or nobody let in.
+    /// Connecting or authenticating failed.
     pub const CONNECTION: u8 = 2;
-    /// What was read from standard input makes no sense.
+    /// The input on stdin is invalid.
     pub const INPUT: u8 = 3;
-    /// A flag with a value that there is not.
+    /// A flag has an unsupported value.
     pub const FEATURE: u8 = 4;
-    /// The other side ended it.
+    /// The server interrupted the operation.
     pub const INTERRUPTED: u8 = 5;
-    /// Wrong arguments.
+    /// The arguments are invalid.
     pub const ARGS: u8 = 128;
 }
 
 impl ExitError {
-    /// With an exit code and what to say.
+    /// Creates an error with an exit code and a message.
     pub fn new(code: u8, text: impl ToString) -> Self {
         Self { code, text: Some(text.to_string()) }
     }
 
-    /// Without a special code.
+    /// Creates a general error.
     pub fn error(text: impl ToString) -> Self {
         Self::new(exit::ERROR, text)
     }
 
-    /// For wrong arguments.
+    /// Creates an error for invalid arguments.
     pub fn args(text: impl ToString) -> Self {
         Self::new(exit::ARGS, text)
     }
 
-    /// When all is said.
+    /// Creates an error that only sets the exit code.
     pub fn silent(code: u8) -> Self {
         Self { code, text: None }
     }
 }
 
-/// Finds the command that the arguments name and runs it.
+/// Resolves the command named by `args` and runs it.
 pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -129,7 +133,7 @@ pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
         }
         _ => runtime.block_on(dispatch(root, args)),
     };
-    // A read from standard input may never end.
+    // Do not wait for blocking tasks, because a read from stdin may never return.
     runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -147,7 +151,7 @@ async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), Exi
     let command = *path.last().expect("the path contains the root");
     let usage_error = |reason: String| {
         let suggestion = if are_hints_allowed() { resolve::suggest_flag(&path, &reason) } else { String::new() };
-        // etcd's tools show all of it.
+        // etcd's tools print the full usage after an error.
         if root.name != "kelson" {
             return ExitError::error(format!("{reason}{suggestion}\n{}", help::usage(&path)));
         }
@@ -165,16 +169,18 @@ async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), Exi
     run(matches).await
 }
 
-/// Whether errors may say more than those of etcd's tools: under their names only to people, for scripts may expect every byte.
+/// Returns true if errors may include hints that etcd's tools do not print. When the binary is
+/// invoked as one of those tools, hints go only to a terminal, because scripts may compare the
+/// exact output.
 fn are_hints_allowed() -> bool {
     let program = std::env::args_os().next().unwrap_or_default();
     io::stderr().is_terminal() || !["etcdctl", "etcdutl"].iter().any(|tool| crate::is_invoked_as(&program, tool))
 }
 
-/// As a shell calls the end by SIGPIPE, which is that of Go's programs.
+/// The status that a shell reports for SIGPIPE, which kills a Go program whose stdout is closed.
 const BROKEN_PIPE: u8 = 128 + 13;
 
-/// Writes to standard output. Who reads no further, as `head` does, has what he wanted.
+/// Writes to stdout. If the reader has closed the pipe, as `head` does, fails without a message.
 pub fn print(text: impl AsRef<[u8]>) -> Result<(), ExitError> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
@@ -184,10 +190,10 @@ pub fn print(text: impl AsRef<[u8]>) -> Result<(), ExitError> {
     }
 }
 
-/// Writes to standard error something that the next such text is written over.
+/// Writes a transient progress message to stderr, without a newline.
 pub fn print_progress(text: &str) {
     let mut out = io::stderr().lock();
-    // Nobody misses it.
+    // Progress output is best effort.
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
 }
 

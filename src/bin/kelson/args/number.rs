@@ -1,4 +1,5 @@
-//! Numbers, times and truth values as Go's `strconv` and `time` read them, with their words for what is none.
+//! Parses integers, booleans and durations in arguments, with the error messages of Go's `strconv`
+//! and `time` packages.
 
 use std::num::IntErrorKind;
 use std::time::Duration;
@@ -13,12 +14,12 @@ fn strconv_error(function: &str, text: &str, reason: &str) -> String {
     format!("strconv.{function}: parsing {}: {reason}", quote(text))
 }
 
-/// A signed number with digits of `radix`.
+/// Parses a signed integer in base `radix`.
 pub fn parse_int_radix(text: &str, radix: u32) -> Result<i64, String> {
     i64::from_str_radix(text, radix).map_err(|error| strconv_error("ParseInt", text, error_reason(error.kind())))
 }
 
-/// A number without a sign, with digits of `radix`.
+/// Parses an unsigned integer in base `radix`.
 pub fn parse_uint_radix(text: &str, radix: u32) -> Result<u64, String> {
     if text.starts_with('+') {
         return Err(strconv_error("ParseUint", text, SYNTAX_ERROR));
@@ -33,31 +34,31 @@ fn error_reason(kind: &IntErrorKind) -> &'static str {
     }
 }
 
-/// A flag's number, which may have a prefix such as 0x.
+/// Parses a signed flag value, which may have a base prefix such as `0x`.
 pub fn parse_int_literal(text: &str) -> Result<i64, String> {
     parse_int(text).map_err(|error| {
         strconv_error("ParseInt", text, if error.starts_with(RANGE_ERROR) { RANGE_ERROR } else { SYNTAX_ERROR })
     })
 }
 
-/// As [`any_int`], without a sign.
+/// Like [`parse_int_literal`], for unsigned values.
 pub fn parse_uint_literal(text: &str) -> Result<u64, String> {
     parse_uint(text).map_err(|error| {
         strconv_error("ParseUint", text, if error.starts_with(RANGE_ERROR) { RANGE_ERROR } else { SYNTAX_ERROR })
     })
 }
 
-/// A truth value.
+/// Parses a boolean.
 pub fn parse_switch(text: &str) -> Result<bool, String> {
     parse_bool(text).map_err(|_| strconv_error("ParseBool", text, SYNTAX_ERROR))
 }
 
-/// A time; one below zero is over.
+/// Parses a duration. A negative duration has already elapsed, so it becomes zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     parse_duration_or_zero(text).map_err(|_| duration_error(text))
 }
 
-/// A time, in seconds where no unit is given.
+/// Parses a duration whose unit defaults to seconds.
 pub fn parse_interval(text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     seconds.map_or_else(|| parse_duration(text), Ok)

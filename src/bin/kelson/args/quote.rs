@@ -1,8 +1,10 @@
-//! Texts in quotation marks, as Go's `%q` writes them.
+//! Quotes and unquotes strings as Go's `%q` verb does, to match the input and output of etcd's
+//! tools.
 
 use std::fmt::Write;
 
-/// The text, of which every byte can be read back.
+/// Returns `text` as a double-quoted Go string literal. The encoding is lossless, even for invalid
+/// UTF-8.
 pub fn quote(text: impl AsRef<[u8]>) -> String {
     let mut quoted = String::from("\"");
     for chunk in text.as_ref().utf8_chunks() {
@@ -39,12 +41,13 @@ fn push_escaped(quoted: &mut String, c: char) {
     written.expect("writing to a String cannot fail");
 }
 
-/// Behind another letter, so that an accent alone counts as one.
+/// Returns true if `c` needs no escape. It is tested after another character, because
+/// `escape_debug` escapes a leading combining mark and Go does not.
 fn is_printable(c: char) -> bool {
     c == '\'' || ['a', c].iter().collect::<String>().escape_debug().count() == 2
 }
 
-/// Takes a text in quotation marks from the front, as Go's `%q` reads it: what it says, and what is behind it.
+/// Parses a Go string literal at the start of `text`. Returns its value and the remaining input.
 pub fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let (&delimiter, mut rest) = text.split_first()?;
     let mut decoded = Vec::new();
@@ -68,7 +71,7 @@ pub fn unquote(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// What a backslash stands before; the rest.
+/// Decodes the escape sequence that follows a backslash, and returns the remaining input.
 fn unescape<'a>(text: &'a [u8], decoded: &mut Vec<u8>) -> Option<&'a [u8]> {
     let (&kind, rest) = text.split_first()?;
     let digits = |count: usize, radix: u32, from: &'a [u8]| {

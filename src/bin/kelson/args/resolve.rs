@@ -1,4 +1,5 @@
-//! Which command is meant: its words stand anywhere among the flags, and the beginning of one is enough.
+//! Resolves arguments to a subcommand, as cobra does. Command names may appear among the flags, and
+//! any unambiguous prefix selects a command.
 
 use std::ffi::OsString;
 
@@ -6,11 +7,12 @@ use kelson::config::suggest::{did_you_mean, is_similar};
 
 use super::{Command, ExitError, Flag, Kind, help, quote::quote};
 
-/// Every command has it, but it is no flag yet while its words are looked for, unless the table names it: what follows
-/// it there is taken for its value.
+/// The implicit `--help` flag of every command. It is unknown during resolution unless a command
+/// declares it, so the argument after it is skipped as its value.
 static HELP: Flag = super::switch("help", "").short('h');
 
-/// The commands from the root to the one that is meant, and the arguments without their names.
+/// Returns the path from the root to the selected command, and the arguments without the command
+/// names.
 pub fn find(
     root: &'static Command,
     mut args: Vec<OsString>,
@@ -38,7 +40,7 @@ pub fn find(
     }
 }
 
-/// All flags that a command has: its own, and those of every command above it.
+/// Returns all flags that a command accepts: its own, the inherited flags and `--help`.
 pub fn flags(path: &[&'static Command]) -> Vec<&'static Flag> {
     let mut flags = declared_flags(path);
     if flags.iter().all(|flag| flag.name != HELP.name) {
@@ -47,14 +49,14 @@ pub fn flags(path: &[&'static Command]) -> Vec<&'static Flag> {
     flags
 }
 
-/// Without the one that every command gets.
+/// Like [`flags`], without the implicit `--help`.
 fn declared_flags(path: &[&'static Command]) -> Vec<&'static Flag> {
     let own = path.last().into_iter().flat_map(|command| command.flags);
     own.chain(path.iter().rev().flat_map(|command| command.persistent_flags)).collect()
 }
 
-/// Where the first argument is that is neither a flag nor a flag's value. What is no flag here may be one further down,
-/// and is taken to have a value.
+/// Returns the index of the first argument that is neither a flag nor a flag's value. An unknown
+/// flag may belong to a subcommand, and is assumed to take a value.
 fn first_positional(args: &[OsString], flags: &[&Flag]) -> Option<usize> {
     let mut index = 0;
     while let Some(arg) = args.get(index) {
@@ -79,7 +81,7 @@ fn first_positional(args: &[OsString], flags: &[&Flag]) -> Option<usize> {
     None
 }
 
-/// The command with this name, or the only one whose name begins so.
+/// Returns the subcommand named `word`, or the only subcommand that has `word` as a prefix.
 fn find_subcommand(command: &Command, word: &str) -> Option<&'static Command> {
     let exact = command.commands.iter().find(|child| child.name == word);
     let mut prefixed = command.commands.iter().filter(|child| child.name.starts_with(word));
@@ -93,13 +95,13 @@ fn suggestions(root: &Command, word: &str) -> String {
     if similar.is_empty() { similar } else { format!("\n\nDid you mean this?\n{similar}") }
 }
 
-/// What may stand behind the complaint about a flag that there is not.
+/// Returns a "did you mean" hint for an unknown-flag error, or an empty string.
 pub fn suggest_flag(path: &[&'static Command], error: &str) -> String {
     let unknown = error.strip_prefix("unknown flag: --");
     unknown.map_or_else(String::new, |name| did_you_mean(name, flags(path).iter().map(|flag| flag.name)))
 }
 
-/// That a command has none of this name below it.
+/// Formats the error for an unknown subcommand, with a hint if a similar name exists.
 pub fn unknown_subcommand_message(path: &[&'static Command], word: &str) -> String {
     let names = path.last().into_iter().flat_map(|command| command.commands).map(|child| child.name);
     format!("unknown command {} for {}{}", quote(word), quote(help::full_name(path)), did_you_mean(word, names))

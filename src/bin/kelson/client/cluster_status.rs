@@ -1,5 +1,5 @@
-//! How clusters are, as their members say it: status, list of members, metrics and pages, of kelson and of etcd. Some
-//! endpoints are enough to find all members of their clusters.
+//! Polls the status, membership and metrics of kelson or etcd clusters, for `top` and `explain`.
+//! The members of each cluster are discovered from a few seed endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::client::scrape::Scrape;
 use crate::etcdctl::client::{Client, Settings};
 use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 
-/// Why a member is not seen whose clients are sent to another one.
+/// The error prefix for a member whose advertised client URL leads to a different member.
 pub const WRONG_MEMBER: &str = "another member responds at";
 
 /// The name that rustls gives this TLS alert.
@@ -33,7 +33,8 @@ const AUTHENTICATION_ERRORS: [(&str, &str); 5] = [
     (CERTIFICATE_REQUIRED, "Pass a client certificate with --cert and --key"),
 ];
 
-/// Fails if no member returned its status. The exit code tells rejection from unreachability.
+/// Fails if no member returned its status. The exit code distinguishes rejected credentials from
+/// unreachable members.
 pub fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
     let members = || clusters.iter().flat_map(|cluster| &cluster.members);
     if members().any(|entry| entry.sample.is_ok()) {
@@ -43,12 +44,12 @@ pub fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
     Err(ExitError::silent(if is_rejected { exit::ERROR } else { exit::CONNECTION }))
 }
 
-/// Finds members and asks them.
+/// Discovers members and polls them.
 pub struct Poller {
     settings: Settings,
     timeout: Duration,
     clock: Clock,
-    /// Whom to ask, and whether he was given.
+    /// The polled endpoints: the user's seeds and the discovered client URLs.
     clients: BTreeMap<String, PollTarget>,
 }
 
@@ -57,48 +58,49 @@ struct PollTarget {
     is_seed: bool,
 }
 
-/// What was found of one cluster.
+/// The result of polling one cluster.
 #[derive(Debug, Default)]
 pub struct Cluster {
-    /// 0 while nobody of it answers.
+    /// The cluster ID, or 0 for the group of seed endpoints whose cluster is unknown.
     pub id: u64,
-    /// Those who answer, and those who should.
+    /// All members, including those that did not respond.
     pub members: Vec<MemberStatus>,
 }
 
-/// One member.
+/// The result of polling one member.
 #[derive(Debug)]
 pub struct MemberStatus {
-    /// As it is in the list of members.
+    /// The member's entry in the member list.
     pub member: Member,
-    /// Where it was asked.
+    /// The endpoint that was polled.
     pub endpoint: String,
-    /// What it said, or why it did not.
+    /// The member's response, or the reason why there is none.
     pub sample: Result<Sample, String>,
 }
 
-/// What one member says of itself.
+/// A member's status and metrics at one point in time.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// By the API.
+    /// The response to the Status RPC.
     pub status: StatusResponse,
-    /// By our clock.
+    /// The time of the sample on the local monotonic clock.
     pub taken_at: Duration,
-    /// Or why there are none.
+    /// The scraped metrics, or the reason why scraping failed.
     pub metrics: Result<Scrape, String>,
-    /// By how many seconds its clock is ahead of ours, as far as its pages say it: to the second.
+    /// The member's clock minus the local clock, from the HTTP `Date` header. Accurate to one
+    /// second.
     pub clock_offset_seconds: Option<i64>,
 }
 
 impl Cluster {
-    /// Those who answer.
+    /// Returns the samples of the members that responded.
     pub fn samples(&self) -> impl Iterator<Item = &Sample> {
         self.members.iter().filter_map(|entry| entry.sample.as_ref().ok())
     }
 
-    /// The leader's id, as those say it who know it best; `None` if nobody knows one.
+    /// Returns the leader ID reported with the highest term, or `None` if no member knows a leader.
     pub fn leader(&self) -> Option<u64> {
-        // A learner of etcd goes on naming one that is gone.
+        // An etcd learner keeps reporting a leader that is gone.
         let knows_leader =
             |sample: &&Sample| sample.status.leader != 0 && (sample.is_kelson() || !sample.status.is_learner);
         self.samples()
@@ -107,18 +109,18 @@ impl Cluster {
             .map(|sample| sample.status.leader)
     }
 
-    /// The newest entry of the log that anybody knows.
+    /// Returns the highest Raft index that any member reports.
     pub fn max_raft_index(&self) -> u64 {
         self.samples().map(|sample| sample.status.raft_index).max().unwrap_or(0)
     }
 
-    /// Alarms, each with the member that has it: `NOSPACE of a`.
+    /// Returns the active alarms with their members, such as `NOSPACE on a`.
     pub fn alarms(&self) -> Vec<String> {
         let errors = self.samples().flat_map(|sample| &sample.status.errors);
         let alarms = errors.filter_map(|error| error.trim().strip_prefix("memberID:")?.split_once(" alarm:"));
         let named: BTreeSet<_> = alarms
             .map(|(id, alarm)| {
-                // Some builds of etcd put two spaces between both.
+                // Some etcd builds separate the two fields with two spaces.
                 let id = id.trim_end();
                 let entry = self.members.iter().find(|entry| entry.member.id.to_string() == id);
                 format!("{} on {}", alarm.trim(), entry.map_or_else(|| id.to_owned(), MemberStatus::name))
@@ -129,7 +131,7 @@ impl Cluster {
 }
 
 impl MemberStatus {
-    /// The name to show.
+    /// Returns a printable name, falling back to the member ID or the endpoint.
     pub fn name(&self) -> String {
         match self.member.name.as_str() {
             "" if self.member.id != 0 => format!("{:x}", self.member.id),
@@ -146,17 +148,19 @@ impl MemberStatus {
 }
 
 impl Sample {
-    /// A metric's sum; 0 if it is not there.
+    /// Returns the sum of a metric's series, or 0 if the metric is missing.
     pub fn metric(&self, name: &str) -> f64 {
         self.try_metric(name).unwrap_or(0.0)
     }
 
-    /// A metric's sum; `None` if it is not there, as when the page did not come in time.
+    /// Returns the sum of a metric's series, or `None` if the metric is missing or the scrape
+    /// failed.
     pub fn try_metric(&self, name: &str) -> Option<f64> {
         self.metrics.as_ref().ok()?.sum(name)
     }
 
-    /// What it runs; kelson by its own version, for as etcd's each of them speaks.
+    /// Returns the server version. kelson's comes from its metrics, because Status reports only the
+    /// etcd version that it is compatible with.
     pub fn version(&self) -> String {
         let build_info =
             self.metrics.iter().flat_map(|metrics| metrics.by_label("kelson_build_info", "version")).next();
@@ -165,31 +169,32 @@ impl Sample {
         printable(&version, NAME_CHARS_MAX)
     }
 
-    /// Whether it is no etcd.
+    /// Returns true if the metrics identify the member as kelson.
     pub fn is_kelson(&self) -> bool {
         self.metric("kelson_build_info") > 0.0
     }
 
-    /// Its own id.
+    /// Returns the ID of the member that responded.
     pub fn member_id(&self) -> u64 {
         self.status.header.unwrap_or_default().member_id
     }
 
-    /// Whether it leads.
+    /// Returns true if the member reports itself as the leader.
     pub fn is_leader(&self) -> bool {
         self.status.leader != 0 && self.status.leader == self.member_id()
     }
 
-    /// How much of something has happened since an earlier look, by the second; `None` if one of both does not know.
+    /// Returns a counter's rate per second since `previous`, or `None` if either sample lacks the
+    /// counter.
     pub fn rate_since(&self, previous: &Self, name: &str) -> Option<f64> {
         let seconds = self.taken_at.saturating_sub(previous.taken_at).as_secs_f64().max(0.001);
         Some((self.try_metric(name)? - previous.try_metric(name)?).max(0.0) / seconds)
     }
 
-    /// The time in seconds that 99 of 100 did not exceed since an earlier look; since the start, where too few came
-    /// meanwhile, and `None` where there are too few at all.
+    /// Returns a histogram's p99 in seconds since `previous`. With too few observations in that
+    /// interval, uses all since the process started. Returns `None` if those are also too few.
     pub fn p99_since(&self, previous: Option<&Self>, name: &str) -> Option<f64> {
-        /// Of fewer the slowest is chance.
+        /// With fewer observations, the p99 is noise.
         const COUNT_MIN: u64 = 100;
         let histogram = |sample: &Self| sample.metrics.as_ref().ok().map(|metrics| metrics.histogram(name));
         let (now, earlier) = (histogram(self)?, previous.and_then(histogram).unwrap_or_default());
@@ -200,12 +205,13 @@ impl Sample {
 }
 
 impl Poller {
-    /// Of the clusters that words and flags name. Nobody is waited for longer than `patience`.
+    /// Creates a poller for the endpoints in the positional arguments and flags. `timeout` limits
+    /// each request.
     pub async fn new(matches: &Matches, timeout: Duration) -> Result<Self, ExitError> {
         let mut settings = Settings::new(matches).await?;
         let addresses: Vec<_> = matches.args.iter().map(|word| String::from_utf8_lossy(word)).collect();
         if !addresses.is_empty() {
-            // What the environment or the default says is for who names nobody.
+            // Positional endpoints replace the default endpoints.
             if !matches.is_given("endpoints") {
                 settings.endpoints.clear();
             }
@@ -228,12 +234,12 @@ impl Poller {
         Ok(())
     }
 
-    /// The client of an endpoint that was asked.
+    /// Returns the client for a polled endpoint.
     pub fn client(&self, endpoint: &str) -> Option<&Client> {
         self.clients.get(endpoint).map(|target| &*target.client)
     }
 
-    /// Asks everybody, also those whom the lists of members name.
+    /// Polls all known endpoints, and then any further members found in the member lists.
     pub async fn poll(&mut self) -> Vec<Cluster> {
         let mut responses = self.poll_endpoints(&BTreeSet::new()).await;
         let lists = self.fetch_member_lists(&responses).await;
@@ -241,7 +247,7 @@ impl Poller {
         let polled: BTreeSet<_> = responses.keys().cloned().collect();
         for member in lists.values().flatten().filter(|member| !responding_ids.contains(&member.id)) {
             for url in member.client_ur_ls.iter().filter(|url| !polled.contains(*url)) {
-                // A URL that is none is the same as nobody there.
+                // A member with an invalid URL is reported as unreachable.
                 drop(self.add_endpoint(url.clone(), false));
             }
         }
@@ -249,7 +255,7 @@ impl Poller {
         group_by_cluster(responses, lists, |endpoint| self.clients.get(endpoint).is_some_and(|target| target.is_seed))
     }
 
-    /// Asks everybody but those who were asked before.
+    /// Polls every endpoint that is not in `skip`, concurrently.
     async fn poll_endpoints(&self, skip: &BTreeSet<String>) -> BTreeMap<String, Result<Sample, String>> {
         let new = self.clients.iter().filter(|(endpoint, _)| !skip.contains(*endpoint));
         let clock = &self.clock;
@@ -258,7 +264,7 @@ impl Poller {
         join_all(requests).await.into_iter().collect()
     }
 
-    /// The members of each cluster, as one of it knows them.
+    /// Fetches the member list of each cluster from one of its members, keyed by cluster ID.
     async fn fetch_member_lists(
         &self,
         responses: &BTreeMap<String, Result<Sample, String>>,
@@ -267,7 +273,7 @@ impl Poller {
         for (endpoint, sample) in responses {
             let Ok(sample) = sample else { continue };
             let cluster = sample.status.header.unwrap_or_default().cluster_id;
-            // A learner does not say it.
+            // A learner rejects MemberList, in which case the next member is tried.
             if !lists.contains_key(&cluster)
                 && let Ok(list) = self.clients[endpoint].client.real_members().await
             {
@@ -278,8 +284,8 @@ impl Poller {
     }
 }
 
-/// Gives each member what was answered for it. Several may say the same address, such as one that is everybody's own: who answers
-/// there says himself who he is.
+/// Assigns the responses to the members of each cluster. Responses are matched by member ID,
+/// because several members may advertise the same URL, such as `localhost`.
 fn group_by_cluster(
     mut responses: BTreeMap<String, Result<Sample, String>>,
     lists: BTreeMap<u64, Vec<Member>>,
@@ -313,7 +319,7 @@ fn group_by_cluster(
                 let no_client_urls = || "the member has not published its client URLs".to_owned();
                 Err(shared_url.map_or_else(no_client_urls, |url| format!("{WRONG_MEMBER} {url}")))
             });
-            // The same member may be asked in several places.
+            // The same member may have been polled at several endpoints.
             responses.retain(|url, other| match other {
                 Ok(other) => other.member_id() != member.id,
                 Err(_) => !member.client_ur_ls.contains(url),
@@ -332,7 +338,7 @@ fn group_by_cluster(
     clusters
 }
 
-/// An endpoint may stand without the scheme that its member tells.
+/// Removes the scheme, which advertised URLs have but seed endpoints may omit.
 fn strip_scheme(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, address)| address)
 }
@@ -343,7 +349,7 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
             client.log_in(client.timeout).await?;
         }
         match client.status().await {
-            // It began anew, or forgot him.
+            // The member restarted or the token expired.
             Err(error) if error.has_message("etcdserver: invalid auth token") => {
                 client.log_in(client.timeout).await?;
                 client.status().await
@@ -353,7 +359,7 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
     };
     let status = tokio::select! {
         status = request => status.map_err(|error| error.to_string()),
-        // That is an answer, too, and waiting would not make it another.
+        // A refused connection is conclusive, so do not wait for the timeout.
         () = client.connection_refused() => Err("nothing is listening at this address".to_owned()),
     };
     let status = match status {
@@ -386,8 +392,9 @@ async fn certificate_alert(remote: &Remote) -> Option<String> {
     error.contains(CERTIFICATE_REQUIRED).then_some(error)
 }
 
-/// By how many seconds a member's clock is ahead of ours, give or take one, as the date of a page says that has just come and `took` so
-/// long. When a page that takes longer was dated, nobody knows.
+/// Estimates how many seconds (±1) a member's clock is ahead, from the `Date` header of a response
+/// that just arrived. Returns `None` if `latency` is a second or more, because the time at which
+/// the header was written is then too uncertain.
 fn estimate_clock_offset(headers: &HeaderMap, latency: Duration, unix_seconds: u64) -> Option<i64> {
     let date = headers.get(DATE).filter(|_| latency < Duration::from_secs(1))?.to_str().ok()?;
     let date = httpdate::parse_http_date(date).ok()?.duration_since(UNIX_EPOCH).ok()?;
@@ -401,7 +408,7 @@ mod tests {
 
     use super::*;
 
-    /// Members that were busy seemed to have clocks that are behind.
+    /// Otherwise a busy member's clock would appear to be slow.
     #[test]
     fn slow_response_gives_no_clock_offset() {
         let mut headers = HeaderMap::new();

@@ -1,4 +1,5 @@
-//! How commands reach a member's clients' port: plainly or with TLS, by the rules of etcd's own client.
+//! Dials a member's client port for the subcommands, with or without TLS, following the rules of
+//! etcd's Go client.
 
 use std::io;
 use std::path::Path;
@@ -21,22 +22,26 @@ use tower::Service;
 /// gRPC metadata that makes `grpc-proxy` forward a MemberList request instead of listing itself.
 pub const REAL_MEMBERS: &str = "kelson-real-members";
 
-/// The longest page that is taken.
+/// The maximum size of an HTTP response body.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
-/// Where a member listens for clients, and how it is spoken to there.
+/// A member's client address and the TLS settings for dialing it.
 #[derive(Clone)]
 pub struct Remote {
-    /// Its address.
+    /// The address to dial.
     pub url: Url,
     dialer: Option<Arc<Dialer>>,
-    /// The domain whose certificate it must have, if DNS has told the address and may have lied; else empty.
+    /// The SRV discovery domain, or empty. If set, the certificate must match the domain instead of
+    /// the host, because the DNS response is untrusted.
     domain: String,
 }
 
 impl Remote {
-    /// The scheme of `endpoint` says whether there is TLS; without one, or with `unix:`, there is if `config.discovery` names anything for it.
-    /// The files are those of `--cacert`, `--cert` and `--key`. With `config.discovery.srv` the certificate must be that domain's.
+    /// Parses `endpoint`, whose scheme determines whether TLS is used. With no scheme or `unix:`,
+    /// TLS is used if `config.discovery` has TLS settings.
+    ///
+    /// `config.discovery` carries the files of `--cacert`, `--cert` and `--key`. If its `srv` is
+    /// set, the member's certificate must match that domain.
     pub fn new(config: &Config, endpoint: &str) -> Result<Self, String> {
         let Target { url, tls } = Target::parse(endpoint)?;
         let is_tls = tls.unwrap_or_else(|| config.discovery.implies_tls());
@@ -47,29 +52,30 @@ impl Remote {
         Ok(Self { url, dialer, domain: config.discovery.srv.clone() })
     }
 
-    /// Whether it is met with TLS.
+    /// Returns true if connections use TLS.
     pub fn is_tls(&self) -> bool {
         self.dialer.is_some()
     }
 
-    /// What it is called in requests, as etcd's own client does it: by host and port, or a socket's name. A proxy may go by that.
+    /// Returns the HTTP authority that etcd's client would send: `host:port` or the socket's file
+    /// name. Proxies may route by it.
     fn authority(&self) -> String {
         self.url.to_string().rsplit('/').next().unwrap_or_default().to_owned()
     }
 
-    /// The same, as channels want it.
+    /// Returns the scheme and authority as the origin of a tonic channel.
     pub fn origin(&self) -> Uri {
         let scheme = if self.is_tls() { "https" } else { "http" };
-        // A socket's name need not be one for a host.
+        // A socket's file name may not be a valid host name.
         format!("{scheme}://{}", self.authority()).parse().unwrap_or_else(|_| Uri::from_static("http://member"))
     }
 
-    /// A channel that is connected; `how` says how long that may take.
+    /// Connects a channel, with the timeouts in `options`.
     pub async fn connect(&self, options: &Endpoint) -> Result<Channel, Error> {
         options.clone().origin(self.origin()).connect_with_connector(self.connector()).await
     }
 
-    /// A channel that connects when it is used.
+    /// Returns a channel that connects on first use.
     pub fn connect_lazily(&self, options: &Endpoint) -> Channel {
         options.clone().origin(self.origin()).connect_with_connector_lazy(self.connector())
     }
@@ -90,26 +96,28 @@ impl Remote {
         })
     }
 
-    /// A new connection.
+    /// Opens a connection and performs the TLS handshake, if any.
     pub async fn dial(&self) -> io::Result<Box<dyn Io>> {
         let stream = transport::connect(&self.url).await?;
         let Some(dialer) = &self.dialer else { return Ok(stream) };
         Ok(Box::new(dialer.connect(self.server_name(), stream).await.map_err(io::Error::other)?))
     }
 
-    /// Whose certificate it must show.
+    /// Returns the name that the member's certificate must match.
     pub fn server_name(&self) -> &str {
         match self.url.port() {
             _ if !self.domain.is_empty() => &self.domain,
             Some(_) => self.url.host(),
-            // Of a socket's path its last part is the name, as etcd's client has it.
+            // For a Unix socket, etcd's client uses the last path component.
             None => Path::new(self.url.host()).file_name().and_then(|name| name.to_str()).unwrap_or_default(),
         }
     }
 }
 
-/// One of the pages that a member has by HTTP, over a new connection to it; `head` is for the request's headers. With TLS members speak HTTP/2,
-/// for that is agreed upon there; in clear they speak it for gRPC only.
+/// Fetches `path` over a new connection, with the request headers in `builder`.
+///
+/// Uses HTTP/2 over TLS, where ALPN has negotiated it. Otherwise uses HTTP/1.1, because members
+/// serve only gRPC over plaintext HTTP/2.
 pub async fn http_get(
     stream: Box<dyn Io>,
     remote: &Remote,
@@ -150,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// They all went to "member", which no proxy that serves several names knows.
+    /// A proxy that routes by host name would not recognize the placeholder authority.
     #[tokio::test]
     async fn request_authority_is_the_endpoint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

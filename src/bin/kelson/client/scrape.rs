@@ -1,23 +1,24 @@
-//! What a member's page of metrics says, kelson's or etcd's: the text that Prometheus reads, taken apart.
+//! Parses the Prometheus text format from the `/metrics` endpoint of kelson or etcd, for
+//! `cluster_status`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use kelson::internal::metrics::BucketCounts;
 
-/// One page.
+/// The series of one scrape, by metric name.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape(BTreeMap<String, Vec<Series>>);
 
 #[derive(Clone, Debug)]
 struct Series {
-    /// As they stand on the page, `a="b",c="d"`.
+    /// The raw label list, such as `a="b",c="d"`.
     labels: String,
     value: f64,
 }
 
 impl Scrape {
-    /// Reads a page; what is no series is passed over.
+    /// Parses a response body, skipping comments and malformed lines.
     pub fn parse(text: &str) -> Self {
         let mut scrape = Self::default();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -34,18 +35,18 @@ impl Scrape {
         self.0.get(name).map_or(&[], |series| series)
     }
 
-    /// The sum of a metric's series; `None` if there are none.
+    /// Returns the sum of a metric's series, or `None` if it has none.
     pub fn sum(&self, name: &str) -> Option<f64> {
         let series = self.series(name);
         (!series.is_empty()).then(|| series.iter().map(|series| series.value).sum())
     }
 
-    /// A metric's series by the value of a label.
+    /// Returns the label value and sample value of each series that has `label`.
     pub fn by_label<'a>(&'a self, name: &str, label: &'a str) -> impl Iterator<Item = (String, f64)> {
         self.series(name).iter().filter_map(move |series| Some((series.label(label)?, series.value)))
     }
 
-    /// A histogram, whatever its labels.
+    /// Returns a histogram, summed over all label values.
     pub fn histogram(&self, name: &str) -> BucketCounts {
         let mut histogram = BucketCounts::default();
         for (bound, count) in self.by_label(&format!("{name}_bucket"), "le") {
@@ -59,7 +60,7 @@ impl Scrape {
 }
 
 impl fmt::Display for Scrape {
-    /// The series without comments, by name.
+    /// Writes the series in the text format, sorted by name and without comments.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().flat_map(|(name, all)| all.iter().map(move |series| (name, series))).try_for_each(
             |(name, series)| match series.labels.as_str() {

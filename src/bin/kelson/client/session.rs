@@ -1,4 +1,5 @@
-//! A running member, kelson or etcd, that a command takes its data from: where it is, and who asks, by the flags of etcdctl.
+//! Connects and authenticates to a running kelson or etcd member using etcdctl's flags, and
+//! downloads its snapshot. Shared by the subcommands that read from a live cluster.
 
 use std::error::Error;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -25,7 +26,7 @@ use tonic::{Request, Status};
 use crate::client::dial::Remote;
 use crate::flags::{Flag, Given};
 
-/// The flags; the first says where it is.
+/// The connection flags. `--endpoints` must stay first.
 pub const FLAGS: &[Flag] = &[
     Flag::text("endpoints", "URL", "Client URL of one member. Default: 127.0.0.1:2379"),
     Flag::text("cacert", "FILE", "CA certificates (PEM) for verifying the member. Default: the system's CAs"),
@@ -43,56 +44,56 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Who asks for signs of life more often is sent away by servers. So Go's client does not, whatever it is told.
+/// Servers disconnect clients that ping too often, so grpc-go also enforces this minimum.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// As long as etcdctl waits for one.
+/// etcdctl's default timeout for a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(6);
-/// A member without users says so to whoever names one; he needs no token then.
+/// The error from Authenticate when auth is disabled. The client then needs no token.
 const AUTH_DISABLED: &str = "authentication is not enabled";
 const BAR_COLUMNS: usize = 30;
-/// Frames are read one by one, which is felt with the 16 KiB that HTTP/2 begins with.
+/// Frames are read one at a time, so HTTP/2's default of 16 KiB limits throughput.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
-/// How often a terminal is told how far a snapshot has come.
+/// The interval between redraws of the progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The member to ask, and how.
+/// A member to read from, with its connection settings.
 #[derive(Clone)]
 pub struct Source {
-    /// As it was given.
+    /// The endpoint as the user typed it.
     pub endpoint: String,
     remote: Remote,
     transport: Endpoint,
     identity: Identity,
-    /// For all of it.
+    /// The timeout for a whole snapshot download.
     timeout: Option<Duration>,
-    /// Whether a member that encrypts its data is to refuse a snapshot.
+    /// If true, a member that encrypts its data at rest rejects the snapshot request.
     pub unless_encrypted: bool,
 }
 
-/// How members are met: with or without TLS, for how long, and by whom.
+/// The TLS settings, timeouts and credentials that all endpoints of a command share.
 #[derive(Clone)]
 pub struct ConnectOptions {
-    /// Has the files for TLS.
+    /// Carries the TLS files in its `discovery` field.
     pub config: Config,
-    /// How connections are kept.
+    /// The HTTP/2 keepalive and frame settings.
     pub transport: Endpoint,
-    /// How long one may take.
+    /// The timeout for establishing a connection.
     pub dial_timeout: Duration,
-    /// Who asks.
+    /// The credentials.
     pub identity: Identity,
 }
 
-/// A connection to it.
+/// A connection to a member, with its auth token.
 #[derive(Clone)]
 pub struct Session {
-    /// Which is connected.
+    /// The gRPC channel.
     pub channel: Channel,
-    /// What shows who asks.
+    /// The token to send with each request, if any.
     pub token: Option<MetadataValue<Ascii>>,
 }
 
 impl Session {
-    /// A request of who has logged in.
+    /// Wraps a message in a request that carries the auth token.
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
@@ -102,19 +103,19 @@ impl Session {
     }
 }
 
-/// Who asks.
+/// The credentials of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
-    /// Nobody in particular.
+    /// No password or token.
     Anonymous,
-    /// A user.
+    /// Password authentication.
     User {
-        /// Of the cluster's.
+        /// The user name.
         name: String,
-        /// His.
+        /// The user's password.
         password: String,
     },
-    /// Whoever was given this.
+    /// A previously issued auth token.
     Token(String),
 }
 
@@ -126,7 +127,7 @@ fn duration(given: &Given, name: &str) -> Result<Option<Duration>, String> {
 }
 
 impl ConnectOptions {
-    /// As the flags say; `ask` is for a password that is not given.
+    /// Reads the connection flags. Calls `read_password` if a user is given without a password.
     pub fn new(given: &Given, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
         let path = |name: &str| match given.value(name) {
             Some("") => Err(format!("empty string is passed to --{name} option")),
@@ -149,7 +150,7 @@ impl ConnectOptions {
             .http2_keep_alive_interval(keepalive_interval(duration_flag("keepalive-time")?))
             .keep_alive_timeout(duration_flag("keepalive-timeout")?.unwrap_or(KEEPALIVE_TIMEOUT));
         let identity = Identity::new(given, read_password)?;
-        // 0 is no limit.
+        // 0 disables the timeout.
         let dial_timeout = duration_flag("dial-timeout")?.unwrap_or(DIAL_TIMEOUT);
         let dial_timeout = if dial_timeout.is_zero() { Duration::MAX } else { dial_timeout };
         Ok(Self { config: Config { discovery, ..Config::default() }, transport, dial_timeout, identity })
@@ -157,7 +158,7 @@ impl ConnectOptions {
 }
 
 impl Source {
-    /// The member at `endpoint`, met as the flags say.
+    /// Creates a source for a single endpoint, configured by the flags.
     pub fn new(given: &Given, endpoint: &str) -> Result<Self, String> {
         if endpoint::split(endpoint).len() > 1 {
             return Err(format!(
@@ -167,7 +168,7 @@ impl Source {
         Ok(Self::for_endpoints(given, endpoint)?.remove(0))
     }
 
-    /// The members at `endpoints`, which commas part; at least one.
+    /// Creates a source for each item of a comma-separated list. Fails if the list is empty.
     pub fn for_endpoints(given: &Given, endpoints: &str) -> Result<Vec<Self>, String> {
         let (options, timeout) = Self::read_options(given)?;
         let list = endpoint::split(endpoints);
@@ -182,14 +183,14 @@ impl Source {
         Ok((options, duration(given, "command-timeout")?))
     }
 
-    /// The member at `endpoint`, met like others before.
+    /// Creates a source from options that are already parsed.
     pub fn with_options(options: ConnectOptions, endpoint: &str, timeout: Option<Duration>) -> Result<Self, String> {
         let ConnectOptions { config, transport, dial_timeout, identity } = options;
         let (remote, transport) = (Remote::new(&config, endpoint)?, transport.connect_timeout(dial_timeout));
         Ok(Self { endpoint: endpoint.to_owned(), remote, transport, identity, timeout, unless_encrypted: false })
     }
 
-    /// Name and password, if these were given.
+    /// Returns the user name and password, if password authentication is used.
     pub fn credentials(&self) -> Option<(&str, &str)> {
         match &self.identity {
             Identity::User { name, password } => Some((name, password)),
@@ -197,7 +198,7 @@ impl Source {
         }
     }
 
-    /// A connection, and whatever shows who asks.
+    /// Connects to the member and authenticates.
     pub async fn log_in(&self) -> Result<Session, String> {
         let endpoint = &self.endpoint;
         let channel = self.remote.connect(&self.transport).await.map_err(|error| {
@@ -219,7 +220,8 @@ impl Source {
         Ok(Session { channel, token })
     }
 
-    /// Takes the member's snapshot into a file of `disk`, checked and durable; returns the version of the data.
+    /// Downloads the member's snapshot to `path`, then syncs and verifies the file. Returns the
+    /// storage version of the snapshot.
     pub async fn save(&self, disk: &dyn Disk, path: &Path) -> Result<String, String> {
         let write_error = |error: io::Error| format!("cannot write {}: {error}", path.display());
         let out = disk.create_sequential(path).map_err(write_error)?;
@@ -250,7 +252,7 @@ impl Source {
         let mut stream = stream.map_err(|status| self.describe_error(&status))?.into_inner();
         let (mut version, mut progress, mut offset) = (String::new(), Progress::new(), 0_u64);
         while let Some(chunk) = stream.message().await.map_err(|status| self.describe_error(&status))? {
-            // Nothing else runs here that a write could hold up.
+            // A blocking write is fine here, because the runtime has no other work.
             out.write_at(offset, &chunk.blob).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
             offset += chunk.blob.len() as u64;
             progress.update(offset, offset.saturating_add(chunk.remaining_bytes));
@@ -262,7 +264,7 @@ impl Source {
         Ok(version)
     }
 
-    /// Why there is no answer: what the member says, or what became of the connection.
+    /// Formats a failed RPC: either the member's error, or the transport error with advice.
     pub fn describe_error(&self, status: &Status) -> String {
         let endpoint = &self.endpoint;
         let Some(cause) = status.source() else {
@@ -277,7 +279,8 @@ impl Source {
 }
 
 impl Identity {
-    /// By etcdctl's rules; `ask` is for a password that is not given.
+    /// Reads the credentials by etcdctl's rules. Calls `read_password` if a user is given without a
+    /// password.
     fn new(given: &Given, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
         let value = |name: &str| given.value(name).unwrap_or_default();
         let (user, password, token) = (value("user"), value("password"), value("auth-jwt-token"));
@@ -290,11 +293,13 @@ impl Identity {
             Some((name, password)) => (name, password.to_owned()),
             None => (user, read_password().map_err(|error| format!("cannot read the password for {user}: {error}"))?),
         };
-        // As etcdctl has it, nobody logs in without a password: a certificate's name may count.
+        // As in etcdctl, an empty password skips the login, so a certificate's common name can
+        // apply.
         Ok(if password.is_empty() { Self::Anonymous } else { Self::User { name: name.to_owned(), password } })
     }
 
-    /// What to show from now on; nothing where there are no users.
+    /// Returns the token for later requests, logging in if necessary. Returns `None` for an
+    /// anonymous client, or if the login finds auth disabled.
     pub async fn token(&self, channel: &Channel) -> Result<Option<String>, Status> {
         match self {
             Self::Anonymous => Ok(None),
@@ -311,7 +316,7 @@ impl Identity {
     }
 }
 
-/// Reads a line from standard input, which a terminal does not show; the question is written to `out`.
+/// Writes `prompt` to `out` and reads a line from stdin, with terminal echo disabled.
 pub fn prompt_for_password(mut out: impl Write, prompt: &str) -> io::Result<String> {
     let input = io::stdin();
     write!(out, "{prompt}")?;
@@ -332,11 +337,11 @@ pub fn prompt_for_password(mut out: impl Write, prompt: &str) -> io::Result<Stri
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Compares a snapshot with the hash at its end while it comes. On a thread of its own that would cost more, for the bytes are in this
-/// processor's cache.
+/// Verifies a snapshot stream against its trailing SHA-256. Hashing inline is cheaper than on
+/// another thread, because the bytes are still in this core's cache.
 struct TrailerVerifier {
     hash: Context,
-    /// The last bytes so far, which are the hash if no more come.
+    /// The last bytes received, held back because they are the digest if the stream ends here.
     trailer: Vec<u8>,
 }
 
@@ -359,7 +364,7 @@ impl TrailerVerifier {
     }
 }
 
-/// Tells a terminal how far something long has come; what is no terminal, nothing.
+/// A progress indicator on stderr. Prints nothing unless stderr is a terminal.
 pub struct Progress {
     clock: Clock,
     is_enabled: bool,
@@ -367,12 +372,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Of what begins now.
+    /// Starts tracking an operation.
     pub fn new() -> Self {
         Self { clock: Clock::system(), is_enabled: io::stderr().is_terminal(), next_update: PROGRESS_INTERVAL }
     }
 
-    /// Notes how many bytes are done, and of how many. It may be called for each of a million records.
+    /// Reports that `bytes` of `total` are done. Redraws are rate-limited, so this is cheap enough
+    /// to call for every record.
     pub fn update(&mut self, bytes: u64, total: u64) {
         if self.is_enabled && self.clock.now() >= self.next_update {
             self.next_update = self.clock.now() + PROGRESS_INTERVAL;
@@ -380,7 +386,7 @@ impl Progress {
         }
     }
 
-    /// Says at once what is being done, of which nobody knows how much it is.
+    /// Shows a message immediately, for a phase of unknown length.
     pub fn set_message(&mut self, text: &str) {
         if self.is_enabled {
             self.next_update += PROGRESS_INTERVAL;
@@ -388,7 +394,7 @@ impl Progress {
         }
     }
 
-    /// Writes over the line; a terminal that is gone is told no more.
+    /// Overwrites the current line. A write error disables further output.
     fn draw(&mut self, text: &str) {
         self.is_enabled = write!(io::stderr(), "\r{text}\x1b[K").is_ok();
     }
@@ -402,13 +408,14 @@ impl Drop for Progress {
     }
 }
 
-/// How much of something is done, at a glance and in numbers.
+/// Renders a progress bar followed by the byte counts.
 fn render_bar(bytes: u64, total: u64) -> String {
     let filled = (u128::from(bytes.min(total)) * BAR_COLUMNS as u128 / u128::from(total.max(1))) as usize;
     format!("[{:BAR_COLUMNS$}] {} of {}", "=".repeat(filled), byte_size(bytes), byte_size(total))
 }
 
-/// The operating system's words; what is around them says nothing.
+/// Returns the message of the innermost error, usually from the OS. The transport errors that wrap
+/// it add no information.
 pub fn root_cause(error: &dyn Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
@@ -431,7 +438,8 @@ mod tests {
         Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap()
     }
 
-    /// A member that had nothing to send for eight seconds, as before a large snapshot, ended the connection.
+    /// With more frequent pings, a member that is silent for a few seconds, as before a large
+    /// snapshot, would close the connection.
     #[test]
     fn keepalive_interval_is_clamped_to_minimum() {
         let seconds = Duration::from_secs;

@@ -1,4 +1,5 @@
-//! `check-config`: whether a member would start with these flags, as far as that can be told without one. Nothing is written.
+//! `kelson check-config`: runs the startup checks that are possible without starting a member or
+//! writing to disk.
 
 use std::ffi::OsString;
 use std::path::{Path, absolute};
@@ -13,7 +14,7 @@ use kelson::internal::storage::encryption::key_provider::KeyProviders;
 use kelson::internal::tls::Transports;
 use rustix::fs::{Access, access};
 
-/// What `--help` says.
+/// The output of `--help`.
 pub const HELP: &str = "Validates a member's configuration without starting it. Writes nothing to disk.
 
 Usage:
@@ -22,7 +23,7 @@ Usage:
 Accepts the server's flags, environment variables and --config-file; see kelson server --help.
 ";
 
-/// Runs it.
+/// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
@@ -45,7 +46,7 @@ fn check(config: &Config) -> Result<(), String> {
     if let Some(error) = config.initial_refusal.as_ref().filter(|_| !has_data) {
         return Err(error.clone());
     }
-    // Certificates that a member makes for itself are written down, which is for the member to do.
+    // Skip this check with auto TLS, because it would write the generated certificates to disk.
     if !config.client_tls.makes_certificate() && !config.peer_tls.makes_certificate() {
         Transports::open(config, &Clock::system()).map_err(|error| error.to_string())?;
     }
@@ -70,7 +71,7 @@ fn check(config: &Config) -> Result<(), String> {
     config.audit_log.path.as_deref().map_or(Ok(()), |path| check_file("audit-log", path))
 }
 
-/// Whether there is a directory that this user may write, or room to make it.
+/// Checks that `path` is a writable directory, or that the current user can create it.
 fn check_directory(flag: &str, path: &Path) -> Result<(), String> {
     let invalid = |reason: String| format!("--{flag} {}: {reason}", path.display());
     let absolute_path = absolute(path).map_err(|error| invalid(error.to_string()))?;
@@ -82,7 +83,7 @@ fn check_directory(flag: &str, path: &Path) -> Result<(), String> {
         .map_err(|error| invalid(format!("{} is not writable: {error}", existing.display())))
 }
 
-/// Whether a file has a directory to be made in.
+/// Checks that the parent directory of `path` exists.
 fn check_file(flag: &str, path: &Path) -> Result<(), String> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if parent.is_dir() {

@@ -1,4 +1,4 @@
-//! `kelson recover`: the last resort for a damaged data directory.
+//! `kelson recover`: salvages a corrupt data directory into a new one, as a last resort.
 
 use std::ffi::OsString;
 use std::path::Path;

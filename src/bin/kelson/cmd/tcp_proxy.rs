@@ -1,5 +1,7 @@
-//! `gateway start`: a door in front of a cluster, as etcd's binary has it. Connections go to one endpoint after the other,
-//! byte for byte; one that does not take them is left out until it is tried again.
+//! `kelson gateway start`: a TCP proxy in front of a cluster, like `etcd gateway`.
+//!
+//! Connections are relayed unchanged and distributed round-robin. An endpoint that fails to accept
+//! a connection is inactive until a periodic retry succeeds.
 
 use std::io;
 use std::process::ExitCode;
@@ -16,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::flags::{Flag, Given};
 
-/// Before the flags.
+/// Help text printed above the flag list.
 pub const HELP: &str = "Forwards TCP connections to the members of a cluster, round-robin.
 
 Usage:
@@ -24,7 +26,7 @@ Usage:
   etcd gateway start …         The same command when the binary is named etcd.
 ";
 
-/// Its flags, which are etcd's.
+/// The flags of `etcd gateway start`.
 pub const FLAGS: &[Flag] = &[
     Flag {
         name: "endpoints",
@@ -65,10 +67,10 @@ pub const FLAGS: &[Flag] = &[
     },
 ];
 
-/// Where connections go.
+/// The upstream endpoints and their load-balancing state.
 struct Endpoints {
     all: Vec<Srv>,
-    // Guards whose turn it is and who is left out; for a moment at each connection.
+    // Locked briefly for each new connection.
     state: Mutex<State>,
 }
 
@@ -83,7 +85,7 @@ impl Endpoints {
         Self { all, state: Mutex::new(State { next: 0, is_inactive }) }
     }
 
-    /// The next one whose turn it is, among those of the best priority that are not left out.
+    /// Picks the next endpoint, round-robin among the active endpoints with the best SRV priority.
     fn next(&self) -> Option<usize> {
         let mut state = self.state.lock();
         let active = (0..self.all.len()).filter(|&index| !state.is_inactive[index]);
@@ -94,7 +96,7 @@ impl Endpoints {
         Some(chosen)
     }
 
-    /// Those that are left out.
+    /// Returns the indexes of the inactive endpoints.
     fn inactive(&self) -> Vec<usize> {
         let state = self.state.lock();
         (0..self.all.len()).filter(|&index| state.is_inactive[index]).collect()
@@ -118,7 +120,7 @@ fn address(Srv { target, port, .. }: &Srv) -> String {
     if target.contains(':') { format!("[{target}]:{port}") } else { format!("{target}:{port}") }
 }
 
-/// Runs until it is stopped.
+/// Runs the proxy until it receives a shutdown signal.
 pub fn run(matches: &Given) -> Result<ExitCode, String> {
     let retry_delay = matches.value("retry-delay").unwrap_or("1m0s");
     let retry_delay = parse_duration(retry_delay)
@@ -160,7 +162,7 @@ async fn resolve_endpoints(matches: &Given) -> Result<Vec<Srv>, String> {
     if endpoints.is_empty() { Err("no endpoints found".into()) } else { Ok(endpoints) }
 }
 
-/// A host and its port, with or without a scheme.
+/// Parses `HOST:PORT` with an optional scheme.
 fn parse(endpoint: &str) -> Result<Srv, String> {
     let address = endpoint.split_once("://").map_or(endpoint, |(_, address)| address);
     let url = Target::parse(&format!("http://{address}")).ok().map(|target| target.url);
@@ -180,7 +182,7 @@ async fn discover(domain: &str, name: &str) -> Result<Vec<Srv>, String> {
     if endpoints.is_empty() { Err(format!("dns lookup errors: {}", errors.join(" and "))) } else { Ok(endpoints) }
 }
 
-/// Accepts connections for ever; the error that ends it.
+/// Accepts and relays connections. Returns only on a fatal error.
 async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Duration) -> String {
     let endpoints = std::sync::Arc::new(endpoints);
     let retry_task = tokio::spawn({
@@ -209,7 +211,8 @@ async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Durati
     loop {
         match listener.accept().await {
             Ok((client, _)) => drop(tokio::spawn(relay(client, endpoints.clone(), retry_delay))),
-            // There may be files again in a moment.
+            // Accept errors such as `EMFILE` are transient, so give up only if the retry task has
+            // died.
             Err(error) if retry_task.is_finished() => return error.to_string(),
             Err(error) => {
                 tracing::warn!(%error, "accept failed");

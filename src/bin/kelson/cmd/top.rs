@@ -1,4 +1,5 @@
-//! `kelson top`: clusters as they are now, a table each, drawn anew every few seconds. What is in it comes from `vitals`.
+//! `kelson top`: a live view with one table per cluster, redrawn every few seconds. The data comes
+//! from `client::cluster_status`.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -13,7 +14,7 @@ use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
 use crate::table::table;
 use crate::terminal::{self, Screen};
 
-/// `top`.
+/// The `top` command.
 pub const TOP: Command = Command {
     name: "top",
     usage: "[address ...]",
@@ -35,11 +36,11 @@ output is not a terminal, a single frame is printed.",
     ..Command::EMPTY
 };
 
-/// Prefixes that are shown of a cluster.
+/// Maximum number of key prefixes shown per cluster.
 const PREFIXES_MAX: usize = 10;
-/// Nobody can read faster.
+/// Lower bound on `--interval`. Faster updates would be unreadable.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// What does not answer is waited for no longer, lest the picture stands still.
+/// Time limit for querying one member, so that an unresponsive member does not freeze the display.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 const COLUMNS: [&str; 12] = [
@@ -82,7 +83,7 @@ async fn top(matches: Matches) -> Result<(), ExitError> {
     }
 }
 
-/// All clusters; rates are those since an earlier look.
+/// Renders all clusters. Rates are computed against the `previous` poll.
 pub fn render_frame(current: &[Cluster], previous: &[Cluster]) -> String {
     let section = |cluster: &Cluster| {
         let prefixes = render_prefixes(cluster, previous);
@@ -92,7 +93,7 @@ pub fn render_frame(current: &[Cluster], previous: &[Cluster]) -> String {
     current.iter().map(section).collect::<Vec<_>>().join("\n")
 }
 
-/// The earlier vitals of a member.
+/// Finds the same member's sample in the `previous` poll.
 pub fn previous_sample<'a>(previous: &'a [Cluster], vitals: &Sample) -> Option<&'a Sample> {
     let all = previous.iter().flat_map(|cluster| &cluster.members).filter_map(|observed| observed.sample.as_ref().ok());
     all.into_iter().find(|earlier| {
@@ -101,7 +102,7 @@ pub fn previous_sample<'a>(previous: &'a [Cluster], vitals: &Sample) -> Option<&
     })
 }
 
-/// A line about a cluster, and the table of its members.
+/// Renders a cluster's summary line and member table.
 pub fn render_cluster(cluster: &Cluster, previous: &[Cluster]) -> String {
     let name = |id: u64| {
         let observed = cluster.members.iter().find(|observed| observed.member.id == id);
@@ -161,12 +162,13 @@ fn member_row(vitals: &Sample, previous: Option<&Sample>, index: u64) -> Vec<Str
     ]
 }
 
-/// `0.0123` as `12.3 ms`.
+/// Formats seconds as milliseconds: `0.0123` becomes `12.3 ms`.
 pub fn format_millis(seconds: f64) -> String {
     format!("{:.1} ms", seconds * 1000.0)
 }
 
-/// The prefixes of keys that are written most, or else hold most; empty where no member tells.
+/// Renders the top key prefixes by write rate, then by size. Returns an empty string if no member
+/// exports prefix metrics.
 fn render_prefixes(cluster: &Cluster, previous: &[Cluster]) -> String {
     let has_prefix_metrics = |vitals: &&Sample| vitals.metric("kelson_prefix_keys") > 0.0;
     let Some(vitals) = cluster.samples().find(has_prefix_metrics) else { return String::new() };
@@ -184,7 +186,8 @@ fn render_prefixes(cluster: &Cluster, previous: &[Cluster]) -> String {
         *watchers.entry(prefix).or_insert(0.0) += count;
     }
     let value_of = |by_prefix: &BTreeMap<String, f64>, prefix: &String| by_prefix.get(prefix).copied().unwrap_or(0.0);
-    // Members tell only of some prefixes. Nobody knows when one was written that was not among them before.
+    // Members export only some prefixes. A prefix missing from the previous poll has no baseline
+    // for a rate.
     let rate = |prefix: &String| {
         writes_before.get(prefix).map_or(0.0, |previous| (value_of(&writes, prefix) - previous).max(0.0) / seconds)
     };
@@ -211,7 +214,7 @@ mod tests {
     use super::*;
     use crate::client::scrape::Scrape;
 
-    /// A cluster of one member with this page of metrics.
+    /// Builds a single-member cluster with the given `/metrics` response.
     fn cluster(at: Duration, metrics: Result<&str, &str>) -> [Cluster; 1] {
         let metrics = metrics.map(Scrape::parse).map_err(str::to_owned);
         let vitals =
@@ -255,7 +258,8 @@ mod tests {
         );
     }
 
-    /// A page that did not come in time made millions of puts a second of all since the start.
+    /// A failed scrape must not count as zero, or a counter's lifetime total would appear as the
+    /// rate.
     #[test]
     fn rates_require_metric_in_both_polls() {
         let metrics_text = "etcd_mvcc_put_total 7000000\nkelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_writes_total{prefix=\"a\"} 7000000\n";

@@ -1,4 +1,5 @@
-//! `kelson verify`: whether everything is whole that a member has on its disk, and whether running members have the same.
+//! `kelson verify`: checks the integrity of a stopped member's data directory, or compares the
+//! hashes of running members.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -36,7 +37,7 @@ const WAL_DIR: Flag = Flag {
     help: "WAL directory, if it is outside the data directory.",
 };
 
-/// Members that are written to are seldom equally far; so often they are asked again, and after this pause.
+/// Members under write load are rarely in step, so the comparison is retried.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -62,7 +63,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// What to print, and whether all is well.
+/// Verifies a data directory. Returns the report, and true if every check passed.
 fn verify_dir(matches: &Given) -> Result<(String, bool), String> {
     let findings = verify(Path::new(matches.file()?), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
     let lines = findings.iter().map(|Finding { component: what, result: found }| match found {
@@ -97,7 +98,8 @@ async fn compare_hashes(sources: &[Source]) -> Result<(String, bool), String> {
             let hash = MaintenanceClient::new(session.channel.clone()).hash_kv(request).await;
             hashes.push((source, hash.map(tonic::Response::into_inner)));
         }
-        // Compacted or applied meanwhile, on some of them; whoever refuses for another reason refuses again.
+        // Retry if some members have compacted or applied entries in the meantime. Any other error
+        // recurs until the attempts run out.
         let compactions: Option<Vec<i64>> =
             hashes.iter().map(|(_, hash)| Some(hash.as_ref().ok()?.compact_revision)).collect();
         let is_comparable =
@@ -120,7 +122,7 @@ async fn compare_hashes(sources: &[Source]) -> Result<(String, bool), String> {
     Err("the members did not reach a common revision and compaction revision; check for a lagging member".to_owned())
 }
 
-/// How far a member is.
+/// Returns a member's current revision.
 async fn fetch_revision(source: &Source, session: &Session) -> Result<i64, String> {
     let status = MaintenanceClient::new(session.channel.clone()).status(session.request(pb::StatusRequest {})).await;
     let status = status.map_err(|status| source.describe_error(&status))?.into_inner();

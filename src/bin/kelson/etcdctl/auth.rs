@@ -1,4 +1,4 @@
-//! `auth …`: whether there are users at all.
+//! `etcdctl auth`: enables, disables and reports authentication.
 
 use kelson::proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserGrantRoleRequest,
@@ -8,7 +8,7 @@ use super::client;
 use super::print::Output;
 use crate::args::{Command, ExitError, Matches, print};
 
-/// `auth`.
+/// The `auth` command.
 pub const AUTH: Command = Command {
     name: "auth",
     usage: "<enable or disable>",

@@ -1,4 +1,5 @@
-//! `check perf` and `check datascale`: whether a cluster takes a load, and what memory keys cost.
+//! `etcdctl check perf` and `check datascale`: load tests that measure a cluster's write
+//! performance and the memory cost of its keys.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Flag, Matches, exit, print, switch, text};
 use crate::process::signals;
 
-/// `check`.
+/// The `check` command.
 pub const CHECK: Command = Command {
     name: "check",
     usage: "<subcommand>",
@@ -70,26 +71,27 @@ pub const CHECK: Command = Command {
 const AUTO_COMPACT: Flag = switch("auto-compact", "Compact storage with last revision after test is finished.");
 const AUTO_DEFRAG: Flag = switch("auto-defrag", "Defragment storage after test is finished.");
 
-/// The names of the loads, smallest first, and how many clients make each.
+/// The names and client count of each workload model, smallest first.
 const MODELS: [([&str; 2], usize); 4] =
     [(["s", "small"], 50), (["m", "medium"], 200), (["l", "large"], 500), (["xl", "xLarge"], 1000)];
-/// Puts a second that a cluster takes under each.
+/// Target write rate of `check perf` for each model.
 const PUTS_PER_SECOND: [u32; 4] = [150, 1000, 8000, 15000];
-/// Keys that are written under each to see what they cost.
+/// Number of keys that `check datascale` writes for each model.
 const DATASCALE_KEYS: [u64; 4] = [10_000, 100_000, 1_000_000, 3_000_000];
 const PERF_DURATION: Duration = Duration::from_secs(60);
-/// How long deleting the keys may take then, and a compaction or a defragmentation.
+/// Time limit for each cleanup step: deleting the keys of `check perf`, compacting and
+/// defragmenting.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Less than this part of the puts that were tried for is too little.
+/// Fraction of the target rate that must be exceeded to pass.
 const THROUGHPUT_RATIO_MIN: f64 = 0.9;
 const SLOWEST_SECONDS_MAX: f64 = 0.5;
 const STDDEV_SECONDS_MAX: f64 = 0.1;
-/// How often a terminal is told how far it is.
+/// Interval between progress updates on a terminal.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 const MEBIBYTE: f64 = (1_u64 << 20) as f64;
 
-/// Puts by many clients at once, and what became of them.
+/// A concurrent put workload and its results.
 struct Workload {
     clients: Vec<Client>,
     prefix: Bytes,
@@ -101,8 +103,11 @@ struct Workload {
 }
 
 impl Workload {
-    /// With as many clients as the load `model` has; refuses a prefix that has keys. `mark` stands around the command that is advised
-    /// then, which etcd's texts have differently.
+    /// Connects the clients of the `--load` model, and returns the workload with the model's index.
+    /// Fails if the prefix already has keys.
+    ///
+    /// `sizes` holds the key and value sizes in bytes. `hint_quote` surrounds the command suggested
+    /// in the error, because etcdctl quotes it in only one of the two checks.
     async fn new(matches: &Matches, sizes: [usize; 2], hint_quote: &str) -> Result<(Self, usize), ExitError> {
         let name = matches.text("load");
         let model = MODELS.iter().position(|(names, _)| names.contains(&name));
@@ -112,7 +117,7 @@ impl Workload {
         let clients = join_all((0..MODELS[model].1).map(|_| settings.client(&settings.endpoints))).await;
         let mut clients = clients.into_iter().collect::<Result<Vec<_>, _>>()?;
         for (index, client) in clients.iter_mut().enumerate() {
-            // How long requests take is what is asked; and deleting a million keys takes its time.
+            // Disable the deadline: latency is being measured, and deleting a million keys is slow.
             (client.ignores_timeout, client.is_quiet) = (true, index > 0);
         }
         let workload = Self {
@@ -136,7 +141,8 @@ impl Workload {
         Err(ExitError::new(exit::INPUT, reason))
     }
 
-    /// Has every client put one key after the other while `next` says when: at once, later, or never.
+    /// Runs a put loop on every client. `next_delay` maps a put's number to the delay before it, or
+    /// to `None` to stop.
     async fn run(&self, clock: &Clock, next_delay: impl Fn(u64) -> Option<Duration>) {
         join_all(self.clients.iter().map(async |client| {
             loop {
@@ -157,7 +163,7 @@ impl Workload {
         .await;
     }
 
-    /// All as long as each other, and none beside the one before it.
+    /// Builds a fixed-length key. Hashing scatters consecutive numbers across the key space.
     fn key(&self, number: u64) -> Bytes {
         let mut key = self.prefix.to_vec();
         key.extend(number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -165,7 +171,7 @@ impl Workload {
         key.into()
     }
 
-    /// Tells a terminal how much is done, until it is dropped.
+    /// Prints progress if stderr is a terminal. Never returns.
     async fn report_progress(&self, total: u64) {
         while io::stderr().is_terminal() {
             sleep(PROGRESS_INTERVAL).await;
@@ -174,8 +180,9 @@ impl Workload {
         std::future::pending().await
     }
 
-    /// Deletes what was put, and does what the flags ask for then. With a limit to the deletion, as etcd's `attemptCleanup` has it, it is
-    /// only told that keys stay.
+    /// Deletes the written keys, then compacts and defragments if the flags request it.
+    ///
+    /// With a time `limit`, a failed deletion is only reported, as in etcdctl's `attemptCleanup`.
     async fn clean_up(&self, matches: &Matches, limit: Option<Duration>) -> Result<(), ExitError> {
         let client = &self.clients[0];
         let (key, range_end) = (self.prefix.clone(), prefix_end(&self.prefix));
@@ -212,7 +219,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Whether every put succeeded; tells which did not.
+    /// Prints the put errors, if any. Returns true if there were none.
     fn check_errors(&self) -> Result<bool, ExitError> {
         let errors = self.errors.borrow();
         if errors.is_empty() {
@@ -252,7 +259,8 @@ async fn perf(matches: Matches) -> Result<(), ExitError> {
     }
 }
 
-/// What is said of so many seconds that puts took, and whether it is good.
+/// Checks throughput and latencies against the thresholds. Returns the report, and true if all
+/// checks passed.
 fn evaluate(latency_seconds: &[f64], elapsed_seconds: f64, rate: f64) -> (String, bool) {
     let count = latency_seconds.len().max(1) as f64;
     let mean = latency_seconds.iter().sum::<f64>() / count;
@@ -304,7 +312,7 @@ async fn data_scale(matches: Matches) -> Result<(), ExitError> {
     print(format!("PASS: Approximate system memory used : {:.2} MB.\n", (after? - before) / MEBIBYTE))
 }
 
-/// The bytes that the member's process has, as its metrics say.
+/// Reads the member's resident memory from `/metrics`.
 async fn resident_bytes(client: &Client, phase: &str) -> Result<f64, ExitError> {
     let metrics = client.http_get("/metrics").await.map(|metrics| String::from_utf8_lossy(metrics.body()).into_owned());
     let parsed = metrics.and_then(|metrics| {

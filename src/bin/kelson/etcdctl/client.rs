@@ -1,5 +1,8 @@
-//! A cluster as etcd's own client sees it: several endpoints, of which one that answers is found. What Go's client repeats is asked for
-//! again elsewhere, and nothing else: a write whose answer is lost may have been done.
+//! The cluster client behind the etcdctl commands: endpoint failover, login and retries.
+//!
+//! The retry policy follows etcd's Go client. Idempotent requests are retried on other endpoints. A
+//! write is retried only if it is known not to have been applied, because a write whose response
+//! was lost may have taken effect.
 
 use std::cell::Cell;
 use std::error::Error as _;
@@ -32,82 +35,84 @@ use crate::client::dial::{self, Remote};
 use crate::client::session::{self, ConnectOptions, Identity, Session, root_cause};
 use crate::flags;
 
-/// What the names of variables begin with that stand for flags.
+/// Prefix of the environment variables that set flags.
 const ENV_PREFIX: &str = "ETCDCTL_";
-/// Variables that are no flags, and that nobody needs to hear about.
+/// Known variables that do not correspond to flags, and so cause no warning.
 const NON_FLAG_VARIABLES: [&str; 3] = ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
-/// Bytes of a request, unless `--max-request-bytes` says otherwise: more than a member takes.
+/// Default for `--max-request-bytes`. It exceeds a member's default limit.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// After all endpoints were dialed in vain, and between requests that may take for ever.
+/// Delay after every endpoint has failed to connect, and between retries of a request without a
+/// deadline.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often something is asked for, and the pause whenever a quorum's number of members has refused it: as Go's client has them.
+/// The Go client's retry limit, and its backoff after each quorum of failed attempts.
 const ATTEMPTS_MAX: usize = 100;
 const ROUND_BACKOFF: Duration = Duration::from_millis(25);
-/// How long a lease is thought to last that was never renewed, where a connection may take for ever.
+/// Assumed lease lifetime before the first renewal, if there is no dial timeout.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a learner says to nearly everything. Others may do it.
+/// The error that a learner returns for most RPCs. Another member can serve the request.
 const LEARNER_UNSUPPORTED: &str = "etcdserver: rpc not supported for learner";
-/// How long one endpoint is dialed before the next is, too.
+/// Time that a connection attempt runs alone before the next endpoint is dialed in parallel.
 const DIAL_STAGGER: Duration = Duration::from_millis(100);
 
-/// Everything that the flags say of the cluster and of what is shown.
+/// Connection and output settings, resolved from flags and the environment.
 pub struct Settings {
-    /// With what the environment says.
+    /// The parsed flags, merged with the environment.
     pub matches: Matches,
-    /// For the answers.
+    /// Formats responses.
     pub printer: Printer,
-    /// Where members are.
+    /// Client endpoints, from `--endpoints` or DNS discovery.
     pub endpoints: Vec<String>,
-    /// How they are met.
+    /// TLS settings, credentials and connection timeouts.
     pub access: Arc<ConnectOptions>,
-    /// Whether its clients are: see [`Client::is_quiet`].
+    /// Sets [`Client::is_quiet`] on the clients created from these settings.
     pub is_quiet: bool,
 }
 
-/// A cluster, or one member of it.
+/// A client for a cluster or a single member.
 pub struct Client {
     dialer: Arc<Dialer>,
     access: Arc<ConnectOptions>,
-    /// For one request.
+    /// Time limit for one request, including retries.
     pub timeout: Duration,
-    /// Whether requests go on after that time, when it is only told what they wait for: as those of etcdctl's commands that give
-    /// them no deadline.
+    /// True if a request that exceeds `timeout` only prints a warning and keeps waiting. Set for
+    /// commands that have no deadline in etcdctl.
     pub ignores_timeout: bool,
-    /// Of a request about keys, and of its answer.
+    /// Size limits of a KV request and of its response, in that order.
     pub bytes_max: [usize; 2],
-    /// Whether nobody is told on standard error why there is no answer.
+    /// True to suppress the warning on stderr that explains a timeout.
     pub is_quiet: bool,
-    /// Whether somebody has answered on the connection that there is.
+    /// True once a member has responded on the current connection.
     is_ready: AtomicBool,
-    // Guards what is exchanged when a member refuses what others may do.
+    // Updated on failover and on login.
     session: Mutex<Session>,
 }
 
 struct Dialer {
     endpoints: Vec<(String, Remote)>,
-    /// Whose turn it is.
+    /// Index of the endpoint to dial first, modulo the number of endpoints.
     next: AtomicUsize,
-    // Guards the reason why there is no connection, for whoever waited in vain.
+    // The latest connection failure, reported to callers that time out.
     last_error: Mutex<Option<String>>,
-    /// Wakes whoever does not want to wait for a member that is not there.
+    /// Notifies callers that want to fail fast when nothing listens on an endpoint.
     connection_refused: Notify,
 }
 
-/// How something is asked for, whatever the answer is: see [`keep`].
+/// An RPC with its response type erased; see [`erase_response`].
 type Rpc<'b, 'a> = &'b dyn Fn(Session) -> RpcFuture<'a>;
 type RpcFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>>;
 
-/// Why there is no answer.
+/// A failed request.
 #[derive(Clone, Debug)]
 pub enum Error {
-    /// It took too long.
+    /// The request timed out.
     Deadline,
-    /// Somebody said no.
+    /// The server or the transport returned an error status.
     Refused(Status),
 }
 
 impl fmt::Display for Error {
-    /// As Go's client prints them: etcd's own errors without ceremony.
+    /// Formats the error like the Go client, which omits the `rpc error` prefix from etcd's own
+    /// errors.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Deadline => f.write_str("context deadline exceeded"),
@@ -115,7 +120,7 @@ impl fmt::Display for Error {
             Self::Refused(status) => match status.source() {
                 Some(cause) => write!(f, "rpc error: code = Unavailable desc = {}", root_cause(cause)),
                 None => {
-                    // The only name that is spelt otherwise.
+                    // The only status code that Go spells differently.
                     let code = format!("{:?}", status.code()).replace("Cancelled", "Canceled");
                     write!(f, "rpc error: code = {code} desc = {}", status.message())
                 }
@@ -136,7 +141,7 @@ impl From<Status> for Error {
         if status.code() != Code::OutOfRange || !text.starts_with("Error, decoded message length too large") {
             return Self::Refused(status);
         }
-        // Go's words for what was too large for this side.
+        // Translate tonic's error for an oversized response to grpc-go's wording.
         let numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
         let sizes = numbers.collect::<Vec<_>>().join(" vs. ");
         Self::Refused(Status::resource_exhausted(format!("grpc: received message larger than max ({sizes})")))
@@ -144,29 +149,29 @@ impl From<Status> for Error {
 }
 
 impl Error {
-    /// Whether a member said exactly this.
+    /// Returns true if this is a status with exactly this message.
     pub fn has_message(&self, message: &str) -> bool {
         matches!(self, Self::Refused(status) if status.message() == message)
     }
 
-    /// Whether it may be otherwise in a moment, or elsewhere.
+    /// Returns true if the request may succeed later or on another member.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Refused(status) if is_unavailable(status))
     }
 }
 
-/// Whether it is the member that cannot, or the connection to it, and not the request that is wrong.
+/// Returns true if the member or the connection failed, rather than the request being invalid.
 fn is_unavailable(status: &Status) -> bool {
     status.code() == Code::Unavailable || status.source().is_some()
 }
 
-/// The cluster that the flags name, and the form of answers.
+/// Creates the client and the printer selected by the flags.
 pub async fn open(matches: &Matches) -> Result<(Client, Printer), ExitError> {
     let settings = Settings::new(matches).await?;
     Ok((settings.client(&settings.endpoints).await?, settings.printer))
 }
 
-/// As [`open`], for commands whose requests have no time limit in etcdctl.
+/// Like [`open`], for commands whose requests have no deadline in etcdctl.
 pub async fn open_without_deadline(matches: &Matches) -> Result<(Client, Printer), ExitError> {
     let (mut client, printer) = open(matches).await?;
     client.ignores_timeout = true;
@@ -174,7 +179,7 @@ pub async fn open_without_deadline(matches: &Matches) -> Result<(Client, Printer
 }
 
 impl Settings {
-    /// Reads flags and environment.
+    /// Resolves the settings from the flags and the `ETCDCTL_*` variables.
     pub async fn new(matches: &Matches) -> Result<Self, ExitError> {
         let mut matches = matches.clone();
         let unknown = matches.read_environment(ENV_PREFIX, std::env::vars_os()).map_err(|variable| {
@@ -193,13 +198,14 @@ impl Settings {
         Ok(Self { printer: Printer::new(&matches)?, endpoints, access, matches, is_quiet: false })
     }
 
-    /// A client of these endpoints.
+    /// Creates a client for `endpoints` and logs in.
     pub async fn client(&self, endpoints: &[String]) -> Result<Client, ExitError> {
         let client = Client::unconnected(endpoints, self.access.clone(), &self.matches)?;
         Client { is_quiet: self.is_quiet, ..client }.into_logged_in().await
     }
 
-    /// The endpoints to ask each by itself: those of all members, if `--cluster` is given.
+    /// Returns the endpoints for a per-member command: the configured ones, or those of all members
+    /// with `--cluster`.
     pub async fn target_endpoints(&self) -> Result<Vec<String>, ExitError> {
         if !self.matches.is_on("cluster") {
             return Ok(self.endpoints.clone());
@@ -213,7 +219,7 @@ impl Settings {
     }
 }
 
-/// How the members are met that the flags name.
+/// Builds the connection options from etcdctl's global flags.
 fn options_from_flags(matches: &Matches) -> Result<ConnectOptions, ExitError> {
     let is_set = |name: &&'static str| matches.is_given(name) || !matches.text(name).is_empty();
     let names = session::FLAGS.iter().map(|flag| flag.name).filter(is_set);
@@ -224,7 +230,8 @@ fn options_from_flags(matches: &Matches) -> Result<ConnectOptions, ExitError> {
     Ok(access)
 }
 
-/// How members are met, by flags of the names that [`source::FLAGS`] has; `question` is for a password that is missing.
+/// Builds the connection options from flag values, named as in [`source::FLAGS`]. Shows `prompt` if
+/// a password is needed.
 pub fn connect_options(
     values: impl IntoIterator<Item = (&'static str, String)>,
     prompt: &str,
@@ -266,12 +273,13 @@ async fn resolve_endpoints(matches: &Matches) -> Result<Vec<String>, ExitError> 
 }
 
 impl Dialer {
-    /// Whose turn it is, or who was reached last.
+    /// Returns the endpoint last connected to, or the next one to dial.
     fn current(&self) -> &Remote {
         &self.endpoints[self.next.load(Ordering::Relaxed) % self.endpoints.len()].1
     }
 
-    /// A connection to the first one that takes it; whoever waits for it has a deadline.
+    /// Connects to the first endpoint that accepts. `time_limit` applies to each attempt. Retries
+    /// indefinitely, so the caller must enforce a deadline.
     async fn dial(&self, time_limit: Duration) -> Box<dyn Io> {
         loop {
             let first = self.next.load(Ordering::Relaxed);
@@ -284,7 +292,7 @@ impl Dialer {
                     }),
                 )
             };
-            // One that does not answer at once need not hold up the others.
+            // Stagger parallel attempts, so that a slow endpoint does not delay the others.
             let (mut dials, mut started) = (FuturesUnordered::new(), 0);
             while started < self.endpoints.len() || !dials.is_empty() {
                 if started < self.endpoints.len() {
@@ -301,7 +309,7 @@ impl Dialer {
                         Err(error) => {
                             let endpoint = &self.endpoints[index % self.endpoints.len()].0;
                             *self.last_error.lock() = Some(format!("{endpoint} is unreachable: {error}"));
-                            // The second is said of a socket's path.
+                            // A missing Unix socket yields `NotFound`.
                             if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
                                 self.connection_refused.notify_waiters();
                             }
@@ -317,7 +325,7 @@ impl Dialer {
 }
 
 impl Client {
-    /// Of these endpoints; `given` has the times and sizes.
+    /// Creates a client for `endpoints` and logs in. The flags supply the timeout and size limits.
     pub async fn new(endpoints: &[String], access: Arc<ConnectOptions>, matches: &Matches) -> Result<Self, ExitError> {
         Self::unconnected(endpoints, access, matches)?.into_logged_in().await
     }
@@ -327,7 +335,7 @@ impl Client {
         Ok(self)
     }
 
-    /// As [`Self::new`], before anybody has logged in.
+    /// Like [`Self::new`], but does not connect or log in.
     pub fn unconnected(
         endpoints: &[String],
         access: Arc<ConnectOptions>,
@@ -366,7 +374,7 @@ impl Client {
         })
     }
 
-    /// Shows who asks, from now on.
+    /// Authenticates and stores the token for later requests.
     pub async fn log_in(&self, time_limit: Duration) -> Result<(), Error> {
         let future = async {
             if matches!(self.access.identity, Identity::User { .. }) {
@@ -382,13 +390,13 @@ impl Client {
         Ok(())
     }
 
-    /// A new connection, to the next member, for what takes long.
+    /// Switches to the next member and logs in again. Used to resume long-lived streams.
     pub async fn reconnect(&self) -> Result<(), Error> {
         self.rotate_endpoint();
         self.log_in(self.timeout).await
     }
 
-    /// One of the pages that a member has by HTTP.
+    /// Sends an HTTP GET request for `path` to a member.
     pub async fn http_get(&self, path: &str) -> Result<Response<Bytes>, String> {
         let future = async {
             let stream = self.dialer.dial(self.access.dial_timeout).await;
@@ -402,7 +410,8 @@ impl Client {
         timeout(self.timeout, future).await.unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 
-    /// How long a lease is thought to last that was never renewed: Go's client gives it the time for a connection, and a second.
+    /// Returns the assumed lease lifetime before the first renewal: the dial timeout plus one
+    /// second, as in the Go client.
     pub fn first_renewal_timeout(&self) -> Duration {
         let unlimited = self.access.dial_timeout == Duration::MAX;
         if unlimited { FIRST_RENEWAL_TIMEOUT } else { self.access.dial_timeout + Duration::from_secs(1) }
@@ -413,23 +422,24 @@ impl Client {
         self.dialer.current()
     }
 
-    /// Why nobody was reached the last time.
+    /// Returns the latest connection failure, if any.
     pub fn last_error(&self) -> Option<String> {
         self.dialer.last_error.lock().clone()
     }
 
-    /// Ends when it next turns out that nothing listens at one of the endpoints. Requests go on trying, as etcdctl's do.
+    /// Resolves the next time a dial finds nothing listening on an endpoint. Requests keep
+    /// retrying, as in etcdctl.
     pub fn connection_refused(&self) -> impl Future<Output = ()> {
         self.dialer.connection_refused.notified()
     }
 
-    /// What there is now.
+    /// Returns the current channel and token.
     pub fn session(&self) -> Session {
         self.session.lock().clone()
     }
 
-    /// Asks for something that does no harm twice (`withRepeatablePolicy` in Go's `retry.go`): of one member after the other until
-    /// one can say, or until there is no time left.
+    /// Sends an idempotent request, retrying on successive members until one responds or the
+    /// timeout expires. Matches `withRepeatablePolicy` in the Go client's `retry.go`.
     pub async fn call_idempotent<T>(
         &self,
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
@@ -439,7 +449,8 @@ impl Client {
         Ok(take_response(&slot))
     }
 
-    /// Asks for something that may be done once. Who was refused at the door asks again.
+    /// Sends a request that must be applied at most once. Retries only if the request was rejected
+    /// before it could be applied.
     pub async fn call_once<T>(
         &self,
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
@@ -449,7 +460,7 @@ impl Client {
         Ok(take_response(&slot))
     }
 
-    /// As [`Self::repeat`], for something that may take for ever.
+    /// Like [`Self::call_idempotent`], without a timeout or retry limit.
     pub async fn call_unbounded<T>(
         &self,
         rpc: impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
@@ -484,7 +495,7 @@ impl Client {
                 return Err(status);
             }
             sleep(match attempts % (member_count / 2 + 1) {
-                // Who waits for ever is in no hurry.
+                // Without a deadline, back off after every attempt.
                 _ if attempts_max == usize::MAX => RETRY_INTERVAL,
                 0 => ROUND_BACKOFF,
                 _ => Duration::ZERO,
@@ -504,20 +515,23 @@ impl Client {
         }
     }
 
-    /// Whether nothing was done for want of a token that is known, or because users have changed meanwhile.
+    /// Returns true if the request was rejected because its token is missing or invalid, or the
+    /// auth revision has changed.
     fn is_auth_stale(&self, status: &Status) -> bool {
         let contains = |text: &str| status.message().contains(text);
         let is_stale = contains("invalid auth token") || contains("revision of auth store is old");
         match self.access.identity {
             Identity::User { .. } => is_stale || contains("user name is empty"),
-            // A certificate may have a name.
+            // The client certificate's common name may identify a user.
             Identity::Anonymous => is_stale,
             Identity::Token(_) => false,
         }
     }
 
-    /// Waits until a member answers anything at all, for what cannot be asked for twice. That there is a connection says
-    /// little: a proxy takes it also when nobody is behind it, and with TLS 1.3 a certificate is refused only after it is made.
+    /// Waits until a member returns any response. Precedes requests that cannot be retried.
+    ///
+    /// An established connection is not enough: a proxy accepts it even without a backend, and TLS
+    /// 1.3 rejects a client certificate only after the client has finished the handshake.
     async fn wait_ready(&self) {
         while !self.is_ready.load(Ordering::Relaxed) {
             let result = HealthClient::new(self.session().channel).check(HealthCheckRequest::default()).await;
@@ -528,7 +542,7 @@ impl Client {
         }
     }
 
-    /// Keeps why a member could not answer, to be told if nobody can.
+    /// Records a member's failure, to be reported if the request times out.
     fn record_error(&self, status: &Status) {
         *self.dialer.last_error.lock() = Some(match status.source() {
             Some(cause) => format!("connection lost: {}", root_cause(cause)),
@@ -536,21 +550,21 @@ impl Client {
         });
     }
 
-    /// Lets the next member have a try after one could not answer.
+    /// Records the failure, backs off and switches to the next member.
     async fn fail_over(&self, status: &Status) {
         self.record_error(status);
         sleep(RETRY_INTERVAL).await;
         self.rotate_endpoint();
     }
 
-    /// Lets the next member have the next request.
+    /// Directs later requests to the next member.
     fn rotate_endpoint(&self) {
         self.dialer.next.fetch_add(1, Ordering::Relaxed);
         self.is_ready.store(false, Ordering::Relaxed);
         self.session.lock().channel = connect(&self.dialer, &self.access);
     }
 
-    /// Waits for the answer to a request for as long as that may take.
+    /// Awaits a request under the command timeout, or beyond it if `ignores_timeout` is set.
     async fn await_response<T>(&self, future: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
         let mut future = pin!(future);
         match self.with_timeout(self.timeout, future.as_mut()).await {
@@ -578,7 +592,8 @@ impl Client {
     }
 }
 
-/// Asks, and puts the answer aside. What goes on around it is then the same for all requests, and in the program once.
+/// Wraps `rpc` so that it stores its response in `slot`. The retry loop is then not generic, and is
+/// compiled only once.
 fn erase_response<'a, T>(
     rpc: &'a impl AsyncFn(Session) -> Result<tonic::Response<T>, Status>,
     slot: &'a Cell<Option<T>>,
@@ -596,7 +611,8 @@ fn take_response<T>(slot: &Cell<Option<T>>) -> T {
 }
 
 fn connect(dialer: &Arc<Dialer>, access: &ConnectOptions) -> Channel {
-    // Should another one be reached, it is called by this name; only proxies mind, and there mostly is one.
+    // The authority stays the same even if the dialer reaches another endpoint. Only proxies care
+    // about it, and a proxy is usually the sole endpoint.
     let builder = access.transport.clone().origin(dialer.current().origin());
     let (dialer, time_limit) = (dialer.clone(), access.dial_timeout);
     builder.connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
@@ -612,7 +628,7 @@ mod tests {
 
     use super::*;
 
-    /// How often something is asked for that is always refused so.
+    /// Counts the attempts made for a request that always fails with `rejection`.
     async fn count_attempts(client: &Client, is_idempotent: bool, rejection: Status) -> usize {
         let calls = Cell::new(0);
         client.is_ready.store(true, Ordering::Relaxed);
@@ -625,7 +641,8 @@ mod tests {
         calls.get()
     }
 
-    /// Whoever could forge answers of DNS was believed with a certificate of his own.
+    /// Otherwise an attacker who can forge DNS responses could present a certificate for any host
+    /// they own.
     #[tokio::test]
     async fn discovered_endpoints_are_verified_against_srv_domain() {
         let name = |flag: &str| {
@@ -641,7 +658,7 @@ mod tests {
 
     #[tokio::test]
     async fn retry_policy_matches_go_client() {
-        // Of so many, fifty are asked before there is a pause.
+        // With 99 endpoints the client backs off only every 50 attempts, which keeps the test fast.
         let endpoints: Vec<_> = (1..100).map(|port| format!("127.0.0.1:{port}")).collect();
         let matches = Matches::parse(&[&crate::etcdctl::ROOT], Vec::new()).unwrap();
         let mut client = Client::unconnected(&endpoints, Arc::new(connect_options([], "").unwrap()), &matches).unwrap();

@@ -1,5 +1,8 @@
-//! `lock` and `elect`: what is to be done by one at a time, or by one of many. The members keep the queue, by the same
-//! keys as etcd's own client; here is the lease that ends a holder who is gone.
+//! `etcdctl lock` and `elect`: distributed locks and leader election.
+//!
+//! The server's Lock and Election services queue the contenders, using the same keys as etcd's
+//! client. This module maintains the session lease, whose expiry releases the claim of a dead
+//! holder.
 
 use std::time::Duration;
 
@@ -15,7 +18,7 @@ use super::{exec, get, lease};
 use crate::args::{Command, ExitError, Matches, int, switch};
 use crate::process::signals;
 
-/// `lock`.
+/// The `lock` command.
 pub const LOCK: Command = Command {
     name: "lock",
     usage: "<lockname> [exec-command arg1 arg2 ...]",
@@ -26,7 +29,7 @@ pub const LOCK: Command = Command {
     ..Command::EMPTY
 };
 
-/// `elect`.
+/// The `elect` command.
 pub const ELECT: Command = Command {
     name: "elect",
     usage: "<election-name> [proposal]",
@@ -37,9 +40,9 @@ pub const ELECT: Command = Command {
     ..Command::EMPTY
 };
 
-/// Seconds after which somebody else may have his turn when a holder is gone, unless he says otherwise.
+/// Default TTL of the session lease, which bounds how long a dead holder blocks others.
 const SESSION_TTL_SECONDS: i64 = 60;
-/// What Go says of a wait that a signal ended.
+/// Go's error for a wait interrupted by a signal.
 const CANCELED: &str = "context canceled";
 
 async fn lock(matches: Matches) -> Result<(), ExitError> {
@@ -48,7 +51,7 @@ async fn lock(matches: Matches) -> Result<(), ExitError> {
     };
     let (client, printer) = client::open(&matches).await?;
     let hold_lock = async |lease| {
-        // Before there is a lease, a signal simply ends the program.
+        // Handle signals only once the lease exists. Until then the default action is sufficient.
         let mut shutdown = Box::pin(signals::shutdown_requested());
         let request = LockRequest { name: name.clone(), lease };
         let lock = client.call_unbounded(async |session| {
@@ -62,7 +65,7 @@ async fn lock(matches: Matches) -> Result<(), ExitError> {
             let revision = locked.header.unwrap_or_default().revision;
             let key = String::from_utf8_lossy(&locked.key).into_owned();
             let environment = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string())];
-            // Whoever ends this process ends that one as well; until it has, nobody else may have the lock.
+            // An interrupt is expected to reach the child too. Hold the lock until the child exits.
             return exec::run(program, environment).await;
         }
         let lock_key = read_key(&client, locked.key).await?;
@@ -73,7 +76,7 @@ async fn lock(matches: Matches) -> Result<(), ExitError> {
         shutdown.await;
         Ok(())
     };
-    // A program that runs is waited for in any case.
+    // Wait for a child process even if the lease expires.
     let expiry_error = program.is_empty().then_some("session expired");
     let ttl = Some(matches.int("ttl")).filter(|ttl| *ttl > 0).unwrap_or(SESSION_TTL_SECONDS);
     with_lease(&client, ttl, expiry_error, hold_lock).await
@@ -115,7 +118,7 @@ async fn elect(matches: Matches) -> Result<(), ExitError> {
     with_lease(&client, SESSION_TTL_SECONDS, Some("elect: session expired"), lead).await
 }
 
-/// Tells of every leader, until there is nobody to ask.
+/// Calls `on_leader` for each leader of the election, until the stream closes or fails permanently.
 async fn observe(
     client: &Client,
     name: &Bytes,
@@ -135,7 +138,7 @@ async fn observe(
                     on_leader(RangeResponse { header: leader.header, kvs, ..Default::default() })?;
                 }
                 Ok(None) => return Err(ExitError::error("elect: observer lost")),
-                // Others know as well.
+                // Any other member can serve the stream.
                 Err(error) if error.is_transient() => {
                     drop(client.reconnect().await);
                     break;
@@ -151,8 +154,11 @@ async fn read_key(client: &Client, key: Bytes) -> Result<RangeResponse, client::
     client.call_unbounded(async |session| session.kv().range(session.request(request.clone())).await).await
 }
 
-/// Does something while a lease is kept alive, for which it waits as long as it takes; whatever hangs on it is gone afterwards.
-/// `expired` is what to say if the lease ends before; without it that is no reason to end.
+/// Grants a lease, keeps it alive while `body` runs, and then revokes it, which deletes its keys.
+/// The grant has no deadline.
+///
+/// If the lease expires early, fails with `expiry_error`, or lets `body` continue if that is
+/// `None`.
 async fn with_lease(
     client: &Client,
     ttl: i64,
@@ -177,7 +183,7 @@ async fn with_lease(
     let request = LeaseRevokeRequest { id };
     let revoked = client.call_unbounded(async |session| session.lease().lease_revoke(session.request(request)).await);
     match tokio::time::timeout(lifetime, revoked).await {
-        // It may have ended by itself.
+        // The lease may already have expired.
         Ok(Err(error)) if !error.has_message(lease::NOT_FOUND) => outcome.and(Err(error.into())),
         Ok(_) | Err(_) => outcome,
     }

@@ -1,4 +1,4 @@
-//! `endpoint …`: what each member says for itself.
+//! `etcdctl endpoint`: queries the health, status or KV hash of each member.
 
 use futures_util::future::join_all;
 use kelson::config::go_parse::{byte_size, go_duration};
@@ -16,7 +16,7 @@ use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, int, print, print_stderr, switch};
 use crate::table::table;
 
-/// `endpoint`.
+/// The `endpoint` command.
 pub const ENDPOINT: Command = Command {
     name: "endpoint",
     short: "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands",
@@ -52,7 +52,7 @@ pub const ENDPOINT: Command = Command {
     ..Command::EMPTY
 };
 
-/// Asks for all members instead of those that are named.
+/// The `--cluster` flag: targets all members instead of `--endpoints`.
 pub const CLUSTER: crate::args::Flag = switch("cluster", "use all endpoints from the cluster member list");
 
 const PERMISSION_DENIED: &str = "etcdserver: permission denied";
@@ -60,7 +60,7 @@ const PERMISSION_DENIED: &str = "etcdserver: permission denied";
 struct Health {
     endpoint: String,
     took: String,
-    /// Empty if it is healthy.
+    /// Empty if the endpoint is healthy.
     error: String,
 }
 
@@ -124,7 +124,7 @@ async fn check_all(settings: &Settings) -> Result<Vec<Health>, ExitError> {
     Ok(join_all(endpoints.into_iter().map(|endpoint| check(settings, endpoint))).await)
 }
 
-/// Whether a member can say what a key holds, and has no alarm.
+/// Checks that a member can serve a linearizable read and has no active alarm.
 async fn check(settings: &Settings, endpoint: String) -> Health {
     let client = match settings.client(std::slice::from_ref(&endpoint)).await {
         Ok(client) => client,
@@ -134,7 +134,7 @@ async fn check(settings: &Settings, endpoint: String) -> Health {
     let read = client.range(RangeRequest { key: "health".into(), ..RangeRequest::default() }).await;
     let took = go_duration(clock.now());
     let error = match read {
-        // Whoever may not read the key was told so by a member that works.
+        // A permission error still shows that the member is healthy.
         Err(error) if !error.has_message(PERMISSION_DENIED) => error.to_string(),
         Ok(_) | Err(_) => describe_alarms(&client).await,
     };
@@ -159,7 +159,8 @@ async fn describe_alarms(client: &Client) -> String {
     }
 }
 
-/// Asks one endpoint after the other; who does not answer is named, and makes the end a bad one.
+/// Queries the endpoints in sequence and reports each failure on stderr. Returns the responses and
+/// the last failure.
 async fn query_each<T>(
     settings: &Settings,
     subject: &str,
@@ -198,7 +199,7 @@ async fn status(matches: Matches) -> Result<(), ExitError> {
         Format::Protobuf => return Err(printer.unsupported()),
     }
     print(text.0)?;
-    // Who did not answer was named above.
+    // `query_each` has already printed the failures.
     failure.map_or(Ok(()), |failure| Err(ExitError::silent(failure.code)))
 }
 
@@ -309,7 +310,7 @@ async fn fetch_hash(client: &Client, revision: i64) -> Result<HashKvResponse, Er
     client.call_idempotent(async |session| session.maintenance().hash_kv(session.request(request)).await).await
 }
 
-/// A list of endpoints and their answers; nothing at all if nobody answered.
+/// Formats the endpoints and their responses as a JSON array, or as `null` if there are none.
 fn responses_to_json<M: prost::Message>(responses: &[(String, M)], field: &str, name: &str) -> String {
     if responses.is_empty() {
         return "null".to_owned();

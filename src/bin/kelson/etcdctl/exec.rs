@@ -1,4 +1,5 @@
-//! Programs that `watch`, `lock` and others run: what they say goes where this one's words go, and they read nothing.
+//! Runs the child commands of `watch` and `lock`. A child inherits stdout and stderr, and its stdin
+//! is empty.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,10 +13,10 @@ use crate::args::quote::quote;
 use crate::args::{ExitError, exit};
 use crate::etcdutl::go_error_text;
 
-/// Go's exit code for a program that a signal ended.
+/// Go's exit code for a child killed by a signal.
 const EXIT_SIGNALED: u8 = 255;
 
-/// As Go calls them.
+/// Signal names as Go prints them.
 const SIGNAL_NAMES: [(i32, &str); 11] = [
     (1, "hangup"),
     (2, "interrupt"),
@@ -30,7 +31,7 @@ const SIGNAL_NAMES: [(i32, &str); 11] = [
     (15, "terminated"),
 ];
 
-/// Runs a program to its end; why that was a bad one is told in Go's words, with its exit code.
+/// Runs `argv` to completion. A failure carries Go's error text and the child's exit code.
 pub async fn run(
     argv: &[Bytes],
     environment: impl IntoIterator<Item = (&'static str, String)>,

@@ -1,4 +1,4 @@
-//! `get`, and which keys two arguments and `--prefix` or `--from-key` mean, here and elsewhere.
+//! `etcdctl get`, and the parsing of key ranges that other commands share.
 
 use bytes::Bytes;
 use kelson::client::prefix_end;
@@ -10,10 +10,10 @@ use super::print::{Format, Output, Printer};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, int, switch, text};
 
-/// As the first key: the first of all. As the end of a range: none.
+/// The key `\0`. As a range start it is the smallest key; as a range end it means no upper bound.
 pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
-/// `get`.
+/// The `get` command.
 pub const GET: Command = Command {
     name: "get",
     usage: "[options] <key> [range_end]",
@@ -59,18 +59,18 @@ async fn get(matches: Matches) -> Result<(), ExitError> {
     print_range(&printer, &response)
 }
 
-/// Prints keys.
+/// Prints a range response in the selected format.
 pub fn print_range(printer: &Printer, response: &RangeResponse) -> Result<(), ExitError> {
     let fields = |text: &mut Output| range_fields(printer, text, response);
     printer.print("RangeResponse", response, |text| range_simple(printer, text, response), Some(&fields))
 }
 
-/// For people.
+/// Appends a range response in the `simple` format.
 pub fn range_simple(printer: &Printer, text: &mut Output, response: &RangeResponse) {
     response.kvs.iter().for_each(|key| printer.write_kv(text, key));
 }
 
-/// For programs.
+/// Appends a range response in the `fields` format.
 pub fn range_fields(printer: &Printer, text: &mut Output, response: &RangeResponse) {
     printer.write_header(text, response.header.as_ref());
     response.kvs.iter().for_each(|key| printer.write_kv_fields(text, "", key));
@@ -78,7 +78,7 @@ pub fn range_fields(printer: &Printer, text: &mut Output, response: &RangeRespon
     text.field("Count", response.count);
 }
 
-/// The pieces that come, put together.
+/// Calls `RangeStream` and merges the chunks into one response.
 async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeResponse, Error> {
     client
         .call_once(async |session| {
@@ -87,7 +87,7 @@ async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeRes
             while let Some(chunk) = chunks.message().await? {
                 let Some(chunk) = chunk.range_response else { continue };
                 merged.kvs.extend(chunk.kvs);
-                // Only the last one says how many there are.
+                // Only the last chunk carries the total count.
                 (merged.header, merged.more, merged.count) = (chunk.header, chunk.more, chunk.count);
             }
             Ok(tonic::Response::new(merged))
@@ -95,7 +95,7 @@ async fn range_stream(client: &Client, request: RangeRequest) -> Result<RangeRes
         .await
 }
 
-/// What the arguments ask for; also a line of a transaction.
+/// Builds the request from the arguments of `get`. Also used by `txn`.
 pub fn range_request(matches: &Matches) -> Result<RangeRequest, ExitError> {
     if matches.args.is_empty() {
         let message = "get command needs one argument as key and an optional argument as range_end";
@@ -120,7 +120,8 @@ pub fn range_request(matches: &Matches) -> Result<RangeRequest, ExitError> {
         "VERSION" => SortTarget::Version,
         _ => return Err(bad("target", "sort-by")),
     };
-    // Keys come in order anyway, and then their number can be limited before they are sorted.
+    // Keys are already in ascending order. Without a sort, the server can apply the limit while
+    // reading.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
     let [min_create_revision, max_create_revision] = revision_bounds(matches, "create", "Create")?;
     let [min_mod_revision, max_mod_revision] = revision_bounds(matches, "mod", "Mod")?;
@@ -141,7 +142,7 @@ pub fn range_request(matches: &Matches) -> Result<RangeRequest, ExitError> {
     })
 }
 
-/// The revisions between which keys are wanted; 0 for any.
+/// Reads `--min-NAME-rev` and `--max-NAME-rev`. Zero means unbounded.
 fn revision_bounds(matches: &Matches, name: &str, label: &str) -> Result<[i64; 2], ExitError> {
     let [min, max] = ["min", "max"].map(|end| matches.int(&format!("{end}-{name}-rev")));
     if max > 0 && min > max {
@@ -151,7 +152,7 @@ fn revision_bounds(matches: &Matches, name: &str, label: &str) -> Result<[i64; 2
     Ok([min.max(0), max.max(0)])
 }
 
-/// Whether one member may answer alone.
+/// Returns true if `--consistency` selects a serializable read, which needs no quorum.
 pub fn is_serializable(matches: &Matches) -> Result<bool, ExitError> {
     match matches.text("consistency") {
         "s" => Ok(true),
@@ -163,7 +164,7 @@ pub fn is_serializable(matches: &Matches) -> Result<bool, ExitError> {
     }
 }
 
-/// Refuses two switches at once.
+/// Fails if both of two mutually exclusive flags are set.
 pub fn check_exclusive(matches: &Matches, [first, second]: [&str; 2]) -> Result<(), ExitError> {
     match matches.is_on(first) && matches.is_on(second) {
         true => {
@@ -173,7 +174,8 @@ pub fn check_exclusive(matches: &Matches, [first, second]: [&str; 2]) -> Result<
     }
 }
 
-/// First key and end of the range that arguments and flags mean; an empty end for one key.
+/// Returns the key and range end selected by the arguments, `--prefix` and `--from-key`. The range
+/// end is empty for a single key.
 pub fn key_range(matches: &Matches) -> Result<(Bytes, Bytes), ExitError> {
     let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
     let key = matches.args[0].clone();

@@ -1,5 +1,7 @@
-//! Messages as JSON the way Go's `encoding/json` writes etcd's generated types: fields under their names in the
-//! `.proto`, in their order, without those that are zero; numbers as numbers, bytes in base 64.
+//! Encodes protobuf messages as JSON the way Go's `encoding/json` encodes etcd's generated types.
+//!
+//! Fields keep their `.proto` names and order, and zero values are omitted. Integers are JSON
+//! numbers and bytes are base64.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -12,7 +14,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, Value};
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(kelson::proto::DESCRIPTORS).expect("prost generates valid descriptors"));
 
-/// A message of the type `name`, such as `etcdserverpb.PutResponse`.
+/// Encodes a message. `name` is its full type name, such as `etcdserverpb.PutResponse`.
 pub fn message(name: &str, message: &impl Message) -> String {
     let descriptor = POOL.get_message_by_name(name).expect("every response type has a descriptor");
     let message = DynamicMessage::decode(descriptor, &message.encode_to_vec()[..]);
@@ -26,7 +28,7 @@ fn write_message(text: &mut String, message: &DynamicMessage) {
     let mut fields: Vec<_> = message.fields().collect();
     fields.sort_by_key(|(field, _)| field.number());
     for (field, value) in fields {
-        // A message that is there is written even if it is empty; a number that is zero is not there.
+        // `fields()` skips zero scalars but yields present, empty messages, like Go's `omitempty`.
         if !text.ends_with('{') {
             text.push(',');
         }
@@ -61,7 +63,7 @@ fn write_value(text: &mut String, value: &Value) {
     written.expect("writing to a String cannot fail");
 }
 
-/// A text in quotation marks. Go also escapes what would end a script in a web page.
+/// Encodes a JSON string. Like Go, also escapes the characters that are unsafe in an HTML script.
 pub fn string(text: &str) -> String {
     let mut quoted = serde_json::Value::from(text).to_string();
     for (plain, escaped) in [('<', "\\u003c"), ('>', "\\u003e"), ('&', "\\u0026")] {
@@ -70,13 +72,13 @@ pub fn string(text: &str) -> String {
     quoted.replace('\u{2028}', "\\u2028").replace('\u{2029}', "\\u2029").replace('\x7f', "\\u007f")
 }
 
-/// An object of names and values that are JSON already.
+/// Builds an object from names and already encoded values.
 pub fn object(fields: &[(&str, String)]) -> String {
     let fields: Vec<_> = fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))
 }
 
-/// A list of values that are JSON already.
+/// Builds an array from already encoded values.
 pub fn list(values: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", values.into_iter().collect::<Vec<_>>().join(","))
 }

@@ -1,4 +1,4 @@
-//! `put`, `del` and `compaction`.
+//! `etcdctl put`, `del` and `compaction`. `txn` reuses the request builders and formatters.
 
 use std::io::{Read, stdin};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::print::{Output, Printer};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, number, print, switch, text};
 
-/// How long whoever deletes a range can think better of it.
+/// Delay before a range delete without `--range`, during which the user can cancel.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
-/// `put`.
+/// The `put` command.
 pub const PUT: Command = Command {
     name: "put",
     usage: "[options] <key> <value> (<value> can also be given from stdin)",
@@ -52,7 +52,7 @@ will store the content of the file to <key>.
     ..Command::EMPTY
 };
 
-/// `del`.
+/// The `del` command.
 pub const DEL: Command = Command {
     name: "del",
     usage: "[options] <key> [range_end]",
@@ -68,7 +68,7 @@ pub const DEL: Command = Command {
     ..Command::EMPTY
 };
 
-/// `compaction`.
+/// The `compaction` command.
 pub const COMPACTION: Command = Command {
     name: "compaction",
     usage: "[options] <revision>",
@@ -87,19 +87,20 @@ async fn put(matches: Matches) -> Result<(), ExitError> {
     printer.print("PutResponse", &response, |text| put_simple(&printer, text, &response), Some(&fields))
 }
 
-/// For people.
+/// Appends a put response in the `simple` format.
 pub fn put_simple(printer: &Printer, text: &mut Output, response: &PutResponse) {
     text.line("OK");
     response.prev_kv.iter().for_each(|prev| printer.write_kv(text, prev));
 }
 
-/// For programs.
+/// Appends a put response in the `fields` format.
 pub fn put_fields(printer: &Printer, text: &mut Output, response: &PutResponse) {
     printer.write_header(text, response.header.as_ref());
     response.prev_kv.iter().for_each(|prev| printer.write_kv_fields(text, "Prev", prev));
 }
 
-/// What the arguments ask for, with the value from `input` if they have none; also a line of a transaction.
+/// Builds the request from the arguments of `put`. Reads the value from `input` if the arguments
+/// omit it.
 pub fn put_request(matches: &Matches, mut input: impl Read) -> Result<PutRequest, ExitError> {
     let usage_error = || ExitError::args("put command needs 1 argument and input from stdin or 2 arguments");
     let key = matches.args.first().ok_or_else(usage_error)?.clone();
@@ -133,20 +134,21 @@ async fn del(matches: Matches) -> Result<(), ExitError> {
     printer.print("DeleteRangeResponse", &response, |text| delete_simple(&printer, text, &response), Some(&fields))
 }
 
-/// For people.
+/// Appends a delete response in the `simple` format.
 pub fn delete_simple(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
     text.line(response.deleted.to_string());
     response.prev_kvs.iter().for_each(|prev| printer.write_kv(text, prev));
 }
 
-/// For programs.
+/// Appends a delete response in the `fields` format.
 pub fn delete_fields(printer: &Printer, text: &mut Output, response: &DeleteRangeResponse) {
     printer.write_header(text, response.header.as_ref());
     text.field("Deleted", response.deleted);
     response.prev_kvs.iter().for_each(|prev| printer.write_kv_fields(text, "Prev", prev));
 }
 
-/// What the arguments ask for; also a line of a transaction.
+/// Builds the request from the arguments of `del`. Warns and pauses if a range end is given without
+/// `--range`.
 pub async fn delete_request(matches: &Matches) -> Result<DeleteRangeRequest, ExitError> {
     if !(1..=2).contains(&matches.args.len()) {
         return Err(ExitError::args("del command needs one argument as key and an optional argument as range_end"));

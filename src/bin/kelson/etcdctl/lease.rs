@@ -1,4 +1,4 @@
-//! `lease …`.
+//! `etcdctl lease`, and the keep-alive loop that `lock` and `elect` also use.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, switch};
 use crate::client::session::Session;
 
-/// `lease`.
+/// The `lease` command.
 pub const LEASE: Command = Command {
     name: "lease",
     short: "Lease related commands. Use `etcdctl lease --help` to see subcommands",
@@ -67,7 +67,7 @@ pub const LEASE: Command = Command {
     ..Command::EMPTY
 };
 
-/// A lease is renewed after this part of its time, and not more often than this.
+/// A lease is renewed this many times per TTL, but at most once per `RENEWAL_INTERVAL_MIN`.
 const RENEWALS_PER_TTL: u32 = 3;
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
@@ -182,7 +182,8 @@ async fn keep_alive(matches: Matches) -> Result<(), ExitError> {
     if printer.format == Format::Simple { print(format!("lease {id:016x} expired or revoked.\n")) } else { Ok(()) }
 }
 
-/// Renews a lease until there is none any more, and tells of each time. It `lasts` for so long before it is first renewed.
+/// Renews a lease until it expires or is revoked, calling `on_renewal` each time. `initial_ttl` is
+/// the lease's assumed lifetime before the first renewal.
 pub async fn keep_alive_loop(
     client: &Client,
     id: i64,
@@ -192,13 +193,14 @@ pub async fn keep_alive_loop(
     let clock = Clock::system();
     let mut deadline = clock.now() + initial_ttl;
     loop {
-        // Several may be asked, one after the other, and its time begins anew when one of them is.
+        // Take the time per attempt: the TTL restarts with the attempt that succeeds.
         let renewed = client.call_unbounded(async |session| {
             let sent_at = clock.now();
             renew(session, id).await.map(|response| response.map(|response| (sent_at, response)))
         });
         match tokio::time::timeout(deadline.saturating_sub(clock.now()), renewed).await {
-            // Nobody has renewed it for its whole time: what hung on it may be somebody else's.
+            // A full TTL passed without a renewal, so another client may now hold this lease's
+            // locks.
             Err(_) => {
                 if let Some(reason) = client.last_error() {
                     print_stderr(&format!("Warning: {reason}"));
@@ -216,16 +218,16 @@ pub async fn keep_alive_loop(
     }
 }
 
-/// What members say of a lease that has ended.
+/// The server's error for an expired or revoked lease.
 pub const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
-/// How long a lease with so many seconds can wait.
+/// Returns the delay between renewals for a TTL in seconds.
 fn renewal_interval(ttl: i64) -> Duration {
     let ttl = Duration::from_secs(ttl.max(0).unsigned_abs());
     (ttl / RENEWALS_PER_TTL).max(RENEWAL_INTERVAL_MIN)
 }
 
-/// Gives a lease its whole time again.
+/// Sends one keep-alive request, which restarts the lease's TTL.
 async fn renew(session: Session, id: i64) -> Result<tonic::Response<LeaseKeepAliveResponse>, Status> {
     let requests = tokio_stream::once(LeaseKeepAliveRequest { id });
     let mut responses = session.lease().lease_keep_alive(session.request(requests)).await?.into_inner();
@@ -248,8 +250,9 @@ fn print_renewal(printer: &Printer, response: &LeaseKeepAliveResponse) -> Result
     })
 }
 
-/// Go's client has types of its own for leases: in JSON what is in the header stands beside what they have, and as
-/// protobuf there is nothing but the header.
+/// Prints a lease response. The Go client has its own types for these, which embed the header. Its
+/// JSON therefore has the header's fields at the top level, and its protobuf output is only the
+/// header.
 fn print_response(
     printer: &Printer,
     header: Option<ResponseHeader>,

@@ -1,4 +1,4 @@
-//! `alarm`, `defrag`, `move-leader`, `downgrade` and `snapshot`: what operators ask of members.
+//! etcdctl's maintenance commands: `alarm`, `defrag`, `move-leader`, `downgrade` and `snapshot`.
 
 use kelson::config::go_parse::go_duration;
 use kelson::internal::base::clock::Clock;
@@ -15,7 +15,7 @@ use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr
 use crate::client::session::{ConnectOptions, Session, Source};
 use crate::cmd::snapshot;
 
-/// `alarm`.
+/// The `alarm` command.
 pub const ALARM: Command = Command {
     name: "alarm",
     short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
@@ -41,7 +41,7 @@ pub const ALARM: Command = Command {
     ..Command::EMPTY
 };
 
-/// `defrag`.
+/// The `defrag` command.
 pub const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd members with given endpoints",
@@ -51,7 +51,7 @@ pub const DEFRAG: Command = Command {
     ..Command::EMPTY
 };
 
-/// `move-leader`.
+/// The `move-leader` command.
 pub const MOVE_LEADER: Command = Command {
     name: "move-leader",
     usage: "<transferee-member-id>",
@@ -61,7 +61,7 @@ pub const MOVE_LEADER: Command = Command {
     ..Command::EMPTY
 };
 
-/// `downgrade`.
+/// The `downgrade` command.
 pub const DOWNGRADE: Command = Command {
     name: "downgrade",
     usage: "<TARGET_VERSION>",
@@ -111,7 +111,7 @@ const SNAPSHOT_EXAMPLES: &str = "  # Save snapshot to a given file
   # Save snapshot with desirable time format
   etcdctl snapshot save /mnt/backup/etcd/backup_$(date +%Y%m%d_%H%M%S).db";
 
-/// `snapshot`.
+/// The `snapshot` command.
 pub const SNAPSHOT: Command = Command {
     name: "snapshot",
     short: "Manages etcd node snapshots",
@@ -139,7 +139,7 @@ async fn alarms(matches: Matches, name: &str, disarm: bool) -> Result<(), ExitEr
     };
     let mut response = rpc(AlarmAction::Get, AlarmMember::default()).await?;
     if disarm {
-        // Of several answers none has the header.
+        // The merged response has no header.
         for alarm in std::mem::take(&mut response).alarms {
             response.alarms.extend(rpc(AlarmAction::Deactivate, alarm).await?.alarms);
         }

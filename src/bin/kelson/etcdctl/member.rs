@@ -1,4 +1,4 @@
-//! `member …`.
+//! `etcdctl member`: lists and changes the cluster's membership.
 
 use kelson::config::Url;
 use kelson::proto::etcdserverpb::{
@@ -14,7 +14,7 @@ use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, number, print, switch, text};
 use crate::table::table;
 
-/// `member`.
+/// The `member` command.
 pub const MEMBER: Command = Command {
     name: "member",
     short: "Membership related commands. Use `etcdctl member --help` to see subcommands",
@@ -206,12 +206,12 @@ fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-/// The members after a change.
+/// The parts that all membership responses share, for printing.
 struct MembershipOutput<'a> {
-    /// The answer's type.
+    /// The response's protobuf type name.
     name: &'a str,
     header: Option<ResponseHeader>,
-    /// The new one.
+    /// The added member, for `member add`.
     member: Option<&'a Member>,
     members: &'a [Member],
 }
@@ -233,7 +233,7 @@ impl MembershipOutput<'_> {
         printer.print(self.name, response, simple, None)
     }
 
-    /// JSON with ids as they are written elsewhere.
+    /// Encodes the response as JSON with hexadecimal IDs, for `--hex`.
     fn to_hex_json(&self) -> String {
         let header = self.header.unwrap_or_default();
         let id = |id: u64| format!("\"{id:x}\"");
@@ -259,7 +259,8 @@ impl MembershipOutput<'_> {
 fn peer_urls(matches: &Matches) -> Result<Vec<String>, ExitError> {
     match matches.text("peer-urls") {
         "" => Err(ExitError::args("member peer urls not provided")),
-        // The members would take anything, and etcd's end when they apply it.
+        // Validate on the client: the server accepts any URL, and etcd crashes when it applies an
+        // invalid one.
         urls => urls.split(',').map(|url| validate_peer_url(url).map_err(ExitError::error)).collect(),
     }
 }

@@ -1,5 +1,6 @@
-//! `make-mirror`: another cluster gets the keys that this one has, and then whatever becomes of them. Revisions,
-//! versions and leases stay behind; `kelson migrate` is for whoever needs these.
+//! `etcdctl make-mirror`: copies keys to another cluster and then replicates their changes.
+//!
+//! Revisions, versions and leases are not preserved; `kelson migrate` preserves them.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use super::resumable_watch::ResumableWatch;
 use super::watch::cancel_message;
 use crate::args::{Command, ExitError, Matches, int, print, switch, text, uint};
 
-/// `make-mirror`.
+/// The `make-mirror` command.
 pub const MAKE_MIRROR: Command = Command {
     name: "make-mirror",
     usage: "[options] <destination>",
@@ -56,7 +57,7 @@ pub const MAKE_MIRROR: Command = Command {
     ..Command::EMPTY
 };
 
-/// What the destination is met with, by the names that the source has for it.
+/// Maps each global connection flag to its counterpart for the destination.
 const DESTINATION_FLAGS: [(&str, &str); 6] = [
     ("cert", "dest-cert"),
     ("key", "dest-key"),
@@ -66,20 +67,19 @@ const DESTINATION_FLAGS: [(&str, &str); 6] = [
     ("password", "dest-password"),
 ];
 const TIMEOUT_FLAGS: [&str; 3] = ["dial-timeout", "keepalive-time", "keepalive-timeout"];
-/// How often it is told how many keys were written.
+/// Interval at which the number of written keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// Keys that are read at once.
+/// Page size of the initial copy.
 const PAGE_KEYS_MAX: i64 = 1000;
-/// Bytes after which keys that are there from the beginning go into another transaction: less than a member takes at
-/// once.
+/// Size limit of a transaction in the initial copy. It is below a member's default request limit.
 const TXN_BYTES_MAX: usize = 1 << 20;
 
-/// Two clusters, and what goes from one to the other.
+/// Replicates one key prefix from a source cluster to a destination.
 struct Mirror {
     from: Client,
     to: Client,
     prefix: Bytes,
-    /// Stands there in the prefix's place.
+    /// Replaces `prefix` in the destination's keys.
     destination_prefix: Bytes,
     operations_max: usize,
     written: Cell<u64>,
@@ -103,7 +103,7 @@ async fn make_mirror(matches: Matches) -> Result<(), ExitError> {
     let settings = Settings::new(&matches).await?;
     let mut to = Client::new(&destination, Arc::new(access), &settings.matches).await?;
     let mut from = settings.client(&settings.endpoints).await?;
-    // It runs for ever, and so waits for either cluster for as long as that takes.
+    // The mirror runs indefinitely, so it waits out outages of either cluster.
     (to.ignores_timeout, from.ignores_timeout) = (true, true);
     let mirror = Mirror {
         to,
@@ -128,7 +128,8 @@ async fn make_mirror(matches: Matches) -> Result<(), ExitError> {
 }
 
 impl Mirror {
-    /// Copies what is there, if no revision is given, and then follows until something fails.
+    /// Copies the existing keys unless a start `revision` is given, then replicates changes until
+    /// an error occurs.
     async fn run(&self, revision: i64) -> Result<(), ExitError> {
         let start_revision = if revision > 1 { revision } else { self.copy_existing().await? + 1 };
         let (key, range_end) = self.range();
@@ -152,7 +153,7 @@ impl Mirror {
         if self.prefix.is_empty() { (UNBOUNDED, UNBOUNDED) } else { (self.prefix.clone(), prefix_end(&self.prefix)) }
     }
 
-    /// Returns the revision of which everything is there.
+    /// Copies all existing keys at one revision, and returns that revision.
     async fn copy_existing(&self) -> Result<i64, ExitError> {
         let (mut key, range_end) = self.range();
         let mut revision = 0;

@@ -1,8 +1,8 @@
-//! `etcdctl`: this program under that name, and `kelson ctl`. Every command speaks to a running cluster, kelson's or
-//! etcd's, through its API; what it prints and how it ends is what etcd's own program prints, and how that ends.
+//! An `etcdctl` replacement, run as `kelson ctl` or when the binary is named `etcdctl`. It talks to
+//! a running kelson or etcd cluster, and its output and exit codes match the original's.
 //!
-//! Here are the tree of commands and the flags of all of them. Each file below has commands: their flags, what they
-//! ask, and the forms of the answer that are theirs alone.
+//! This module defines the command tree and the global flags. Each command's flags, requests and
+//! output formatting live in a submodule.
 
 mod auth;
 mod check;
@@ -32,14 +32,14 @@ use std::process::ExitCode;
 
 use crate::args::{self, Command, ExitError, Flag, Matches, complete, duration, help, int, list, switch, text};
 
-/// The headings of the list of commands.
+/// Group headings in the command list.
 const GROUP_KV: &str = "Key-value commands";
 const GROUP_MAINTENANCE: &str = "Cluster maintenance commands";
 const GROUP_CONCURRENCY: &str = "Concurrency commands";
 const GROUP_AUTH: &str = "Authentication commands";
 const GROUP_UTILITY: &str = "Utility commands";
 
-/// The version of etcd whose program this one stands for.
+/// The etcd release whose tools are emulated.
 const VERSION: &str = "3.7.3";
 
 const ROOT: Command = Command {
@@ -149,7 +149,7 @@ PowerShell:
   # and source this file from your PowerShell profile.
 "#;
 
-/// Flags of every command.
+/// Global flags, inherited by every command.
 pub const FLAGS: &[Flag] = &[
     list("endpoints", "127.0.0.1:2379", "gRPC endpoints").hidden(),
     switch("debug", "enable client-side debug logging").hidden(),
@@ -194,17 +194,17 @@ pub const FLAGS: &[Flag] = &[
     text("discovery-srv-name", "", "service name to query when using DNS discovery").hidden(),
 ];
 
-/// Whether the tool has this command.
+/// Returns true if `name` is a top-level etcdctl command.
 pub fn has_command(name: &str) -> bool {
     ROOT.commands.iter().any(|command| command.name == name)
 }
 
-/// Runs the command that the arguments name.
+/// Runs etcdctl with `args`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     args::run(&ROOT, args)
 }
 
-/// Prints which version of etcd's tool this one stands for.
+/// Prints the `version` output of the emulated `tool`.
 pub fn print_version(tool: &str) -> Result<(), ExitError> {
     let api = VERSION.rsplit_once('.').map_or(VERSION, |(api, _)| api);
     args::print(format!("{tool} version: {VERSION}\nAPI version: {api}\n"))

@@ -1,4 +1,5 @@
-//! Answers in the formats of `--write-out`. What several commands show is here; the rest stands beside each command.
+//! The output formats of `--write-out`. Shared formatting lives here; the rest is in each command's
+//! module.
 
 use std::fmt::Display;
 
@@ -10,56 +11,56 @@ use super::json;
 use crate::args::quote::quote;
 use crate::args::{ExitError, Matches, exit, print};
 
-/// The formats.
+/// A value of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Simple,
-    /// A name and a value a line.
+    /// One name and value per line.
     Fields,
-    /// One object a line.
+    /// One JSON object per line.
     Json,
-    /// The answer as it came.
+    /// The protobuf encoding of the response.
     Protobuf,
-    /// In frames.
+    /// A table with borders.
     Table,
 }
 
-/// How answers are to be shown.
+/// Prints responses according to the output flags.
 #[derive(Clone, Copy)]
 pub struct Printer {
-    /// In this format.
+    /// The selected output format.
     pub format: Format,
-    /// Bytes and ids in hexadecimal.
+    /// True to print bytes and IDs in hexadecimal.
     pub hex: bool,
-    /// Of keys only what they hold.
+    /// True to print values without their keys.
     pub value_only: bool,
 }
 
-/// What is shown; keys and values may be any bytes.
+/// An output buffer. It holds bytes because keys and values need not be UTF-8.
 #[derive(Default)]
 pub struct Output(pub Vec<u8>);
 
 impl Output {
-    /// Adds some.
+    /// Appends bytes.
     pub fn push(&mut self, text: impl AsRef<[u8]>) {
         self.0.extend_from_slice(text.as_ref());
     }
 
-    /// Adds a line.
+    /// Appends a line.
     pub fn line(&mut self, text: impl AsRef<[u8]>) {
         self.push(text);
         self.0.push(b'\n');
     }
 
-    /// Adds a name and its value, for [`Format::Fields`].
+    /// Appends a name and value in [`Format::Fields`].
     pub fn field(&mut self, name: &str, value: impl Display) {
         self.line(format!("\"{name}\" : {value}"));
     }
 }
 
 impl Printer {
-    /// As the flags ask.
+    /// Creates a printer from `--write-out` and `--hex`.
     pub fn new(matches: &Matches) -> Result<Self, ExitError> {
         let format = match matches.text("write-out") {
             "simple" => Format::Simple,
@@ -72,7 +73,7 @@ impl Printer {
         Ok(Self { format, hex: matches.is_on("hex"), value_only: false })
     }
 
-    /// When there is no such form of an answer.
+    /// Returns the error for a command that does not support the selected format.
     pub fn unsupported(&self) -> ExitError {
         let name = match self.format {
             Format::Simple => "simple",
@@ -84,8 +85,8 @@ impl Printer {
         ExitError::new(exit::FEATURE, format!("{name} not supported as output format"))
     }
 
-    /// Prints an answer of the type `name`, of the package `etcdserverpb`. `simple` and `fields` are its forms that
-    /// only it has.
+    /// Prints a response whose type in `etcdserverpb` is `name`. The callbacks render the two
+    /// formats that are specific to each type.
     pub fn print<M: Message>(
         &self,
         name: &str,
@@ -104,7 +105,7 @@ impl Printer {
         print(text.0)
     }
 
-    /// Prints an answer that says nothing but that something was done.
+    /// Prints a response that only acknowledges a request. The `simple` format shows `message`.
     pub fn print_ack<M: Message>(
         &self,
         name: &str,
@@ -115,17 +116,17 @@ impl Printer {
         self.print(name, response, |text| text.line(message), Some(&|text| self.write_header(text, header.as_ref())))
     }
 
-    /// An id of a member or a cluster.
+    /// Formats a member or cluster ID.
     pub fn format_id(&self, id: u64) -> String {
         if self.hex { format!("{id:x}") } else { id.to_string() }
     }
 
-    /// An id of a lease.
+    /// Formats a lease ID.
     pub fn format_lease_id(&self, id: i64) -> String {
         if self.hex { format!("{id:016x}") } else { id.to_string() }
     }
 
-    /// The header among the fields.
+    /// Appends a response header in the `fields` format.
     pub fn write_header(&self, text: &mut Output, header: Option<&ResponseHeader>) {
         let ResponseHeader { cluster_id, member_id, revision, raft_term } = header.copied().unwrap_or_default();
         text.field("ClusterID", self.format_id(cluster_id));
@@ -136,7 +137,7 @@ impl Printer {
         text.field("RaftTerm", raft_term);
     }
 
-    /// A key among the fields; `before` stands before each name.
+    /// Appends a key-value pair in the `fields` format, with `prefix` before each field name.
     pub fn write_kv_fields(&self, text: &mut Output, prefix: &str, key: &Record) {
         let mut field = |name: &str, value: String| text.field(&format!("{prefix}{name}"), value);
         field("Key", quote(key.key()));
@@ -147,7 +148,7 @@ impl Printer {
         field("Lease", self.format_lease_id(key.lease()));
     }
 
-    /// A key and what it holds, a line each.
+    /// Appends a key and its value, one per line.
     pub fn write_kv(&self, text: &mut Output, key: &Record) {
         let encode = |bytes: &[u8]| match self.hex {
             true => bytes.iter().flat_map(|byte| format!("\\x{byte:02x}").into_bytes()).collect(),

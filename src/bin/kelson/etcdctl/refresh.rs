@@ -1,5 +1,6 @@
-//! `--watch`: a table that is drawn anew every few seconds, in which stands out what has changed. etcdctl has no such flag, so that nothing
-//! here needs to look like anything of its.
+//! The `--watch` flag: redraws a command's table periodically and highlights changed cells.
+//!
+//! This is a kelson extension, so its output does not need to match etcdctl's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
@@ -17,31 +18,32 @@ use crate::args::{ExitError, Flag, Matches, exit, interval, print};
 use crate::table::{heading, highlighted_table, table};
 use crate::terminal::{self, Screen};
 
-/// The flag. Help has what etcdctl's has.
+/// The `--watch` flag. It is hidden so that the help text matches etcdctl's.
 pub const WATCH: Flag = interval("watch", "2", "redraw the table at this interval, in seconds").hidden();
 
-/// Nobody can read faster.
+/// Lower bound on the refresh interval. Faster updates would be unreadable.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Enough for a list of URLs or an error.
+/// Maximum cell size, enough for a list of URLs or an error.
 const CELL_BYTES_MAX: usize = 512;
 
-/// What there is to see at one time.
+/// The result of one poll.
 pub struct Report {
     titles: &'static [&'static str],
-    /// Each is known by its first value.
+    /// The first cell identifies a row across polls.
     rows: Vec<Vec<String>>,
-    /// Who has none, and why, a line each.
+    /// One line for each endpoint that failed and so has no row.
     errors: Vec<String>,
 }
 
 impl Report {
-    /// A table.
+    /// Creates a report, escaping and truncating each cell.
     pub fn new(titles: &'static [&'static str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
         let rows = rows.into_iter().map(|row| row.iter().map(|value| printable(value)).collect()).collect();
         Self { titles, rows, errors: Vec::new() }
     }
 
-    /// Its text for a terminal, where it lies on its side if it is too wide; `before` is what was there to see last.
+    /// Renders the table for a terminal, highlighting changes since `previous`. A table wider than
+    /// `columns` is transposed if that makes it narrower.
     fn render(&self, previous: Option<&Self>, columns: usize) -> String {
         let changes = previous.map(|previous| changed_cells(&self.rows, &previous.rows));
         let is_highlighted = |row: usize, column: usize| changes.as_ref().is_some_and(|changes| changes[row][column]);
@@ -62,12 +64,12 @@ impl Report {
     }
 }
 
-/// What is otherwise than it was, by row and column.
+/// Returns, by row and column, true for each cell that differs from `previous`.
 fn changed_cells(current: &[Vec<String>], previous: &[Vec<String>]) -> Vec<Vec<bool>> {
     let known: BTreeSet<_> = previous.iter().collect();
     let by_name: BTreeMap<_, _> = previous.iter().map(|row| (&row[0], row)).collect();
     let changed = |row: &Vec<String>| match by_name.get(&row[0]) {
-        // Several may have the same name.
+        // Several rows can share a first cell, so look for an identical row first.
         _ if known.contains(row) => vec![false; row.len()],
         Some(earlier) => row.iter().zip(*earlier).map(|(current, previous)| current != previous).collect(),
         None => vec![true; row.len()],
@@ -82,8 +84,10 @@ fn printable(text: &str) -> String {
     text
 }
 
-/// Runs `once`; or with the flag shows what `look` finds, again and again: on a terminal in one place until somebody types `q` or Control-C,
-/// elsewhere one below the other. A cluster that does not answer is asked again.
+/// Calls `run_once`, or with `--watch` displays the result of `poll` repeatedly.
+///
+/// On a terminal the table is redrawn in place until the user presses `q` or Ctrl-C. Otherwise
+/// tables are printed one after another. A failed poll does not stop the loop.
 pub async fn run(
     matches: Matches,
     run_once: impl AsyncFnOnce(Matches) -> Result<(), ExitError>,
@@ -106,7 +110,7 @@ pub async fn run(
     }
 }
 
-/// Ends only when nobody takes what is shown.
+/// Polls and prints until writing the output fails.
 async fn refresh_loop(
     settings: &Settings,
     period: Duration,
@@ -131,7 +135,7 @@ async fn refresh_loop(
     }
 }
 
-/// Asks all endpoints at the same time; each that answers has a row.
+/// Queries all endpoints concurrently and builds one row per response.
 pub async fn query_each<T>(
     settings: &Settings,
     titles: &'static [&'static str],
@@ -153,7 +157,8 @@ pub async fn query_each<T>(
     Ok(Report { errors, ..Report::new(titles, rows) })
 }
 
-/// Asks one of the endpoints. What became of the connections is told with the error, for the client itself is quiet.
+/// Queries one of `endpoints`. A timeout is reported as its underlying connection error, because
+/// the client's own warnings are suppressed.
 pub async fn query<T>(
     settings: &Settings,
     endpoints: &[String],
@@ -177,7 +182,7 @@ mod tests {
         Report::new(&["endpoint", "raft_term", "errors"], rows.iter().map(|row| row.map(str::to_owned).to_vec()))
     }
 
-    /// What stands out on a terminal.
+    /// Returns the highlighted cells of a rendered table.
     fn highlighted_values(text: &str) -> Vec<&str> {
         let marks = text.split("\x1b[7m").skip(1);
         marks.map(|mark| mark.split("\x1b[0m").next().unwrap().trim()).collect()

@@ -1,4 +1,4 @@
-//! The requests of the API that several commands make.
+//! gRPC service clients and the requests that several etcdctl commands share.
 
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use kelson::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -19,44 +19,44 @@ use super::client::{Client, Error};
 use crate::client::session::Session;
 
 impl Session {
-    /// Keys.
+    /// Returns a KV client with no response size limit.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Changes.
+    /// Returns a Watch client with no response size limit.
     pub fn watch(&self) -> WatchClient<Channel> {
         WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Leases.
+    /// Returns a Lease client with no response size limit.
     pub fn lease(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Members.
+    /// Returns a Cluster client.
     pub fn cluster(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel.clone())
     }
 
-    /// What one member does for itself.
+    /// Returns a Maintenance client.
     pub fn maintenance(&self) -> MaintenanceClient<Channel> {
         MaintenanceClient::new(self.channel.clone())
     }
 
-    /// Users and roles.
+    /// Returns an Auth client.
     pub fn auth(&self) -> AuthClient<Channel> {
         AuthClient::new(self.channel.clone())
     }
 }
 
 impl Client {
-    /// For answers as large as the flags allow.
+    /// Returns a KV client that enforces `--max-recv-bytes`.
     fn kv(&self, session: &Session) -> KvClient<Channel> {
         session.kv().max_decoding_message_size(self.bytes_max[1])
     }
 
-    /// Refuses to send what is larger than the flags allow.
+    /// Rejects a request larger than `--max-request-bytes`.
     fn check_size(&self, request: &impl Message) -> Result<(), Error> {
         let (bytes, max) = (request.encoded_len(), self.bytes_max[0]);
         if bytes <= max {
@@ -82,7 +82,7 @@ impl Client {
         self.call_once(async |session| self.kv(&session).delete_range(session.request(request.clone())).await).await
     }
 
-    /// Does several things at once.
+    /// Executes a transaction.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         self.check_size(&request)?;
         self.call_once(async |session| self.kv(&session).txn(session.request(request.clone())).await).await
@@ -104,7 +104,7 @@ impl Client {
         .await
     }
 
-    /// What a member says of itself.
+    /// Returns the status of the connected member.
     pub async fn status(&self) -> Result<StatusResponse, Error> {
         self.call_idempotent(async |session| session.maintenance().status(session.request(StatusRequest {})).await)
             .await

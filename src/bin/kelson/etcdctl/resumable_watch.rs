@@ -1,5 +1,5 @@
-//! What happens to a range of keys, as it comes, for as long as somebody wants it: where a connection breaks, it goes
-//! on with the next member at the revision where it was.
+//! A watch that survives connection failures by resuming on the next member after the last revision
+//! seen. Used by `watch` and `make-mirror`.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use tonic::{Status, Streaming};
 
 use super::client::{Client, Error};
 
-/// Requests that wait to be sent on one stream: to begin, and for progress.
+/// Capacity of a stream's request queue, which holds the create request and progress requests.
 const REQUESTS_MAX: usize = 8;
 
-/// Of one range.
+/// A resumable watch on one key range.
 pub struct ResumableWatch {
-    /// What is asked for when a stream begins; the revision moves on with what has come.
+    /// The request that opens each stream. Its start revision advances with each response.
     create: WatchCreateRequest,
     stream: Option<Stream>,
 }
@@ -28,13 +28,13 @@ struct Stream {
 }
 
 impl ResumableWatch {
-    /// As the request says.
+    /// Creates the watch. The first call to [`Self::next`] opens the stream.
     pub fn new(create: WatchCreateRequest) -> Self {
         Self { create, stream: None }
     }
 
-    /// The next answer, but for the first, which only says that there will be more. One that was canceled is the last.
-    /// May be dropped and called again.
+    /// Returns the next response, skipping creation acknowledgments. A canceled response is the
+    /// last one. This method is cancel safe.
     pub async fn next(&mut self, client: &Client) -> Result<WatchResponse, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
@@ -60,11 +60,11 @@ impl ResumableWatch {
         }
     }
 
-    /// Where to go on after this answer.
+    /// Moves the resume revision past `response`.
     fn advance(&mut self, response: &WatchResponse) {
         let last_revision = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(last) => last.mod_revision(),
-            // From now on was asked for, or the member says how far it has looked.
+            // Either the watch started at the current revision, or this is a progress notification.
             None if self.create.start_revision == 0 || !response.created => {
                 response.header.map_or(0, |header| header.revision)
             }
@@ -73,7 +73,8 @@ impl ResumableWatch {
         self.create.start_revision = self.create.start_revision.max(last_revision + 1);
     }
 
-    /// Has the member say how far it is. Whoever was asked so often that he cannot take more will say it anyway.
+    /// Requests a progress notification. The request is dropped if the queue is full, because a
+    /// notification is then already pending.
     pub fn request_progress(&self) {
         if let Some(Stream { requests, .. }) = &self.stream {
             drop(requests.try_send(request(RequestUnion::ProgressRequest(WatchProgressRequest {}))));
@@ -98,17 +99,18 @@ fn request(union: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(union) }
 }
 
-/// Before another member is asked.
+/// Delay before trying the next member.
 const FAILOVER_DELAY: Duration = Duration::from_millis(100);
 
-/// Turns to the next member, if another one may do what this one does not. Somebody will answer one day.
+/// Reconnects to another member if `status` is transient, retrying indefinitely. Returns any other
+/// error.
 async fn fail_over(client: &Client, status: Status) -> Result<(), Error> {
     let error = Error::Refused(status);
     if !error.is_transient() {
         return Err(error);
     }
     loop {
-        // Who knows no leader says so at once.
+        // A member without a leader rejects the watch immediately, so avoid a busy loop.
         tokio::time::sleep(FAILOVER_DELAY).await;
         if client.reconnect().await.is_ok() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! `role …`.
+//! `etcdctl role`: manages roles and their key permissions.
 
 use bytes::Bytes;
 use kelson::client::prefix_end;
@@ -15,7 +15,7 @@ use super::print::{Output, Printer};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, switch};
 
-/// `role`.
+/// The `role` command.
 pub const ROLE: Command = Command {
     name: "role",
     short: "Role related commands. Use `etcdctl role --help` to see subcommands",
@@ -166,7 +166,7 @@ async fn revoke(matches: Matches) -> Result<(), ExitError> {
     printer.print_ack("AuthRoleRevokePermissionResponse", &response, response.header, message)
 }
 
-/// First key and end of what is granted or revoked.
+/// Returns the key and range end of the permission to grant or revoke.
 fn permission_range(matches: &Matches, range: &[Bytes]) -> Result<(Bytes, Bytes), ExitError> {
     let (prefix, from_key) = (matches.is_on("prefix"), matches.is_on("from-key"));
     let key = &range[0];
@@ -175,7 +175,7 @@ fn permission_range(matches: &Matches, range: &[Bytes]) -> Result<(Bytes, Bytes)
     }
     let unexpected = |flag: &str| Err(ExitError::args(format!("unexpected endkey argument with --{flag} flag")));
     match range.get(1) {
-        // No key is shorter than this one.
+        // An empty key stands for the smallest key, `\0`.
         _ if key.is_empty() => Ok((UNBOUNDED, if prefix || from_key { UNBOUNDED } else { Bytes::new() })),
         Some(_) if prefix => unexpected("prefix"),
         Some(_) if from_key => unexpected("from-key"),
@@ -186,7 +186,7 @@ fn permission_range(matches: &Matches, range: &[Bytes]) -> Result<(Bytes, Bytes)
     }
 }
 
-/// Prints what a role may do.
+/// Prints a role's permissions.
 pub fn print_role(printer: &Printer, role: &str, response: &AuthRoleGetResponse) -> Result<(), ExitError> {
     let simple = |text: &mut Output| {
         text.line(format!("Role {role}"));
@@ -203,7 +203,7 @@ pub fn print_role(printer: &Printer, role: &str, response: &AuthRoleGetResponse)
     let fields = |text: &mut Output| {
         printer.write_header(text, response.header.as_ref());
         for permission in &response.perm {
-            // Two spaces, as etcd has them here.
+            // etcdctl prints two spaces before this value.
             text.field("PermType", format!(" {}", permission.perm_type().as_str_name()));
             text.field("Key", quote(&permission.key));
             text.field("RangeEnd", quote(&permission.range_end));

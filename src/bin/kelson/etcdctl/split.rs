@@ -1,9 +1,9 @@
-//! The words of a line that is typed into `txn` and `watch -i`: separated by spaces, which quotation marks keep.
+//! Splits an input line of `txn` or `watch -i` into arguments at unquoted whitespace.
 
 use crate::args::quote::unquote;
 use crate::args::{ExitError, exit};
 
-/// Takes a line apart. A quotation mark within a word is a letter.
+/// Splits `line` into words and unquotes them. A quote inside a word is an ordinary character.
 pub fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -15,7 +15,7 @@ pub fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
             _ => Some(rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len())),
         };
         let Some(length) = length else {
-            // A mark that is never closed is passed over.
+            // Skip whitespace or an unterminated quote.
             rest = &rest[1..];
             continue;
         };
@@ -33,7 +33,8 @@ pub fn split_words(line: &[u8]) -> Result<Vec<Vec<u8>>, ExitError> {
     Ok(words)
 }
 
-/// How long the text is with both its marks.
+/// Returns the length of the leading double-quoted string, including both quotes, or `None` if it
+/// is unterminated.
 fn double_quoted_len(text: &[u8]) -> Option<usize> {
     let mut offset = 1;
     loop {

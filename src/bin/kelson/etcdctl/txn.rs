@@ -1,4 +1,5 @@
-//! `txn`: conditions and requests, a line each, from standard input.
+//! `etcdctl txn`: reads comparisons and requests from stdin, one per line, and runs them as a
+//! transaction.
 
 use std::ffi::OsString;
 use std::io::{BufRead, empty, stdin};
@@ -15,7 +16,7 @@ use super::{client, get, json, kv};
 use crate::args::quote::{quote, unquote};
 use crate::args::{Command, ExitError, Matches, exit, help, number, print, print_stderr, resolve, switch};
 
-/// `txn`.
+/// The `txn` command.
 pub const TXN: Command = Command {
     name: "txn",
     usage: "[options]",
@@ -49,7 +50,7 @@ Refer to https://github.com/etcd-io/etcd/blob/main/etcdctl/README.md#txn-options
     ..Command::EMPTY
 };
 
-/// What a line may ask for.
+/// The commands allowed in a request line.
 const REQUESTS: Command = Command { commands: &[&kv::PUT, &get::GET, &kv::DEL], ..Command::EMPTY };
 
 async fn txn(matches: Matches) -> Result<(), ExitError> {
@@ -75,7 +76,7 @@ async fn txn(matches: Matches) -> Result<(), ExitError> {
     printer.print("TxnResponse", &response, |text| txn_simple(&printer, text, &response), Some(&fields))
 }
 
-/// The next line; nothing if it is empty, which ends a list.
+/// Reads the next line. Returns `None` for the blank line that ends a section.
 fn next_line() -> Result<Option<Vec<u8>>, ExitError> {
     let mut line = Vec::new();
     stdin().lock().read_until(b'\n', &mut line).map_err(|error| ExitError::new(exit::INPUT, error))?;
@@ -115,7 +116,7 @@ async fn parse_request(line: &[u8]) -> Result<Request, ExitError> {
     }
 }
 
-/// One such as `mod("key") > "0"`.
+/// Parses a comparison such as `mod("key") > "0"`.
 fn parse_comparison(line: &[u8]) -> Result<Compare, ExitError> {
     let line_text = String::from_utf8_lossy(line);
     let malformed = |detail: String| ExitError::new(exit::INPUT, format!("malformed comparison: {line_text}{detail}"));
@@ -141,7 +142,7 @@ fn parse_comparison(line: &[u8]) -> Result<Compare, ExitError> {
         "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
-        // As leases are written everywhere else.
+        // Lease IDs are hexadecimal, as in all other commands.
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         other => return Err(malformed(format!(" (unknown target {other})"))),
     };
@@ -154,7 +155,8 @@ fn parse_comparison(line: &[u8]) -> Result<Compare, ExitError> {
     })
 }
 
-/// `"key") = "value"` as far as it can be read; without a value it is nothing.
+/// Splits `"key") = "value"` into key, operator and value. For malformed input the value is `None`,
+/// and the parts parsed so far are returned for the error message.
 fn split_comparison(text: &[u8]) -> (Vec<u8>, String, Option<Vec<u8>>) {
     let Some((key, rest)) = unquote(text.trim_ascii_start()) else { return Default::default() };
     let Some(rest) = rest.strip_prefix(b") ") else { return (key, String::new(), None) };
@@ -190,7 +192,8 @@ fn txn_fields(printer: &Printer, text: &mut Output, txn_response: &TxnResponse) 
     }
 }
 
-/// Each answer stands in an object of its own, as Go's types for `oneof` have it.
+/// Encodes the response as JSON. Each operation's result is wrapped in a `Response` object, like
+/// Go's `oneof` types.
 fn to_json(txn_response: &TxnResponse) -> String {
     let response = |response: &Response| {
         let (name, value) = match response {

@@ -1,4 +1,4 @@
-//! `user …`.
+//! `etcdctl user`: manages users, their passwords and their roles.
 
 use std::io::{self, stdin, stdout};
 
@@ -14,7 +14,7 @@ use super::role;
 use crate::args::{Command, ExitError, Matches, print, switch, text};
 use crate::client::session::prompt_for_password;
 
-/// `user`.
+/// The `user` command.
 pub const USER: Command = Command {
     name: "user",
     short: "User related commands. Use `etcdctl user --help` to see subcommands",
@@ -183,7 +183,7 @@ async fn revoke(matches: Matches) -> Result<(), ExitError> {
     printer.print_ack("AuthUserRevokeRoleResponse", &response, response.header, message)
 }
 
-/// Asks twice, or takes the first word of standard input.
+/// Prompts for a password twice. With `--interactive=false`, reads the first word of stdin instead.
 fn read_password(matches: &Matches, name: &str) -> Result<String, ExitError> {
     if !matches.is_on("interactive") {
         let mut line = String::new();

@@ -1,4 +1,5 @@
-//! `watch`, also of several ranges at once that are typed in, and with a command to run for each change.
+//! `etcdctl watch`: prints the events of a key range and optionally runs a command for each.
+//! Interactive mode watches several ranges at once.
 
 use std::ffi::OsString;
 use std::io::{BufRead, stdin};
@@ -23,7 +24,7 @@ use super::{exec, json};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, exit, int, print, print_stderr, switch};
 
-/// `watch`.
+/// The `watch` command.
 pub const WATCH: Command = Command {
     name: "watch",
     usage: "[options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
@@ -40,14 +41,14 @@ pub const WATCH: Command = Command {
     ..Command::EMPTY
 };
 
-/// Stands for a key, and for the end of a range, where none are given.
+/// Environment variables that supply the key and range end if the arguments omit them.
 const RANGE_VARIABLES: [&str; 2] = ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"];
 const BAD_ARG_COUNT: &str = "bad number of arguments";
 
 /// One range to watch.
 struct Watch {
     create: WatchCreateRequest,
-    /// To run for every change.
+    /// The command to run for each event; empty for none.
     command: Vec<Bytes>,
 }
 
@@ -68,7 +69,7 @@ async fn watch(matches: Matches) -> Result<(), ExitError> {
     Err(ExitError::new(exit::INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// Takes `watch …` and `progress` from standard input, a line each.
+/// Reads `watch` and `progress` commands from stdin, one per line.
 async fn interactive(matches: Matches, env_range: &[Bytes]) -> Result<(), ExitError> {
     let (client, printer) = client::open(&matches).await?;
     let mut watches = FuturesUnordered::new();
@@ -107,7 +108,8 @@ async fn interactive(matches: Matches, env_range: &[Bytes]) -> Result<(), ExitEr
                 }
             }
             Some(b"progress") => {
-                // Whoever has been asked already and did not answer yet need not be asked again; who ended cannot.
+                // A full channel already has a request pending. A closed one belongs to a finished
+                // watch.
                 progress.retain(|sender| !matches!(sender.try_send(()), Err(mpsc::error::TrySendError::Closed(()))));
             }
             Some(_) => print_stderr(&format!("Invalid command {line_text} (only support watch)")),
@@ -122,7 +124,7 @@ fn read_line() -> Result<Vec<u8>, String> {
 }
 
 impl Watch {
-    /// What the arguments ask for; behind a `--` is the command.
+    /// Parses the arguments of `watch`. Those after `--` form the command.
     fn new(matches: &Matches, env_range: &[Bytes]) -> Result<Self, String> {
         let (keys, command) = matches.args.split_at(matches.args_before_dashes.unwrap_or(matches.args.len()));
         if matches.args_before_dashes.is_some() && command.is_empty() {
@@ -153,7 +155,7 @@ impl Watch {
         Ok(Self { create, command: command.to_vec() })
     }
 
-    /// Prints what changes until the member ends it.
+    /// Prints events until the watch is canceled.
     async fn run(
         self,
         client: &Client,
@@ -204,12 +206,12 @@ impl Watch {
     }
 }
 
-/// Why a watch was canceled.
+/// Returns the error text that the Go client gives a canceled watch.
 pub fn cancel_message(response: &WatchResponse) -> String {
     match response.cancel_reason.as_str() {
         _ if response.compact_revision != 0 => "etcdserver: mvcc: required revision has been compacted".to_owned(),
         "" => "etcdserver: mvcc: required revision is a future revision".to_owned(),
-        // It never began, and all of the error is in there.
+        // The watch was rejected at creation, and the reason is the complete error text.
         reason if response.created => reason.to_owned(),
         reason => Error::Refused(Status::failed_precondition(reason)).to_string(),
     }
@@ -242,7 +244,7 @@ fn format_response(printer: &Printer, response: &WatchResponse) -> Result<Output
     Ok(text)
 }
 
-/// As Go writes its client's type, whose fields have no other names.
+/// Encodes the response like the Go client's `WatchResponse`, whose fields have no JSON tags.
 fn to_json(response: &WatchResponse) -> String {
     let header = response.header.unwrap_or_default();
     let events = response.events.iter().map(|event| json::message("mvccpb.Event", event));
@@ -257,7 +259,7 @@ fn to_json(response: &WatchResponse) -> String {
     ])
 }
 
-/// Runs the command for one change, which it finds in its environment.
+/// Runs `command` with the event in its `ETCD_WATCH_*` environment variables.
 async fn exec_for_event(command: &[Bytes], revision: i64, event: &Event) -> Result<(), ExitError> {
     let key = event.kv.clone().unwrap_or_default();
     let environment = [

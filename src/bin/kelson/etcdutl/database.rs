@@ -1,4 +1,5 @@
-//! `defrag` and `migrate`: the database of an etcd member that does not run. kelson's own directories need neither.
+//! `etcdutl defrag` and `migrate`: rewrite the database of a stopped etcd member. A kelson data
+//! directory needs neither.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use super::{go_error_text, require_exists};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, print_stderr, switch, text};
 
-/// `defrag`.
+/// The `defrag` command.
 pub const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd",
@@ -26,7 +27,7 @@ pub const DEFRAG: Command = Command {
     ..Command::EMPTY
 };
 
-/// `migrate`.
+/// The `migrate` command.
 pub const MIGRATE: Command = Command {
     name: "migrate",
     short: "Migrates schema of etcd data dir files to make them compatible with different etcd version",
@@ -44,11 +45,11 @@ pub const MIGRATE: Command = Command {
     ..Command::EMPTY
 };
 
-/// The first version whose databases say of which version they are.
+/// The first etcd release that records a storage version in its database.
 const FIRST_VERSIONED: (u32, u32) = (3, 6);
-/// The newest that is known here.
+/// The newest supported storage version.
 const LATEST_SUPPORTED: (u32, u32) = (3, 7);
-/// What scripts wait for in etcd's log.
+/// The etcd log message that scripts wait for.
 const DEFRAG_FINISHED: &str = "finished defragmenting directory";
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -72,7 +73,7 @@ fn is_kelson_dir(directory: &str) -> Result<bool, ExitError> {
     DataDir::has_member(&RealDisk, Path::new(directory)).map_err(ExitError::error)
 }
 
-/// A database, which no etcd opens meanwhile.
+/// An etcd database file, locked so that etcd cannot open it.
 struct LockedDatabase {
     path: PathBuf,
     _lock: File,
@@ -151,15 +152,17 @@ async fn migrate(matches: Matches) -> Result<(), ExitError> {
     etcd_snapshot::rewrite(&database.path, Some(&storage_version)).map_err(ExitError::error)
 }
 
-/// The first two numbers of a version.
+/// Parses the major and minor numbers of a version.
 fn parse_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.split('.').map(|number| number.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
 
-/// The oldest etcd that can read what the log holds behind the database; any, if nothing there is new.
+/// Returns the oldest etcd version that can read the WAL entries after index `after`, or `None` if
+/// any version can.
 fn min_version_for_wal(directory: &Path, after: u64) -> Result<Option<(u32, u32)>, ExitError> {
-    /// Of etcd's `InternalRaftRequest` all that is newer than 3.5: a request that only tests downgrades.
+    /// The only part of etcd's `InternalRaftRequest` that is newer than 3.5: a request for testing
+    /// downgrades.
     #[derive(Clone, PartialEq, Message)]
     struct Request {
         #[prost(message, optional, tag = "9900")]

@@ -1,6 +1,7 @@
-//! `etcdutl`: this program under that name, and `kelson utl`. It works on files and on the directories of members that
-//! do not run; what it prints and how it ends is what etcd's own program prints, and how that ends. Where `snapshot
-//! restore` makes a member's directory, it is one of kelson's.
+//! An `etcdutl` replacement, run as `kelson utl` or when the binary is named `etcdutl`.
+//!
+//! It works on snapshot files and the data directories of stopped members. Output and exit codes
+//! match the original's, but `snapshot restore` creates a kelson data directory.
 
 mod database;
 
@@ -64,7 +65,7 @@ const ROOT: Command = Command {
     ..Command::EMPTY
 };
 
-/// Flags of every command.
+/// Global flags, inherited by every command.
 const FLAGS: &[Flag] = &[
     duration("timeout", "10s", "time to wait to obtain a file lock on db file, 0 to block indefinitely"),
     text("write-out", "simple", "set the output format (fields, json, protobuf, simple, table)").short('w'),
@@ -129,7 +130,7 @@ const SNAPSHOT: Command = Command {
     ..Command::EMPTY
 };
 
-/// Runs the command that the arguments name.
+/// Runs etcdutl with `args`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     args::run(&ROOT, args)
 }
@@ -163,7 +164,7 @@ fn require_exists(file: &str) -> Result<(), ExitError> {
     }
 }
 
-/// What the system says, as Go writes it.
+/// Formats an OS error like Go: with a lowercase initial and without the error number.
 pub fn go_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -202,13 +203,14 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
     status::reject_stale_db(&file).map_err(ExitError::error)?;
     fs::metadata(&file).map_err(|error| ExitError::error(format!("open {file}: {}", go_error_text(&error))))?;
     let names = restore::FLAGS.iter().map(|flag| flag.name).filter(|name| {
-        // Without a cluster etcd's is that of a member `default`, so that any other name is refused.
+        // Always pass `--initial-cluster`. Its default lists only the member `default`, so any
+        // other `--name` is rejected, as in etcdutl.
         (matches.is_given(name) || *name == "initial-cluster") && *name != "write-out"
     });
     let mut restore_args = flags::Given::of(names.map(|name| (name, matches.text(name).to_owned())));
     restore_args.positional.push(file);
     match restore::run(&restore_args) {
-        // On standard output etcd says nothing.
+        // etcdutl prints nothing to stdout.
         Ok(restored) => {
             for (name, urls) in restore::config(&restore_args).map_err(ExitError::error)?.initial_cluster {
                 let urls: Vec<_> = urls.iter().map(ToString::to_string).collect();
@@ -224,8 +226,8 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// What etcd says of a snapshot that is not as its hash has it; `None` of any other. Only a restore that has failed reads it once
-/// more for that.
+/// Returns etcdutl's error text if the snapshot does not match its SHA-256 trailer. This reads the
+/// file again, so it is called only after a failed restore.
 fn hash_mismatch(file: &str) -> Option<String> {
     let [expected, actual] = SnapshotReader::open(Path::new(file)).and_then(|file| file.hashes()).ok()?;
     let go_format = |hash: [u8; 32]| format!("{hash:?}").replace(',', "");

@@ -1,4 +1,7 @@
-//! The program's allocator, which knows about how much is allocated: what the process holds beyond that is free, or no heap at all.
+//! The global allocator: mimalloc plus a sampled estimate of live heap bytes.
+//!
+//! The estimate lets the memory report separate live allocations from free heap and non-heap
+//! memory.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,31 +9,37 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use libmimalloc_sys::{mi_malloc, mi_zalloc};
 use mimalloc::MiMalloc;
 
-/// One block in so many stands for the others. Its address says which, so that whoever frees it finds out the same.
+/// One in this many small blocks is counted, with a corresponding weight. The choice depends only
+/// on the address, so allocation and deallocation agree.
 const BLOCKS_PER_SAMPLE: usize = 64;
-/// Longer blocks are few, and each is counted.
+/// Largest block size that is sampled. Larger blocks are rare and are counted exactly.
 const SMALL_BYTES_MAX: usize = 4095;
-/// So many zeroes that are no buffer of bytes are a table of which little may ever be used: sled has ten and more of half a megabyte.
+/// A zeroed allocation of at least this size, other than a byte buffer, is assumed to be a sparsely
+/// used table. sled allocates ten or more of 512 KiB each.
 const TABLE_BYTES_MIN: usize = 256 << 10;
 
 static ALLOCATED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// One allocator for many threads; glibc's gives large buffers back to the kernel after every page of answers.
+/// Wraps mimalloc, which scales across threads. glibc's allocator would return large buffers to the
+/// kernel after every page of a range response.
 pub struct CountingAllocator;
 
-/// About what is allocated.
+/// Returns an estimate of the live heap bytes.
 pub fn allocated_bytes() -> usize {
     ALLOCATED_BYTES.load(Ordering::Relaxed)
 }
 
-/// Whether any block is aligned well enough. Asked for an alignment, even this, the allocator adds it to the length: what fills a size of
-/// its own exactly, as the leaves of the index do, takes the next one, up to a quarter more.
+/// Returns true if mimalloc's default alignment satisfies `layout`.
+///
+/// The aligned entry points add the alignment to the size, even for word alignment. A block that
+/// exactly fills a size class, such as a key index leaf, would move to the next class and use up to
+/// 25% more memory.
 #[inline]
 fn has_default_alignment(layout: Layout) -> bool {
     layout.align() <= align_of::<usize>()
 }
 
-/// What a block adds to the count.
+/// Returns a block's contribution to the estimate.
 #[inline]
 fn weight(block: usize, bytes: usize) -> usize {
     if bytes > SMALL_BYTES_MAX {
@@ -42,7 +51,8 @@ fn weight(block: usize, bytes: usize) -> usize {
     }
 }
 
-/// Addresses of blocks are multiples of many numbers: multiplied by the golden ratio they are spread evenly.
+/// Returns true if the block at this address is in the sample. Block addresses have regular
+/// strides, so Fibonacci hashing spreads them evenly.
 #[inline]
 fn is_sampled(block: usize) -> bool {
     (block as u64 >> 4).wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / BLOCKS_PER_SAMPLE as u64
@@ -64,29 +74,30 @@ fn record_free(block: usize, bytes: usize) {
     }
 }
 
-/// Gives the whole pages of these bytes back to the system, which has zeroes there for whoever looks. The allocator writes all of a
-/// block that was used before, so that it would be resident.
+/// Returns the full pages within a zeroed range to the kernel, which zero-fills them on demand.
+/// mimalloc clears a reused block by writing it, which would leave every page resident.
 ///
 /// # Safety
-/// They are the caller's, and all zero.
+/// The caller must own the range, and every byte in it must be zero.
 #[cold]
 #[expect(unsafe_code, reason = "madvise discards pages")]
 unsafe fn discard_zeroed_pages(zeroes: *mut u8, bytes: usize) {
     let page_bytes = rustix::param::page_size();
     let offset = zeroes.addr().next_multiple_of(page_bytes) - zeroes.addr();
     let aligned_bytes = bytes.saturating_sub(offset) / page_bytes * page_bytes;
-    // SAFETY: they are zero afterwards, too, also where the system refuses, as it does for memory that is locked.
+    // SAFETY: the range still reads as zero afterwards, even if the call fails, as it does for
+    // locked memory.
     let _result = unsafe {
         rustix::mm::madvise(zeroes.wrapping_add(offset).cast(), aligned_bytes, rustix::mm::Advice::LinuxDontNeed)
     };
 }
 
-// SAFETY: all is done by another allocator, as it is asked for.
+// SAFETY: every call is forwarded to mimalloc, which provides the requested size and alignment.
 #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: as the caller has promised, here and below.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         let block = unsafe {
             if has_default_alignment(layout) { mi_malloc(layout.size()).cast() } else { MiMalloc.alloc(layout) }
         };
@@ -96,12 +107,12 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: see above.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
         let block = unsafe {
             if has_default_alignment(layout) { mi_zalloc(layout.size()).cast() } else { MiMalloc.alloc_zeroed(layout) }
         };
         if layout.size() >= TABLE_BYTES_MIN && layout.align() > 1 && !block.is_null() {
-            // SAFETY: nobody else has the block yet.
+            // SAFETY: the block is zeroed and has not been handed out yet.
             unsafe { discard_zeroed_pages(block, layout.size()) }
         }
         record_alloc(block, layout.size());
@@ -111,14 +122,14 @@ unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         record_free(block.addr(), layout.size());
-        // SAFETY: see above.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { MiMalloc.dealloc(block, layout) }
     }
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
         let old_addr = block.addr();
-        // SAFETY: see above.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`.
         let block = unsafe { MiMalloc.realloc(block, layout, new_bytes) };
         if !block.is_null() {
             record_free(old_addr, layout.size());
@@ -150,7 +161,7 @@ mod tests {
             let mut table = std::hint::black_box(vec![0_u64; len]);
             let first = table.as_ptr().addr().next_multiple_of(page_bytes);
             let mut pages = vec![0_u8; TABLE_BYTES_MIN / page_bytes - 1];
-            // SAFETY: there is a byte for each page.
+            // SAFETY: `pages` has one byte for each page queried.
             let status = unsafe {
                 libc::mincore(std::ptr::without_provenance_mut(first), pages.len() * page_bytes, pages.as_mut_ptr())
             };
@@ -166,7 +177,7 @@ mod tests {
     fn exact_size_class_is_not_rounded_up() {
         for bytes in [768, 1536, 5120] {
             let blocks = vec![vec![1_u64; bytes / size_of::<u64>()]; 200];
-            // SAFETY: it has made them.
+            // SAFETY: mimalloc allocated these blocks.
             let usable_sizes =
                 blocks.iter().map(|block| unsafe { libmimalloc_sys::mi_usable_size(block.as_ptr().cast()) });
             assert_eq!(usable_sizes.max(), Some(bytes));
@@ -175,7 +186,7 @@ mod tests {
 
     #[test]
     fn estimate_tracks_realloc_and_cross_thread_free() {
-        // More than all other tests have meanwhile.
+        // Large enough to dominate the allocations of concurrent tests.
         const BYTES: usize = 1 << 28;
         let threshold = allocated_bytes() + BYTES / 2;
         let mut buffer = vec![0_u8; 16];

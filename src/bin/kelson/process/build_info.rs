@@ -1,18 +1,19 @@
-//! The commit that was checked out when the program was compiled, from git's own log of `HEAD`, which `build.rs` finds. Changes that
-//! were not committed do not show.
+//! The git commit from which the binary was built, read from the `PAGE_HEADER` reflog that
+//! `build.rs` locates. Uncommitted changes are not reflected.
 
-/// As many as a release has.
+/// Length of the abbreviated hash, the same as in release builds.
 const DIGITS: usize = 10;
 
-/// Worked out by the compiler: nothing else of the log, with its names and addresses, gets into the program.
+/// Evaluated at compile time, so the reflog's names and email addresses stay out of the binary.
 static COMMIT: Option<[u8; DIGITS]> = last_commit(include_bytes!(env!("KELSON_HEAD_LOG")));
 
-/// Its first digits; `None` if the source was no checkout.
+/// Returns the abbreviated commit hash, or `None` if the source was not a git checkout.
 pub fn commit_hash() -> Option<&'static str> {
     str::from_utf8(COMMIT.as_ref()?).ok()
 }
 
-/// Each line is `OLD NEW who when what`; this is the beginning of the last line's `NEW`.
+/// Returns the first digits of `NEW` in the last reflog line. Each line is
+/// `OLD NEW author time message`.
 const fn last_commit(reflog: &[u8]) -> Option<[u8; DIGITS]> {
     let reflog = reflog.trim_ascii_end();
     let mut offset = reflog.len();

@@ -1,43 +1,50 @@
-//! The process's memory: huge pages once it has grown, small ones before, and back to the system what it no longer uses.
+//! Process memory tuning: when to use transparent huge pages, and when to return free memory to the
+//! OS. Called by `main`.
 //!
-//! Huge pages saved a busy member a seventh of its CPU a put when it held half a gigabyte, and nothing that could be measured
-//! with 90 or 150 MB (benches/HISTORY.md). They cost memory: the allocator's first ones hold mostly nothing, 24 MB in a member that
-//! has no data, and the system makes huge pages of what has been given back in between. So they are off until the process has
-//! used [`SMALL_BYTES`]; whatever it uses from then on comes in huge pages, unless it has little more than that.
+//! Huge pages save about 14% of the CPU time of a put with a 500 MB heap, and nothing measurable at
+//! 90 or 150 MB. They also cost memory: the allocator's first huge pages are mostly empty (24 MB in
+//! a member without data), and the kernel collapses released ranges back into huge pages. They
+//! therefore stay disabled until the process uses [`HUGE_PAGES_BYTES_MIN`], and are enabled only
+//! while it is well below its memory limit.
 //!
-//! What is free goes back at once, but not [while much is written](follow_writes): records come to the heap and leave it again, and to have
-//! the system clear new pages for them each time took a tenth of a put.
+//! Free memory is normally purged almost immediately. [Under heavy writes](tune_purge_delay) it is
+//! retained: records pass through the heap constantly, and having the kernel zero fresh pages for
+//! them costs about 10% of a put.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use kelson::internal::maintenance::space_alarm::memory;
 
-/// Below this their gain is too small to see; files that the process reads do not count.
+/// Memory use, excluding file-backed pages, below which huge pages have no measurable benefit.
 const HUGE_PAGES_BYTES_MIN: u64 = 512 << 20;
-/// They are off again when the process uses this part of what it may have.
+/// Huge pages and delayed purging are disabled once memory use reaches the limit divided by this
+/// number.
 const LIMIT_DIVISOR: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
-/// By then a member has started and opened its checkpoint's engine for the first time, or it waits for others.
+/// Time by which a member has normally started and opened its backend, or is waiting for its peers.
 const STARTUP_DELAY: Duration = Duration::from_secs(10);
 /// A process is quiet that takes less of the processor than this in an [`INTERVAL`].
 const QUIET_TIME_MAX: Duration = Duration::from_millis(50);
 /// After so many such in a row it lets go of the program's pages, and again whenever they have become [`QUIET_TIMES`] as many.
 const QUIET_INTERVALS: u64 = 8;
 const QUIET_TIMES: u64 = 4;
-/// The allocator's option for the milliseconds after which it gives back what is free, and their number. Its own default, a
-/// second, is rarely reached before the next call comes, and after a burst there may be none: it would keep fifty megabytes.
+/// mimalloc's option for the delay before free memory is returned to the OS. The default of one
+/// second rarely elapses between calls, and after a burst no call may follow to trigger the purge,
+/// which would retain about 50 MB.
 const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
 const PURGE_DELAY_MS: std::ffi::c_long = 10;
-/// While much is written that is done here, after so many intervals: the allocator would leave it to whoever frees next, who may run Raft.
+/// Intervals between explicit purges under heavy writes. mimalloc would otherwise purge on the next
+/// thread that frees memory, which may be running Raft.
 const BUSY_PURGE_INTERVALS: u32 = 10;
 const BUSY_PURGE_DELAY_MS: std::ffi::c_long = 60_000;
-/// Much is so many bytes of records in an [`INTERVAL`], …
+/// Bytes of records written in one [`INTERVAL`] that make the member busy.
 const BUSY_BYTES_MIN: u64 = 1 << 20;
-/// … in one of the last so many.
+/// Number of intervals for which the member stays busy after heavy writes.
 const BUSY_INTERVALS: u32 = 3;
 
-/// Runs before the allocator starts, whose first two pages would be huge ones: three megabytes of nothing.
+/// Disables huge pages before mimalloc initializes. Its first two pages would otherwise be huge,
+/// wasting 3 MB.
 #[used]
 #[expect(unsafe_code, reason = "only an .init_array entry runs before the first allocation")]
 #[unsafe(link_section = ".init_array.00099")]
@@ -48,11 +55,12 @@ static EARLY_INIT: extern "C" fn() = {
     start
 };
 
-/// To be called before anything large is allocated.
+/// Configures the allocators for a small footprint. Must be called before any large allocation or
+/// thread spawn.
 #[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "the allocator is written in C"))]
 pub fn tune_for_footprint() {
     set_purge_delay(PURGE_DELAY_MS);
-    // zstd allocates with the C library, which gives back the end of no heap but its first.
+    // zstd uses glibc's malloc, which trims the top of its main arena only.
     #[cfg(target_env = "gnu")]
     // SAFETY: no other thread runs yet.
     unsafe {
@@ -61,10 +69,11 @@ pub fn tune_for_footprint() {
     kelson::internal::base::blocking::set_trim_hook(purge);
 }
 
-/// Gives back what this thread has freed, and what is left of zstd's contexts: megabytes after a round of the checkpoint.
+/// Returns to the OS the memory freed by this thread and by zstd contexts, which is several
+/// megabytes after a checkpoint.
 #[expect(unsafe_code, reason = "the allocators are written in C")]
 fn purge() {
-    // SAFETY: any thread may call them at any time, and they touch only what is free.
+    // SAFETY: both functions are thread-safe and touch only free memory.
     unsafe {
         libmimalloc_sys::mi_collect(true);
         #[cfg(target_env = "gnu")]
@@ -72,8 +81,8 @@ fn purge() {
     }
 }
 
-/// For a command that holds a whole store and soon ends: its memory comes in huge pages, and nothing is given back. To be called
-/// before it begins.
+/// Enables huge pages and disables purging. Called at the start of a short-lived command that loads
+/// an entire store.
 pub fn tune_for_throughput() {
     set_huge_pages(true);
     set_purge_delay(-1);
@@ -81,11 +90,13 @@ pub fn tune_for_throughput() {
 
 #[expect(unsafe_code, reason = "the allocator is written in C")]
 fn set_purge_delay(milliseconds: std::ffi::c_long) {
-    // SAFETY: one thread sets it. It is an aligned word, which others read anew whenever they free, and either value is right for them.
+    // SAFETY: only one thread sets the option. It is an aligned word that other threads reload on
+    // each free, and both the old and the new value are valid.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, milliseconds) }
 }
 
-/// Has the allocator keep what is free while much is written, and the process is far from its limit. `written` gives the bytes of all puts.
+/// Delays purging while writes are heavy and the process is well below its memory limit.
+/// `written_bytes` returns the cumulative size of all puts.
 pub async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> Infallible {
     let mut activity = WriteActivity { bytes: written_bytes(), intervals_left: 0 };
     let mut intervals_since_purge = 0;
@@ -107,16 +118,17 @@ pub async fn tune_purge_delay(written_bytes: impl Fn() -> u64) -> Infallible {
     }
 }
 
-/// Whether much was written of late.
+/// Detects periods of heavy writes.
 struct WriteActivity {
-    /// In all, at the last look.
+    /// Cumulative bytes written at the last sample.
     bytes: u64,
-    /// For so many more looks it counts as busy.
+    /// Remaining intervals for which the member counts as busy.
     intervals_left: u32,
 }
 
 impl WriteActivity {
-    /// To be told after each [`INTERVAL`] what was written in all; whether it is busy now, if that is news.
+    /// Records the cumulative bytes written, once per [`INTERVAL`]. Returns the new busy state if
+    /// it changed.
     fn update(&mut self, bytes: u64, has_headroom: impl FnOnce() -> bool) -> Option<bool> {
         let was_busy = self.intervals_left > 0;
         let is_heavy = bytes.saturating_sub(std::mem::replace(&mut self.bytes, bytes)) >= BUSY_BYTES_MIN;
@@ -127,17 +139,19 @@ impl WriteActivity {
     }
 }
 
-/// What the process uses, if that is far from its limit.
+/// Returns the process's memory use, or `None` unless it is well below the limit.
 fn used_bytes_if_low() -> Option<u64> {
     memory::used_bytes().filter(|bytes| *bytes < memory::allowed_bytes() / LIMIT_DIVISOR)
 }
 
-/// While the process is far from its limit: allows huge pages once it is large, and lets go of the program's when it has come to rest.
+/// Enables huge pages once the process is large. Disables them and returns when memory use is no
+/// longer well below the limit.
 pub async fn tune_huge_pages() {
     tokio::time::sleep(STARTUP_DELAY).await;
     forget_program();
     let (mut is_enabled, mut rest) = (false, Rest::default());
-    // A member that takes over etcd's data, or looks for others, knows its limit only afterwards.
+    // Check the limit each time: a member learns it only after importing etcd's data or discovering
+    // its peers.
     while let Some(bytes) = used_bytes_if_low() {
         if bytes >= HUGE_PAGES_BYTES_MIN && !std::mem::replace(&mut is_enabled, true) {
             set_huge_pages(true);
@@ -235,7 +249,8 @@ mod tests {
         unmap_program().unwrap();
     }
 
-    /// A letter for each look: `w` much was written, `!` the same near the limit, `.` little. `+` is where it turns busy, `-` where that ends.
+    /// Maps one character per sample to state changes. Input: `w` heavy writes, `!` heavy writes
+    /// near the memory limit, `.` light writes. Output: `+` becomes busy, `-` becomes idle.
     fn transitions(samples: &str) -> String {
         let (mut activity, mut bytes) = (WriteActivity { bytes: 0, intervals_left: 0 }, 0);
         let transition = |sample| {

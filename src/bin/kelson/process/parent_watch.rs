@@ -1,16 +1,17 @@
-//! Notices the end of the parent, so that a member started by a test does not outlive it.
+//! Detects the exit of the parent process, so that a member started by a test does not outlive the
+//! test.
 //!
-//! Not by `PR_SET_PDEATHSIG`: that fires when the parent's *thread* ends, and test runners start processes from
-//! threads that come and go.
+//! `PR_SET_PDEATHSIG` is unsuitable: it fires when the parent *thread* exits, and test runners
+//! spawn processes from short-lived threads.
 
 use std::time::Duration;
 
 use rustix::process::getppid;
 
-/// How often the parent's id is looked at: a process whose parent ended gets another.
+/// Interval between checks of the parent PID, which changes when the process is orphaned.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Resolves soon after the parent that is there at the call has ended; never if there is none.
+/// Resolves shortly after the current parent exits. Never resolves if the process has no parent.
 pub fn exited() -> impl Future<Output = ()> {
     let parent = getppid();
     async move {

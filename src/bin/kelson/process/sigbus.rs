@@ -18,7 +18,7 @@ static PREPARED: OnceLock<(String, CString)> = OnceLock::new();
 #[expect(unsafe_code, reason = "SIGBUS is synchronous, so it cannot be handled on another thread")]
 pub fn install(data_dir: &Path) {
     let dir = data_dir.join("member/state/records");
-    // No directory can be opened under such a path either.
+    // A path that contains a NUL byte cannot be a data directory.
     let Ok(image) = CString::new(dir.join(IMAGE).as_os_str().as_bytes()) else { return };
     let message = "SIGBUS: a memory-mapped file is truncated or unreadable, most likely a blob file; exiting. Check \
                    the disk. The next start rebuilds the state without the index image";
@@ -37,7 +37,7 @@ extern "C" fn handle(signal: libc::c_int) {
     // SAFETY: these calls are async-signal-safe, and both buffers live as long as the process.
     unsafe {
         if let Some((line, image)) = PREPARED.get() {
-            // First, because the write blocks if nothing reads stderr.
+            // Unlink first, because the write blocks if nothing reads stderr.
             libc::unlink(image.as_ptr());
             libc::write(libc::STDERR_FILENO, line.as_ptr().cast(), line.len());
         }

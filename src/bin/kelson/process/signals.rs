@@ -1,8 +1,9 @@
-//! Waits for the signals that ask a member to stop, and sees to it that it then stops soon, whatever state it is in.
+//! Handles SIGTERM and SIGINT, and bounds the shutdown time regardless of the member's state.
 //!
-//! Ending without ado is always safe: whatever was acknowledged is in the log. An orderly end only spares others time, so
-//! it may take [`ORDERLY_STOP_MAX`] and no more, and a member that does not serve yet has nobody to spare. Only one with millions of keys is
-//! [allowed](allow) more, to leave their index to the next process.
+//! Exiting abruptly is always safe, because every acknowledged write is in the WAL. A graceful
+//! shutdown only saves peers and clients time, so it is limited to [`GRACEFUL_TIMEOUT`], and a
+//! member that is not yet serving skips it. A member with millions of keys can
+//! [extend](extend_deadline) the limit to write its index image.
 
 use std::io;
 use std::sync::OnceLock;
@@ -13,18 +14,18 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::notify_service_manager;
 
-/// Exit code of a process that was told twice.
+/// Exit code after a second signal.
 const EXIT_SECOND_SIGNAL: i32 = 1;
-/// How long the leadership may take to be handed over, calls to finish and the checkpoint to be brought up to date, in all.
+/// Total time allowed to transfer leadership, drain in-flight requests and update the checkpoint.
 const GRACEFUL_TIMEOUT: Duration = Duration::from_millis(1800);
-/// When the process ends whatever it does, from the first signal on, and from the second.
+/// Time until the watchdog forces an exit, after the first and the second signal respectively.
 const FORCED_EXIT_TIMEOUT: Duration = Duration::from_millis(1950);
 const SECOND_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What is added to the limits after the first signal.
+/// Extra time added to the deadlines that follow the first signal.
 static EXTENSION: OnceLock<Duration> = OnceLock::new();
 
-/// Gives the stop that has just begun more time.
+/// Extends the deadline of the shutdown in progress. Only the first call has an effect.
 pub fn extend_deadline(extra: Duration) {
     EXTENSION.get_or_init(|| extra);
 }
@@ -33,8 +34,11 @@ fn extension() -> Duration {
     EXTENSION.get().copied().unwrap_or_default()
 }
 
-/// Ends the process in time also where nothing else runs any more: whoever writes a line of the log waits for as long as nobody reads it.
-/// That takes a thread which writes none. To be called behind [`asked`], or a signal between the two is heard here alone.
+/// Spawns a thread that forces an exit at the deadline, even if all other threads are blocked.
+///
+/// Logging blocks while nothing reads the output, so the watchdog exits without logging. Call this
+/// after [`shutdown_requested`]; otherwise a signal between the two calls would reach only the
+/// watchdog.
 pub fn spawn_watchdog() {
     if planted(Mutant::DeafUntilReady) {
         return;
@@ -51,7 +55,7 @@ pub fn spawn_watchdog() {
     }
 }
 
-/// Returns when the process should have ended, and with which exit code.
+/// Waits for a signal and then for the forced-exit deadline. Returns the exit code.
 async fn wait_for_forced_exit() -> io::Result<i32> {
     let (mut terminate, mut interrupt) = register_signals()?;
     next_signal(&mut terminate, &mut interrupt).await;
@@ -67,10 +71,12 @@ fn register_signals() -> io::Result<(Signal, Signal)> {
     Ok((signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?))
 }
 
-/// Resolves to the name, as Go has it, of the first SIGTERM or SIGINT after the call, even if nobody waits yet. From then on a second
-/// one ends the process at once: whoever sends it does not want to wait. To be called within a runtime.
+/// Resolves to Go's name for the first SIGTERM or SIGINT after this call, even if the signal
+/// arrives before the first poll. A second signal then exits the process immediately.
+///
+/// Must be called within a Tokio runtime.
 pub fn shutdown_requested() -> impl Future<Output = &'static str> {
-    // Here and not at the first poll: a signal that comes while the member starts must not be lost.
+    // Register now rather than on the first poll, so that a signal during startup is not lost.
     let signals = register_signals();
     async {
         let (mut terminate, mut interrupt) = match signals {
@@ -90,8 +96,8 @@ pub fn shutdown_requested() -> impl Future<Output = &'static str> {
     }
 }
 
-/// The outcome of `start`, unless this process is asked to stop before: then it ends at once. A member that starts may wait
-/// for others for ever, or read its data for long, which nothing but the process's end interrupts.
+/// Awaits `start`, but exits the process if `shutdown` resolves first. Startup can wait for peers
+/// indefinitely or spend a long time loading data, and only an exit interrupts it.
 pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, start: impl Future<Output = T>) -> T {
     tokio::select! {
         outcome = start => outcome,
@@ -103,8 +109,10 @@ pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, star
     }
 }
 
-/// Waits for an orderly end, and ends the process without it when it takes too long: nobody who could take the leadership,
-/// or calls that wait for a quorum. What was [allowed](allow) beyond the usual is of no use once the state is `left`.
+/// Awaits a graceful `shutdown`, and exits the process if it takes too long, for example because no
+/// member can take over leadership or requests are waiting for a quorum.
+///
+/// An [extension](extend_deadline) of the deadline ends as soon as `image_saved` resolves.
 pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, image_saved: impl Future<Output = ()>) {
     tokio::select! {
         () = shutdown => {}
@@ -116,7 +124,8 @@ pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, image_saved: imp
     }
 }
 
-/// Returns after the `usual` time and what was [allowed](allow) beyond it, or without that once the state is `left`.
+/// Sleeps for `base`, and then for the [extension](extend_deadline) or until `image_saved`
+/// resolves.
 async fn sleep_until_deadline(base: Duration, image_saved: impl Future<Output = ()>) {
     tokio::time::sleep(base).await;
     tokio::time::timeout(extension(), image_saved).await.ok();

@@ -1,12 +1,14 @@
-//! A member runs no other programs. Called by `main` before it starts one.
+//! Prevents sled from running external programs. `main` calls this before starting a member.
 //!
-//! sled runs `sync` twice whenever it is opened, which waits until the whole machine has written all that anybody has left to write, to
-//! whatever disk. What it needs of that, `storage/sled` does itself; and where it finds no such program, it goes on.
+//! sled runs `sync` twice on every open, which blocks until all dirty pages on the machine are
+//! written, on every disk. `storage::backend::sled` performs the syncs that sled needs, and sled
+//! continues if the program is not found.
 
-/// Lets this process find no program by its name. To be called while it has one thread.
+/// Makes every `PATH` lookup fail. Must be called while the process has only one thread.
 #[expect(unsafe_code, reason = "sled has no option for this, and set_var is unsafe in a multithreaded process")]
 pub fn disable_path_lookup() {
-    // Without the variable the C library would look where programs usually are.
-    // SAFETY: no other thread runs yet.
+    // Unsetting `PATH` would make the C library search its default directories.
+    //
+    // SAFETY: no other thread is running yet.
     unsafe { std::env::set_var("PATH", "/dev/null") }
 }

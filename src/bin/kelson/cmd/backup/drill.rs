@@ -1,4 +1,5 @@
-//! `kelson backup drill`: shows that a member starts on the newest backup and holds what the cluster held.
+//! `kelson backup drill`: a test restore. Starts an in-memory member from the latest backup and
+//! checks that its state matches the backup.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use kelson::{Config, Server};
 
 use super::{CommandError, Given, open};
 
-/// Before the flags.
+/// The help text that precedes the flags.
 pub const HELP: &str =
     "Tests the backups on this machine, without contacting the cluster. Restores the latest state into an
 in-memory member that has no listeners, and compares its hash with the backup's. If there are two
@@ -32,9 +33,9 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
         .map_err(CommandError::Failed)?;
     let expected = restored.state.store().hash_kv(0).map_err(CommandError::failed)?;
     let restore_point = restored.to_string();
-    // The member will need the memory.
+    // Free this copy of the state before the member loads its own.
     drop(restored);
-    // No port: what was encrypted is not for whoever else is on this machine.
+    // A listener would expose decrypted data to other users of this machine.
     let config = Config { listen_client_urls: Vec::new(), ..Config::for_test() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::failed)?;
     let (hash, keys) = runtime.block_on(async {

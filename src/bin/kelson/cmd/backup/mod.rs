@@ -1,6 +1,6 @@
-//! `kelson backup list|verify|drill|save|restore`: what there is in `--backup-dir`, whether it is good, and the way back.
+//! `kelson backup list|verify|drill|save|restore`: lists, checks and restores a cluster's backups.
 //!
-//! Here is the command line; the work is done in `kelson::backup`.
+//! This module handles arguments and output. `kelson::backup` does the work.
 
 mod drill;
 
@@ -83,7 +83,7 @@ const COMMANDS: [Command; 5] = [
     RESTORE,
 ];
 
-/// Runs the command that the arguments after `backup` name.
+/// Runs the subcommand named by the arguments after `backup`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     dispatch("backup", HELP, &COMMANDS, args)
 }
@@ -104,7 +104,8 @@ fn save(given: &Given) -> Result<String, CommandError> {
     if Path::new(file).exists() {
         return Err(CommandError::Failed(format!("{file} already exists: choose another name, or move the file")));
     }
-    // Without keys no encrypted backup is read, so that what nobody has spoken of was in clear before.
+    // An encrypted backup cannot be read without keys, so unencrypted output is the default only
+    // for unencrypted backups.
     let (from, at, output) = (location(given)?, given.value("at"), OutputMode::new(given)?);
     let restored = backup::write_snapshot_on(from, at, &given.encryption(), &output.disk(), Path::new(file))
         .map_err(CommandError::Failed)?;

@@ -1,6 +1,8 @@
-//! Faults over HTTP, for tests in languages that cannot call the library: a port on loopback that takes what
-//! `kelson::testing::Cluster` does, in the order in which it is asked for. Browsers get the status page there, which has buttons
-//! for it, and is there whichever member is not.
+//! The fault injection API of `kelson dev`, for tests in languages that cannot call the library.
+//!
+//! A loopback HTTP server exposes the operations of `kelson::testing::Cluster` and applies them in
+//! arrival order. It also serves the status page with its fault buttons, so the page stays
+//! available when members are down.
 
 use std::convert::Infallible;
 use std::io;
@@ -28,33 +30,33 @@ use tokio::task::JoinSet;
 
 use super::writer::WriteStats;
 
-/// Connections at one time; a test has one or two.
+/// The limit on concurrent connections. A test typically uses one or two.
 const CONNECTIONS_MAX: usize = 64;
-/// The longest request is a partition of seven members.
+/// The largest valid request is a partition of seven members.
 const BODY_BYTES_MAX: usize = 4 << 10;
-/// Until members answer that were started again, or one leads. Only a cluster that cannot come to that takes so long, and takes
-/// other faults meanwhile.
+/// The time to wait for restarted members or for a leader. It expires only if the cluster cannot
+/// form a quorum. Other requests are served during the wait.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's number or a list, /skew \
                      with {\"member\":0,\"seconds\":60}, /partition with groups as [[0],[1,2]], /cut with [from,to], /heal";
 
-/// Where the faults are asked for.
+/// The HTTP server for fault injection.
 pub struct ControlServer(TcpListener);
 
 impl ControlServer {
-    /// Takes a free port.
+    /// Binds a free loopback port.
     pub async fn listen() -> io::Result<Self> {
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map(Self)
     }
 
-    /// Its URL, without a slash at the end.
+    /// Returns the base URL, without a trailing slash.
     pub fn url(&self) -> io::Result<String> {
         Ok(format!("http://{}", self.0.local_addr()?))
     }
 
-    /// Lets the cluster have what is asked for, until a member fails by itself; returns why. The state tells what came of
-    /// writes, if there is a tally of them.
+    /// Applies requests to the cluster until a member fails unexpectedly, and returns the reason.
+    /// If `stats` is set, responses include the demo writer's counters.
     pub async fn serve(self, cluster: &mut Cluster, stats: Option<&WriteStats>) -> String {
         let (actions, mut receiver) = mpsc::channel(CONNECTIONS_MAX);
         let mut accept_task = JoinSet::new();
@@ -62,7 +64,8 @@ impl ControlServer {
         let ports =
             cluster.endpoints().into_iter().chain([control_url.clone()]).filter_map(|url| port_of(&url)).collect();
         accept_task.spawn(accept(self.0, Arc::new(Site { ports, ui: Ui::new(Some(&control_url)) }), actions));
-        // They wait for a leader, which may take another fault, or the end of one.
+        // `/leader` requests must not block the loop, because an election may depend on a later
+        // request, such as `/heal`.
         let mut leader_waiters: Vec<Responder> = Vec::new();
         let mut restarts: Vec<Restart> = Vec::new();
         let state = |cluster: &Cluster, restarts: &[Restart]| {
@@ -118,14 +121,15 @@ fn respond(responder: Responder, result: Result<Value, HttpError>) {
 
 type StartFuture = Pin<Box<dyn Future<Output = Result<RestartedMembers, HttpError>>>>;
 
-/// Members that are being started, and who waits for them.
+/// A restart in progress, and the request that waits for it.
 struct Restart {
     members: Vec<usize>,
     starting: StartFuture,
     responder: Responder,
 }
 
-/// The first restart that comes to an end, if there is any.
+/// Waits for any restart to finish and returns its index and result. Never resolves if there are
+/// none.
 async fn next_finished(restarts: &mut [Restart]) -> (usize, Result<RestartedMembers, HttpError>) {
     if restarts.is_empty() {
         return std::future::pending().await;
@@ -134,7 +138,7 @@ async fn next_finished(restarts: &mut [Restart]) -> (usize, Result<RestartedMemb
     (index, started)
 }
 
-/// What is asked, and where the answer goes.
+/// A queued action and the channel for its response.
 type PendingAction = (Action, Responder);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -146,7 +150,7 @@ impl HttpError {
     }
 }
 
-/// A request that was understood.
+/// A parsed control request.
 #[derive(Debug, PartialEq)]
 enum Action {
     State,
@@ -214,7 +218,7 @@ impl Action {
         }
     }
 
-    /// The members that it names.
+    /// Returns the members that the action targets.
     fn members(&self) -> Vec<usize> {
         match self {
             Self::State | Self::Leader | Self::Heal => Vec::new(),
@@ -229,12 +233,13 @@ impl Action {
         }
     }
 
-    /// Whether members that are being started are not to be any more.
+    /// Returns true if the action cancels pending restarts of its target members.
     fn cancels_restart(&self) -> bool {
         matches!(self, Self::Kill(_) | Self::Stop(_) | Self::Restart(_))
     }
 
-    /// Does what is asked, or gives what there is to wait for.
+    /// Applies the action. For a restart, returns a future that resolves when the members are
+    /// ready.
     async fn apply(self, cluster: &mut Cluster, restarts: &[Restart]) -> Result<Option<StartFuture>, HttpError> {
         let last = cluster.size() - 1;
         if let Some(number) = self.members().into_iter().find(|number| *number > last) {
@@ -253,7 +258,7 @@ impl Action {
                 }
             }
             Self::Restart(mut numbers) => {
-                // Who was removed has nothing to come back to.
+                // A removed member cannot rejoin.
                 numbers.retain(|&number| !cluster.member(number).is_removed());
                 return restart(cluster, &numbers, restarts).await.map(Some);
             }
@@ -283,7 +288,7 @@ fn invalid_body_message(shape: &str) -> String {
     format!("the body must be {shape}")
 }
 
-/// The leader's number, once there is one.
+/// Waits for a leader and returns its member number.
 async fn wait_for_leader(cluster: &Cluster) -> Result<Value, HttpError> {
     let message =
         format!("no leader after {QUORUM_TIMEOUT:?}: a majority of the members must be able to reach each other");
@@ -332,7 +337,7 @@ fn member_states(cluster: &Cluster, restarts: &[Restart]) -> Vec<Value> {
             (true, true) => "paused",
             (true, false) => "running",
         };
-        // To whom its messages do not get; the other way is with the other member.
+        // Only outgoing links. An incoming link is listed under the member that sends on it.
         let cut: Vec<usize> = (0..cluster.size()).filter(|&to| !cluster.is_open(number, to)).collect();
         json!({
             "member": number,
@@ -347,9 +352,9 @@ fn member_states(cluster: &Cluster, restarts: &[Restart]) -> Vec<Value> {
     members.collect()
 }
 
-/// The page, and where it may be open to ask for faults.
+/// The status page, and the origins from which it may inject faults.
 struct Site {
-    /// Of this, and of the members.
+    /// The control port and the members' client ports.
     ports: Vec<u16>,
     ui: Ui,
 }
@@ -359,7 +364,8 @@ fn port_of(url: &str) -> Option<u16> {
 }
 
 impl Site {
-    /// Whether a page is one of ours. Whatever site a developer has open could kill members otherwise.
+    /// Returns true if `origin` belongs to this cluster. Without this check, any site open in the
+    /// developer's browser could kill members.
     fn is_trusted_origin(&self, origin: &HeaderValue) -> bool {
         let Some(url) = origin.to_str().ok().and_then(|origin| Url::parse(origin).ok()) else { return false };
         ["127.0.0.1", "localhost", "::1"].contains(&url.host())
@@ -413,7 +419,8 @@ async fn serve_connection(stream: TcpStream, site: Arc<Site>, actions: mpsc::Sen
     }
 }
 
-/// A file of the page, for browsers; other clients get the state where it is.
+/// Returns the requested file of the status page, if any. `/` serves the page only to clients that
+/// accept HTML.
 fn static_file(request: &Request<Incoming>, ui: &Ui) -> Option<Response<Full<Bytes>>> {
     let accepted = request.headers().get(ACCEPT).and_then(|accepted| accepted.to_str().ok());
     match request.uri().path() {

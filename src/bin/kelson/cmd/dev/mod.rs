@@ -1,4 +1,5 @@
-//! `kelson dev`: members for tests and trials, in memory unless told otherwise, which end with the process that started them.
+//! `kelson dev`: runs a local cluster for development and tests. The members keep their data in
+//! memory by default, and exit with the parent process.
 
 mod control;
 mod writer;
@@ -19,16 +20,16 @@ use writer::WriteStats;
 use crate::process::{parent_watch, signals};
 use crate::{block_on, init_log, log_removal, print, print_error, report_config_error_for, write_stdout};
 
-/// As many members as a cluster for use has at most.
+/// The largest cluster size that is practical in production.
 const MEMBERS_MAX: usize = 7;
 
-/// With `--ui`: as many as bear the loss of one.
+/// The default size with `--ui`: the smallest cluster that tolerates one failure.
 const DEMO_MEMBERS: usize = 3;
 
-/// What stands before the name of a flag that there is not.
+/// The prefix of the server's error for an unknown flag.
 const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
-/// What `--help` says.
+/// The output of `--help`.
 pub const HELP: &str =
     "Runs a local cluster for development and tests: in memory, on free ports, until the parent process
 exits. Prints one line of JSON with the client endpoints and the URL of the fault injection API.
@@ -45,7 +46,7 @@ Usage:
 Server flags are also accepted; see kelson server --help.
 ";
 
-/// Flags that a cluster decides for its members.
+/// Flags that are chosen automatically for each member when there is more than one.
 const PER_MEMBER_FLAGS: [&str; 7] = [
     "name",
     "wal-dir",
@@ -56,9 +57,11 @@ const PER_MEMBER_FLAGS: [&str; 7] = [
     "initial-cluster-state",
 ];
 
-/// `kelson dev [--members N] [--ui] [flags]`: nothing is kept without `--data-dir`, the ports are free unless one is given, the
-/// environment is not read, and when the parent ends, so do the members. Standard output gets one line, for programs: where
-/// they listen, and where faults are asked for.
+/// Runs `kelson dev [--members N] [--ui] [flags]`.
+///
+/// Data is persisted only with `--data-dir`, ports are ephemeral unless specified, and the
+/// environment is ignored. Prints one line of JSON to stdout, with the client endpoints and the
+/// control URL.
 pub fn run(mut args: Vec<OsString>) -> ExitCode {
     let is_demo = take_ui(&mut args);
     let size = match take_members(&mut args, if is_demo { DEMO_MEMBERS } else { 1 }) {
@@ -94,7 +97,8 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
     })
 }
 
-/// Says what is wrong with the arguments. The server's flags know nothing of those that are taken out before.
+/// Reports an argument error. Adds typo suggestions for `--members` and `--ui`, which the server's
+/// parser does not know.
 fn report_error(error: &config::Error) -> ExitCode {
     if let config::Error::Usage(text) = error
         && let Some(name) = text.strip_prefix(UNKNOWN_FLAG).filter(|name| !name.contains(' '))
@@ -107,7 +111,8 @@ fn report_error(error: &config::Error) -> ExitCode {
     report_config_error_for("kelson dev", error)
 }
 
-/// Runs members until `asked` says why to stop, or until one fails; where somebody is to look at them, there are writes to see.
+/// Runs the cluster until `shutdown_signal` resolves or a member fails. If `is_demo` is set, also
+/// generates writes for the status page to show.
 async fn serve(
     mut config: Config,
     size: usize,
@@ -138,7 +143,7 @@ async fn serve(
         started => started.map_err(|error| error.to_string())?,
     };
     if !print_endpoints(&cluster.endpoints(), &url) {
-        // Its parent may have ended before this process could know which that was.
+        // The parent may have exited before this process could record its PID.
         tracing::warn!("stdout was closed before the endpoints were printed; exiting");
         return Ok(());
     }
@@ -164,7 +169,8 @@ async fn serve(
     }
 }
 
-/// One line on standard output, for programs; `false` if whoever was to read it has gone.
+/// Prints the endpoints to stdout as one line of JSON. Returns false if the reader has closed the
+/// pipe.
 fn print_endpoints(endpoints: &[String], control: &str) -> bool {
     let line = serde_json::json!({
         "endpoint": endpoints.first(),
@@ -182,14 +188,14 @@ fn print_endpoints(endpoints: &[String], control: &str) -> bool {
     }
 }
 
-/// Takes `--ui` out of the arguments.
+/// Removes `--ui` from the arguments. Returns true if it was present.
 fn take_ui(args: &mut Vec<OsString>) -> bool {
     let original_len = args.len();
     args.retain(|arg| arg != "--ui");
     args.len() < original_len
 }
 
-/// Takes `--members N` or `--members=N` out of the arguments; the other flags are the server's.
+/// Removes `--members N` or `--members=N` from the arguments and returns the cluster size.
 fn take_members(args: &mut Vec<OsString>, default_size: usize) -> Result<usize, config::Error> {
     let mut size = default_size;
     let mut index = 0;
@@ -215,8 +221,8 @@ fn take_members(args: &mut Vec<OsString>, default_size: usize) -> Result<usize, 
     Ok(size)
 }
 
-/// Lets clients be told to connect where the members listen, unless the arguments name another place; `true` if it did. A server
-/// insists on both flags, for it may listen on 0.0.0.0.
+/// Inserts `--advertise-client-urls` if only `--listen-client-urls` is given, and returns true if
+/// it did. The server requires both flags, because it may listen on 0.0.0.0.
 fn insert_advertise_flag(args: &mut Vec<OsString>) -> bool {
     let is_given = |name: &str| {
         args.iter().filter_map(|arg| arg.to_str()).any(|arg| {
@@ -226,13 +232,14 @@ fn insert_advertise_flag(args: &mut Vec<OsString>) -> bool {
     };
     let is_inserted = is_given("listen-client-urls") && !is_given("advertise-client-urls");
     if is_inserted {
-        // Given without a value it keeps its default, for which a trial's members take where they listen.
+        // An empty value keeps the default, which dev members replace with their listen URLs.
         args.insert(0, "--advertise-client-urls=".into());
     }
     is_inserted
 }
 
-/// Turns a configuration into one for `kelson dev`.
+/// Applies the defaults of `kelson dev` to the flags that were not given, and rejects unsupported
+/// combinations.
 fn apply_dev_defaults(mut config: Config, given: &BTreeSet<&str>, size: usize) -> Result<Config, config::Error> {
     if let Some(flag) = PER_MEMBER_FLAGS.iter().find(|flag| size > 1 && given.contains(*flag)) {
         let text = format!(
@@ -262,7 +269,7 @@ fn apply_dev_defaults(mut config: Config, given: &BTreeSet<&str>, size: usize) -
         config.log.level = LogLevel::Warn;
     }
     if size > 1 && config.io_threads == 0 {
-        // The members share the machine.
+        // Use few threads, because the members share one machine.
         config.io_threads = test_defaults.io_threads;
     }
     Ok(config)

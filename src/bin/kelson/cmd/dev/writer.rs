@@ -1,4 +1,5 @@
-//! Writes to a cluster without end, for `kelson dev --ui`, and looks whether everything is still there that was acknowledged.
+//! The demo workload of `kelson dev --ui`: writes continuously and verifies that no acknowledged
+//! write is lost.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,26 +8,26 @@ use std::time::Duration;
 
 use kelson::client::{Client, Error};
 
-/// Between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
-/// So many acknowledged writes wait to be read again: three seconds' worth at most, so that faults fall in between.
+/// The number of acknowledged writes that wait to be read back. The delay of about three seconds
+/// lets faults occur between a write and its check.
 const UNVERIFIED_MAX: usize = 300;
-/// An election takes less.
+/// Long enough to outlast an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What has come of the writes so far.
+/// Counters of write outcomes.
 #[derive(Debug, Default)]
 pub struct WriteStats {
-    /// Writes that a member said were done.
+    /// Writes that a member acknowledged.
     pub acknowledged: AtomicU64,
-    /// Those of them that were not there any more. Of any store that keeps its word this is 0.
+    /// Acknowledged writes that were missing when read back. Always 0 for a correct store.
     pub lost: AtomicU64,
-    /// Writes without an answer, which may have been done or not.
+    /// Writes that got no acknowledgement and may or may not have been applied.
     pub unknown: AtomicU64,
 }
 
 impl WriteStats {
-    /// As the control shows it.
+    /// Returns the counters in the format of the control API.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "acknowledged": self.acknowledged.load(Relaxed),
@@ -36,7 +37,7 @@ impl WriteStats {
     }
 }
 
-/// Writes under `demo/`, each time another key, and deletes what it has found again.
+/// Writes new keys under `demo/` forever, and deletes each key after reading it back.
 pub async fn run(client: Client, stats: Arc<WriteStats>) {
     let client = client.with_timeout(REQUEST_TIMEOUT);
     let mut unverified = VecDeque::new();
@@ -55,7 +56,7 @@ pub async fn run(client: Client, stats: Arc<WriteStats>) {
             && let Some(key) = unverified.pop_front()
         {
             match client.get(key.clone()).await {
-                // If it is not deleted now, it stays, and takes a few bytes.
+                // A failed delete only leaks a few bytes.
                 Ok(Some(_)) => drop(client.delete(key).await),
                 Ok(None) => drop(stats.lost.fetch_add(1, Relaxed)),
                 Err(_) => unverified.push_front(key),

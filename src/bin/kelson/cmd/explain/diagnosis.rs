@@ -1,4 +1,5 @@
-//! The rules by which something is wrong with a cluster, each with its way out. They read what members said, and ask nobody.
+//! The diagnostic rules of `kelson explain`. Each rule examines data already collected from the
+//! members and reports findings with a suggested fix. This module sends no requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,10 +13,10 @@ use crate::client::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER}
 use crate::cmd::top::{format_millis, previous_sample};
 use crate::printable::{MESSAGE_CHARS_MAX, printable, shell_quote};
 
-/// What was found.
+/// A problem or suggestion, with advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Whether it costs something now, or will soon; else it is a hint.
+    /// True if the cluster is affected now or will be soon; false for a suggestion.
     pub is_problem: bool,
     summary: String,
     advice: String,
@@ -27,41 +28,41 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What a member's pages say, as far as it has them.
+/// The responses of a member's optional HTTP endpoints.
 #[derive(Debug, Default)]
 pub struct MemberReport {
-    /// Settings, disks and warnings.
+    /// The settings, disks and warnings from `/debug/report`; null if unavailable.
     pub report: Value,
-    /// How the backups are.
+    /// The body of `/readyz/backup`.
     pub backup: Option<String>,
 }
 
-/// A slower disk holds up elections as well as writes.
+/// A slower disk delays elections as well as writes.
 const FSYNC_SECONDS_MAX: f64 = 0.05;
-/// As etcd's alerts have it.
+/// The threshold of etcd's alerting rules.
 const COMMIT_SECONDS_MAX: f64 = 0.25;
 const APPLY_SECONDS_MAX: f64 = 0.1;
-/// The usual time between two heartbeats.
+/// The default heartbeat interval.
 const ROUND_TRIP_SECONDS_MAX: f64 = 0.1;
-/// etcd refuses writes from here on.
+/// The apply lag above which etcd rejects writes.
 const LAG_ENTRIES_MAX: u64 = 5000;
-/// To the second is all that is known.
+/// Clock offsets are accurate only to one second.
 const SKEW_SECONDS_MIN: i64 = 2;
-/// So many, and one a day at least, are more than restarts.
+/// This many leader changes, at a rate of at least one per day, are more than restarts explain.
 const LEADER_CHANGES_MAX: f64 = 4.0;
 const DAY_SECONDS: f64 = 86_400.0;
-/// Of the quota, of files that may be open.
+/// The fraction of the quota or open file limit at which usage is reported.
 const USAGE_RATIO_MAX: f64 = 0.8;
-/// Of a disk.
+/// A disk with a smaller fraction of free space is reported.
 const DISK_FREE_RATIO_MIN: f64 = 0.1;
-/// Less than twice the usual reserve of a disk: who refuses writes and has no more does it for that.
+/// Twice the default disk reserve. With less free space, a NOSPACE alarm is attributed to the disk.
 const LOW_DISK_BYTES: u64 = 128 << 20;
-/// A smaller file is not worth the pause.
+/// A smaller database is not worth the pause that defragmentation causes.
 const FRAGMENTED_BYTES_MIN: f64 = 100e6;
-/// Revisions that nobody compacts.
+/// More uncompacted revisions than this suggest that compaction is not running.
 const HISTORY_REVISIONS_MAX: f64 = 5e6;
 
-/// Findings in the making.
+/// Collects the findings of all rules.
 #[derive(Default)]
 struct Findings(Vec<Finding>);
 
@@ -75,7 +76,7 @@ impl Findings {
     }
 }
 
-/// All that is wrong with a cluster; `before` is an earlier look.
+/// Runs all rules on a cluster. `previous` is an earlier poll, and `reports` is keyed by endpoint.
 pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
     let mut findings = Findings::default();
     check_availability(cluster, &mut findings);
@@ -99,16 +100,17 @@ pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<Stri
     findings.0
 }
 
-/// Members that do not answer, and what that means for the others.
+/// Reports unreachable members and their effect on the quorum.
 fn check_availability(cluster: &Cluster, findings: &mut Findings) {
     let voters: Vec<_> =
         cluster.members.iter().filter(|entry| !entry.member.is_learner && entry.member.id != 0).collect();
     let reachable =
         voters.iter().filter(|entry| entry.sample.is_ok() || entry.authentication_advice().is_some()).count();
     let quorum = voters.len() / 2 + 1;
-    // A leader is one only as long as a quorum answers it, whomever we reach.
+    // A leader steps down without a quorum, so a leader implies one even if this client cannot
+    // reach it.
     let has_leader = cluster.leader().is_some();
-    // Without a quorum nobody can be removed or added.
+    // Membership changes need a quorum.
     let can_reconfigure = reachable >= quorum || has_leader;
     for entry @ MemberStatus { member, sample, endpoint, .. } in
         cluster.members.iter().filter(|entry| entry.sample.is_err())
@@ -143,7 +145,8 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
             _ => {
                 let mut advice = "Restart it and check its log".to_owned();
                 if can_reconfigure {
-                    // One more vote would raise the quorum.
+                    // Replace a learner with a learner, because another voter could raise the
+                    // quorum.
                     let learner = if member.is_learner { "--learner " } else { "" };
                     advice += &format!(
                         ". If its machine is permanently lost: kelson ctl member remove {id:x}, then kelson ctl \
@@ -208,7 +211,8 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
 const NOSPACE_ADVICE: &str = "Writes are rejected. Delete keys and compact. If the member's log reports low disk space or memory, the \
      alarm then clears automatically. If the quota is exhausted, also run: kelson ctl alarm disarm";
 
-/// The way out of NOSPACE, which etcd raises for the quota, and kelson also for its disk and memory.
+/// Returns the advice for a NOSPACE alarm. etcd raises it only for the quota; kelson also raises it
+/// for low disk space or memory.
 fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberReport>) -> &'static str {
     let Ok(sample) = &alarmed.sample else { return NOSPACE_ADVICE };
     let (used, quota) = quota_usage(sample);
@@ -229,25 +233,26 @@ fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberRepor
     }
 }
 
-/// How many bytes count against the quota, and the quota; 0 if it is not known.
+/// Returns the bytes that count against the quota, and the quota (0 if unknown).
 fn quota_usage(sample: &Sample) -> (f64, f64) {
     let status = &sample.status;
     let quota = match status.db_size_quota {
         0 => sample.metric("etcd_server_quota_backend_bytes"),
         quota => quota as f64,
     };
-    // etcd's file stays as large as it was; kelson counts what is in it.
+    // etcd counts the size of its file, which does not shrink. kelson counts only the bytes in use.
     let used = if is_etcd(sample) { status.db_size } else { status.db_size_in_use };
     (used as f64, quota)
 }
 
-/// Whether it is known to be one: without its metrics it may be a kelson, whose files pass the quota while there is room.
+/// Returns true if the member is known to run etcd. A member without metrics may run kelson, whose
+/// files can exceed the quota while it still accepts writes.
 fn is_etcd(sample: &Sample) -> bool {
     sample.metrics.is_ok() && !sample.is_kelson()
 }
 
 fn check_versions(cluster: &Cluster, findings: &mut Findings) {
-    // kelson's own version is in its metrics only: without them it seems to be an etcd.
+    // kelson reports its own version only in its metrics, so without them it looks like etcd.
     let has_known_version = |sample: &&Sample| sample.metrics.is_ok() || !cluster.samples().any(Sample::is_kelson);
     let members = cluster.members.iter().filter_map(|entry| {
         let sample = entry.sample.as_ref().ok().filter(has_known_version)?;
@@ -263,7 +268,7 @@ fn check_versions(cluster: &Cluster, findings: &mut Findings) {
     }
 }
 
-/// Clocks are compared with the leader's.
+/// Compares each member's clock with the leader's.
 fn check_clock_skew(cluster: &Cluster, findings: &mut Findings) {
     let Some(leader) =
         cluster.samples().find(|sample| sample.is_leader()).and_then(|leader| leader.clock_offset_seconds)
@@ -285,8 +290,8 @@ fn check_clock_skew(cluster: &Cluster, findings: &mut Findings) {
 }
 
 fn check_leader_changes(cluster: &Cluster, findings: &mut Findings) {
-    // Each member counts since its own start, and what is much in a day is little in months. Of those who have seen too many changes
-    // the one that has seen most speaks for all.
+    // Each member counts from its own start, so judge the count against its uptime. Report the
+    // highest count among the members that exceed the threshold.
     let counts = cluster
         .samples()
         .map(|sample| (sample.metric("etcd_server_leader_changes_seen_total"), uptime_seconds(sample)));
@@ -314,9 +319,9 @@ fn check_backups(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fi
         .as_ref()
         .and_then(|text| text.trim().split_once("backup failed: "))
         .map(|(_, reason)| reason);
-    // A member in memory has nothing to keep.
+    // An in-memory member needs no backups.
     let has_disks = || leader_report.report["disks"].as_array().is_some_and(|disks| !disks.is_empty());
-    // Who may not see the settings hears it from the page.
+    // If this user may not read the settings, the readiness check still shows that backups are off.
     let is_disabled = reason.is_some_and(|reason| reason.starts_with("there are none"));
     if is_disabled || (!may_have_backups(&leader_report.report) && has_disks()) {
         findings.hint(
@@ -332,13 +337,13 @@ fn check_backups(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fi
     }
 }
 
-/// Whether a member is to keep backups, as far as its settings are known.
+/// Returns true if backups are configured, or if the member's settings are unknown.
 pub fn may_have_backups(report: &Value) -> bool {
     let settings = &report["settings"];
     settings.is_null() || ["backup-dir", "backup-url"].iter().any(|name| !settings[*name].is_null())
 }
 
-/// What the member itself calls wrong, beside alarms.
+/// Reports a missing leader, missing metrics, and errors other than alarms in the member's status.
 fn check_status(name: &str, sample: &Sample, findings: &mut Findings) {
     if sample.status.leader == 0 {
         findings.problem(
@@ -391,7 +396,7 @@ fn check_db_size(name: &str, sample: &Sample, findings: &mut Findings) {
     }
 }
 
-/// Who is behind, and not on the way to catch up.
+/// Reports a member whose applied index lags, or a learner that is ready for promotion.
 fn check_lag(name: &str, cluster: &Cluster, sample: &Sample, previous: Option<&Sample>, findings: &mut Findings) {
     let lag = cluster.max_raft_index().saturating_sub(sample.status.raft_applied_index);
     let applied = previous
@@ -461,7 +466,7 @@ fn check_resources(name: &str, sample: &Sample, previous: Option<&Sample>, findi
     }
 }
 
-/// What only kelson tells.
+/// Checks the disks and settings in `/debug/report`, which only kelson serves.
 fn check_debug_report(name: &str, report: &Value, findings: &mut Findings) {
     for disk in report["disks"].as_array().into_iter().flatten() {
         let [free, total] = ["free_bytes", "total_bytes"].map(|key| disk[key].as_u64().unwrap_or(0));
@@ -489,7 +494,7 @@ mod tests {
     use super::*;
     use crate::client::scrape::Scrape;
 
-    /// A member of a cluster that member 1 leads.
+    /// Returns a healthy member of a cluster whose leader is member 1.
     fn member(id: u64, metrics: &str) -> MemberStatus {
         let header = Some(ResponseHeader { cluster_id: 9, member_id: id, ..Default::default() });
         let status = StatusResponse { header, leader: 1, version: "3.7.3".into(), ..Default::default() };
@@ -503,7 +508,8 @@ mod tests {
         &mut entry.sample.as_mut().unwrap().status
     }
 
-    /// What is found of three members after a change, problems with a `!`.
+    /// Applies `change` to a healthy three-member cluster and returns the summaries of the
+    /// findings. Problems are prefixed with `!`.
     fn summaries(change: impl FnOnce(&mut Vec<MemberStatus>)) -> Vec<String> {
         summaries_with(change, BTreeMap::new())
     }
@@ -669,7 +675,7 @@ mod tests {
         };
         let changes = summaries(|members| {
             members[0] = member(1, &metrics_text(4, 2));
-            // In a hundred days that is nothing.
+            // Nine changes in 100 days are below the threshold.
             members[1] = member(2, &metrics_text(9, 2400));
         });
         assert!(changes.len() == 1 && changes[0].starts_with("! the leader changed 4 times in 2h0m"), "{changes:?}");

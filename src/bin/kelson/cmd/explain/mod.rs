@@ -1,6 +1,7 @@
-//! `kelson explain`: what is wrong with a cluster, and what to do about it, from all that its members say of themselves.
+//! `kelson explain`: diagnoses a cluster from its members' status, metrics and debug reports, and
+//! suggests fixes.
 //!
-//! Here is the reading and the writing; `diagnosis` has the rules.
+//! This module collects the data and prints the result. The rules are in `diagnosis`.
 
 mod diagnosis;
 
@@ -22,7 +23,7 @@ use crate::etcdctl::json::message;
 use crate::printable::printable;
 use diagnosis::{Finding, MemberReport, diagnose, may_have_backups};
 
-/// `explain`.
+/// The definition of the `explain` command.
 pub const EXPLAIN: Command = Command {
     name: "explain",
     usage: "[address ...]",
@@ -49,17 +50,17 @@ authentication is enabled, only root can read settings and warnings.",
     ..Command::EMPTY
 };
 
-/// How long one member may take.
+/// The timeout for each request to a member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Newest warnings that are shown of each member.
+/// The number of recent warnings shown per member.
 const WARNINGS_SHOWN: usize = 5;
-/// Of a longer one the beginning.
+/// Longer warnings are truncated.
 const WARNING_CHARS_MAX: usize = 300;
 
 async fn explain(matches: Matches) -> Result<(), ExitError> {
     let mut poller = Poller::new(&matches, MEMBER_TIMEOUT).await?;
     let (previous, current) = match poller.poll().await {
-        // A second look is for what members do meanwhile.
+        // The second poll measures activity over an interval, so skip it if no member responds.
         first if is_unreachable(&first) => (Vec::new(), first),
         first => {
             sleep(matches.duration("time")).await;
@@ -98,12 +99,13 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
     }
 }
 
-/// Whether nobody answers.
+/// Returns true if no member responded.
 fn is_unreachable(clusters: &[Cluster]) -> bool {
     clusters.iter().all(|cluster| cluster.samples().next().is_none())
 }
 
-/// The pages of one member; etcd has some of them.
+/// Fetches a member's debug report and backup status. Endpoints that the member lacks, as etcd
+/// does, are skipped.
 async fn fetch_report(poller: &Poller, endpoint: &str) -> MemberReport {
     let get = async |path: &str| {
         let response = poller.client(endpoint)?.http_get(path).await.ok()?;
@@ -114,7 +116,7 @@ async fn fetch_report(poller: &Poller, endpoint: &str) -> MemberReport {
         serde_json::from_str::<Value>(&text).ok()
     };
     let report = json(get("/debug/report").await).unwrap_or_default();
-    // Where there are none the member would only log that it was asked.
+    // Without backups configured, the probe would only add a warning to the member's log.
     let backup = if may_have_backups(&report) { get("/readyz/backup?verbose").await } else { None };
     let backup = backup.filter(|(status, _)| *status != http::StatusCode::NOT_FOUND).map(|(_, text)| text);
     MemberReport { report, backup }
@@ -137,13 +139,15 @@ fn format_findings(findings: &[Finding]) -> String {
     text
 }
 
-/// The newest lines of the members' logs. Members in one process have one log, which is shown once.
+/// Formats the members' most recent warnings. Members in one process share a log, which is shown
+/// once.
 fn format_warnings(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>) -> String {
     let mut logs: Vec<(Vec<String>, &[Value])> = Vec::new();
     for entry in &cluster.members {
         let lines = reports.get(&entry.endpoint).and_then(|member| member.report["warnings"].as_array());
         let Some(lines) = lines.filter(|lines| !lines.is_empty()) else { continue };
-        // A line has its time to the microsecond. The log may have grown from one member's answer to another's.
+        // Timestamps have microsecond precision, so one common line identifies a shared log. The
+        // log may have grown between the two responses.
         let is_same = |other: &[Value]| other.contains(&lines[0]) || lines.contains(&other[0]);
         match logs.iter_mut().find(|(_, other)| is_same(other)) {
             Some((names, _)) => names.push(entry.name()),
@@ -161,7 +165,7 @@ fn format_warnings(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>) 
     text
 }
 
-/// A line of the log for people: when, what, and of what.
+/// Converts a JSON log line to plain text: timestamp, message and remaining fields.
 fn format_log_line(line: &str) -> String {
     let Ok(Value::Object(fields)) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
     let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -198,10 +202,10 @@ fn write_bundle(
         "findings": findings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "members": members.collect::<Vec<_>>(),
     });
-    // Settings and names of keys are not for everybody.
+    // Settings and key names are sensitive, so only the owner may read the file.
     let file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| {
-        // One that was there before may be open to all.
+        // `mode` applies only to a new file. An existing file may be world-readable.
         if file.metadata()?.is_file() {
             file.set_permissions(Permissions::from_mode(0o600))?;
         }

@@ -1,5 +1,5 @@
-//! Answers MemberList with the proxy itself, as etcd's proxy does. A client that synchronizes its
-//! endpoints would otherwise connect to the members and leave its namespace.
+//! Responds to MemberList with the proxy itself, as etcd's proxy does. A client that synchronizes
+//! its endpoints would otherwise connect to the members and leave its namespace.
 
 use std::net::SocketAddr;
 
@@ -34,7 +34,7 @@ impl Advertisement {
         (url != Some("")).then(|| Self { name, url: url.map(str::to_owned) })
     }
 
-    /// Answers a request that arrived at the `local` address.
+    /// Handles a request that arrived at the `local` address.
     pub async fn member_list(&self, request: Request<Incoming>, local: SocketAddr) -> Response<Body> {
         // Unlike the local address, the authority is valid behind NAT and matches the certificate.
         let dialed = request.uri().authority().filter(|authority| authority.port().is_some());

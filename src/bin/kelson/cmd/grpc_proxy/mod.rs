@@ -1,8 +1,8 @@
-//! `grpc-proxy start`: a door for gRPC in front of a cluster, as etcd's binary has it. Each call goes to a member as it is, and
-//! the answer back; beside it are the pages by which the proxy and the cluster behind it are watched.
+//! `kelson grpc-proxy start`: the equivalent of `etcd grpc-proxy`. Forwards each gRPC call to a
+//! member, and serves health and metrics endpoints for the cluster and for the proxy itself.
 //!
-//! etcd's proxy also puts the watches of many clients together and keeps answers. Nothing of that is done here, and flags that ask
-//! for it are refused.
+//! Unlike etcd's proxy, it does not coalesce watches or cache responses. Flags that request such
+//! features are rejected.
 
 mod advertise;
 mod member;
@@ -41,7 +41,7 @@ use upstream::Upstream;
 use crate::client::session::root_cause;
 use crate::flags::{Flag, Given};
 
-/// Before the flags.
+/// The help text that precedes the flags.
 pub const HELP: &str = "Forwards gRPC requests to the members of a cluster.
 
 Usage:
@@ -54,7 +54,7 @@ Serves /metrics and /health for the cluster, and /proxy/metrics and /proxy/healt
 const NO_EFFECT: &str = "Accepted for compatibility; has no effect.";
 const UNSUPPORTED: &str = "Not supported: this proxy only forwards requests.";
 
-/// Its flags, which are etcd's.
+/// The flags of `etcd grpc-proxy start`.
 pub const FLAGS: &[Flag] = &[
     Flag::text("endpoints", "LIST", "Comma-separated client endpoints of the members. Default: 127.0.0.1:2379"),
     Flag::text(
@@ -118,17 +118,18 @@ pub const FLAGS: &[Flag] = &[
     Flag::text("resolver-ttl", "SECONDS", UNSUPPORTED),
 ];
 
-/// How messages are compressed, and how they may be.
+/// The gRPC headers that declare and negotiate message compression.
 const ENCODING: &str = "grpc-encoding";
 const ACCEPTED_ENCODINGS: &str = "grpc-accept-encoding";
-/// A client's message that has to be written anew, as long as one may be that etcd's proxy takes.
+/// The maximum size of a request that is rewritten for a namespace. Matches the limit of etcd's
+/// proxy.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// How long the cluster may take to show that it is well, and a member to give its metrics.
+/// Timeouts for the upstream requests of `/health` and `/metrics`.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What each connection is served by.
+/// The state shared by all connections.
 struct Proxy {
     upstream: Upstream,
     advertisement: Option<Advertisement>,
@@ -145,7 +146,7 @@ struct Scope {
     has_key_names: bool,
 }
 
-/// Runs until it is stopped.
+/// Runs the proxy until it receives a shutdown signal.
 pub fn run(given: &Given) -> Result<ExitCode, String> {
     if let Some(unsupported) = FLAGS.iter().find(|flag| flag.help == UNSUPPORTED && given.value(flag.name).is_some()) {
         return Err(format!("--{} is not supported: this proxy only forwards requests", unsupported.name));
@@ -177,7 +178,7 @@ fn keepalive_flag(given: &Given, name: &str) -> Option<Duration> {
     parsed.ok().filter(|duration| !duration.is_zero())
 }
 
-/// The proxy's settings, as a member would have them.
+/// Translates the proxy's flags to a server [`Config`], which the TLS and metrics code expects.
 fn build_config(given: &Given) -> Result<Config, String> {
     for [certificate, key] in [["cert", "key"], ["cert-file", "key-file"]] {
         let [certificate, key] = [certificate, key].map(|name| given.value(name).unwrap_or_default());
@@ -227,8 +228,8 @@ fn build_config(given: &Given) -> Result<Config, String> {
     })
 }
 
-/// Refuses a certificate with a common name, in etcd's words: members may take that for a user, and so everybody who comes
-/// through here for him.
+/// Rejects a certificate that has a common name, with etcd's error message. Members may treat the
+/// name as a user, which would give every client of the proxy that user's permissions.
 fn require_empty_common_name(cert: &str) -> Result<(), String> {
     let pem = std::fs::read(cert).map_err(|error| format!("open {cert}: {error}"))?;
     match leaf_common_name(&pem) {
@@ -376,19 +377,20 @@ impl Proxy {
         }
     }
 
-    /// Passes a call on. What a member says is passed back; where none can be reached the next call goes to another.
+    /// Forwards a call and returns the member's response. If the member is unreachable, this call
+    /// fails and the next one goes to another member.
     async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
         let rewriters = self.namespace.rewriters(request.uri().path());
         let (mut parts, body) = request.into_parts();
         let mut body = Body::new(body);
-        // Why it cannot be passed on, which is no fault of the member's.
+        // An error in the client's request stream must not be mistaken for a member failure.
         let request_error = Arc::<OnceLock<Status>>::default();
         if let Some((rewrite_request, _)) = rewriters {
             if let Some(compression) = parts.headers.get(ENCODING).filter(|encoding| *encoding != "identity") {
                 let message = format!("grpc: Decompressor is not installed for grpc-encoding {compression:?}");
                 return Status::unimplemented(message).into_http();
             }
-            // What comes back is read here, too.
+            // The response must be uncompressed, because it is rewritten too.
             parts.headers.remove(ACCEPTED_ENCODINGS);
             let rewritten = self.namespace.rewrite_body(&mut parts.headers, body, rewrite_request, MESSAGE_BYTES_MAX);
             let error_slot = request_error.clone();
@@ -409,7 +411,7 @@ impl Proxy {
                 if let Some(status) = request_error.get() {
                     return status.clone().into_http();
                 }
-                // Somebody else may have gone on already.
+                // A concurrent call may have failed over already.
                 let moved = self.upstream.fail_over(current);
                 tracing::warn!(%error, moved, "a member cannot be reached");
                 Status::unavailable(error.to_string()).into_http()
@@ -417,7 +419,7 @@ impl Proxy {
         }
     }
 
-    /// Why the cluster does not answer, as etcd's proxy looks for it.
+    /// Checks the cluster with a read, as etcd's proxy does. Returns the error if it is unhealthy.
     async fn health_error(&self) -> Option<String> {
         let mut client = KvClient::new(self.upstream.member().0.channel());
         let request = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
@@ -465,7 +467,7 @@ mod tests {
         assert!(config_error(pair.serialize_pem()).is_some_and(|message| message.contains("holds no certificate")));
     }
 
-    /// etcd does not speak HTTP/1 where HTTP/2 was agreed upon.
+    /// etcd does not accept HTTP/1 after ALPN has selected HTTP/2.
     #[tokio::test]
     async fn metrics_are_fetched_with_http2_over_tls() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

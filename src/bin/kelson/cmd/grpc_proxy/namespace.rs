@@ -1,5 +1,6 @@
-//! `--namespace`: whoever comes through the proxy has a part of the cluster's keys to himself, and does not see the prefix that
-//! they have in common. Messages with keys in them are written anew on their way.
+//! Implements `grpc-proxy --namespace`, which confines clients to a key prefix that they do not
+//! see. The proxy adds the prefix to the keys in requests and strips it from responses, like etcd's
+//! `client/v3/namespace`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -17,18 +18,18 @@ use prost::{DecodeError, Message};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Before each message: whether it is compressed, and its length.
+/// The gRPC frame header: a compression flag and a four-byte length.
 const FRAME_HEADER_BYTES: usize = 5;
 
-/// The prefix; without one nothing is changed.
+/// A key prefix. An empty prefix disables rewriting.
 #[derive(Clone, Debug, Default)]
 pub struct Namespace(Bytes);
 
-/// Writes an encoded message anew.
+/// Decodes a message, rewrites its keys and encodes it again.
 pub type RewriteFn = fn(&Namespace, Bytes) -> Result<Vec<u8>, DecodeError>;
 
 impl Namespace {
-    /// That of a prefix.
+    /// Creates the namespace for `prefix`.
     pub fn new(prefix: &str) -> Self {
         Self(Bytes::copy_from_slice(prefix.as_bytes()))
     }
@@ -38,8 +39,8 @@ impl Namespace {
         self.0.is_empty()
     }
 
-    /// What is done to the requests of a call and to its answers, if there are keys in them. Locks and elections stay as they are, as
-    /// with etcd's proxy.
+    /// Returns the request and response rewriters for a gRPC method, or `None` if it needs none. As
+    /// in etcd's proxy, locks and elections are not rewritten.
     pub fn rewriters(&self, path: &str) -> Option<(RewriteFn, RewriteFn)> {
         match path {
             _ if self.0.is_empty() => None,
@@ -56,7 +57,8 @@ impl Namespace {
         }
     }
 
-    /// The body behind these headers with all its messages written anew, of which none may be longer than so many bytes.
+    /// Wraps a body so that each message is rewritten. A message larger than `message_bytes_max`
+    /// fails the stream.
     pub fn rewrite_body(
         &self,
         headers: &mut HeaderMap,
@@ -64,7 +66,7 @@ impl Namespace {
         rewrite: RewriteFn,
         message_bytes_max: usize,
     ) -> Body {
-        // It gets another length.
+        // Rewriting changes the length.
         headers.remove(header::CONTENT_LENGTH);
         Body::new(RewritingBody { body, namespace: self.clone(), rewrite, message_bytes_max, buffer: BytesMut::new() })
     }
@@ -73,7 +75,8 @@ impl Namespace {
         [&self.0[..], key].concat().into()
     }
 
-    /// Puts a range below the prefix; where all keys end, those below it do. One without a key is refused as it is.
+    /// Adds the prefix to a key range. An unbounded range stops at the end of the namespace. An
+    /// empty key is left unchanged, so that the member rejects it.
     fn prefix_range(&self, key: &mut Bytes, range_end: &mut Bytes) {
         if key.is_empty() {
             return;
@@ -86,7 +89,7 @@ impl Namespace {
         }
     }
 
-    /// Shows a record as those below the prefix know it.
+    /// Removes the prefix from a record's key.
     fn strip_prefix(&self, record: &mut Record) {
         let stripped = Record::put(Put {
             key: record.key().strip_prefix(&self.0[..]).unwrap_or_default(),
@@ -100,9 +103,9 @@ impl Namespace {
     }
 }
 
-/// A message that may have keys in it.
+/// A message that may contain keys.
 trait RewriteKeys: Message + Default {
-    /// Puts the prefix before the keys of a request, and takes it from those of an answer.
+    /// Adds the prefix to the keys of a request, or strips it from the keys of a response.
     fn rewrite_keys(&mut self, namespace: &Namespace);
 }
 
@@ -193,7 +196,7 @@ impl RewriteKeys for pb::WatchRequest {
     fn rewrite_keys(&mut self, namespace: &Namespace) {
         if let Some(RequestUnion::CreateRequest(watch)) = &mut self.request_union {
             if watch.key.is_empty() {
-                // It means the first key there may be.
+                // An empty watch key means the smallest possible key.
                 watch.key = Bytes::from_static(b"\0");
             }
             namespace.prefix_range(&mut watch.key, &mut watch.range_end);
@@ -213,26 +216,25 @@ impl RewriteKeys for pb::LeaseTimeToLiveRequest {
 }
 
 impl RewriteKeys for pb::LeaseTimeToLiveResponse {
-    /// Keys of others that hang on the lease are theirs.
+    /// Also hides attached keys that are outside the namespace.
     fn rewrite_keys(&mut self, namespace: &Namespace) {
         let visible = self.keys.iter().filter_map(|key| key.strip_prefix(&namespace.0[..]));
         self.keys = visible.map(Bytes::copy_from_slice).collect();
     }
 }
 
-/// The body of a call, message by message.
+/// A gRPC body that reassembles and rewrites one message at a time.
 struct RewritingBody {
     body: Body,
     namespace: Namespace,
     rewrite: RewriteFn,
-    /// Of a message.
     message_bytes_max: usize,
-    /// What has come of messages that are not passed on yet.
+    /// Received bytes that have not been forwarded yet.
     buffer: BytesMut,
 }
 
 impl RewritingBody {
-    /// The next message, if all of it has come.
+    /// Returns the next rewritten message with its frame header, or `None` if more data is needed.
     fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         let Some(&[_, length @ ..]) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(length) as usize;
@@ -269,14 +271,14 @@ impl http_body::Body for RewritingBody {
             let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else { return Poll::Ready(None) };
             match frame.map(Frame::into_data) {
                 Ok(Ok(data)) => self.buffer.extend_from_slice(&data),
-                // How the call has ended.
+                // The trailers carry the call's status.
                 Ok(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
                 Err(error) => return Poll::Ready(Some(Err(error))),
             }
         }
     }
 
-    /// A refusal without a message has to stay one, or clients miss its end.
+    /// A trailers-only response must stay trailers-only, or clients miss the end of the stream.
     fn is_end_stream(&self) -> bool {
         self.buffer.is_empty() && self.body.is_end_stream()
     }
@@ -288,7 +290,7 @@ mod tests {
 
     use super::*;
 
-    /// What becomes of a message on its way.
+    /// Returns the message as rewritten for the namespace `ns/`.
     fn rewritten<M: RewriteKeys>(message: &M) -> M {
         let namespace = Namespace::new("ns/");
         M::decode(&*rewrite_message::<M>(&namespace, message.encode_to_vec().into()).unwrap()).unwrap()
@@ -352,7 +354,7 @@ mod tests {
         assert!(Namespace::default().rewriters("/etcdserverpb.KV/Range").is_none());
     }
 
-    /// The proxy kept up to four gigabytes of it.
+    /// Otherwise a client could make the proxy buffer up to 4 GiB.
     #[tokio::test]
     async fn oversized_message_is_rejected_before_buffering() {
         let namespace = Namespace::new("ns/");

@@ -87,7 +87,8 @@ impl Upstream {
         }
     }
 
-    /// Asks the cluster for its members again and again, for ever, as etcd's client does.
+    /// Refreshes the endpoints from the cluster's member list every `interval`, like auto-sync in
+    /// etcd's client. Never returns.
     pub async fn auto_sync(&self, config: &Config, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
@@ -107,7 +108,8 @@ impl Upstream {
         }
     }
 
-    /// Has calls go to the cluster's members as it lists them; to `current` before all others, if it is one still.
+    /// Replaces the endpoints with the client URLs of the started voters in `listed`. Calls stay on
+    /// `current` if it is still among them.
     fn update_members(&self, config: &Config, current: &Arc<Member>, listed: &[pb::Member]) -> Result<(), String> {
         let known = self.members.load_full();
         let mut members = Vec::new();

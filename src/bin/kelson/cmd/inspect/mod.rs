@@ -1,4 +1,5 @@
-//! `kelson inspect`: what is in a data directory on which no member runs. Members that do are for `running`.
+//! `kelson inspect`: summarizes the data directory of a stopped member. The `running` submodule
+//! handles running members.
 
 mod running;
 
@@ -37,7 +38,7 @@ const FLAGS: &[Flag] = &[
     flags::KMS,
 ];
 
-/// Lines of a list; what is behind them is counted.
+/// Maximum number of lines printed per list. Further entries are only counted.
 const LINES_MAX: usize = 30;
 
 /// Runs the command.

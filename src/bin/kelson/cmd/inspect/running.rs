@@ -1,4 +1,5 @@
-//! `kelson inspect URL`: what the memory of running members is used for, as each says it at `/debug/memory`. Files cannot tell that.
+//! `kelson inspect URL`: prints the memory breakdown that running members serve at `/debug/memory`.
+//! A data directory cannot provide these figures.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -11,7 +12,7 @@ use crate::args::{self, Command, ExitError, Matches, exit, print};
 use crate::client::cluster_status::{MemberStatus, Poller};
 use crate::etcdctl;
 
-/// Endpoints, TLS and users are as for `ctl`.
+/// Inherits the endpoint, TLS and authentication flags of `kelson ctl`.
 const ROOT: Command =
     Command { name: "kelson", persistent_flags: etcdctl::FLAGS, commands: &[&INSPECT], ..Command::EMPTY };
 
@@ -23,14 +24,14 @@ const INSPECT: Command = Command {
     ..Command::EMPTY
 };
 
-/// How long one member may take.
+/// Time limit for querying one member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether the arguments name members, and no directory.
+/// Returns true if the arguments name endpoints rather than a data directory.
 pub fn has_endpoints(args: &[OsString]) -> bool {
     let words: Vec<_> = args.iter().map(|arg| arg.to_string_lossy()).collect();
     words.iter().enumerate().any(|(index, word)| {
-        // Keys may begin like a URL.
+        // The value of `--prefix` may itself look like a URL.
         let is_prefix = index > 0 && words[index - 1] == "--prefix";
         !is_prefix && ["http://", "https://", "--endpoints"].iter().any(|prefix| word.starts_with(prefix))
     })
@@ -53,7 +54,7 @@ async fn inspect(matches: Matches) -> Result<(), ExitError> {
     if any_succeeded { Ok(()) } else { Err(ExitError::silent(exit::CONNECTION)) }
 }
 
-/// What a member says of its memory, in lines, or why it does not.
+/// Fetches and formats one member's memory breakdown.
 async fn fetch_memory_report(observer: &Poller, member: &MemberStatus) -> Result<String, String> {
     let unsupported = || "no memory report available (only kelson serves /debug/memory)".to_owned();
     member.sample.as_ref().map_err(String::clone)?;
@@ -65,7 +66,7 @@ fn format_report(report: &Value) -> Option<String> {
     let mut lines = vec![format!("{} resident", byte_size(report["resident_bytes"].as_u64()?))];
     for part in report["parts"].as_array()? {
         let (name, bytes) = (part["part"].as_str()?, part["bytes"].as_u64()?);
-        // A terminal would obey what is in it.
+        // The name comes from the server and could contain terminal escape sequences.
         lines.push(format!("  {:<12}{:>8}", kelson::internal::base::escape::name(name), byte_size(bytes)));
     }
     Some(lines.join("\n"))

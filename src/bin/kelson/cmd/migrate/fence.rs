@@ -1,4 +1,5 @@
-//! `kelson migrate --fence`: the old cluster lets in nobody but one user, so that nothing is written there that would be left behind.
+//! `kelson migrate --fence`: locks clients out of the source cluster, so that no write is lost in
+//! the cutover. The fence enables authentication with root as the only user.
 
 use kelson::internal::state::auth::ROOT;
 use kelson::proto::etcdserverpb as pb;
@@ -7,19 +8,23 @@ use tonic::Status;
 
 use crate::client::session::{Session, Source};
 
-/// Revisions that may be missing when the source is fenced: who is written to all the time is never quite reached.
+/// Maximum lag, in revisions, at which the source is fenced. Under continuous writes the lag never
+/// reaches zero.
 pub const LAG_REVISIONS_MAX: i64 = 10_000;
 
-/// Why there is no fence.
+/// A failure to read or change a cluster's authentication settings.
 pub enum AuthError {
-    /// The source does not answer, or not so.
+    /// The cluster is unreachable or rejected a request.
     Source(String),
-    /// Trying again would not help.
+    /// An error that a retry cannot fix.
     Fatal(String),
 }
 
-/// Makes a user who may do everything, and then lets in nobody else: whatever was not written by then is refused. What an earlier
-/// fence has left there serves again; `false` when that still stands, which is so if `had_users` at the time of the snapshot.
+/// Creates the root user and enables authentication, after which the source rejects all other
+/// clients. Reuses the user and role left by an earlier fence.
+///
+/// Returns false without changing anything if `had_auth` is set: authentication was enabled at the
+/// time of the snapshot, so an earlier fence is still in place.
 pub async fn enable(
     source: &Source,
     session: &Session,
@@ -51,7 +56,8 @@ pub async fn enable(
     Ok(true)
 }
 
-/// Refuses a source where a fence would let in others than this user; says whether he is there.
+/// Checks that `name` is root and that the source has no other user who could pass the fence.
+/// Returns true if the user already exists.
 pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -> Result<bool, AuthError> {
     if name != ROOT {
         return Err(AuthError::Fatal(
@@ -72,7 +78,7 @@ pub async fn require_sole_user(source: &Source, session: &Session, name: &str) -
     Ok(!users.is_empty())
 }
 
-/// What the user is told of it at the end.
+/// Returns the message that tells the operator how to remove the fence.
 pub fn removal_hint(source: &Source, name: &str) -> String {
     let endpoint = &source.endpoint;
     format!(

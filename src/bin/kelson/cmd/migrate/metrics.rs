@@ -1,7 +1,7 @@
-//! `kelson migrate --listen-metrics-urls`: how far the directory is, as a page for Prometheus.
+//! `kelson migrate --listen-metrics-urls`: serves replication progress to Prometheus.
 //!
-//! What the page says is the file that lies in the directory anyway. It is served by the oldest HTTP, one client after the other:
-//! it takes no more for a few lines a minute.
+//! The response body is the progress file in the data directory. The server speaks HTTP/1.0 and
+//! handles one client at a time, which is enough for a few small scrapes per minute.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use kelson::config::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A client that takes longer keeps the others waiting.
+/// Time limit per client, because a slow client blocks all others.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// Opens the port that a URL names.
+/// Binds the address in `url`.
 pub async fn listen(url: &str) -> Result<TcpListener, String> {
     let flag_error = |reason: &dyn std::fmt::Display| format!("--listen-metrics-urls {url}: {reason}");
     let address = Url::parse(url).map_err(|error| flag_error(&error))?;
@@ -26,15 +26,15 @@ pub async fn listen(url: &str) -> Result<TcpListener, String> {
     bound.map_err(|error| flag_error(&error))
 }
 
-/// Answers everybody with the file.
+/// Responds to every request with the contents of `file`.
 pub async fn serve(listener: TcpListener, file: PathBuf) {
     loop {
         let Ok((client, _)) = listener.accept().await else {
-            // There are too many open files, say.
+            // Back off: the process may be out of file descriptors.
             tokio::time::sleep(CLIENT_TIMEOUT).await;
             continue;
         };
-        // Who has gone meanwhile is nobody's concern.
+        // A client that disconnects or times out needs no handling.
         drop(tokio::time::timeout(CLIENT_TIMEOUT, respond(client, &file)).await);
     }
 }

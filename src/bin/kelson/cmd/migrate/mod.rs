@@ -1,6 +1,9 @@
-//! `kelson migrate`: a running cluster's data into a directory that keeps up with it, until a member of ours starts there.
+//! `kelson migrate`: replicates a running cluster into a data directory on which a kelson member
+//! can later start.
 //!
-//! Here is the talking, as a client like any other; what becomes of it is `kelson::standby`'s.
+//! This module is an ordinary client of the source cluster. It downloads a snapshot, watches all
+//! keys, and polls for the state that watches do not report: leases, users and roles. [`Standby`]
+//! writes the data directory. With `--to`, the target is a running cluster instead; see `replay`.
 
 mod fence;
 mod metrics;
@@ -103,25 +106,27 @@ const MIGRATE_FLAGS: &[Flag] = &[
 
 const FENCE_NEEDS_USER: &str = "--fence requires --user NAME:PASSWORD, the account that can remove the fence";
 const ENV_PREFIX: &str = "ETCDCTL";
-/// Before the source is asked again after it has not answered.
+/// Delay before reconnecting after a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often it is written down how far both are.
+/// Interval between updates of the progress file.
 const PROGRESS_FILE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it is asked how far it is.
+/// Interval between polls of the source's revision.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// And for its leases, and how often the user is told.
+/// Interval between progress reports on stderr. Leases are synchronized at the same interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// How often hashes are compared, and the history that the source has compacted goes. For the source a hash is much work.
+/// Interval between hash comparisons, which also drop the history that the source has compacted. It
+/// is long because hashing is expensive for the source.
 const HASH_INTERVAL: Duration = Duration::from_secs(600);
-/// Bytes of keys and values after which what the watch has told is written down, whatever more has come.
+/// Bytes of keys and values after which watch events are committed, even if more are ready.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// When these have to be compared one by one.
+/// Page size of a key-by-key comparison.
 const RANGE_PAGE_KEYS: i64 = 1000;
-/// Leases that are asked for, renewed or made together.
+/// Maximum number of leases queried, renewed or granted concurrently.
 const LEASE_BATCH_MAX: usize = 1000;
-/// Of a lease that is over, whose keys are about to go.
+/// TTL given to a lease that has already expired on the source. The deletion of its keys follows in
+/// the watch.
 const EXPIRED_LEASE_TTL_SECONDS: i64 = 60;
-/// For whoever is asked about a revision.
+/// The revision that means "latest" in a request.
 const LATEST_REVISION: i64 = 0;
 
 /// Runs the command.
@@ -212,7 +217,8 @@ fn migrate(matches: &Given) -> Result<String, String> {
     })
 }
 
-/// A runtime on a thread of its own, so that connections go on while this one writes and hashes.
+/// Starts a runtime on its own thread, so that connections are served while the calling thread
+/// writes and hashes.
 fn spawn_io_runtime() -> io::Result<tokio::runtime::Handle> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -229,7 +235,7 @@ fn finish(standby: Standby, dir: &Path, detail: &str) -> Result<String, String> 
     ))
 }
 
-/// What the source had, and what nobody has any more once it is lost.
+/// Describes the writes that the lost source had, or may have had, beyond the standby's revision.
 fn describe_lost_writes(standby: &Standby) -> String {
     let Some(last_contact) = standby.load_progress() else { return String::new() };
     let (next, time) =
@@ -243,39 +249,40 @@ fn describe_lost_writes(standby: &Standby) -> String {
 
 struct Migration<'a> {
     sources: &'a [Source],
-    /// The one of them that is asked.
+    /// The entry of `sources` currently in use.
     source: &'a Source,
     standby: Standby,
     should_finish: bool,
-    /// Whether to wait for a source that has never answered.
+    /// True to keep retrying a source that has never responded.
     is_standby: bool,
-    /// Whom the old cluster is to let in at the end.
+    /// With `--fence`, the name and password of the only user that the source will accept.
     fence: Option<(&'a str, &'a str)>,
-    /// Whether that was seen to; older etcds do not say whether they ask for users.
+    /// True once this run has fenced the source. Tracked here because etcd 3.4 does not report its
+    /// authentication status.
     has_fenced: bool,
     has_started: bool,
-    /// Whether the user was told that everything is here.
+    /// True once a lag of zero has been reported.
     has_caught_up: bool,
-    /// When the user was last told how it goes.
+    /// Time of the last progress report.
     reported_at: Option<Duration>,
-    /// When he was last told that the source does not answer, since it did.
+    /// Time of the last warning about an unreachable source. Cleared on reconnection.
     warned_at: Option<Duration>,
-    /// When it was last written down how far both are.
+    /// Time of the last update of the progress file.
     progress_saved_at: Option<Duration>,
-    /// When hashes were last compared.
+    /// Time of the last hash comparison.
     hashed_at: Option<Duration>,
     clock: Clock,
 }
 
-/// Why following ended.
+/// The reason why a replication session stopped early.
 enum Interruption {
-    /// The source does not answer, or not so.
+    /// The source is unreachable or rejected a request.
     Source(String),
-    /// What is here does not lead on to what the source has.
+    /// A watch cannot bring the local state up to date, so a new snapshot is needed.
     NeedsSnapshot(String),
-    /// It lets in only who logs in now.
+    /// The source has just been fenced, so the session must log in again.
     Fenced,
-    /// Trying again would not help.
+    /// An error that a retry cannot fix.
     Fatal(String),
 }
 
@@ -294,14 +301,15 @@ impl From<fence::AuthError> for Interruption {
     }
 }
 
-/// How far the source is.
+/// A cluster's ID and current revision.
 struct Position {
     cluster_id: u64,
     revision: i64,
 }
 
 impl Migration<'_> {
-    /// Follows until everything is here, if that is asked for, else for ever; gives the hash of it.
+    /// Replicates the source, reconnecting after failures. With `--finish`, returns the verified
+    /// hash once all data is copied; otherwise returns only on an error.
     async fn run(&mut self) -> Result<u32, String> {
         let mut needs_snapshot = self.standby.state().is_none();
         loop {
@@ -309,10 +317,11 @@ impl Migration<'_> {
                 Ok(hash) => return Ok(hash),
                 Err(Interruption::Fatal(reason)) => return Err(reason),
                 Err(Interruption::Source(reason)) => {
-                    // It may be gone for good, and what it sent last be all there is.
+                    // The source may never return, so make everything received so far durable.
                     self.standby.commit().map_err(|error| error.to_string())?;
                     let was_last = self.rotate_source();
-                    // Whoever begins wants to know at once what is wrong.
+                    // Fail fast if no endpoint has ever worked, so that the operator sees the
+                    // error.
                     if was_last && !self.has_started && !self.is_standby {
                         return Err(reason);
                     }
@@ -332,7 +341,7 @@ impl Migration<'_> {
         }
     }
 
-    /// Asks the next member from now on; whether that is the first again.
+    /// Switches to the next endpoint. Returns true if the list wrapped around.
     fn rotate_source(&mut self) -> bool {
         let index =
             self.sources.iter().position(|source| std::ptr::eq(source, self.source)).map_or(0, |index| index + 1);
@@ -361,7 +370,8 @@ impl Migration<'_> {
                 .map_err(Interruption::Source)?;
             self.standby.install_snapshot(position.cluster_id)?;
         }
-        // From what is here already, which a source that was set back meanwhile does not have.
+        // Start at a revision that the standby already has. The overlap exposes a source that has
+        // been rolled back.
         let result = watch_all(&session, self.revision()).await;
         let (mut watch, _watch_guard) =
             result.map_err(|status| Interruption::Source(self.source.describe_error(&status)))?;
@@ -378,7 +388,8 @@ impl Migration<'_> {
         }
     }
 
-    /// Writes down what the watch has told, and what more has come meanwhile.
+    /// Applies the watch response `first` and any others that are ready, then commits them as one
+    /// batch.
     async fn apply_watch_responses(
         &mut self,
         first: Option<Result<pb::WatchResponse, Status>>,
@@ -415,7 +426,7 @@ impl Migration<'_> {
         Ok(self.standby.commit()?)
     }
 
-    /// Compares what the source says has happened at a revision that is here already.
+    /// Checks that events at already applied revisions match the local history.
     fn verify_overlap(&self, events: &[mvccpb::Event]) -> Result<(), Interruption> {
         let Some(view) = self.standby.state().map(Store::view) else { return Ok(()) };
         for (event, remote) in events.iter().filter_map(|event| Some((event, event.kv.as_ref()?))) {
@@ -434,8 +445,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// What no watch tells: leases, users, how far the source is, and whether both have the same. The hash of everything if
-    /// that is the end.
+    /// Polls the state that the watch does not report: the source's revision, leases, users and
+    /// hash. Returns the final hash when the migration is complete.
     async fn poll_source(&mut self, session: &Session) -> Result<Option<u32>, Interruption> {
         let remote = self.fetch_position(session).await?.revision;
         let is_fenced = self.check_auth(session).await? || self.has_fenced;
@@ -477,7 +488,7 @@ impl Migration<'_> {
             if self.has_fenced {
                 return Err(Interruption::Fenced);
             }
-            // Whoever writes there may do so as this user, and is waited for.
+            // Clients may be writing as this user, so wait for the writes to stop.
             self.fence = None;
             report(&format!("{} already accepts only user {name}, and so will the new member", self.source.endpoint));
         }
@@ -486,7 +497,7 @@ impl Migration<'_> {
         }
         self.sync_leases(session, true).await?;
         let Some(hash) = self.compare_hashes(session, LATEST_REVISION).await? else { return Ok(None) };
-        // Behind a fence only leases run out, as they do here.
+        // On a fenced source the only changes are lease expiries, which the new member will repeat.
         if is_fenced || self.fetch_position(session).await?.revision == self.revision() {
             return Ok(Some(hash));
         }
@@ -496,12 +507,16 @@ impl Migration<'_> {
         Ok(None)
     }
 
-    /// Whether the source is fenced. Users and roles are in no watch, and passwords in no answer.
+    /// Checks that the source's users and roles are unchanged. Returns true if the source is
+    /// fenced.
+    ///
+    /// A change requires a new snapshot, because watches do not report users or roles and the Auth
+    /// API does not return passwords.
     async fn check_auth(&self, session: &Session) -> Result<bool, Interruption> {
         let result =
             AuthClient::new(session.channel.clone()).auth_status(session.request(pb::AuthStatusRequest {})).await;
         let remote = match result {
-            // etcd 3.4 does not say.
+            // etcd 3.4 has no `AuthStatus`.
             Err(status) if status.code() == Code::Unimplemented => None,
             result => Some(self.check_response(result)?),
         };
@@ -509,11 +524,11 @@ impl Migration<'_> {
         let local = store.auth().load();
         let is_enabled = match &remote {
             Some(remote) => Some(remote.enabled),
-            // Where users do not count, their names and passwords open nothing.
+            // A login yields a token only if authentication is enabled.
             None => self.source.credentials().map(|_| session.token.is_some()),
         };
         if let Some((name, _)) = self.fence.filter(|_| is_enabled == Some(true) && !local.is_enabled()) {
-            // Somebody else may have made users since the snapshot.
+            // Another client may have added users since the snapshot.
             fence::require_sole_user(self.source, session, name).await?;
             return Ok(true);
         }
@@ -530,7 +545,8 @@ impl Migration<'_> {
         }
     }
 
-    /// Whether the users and roles of the source are these, but for passwords: for one that does not number their changes.
+    /// Returns true if the source's users and roles equal `local`, ignoring passwords. Used for
+    /// sources that do not report an auth revision.
     async fn auth_matches(&self, session: &Session, local: &Auth) -> Result<bool, Interruption> {
         let mut client = AuthClient::new(session.channel.clone());
         let mut users = self.check_response(client.user_list(session.request(pb::AuthUserListRequest {})).await)?.users;
@@ -548,7 +564,7 @@ impl Migration<'_> {
                 return Ok(false);
             }
         }
-        // That of root permits everything, whatever it was given.
+        // The root role permits everything, regardless of its grants.
         for role in roles.into_iter().filter(|role| role != ROOT) {
             let request = session.request(pb::AuthRoleGetRequest { role: role.clone() });
             if local.role(&role) != Some(self.check_response(client.role_get(request).await)?.perm) {
@@ -558,8 +574,10 @@ impl Migration<'_> {
         Ok(true)
     }
 
-    /// Grants and revokes what was granted and revoked there. One that was revoked may be there again under the same id, for another time:
-    /// of those that are here already that is asked if `all` are to be compared.
+    /// Grants and revokes local leases to match the source.
+    ///
+    /// A revoked ID can be granted again with a different TTL. With `recheck_all`, the TTLs of
+    /// leases that already exist locally are therefore fetched too.
     async fn sync_leases(&mut self, session: &Session, recheck_all: bool) -> Result<(), Interruption> {
         let mut client = LeaseClient::new(session.channel.clone());
         let result = client.lease_leases(session.request(pb::LeaseLeasesRequest {})).await;
@@ -576,22 +594,23 @@ impl Migration<'_> {
         Ok(self.standby.commit()?)
     }
 
-    /// Compares everything that there was at a revision with the source, and drops what is compacted there; `None` if that
-    /// cannot be compared now.
+    /// Compares the local hash at `revision` with the source's, and drops the history that the
+    /// source has compacted. Returns `None` if the hashes are not comparable right now.
     async fn compare_hashes(&mut self, session: &Session, revision: i64) -> Result<Option<u32>, Interruption> {
         let mut client = MaintenanceClient::new(session.channel.clone());
         let remote = match client.hash_kv(session.request(pb::HashKvRequest { revision })).await {
-            // What that means the watch tells.
+            // The watch reports the compaction if it affects replication.
             Err(status) if status.message().contains("revision has been compacted") => return Ok(None),
             response => self.check_response(response)?,
         };
-        // Older ones answer for the newest without saying which that is.
+        // Older etcd releases hash the latest revision without setting `hash_revision`.
         let latest = remote.header.as_ref().map_or(0, |header| header.revision);
         let hashed_revision =
             [revision, remote.hash_revision, latest].into_iter().find(|&revision| revision != LATEST_REVISION);
         let is_latest = revision == LATEST_REVISION;
         let revision = hashed_revision.unwrap_or_default();
-        // Of a revision at which it was compacted since, etcd gives a hash from before; and somebody may have written.
+        // A client may have written in the meantime. Also, for the revision at which it was
+        // compacted, etcd returns a hash from before the compaction.
         if revision != self.revision() || !is_latest && remote.compact_revision == revision {
             return Ok(None);
         }
@@ -600,7 +619,7 @@ impl Migration<'_> {
         if (local.hash, local.compact_revision) == (remote.hash, remote.compact_revision) {
             return Ok(Some(local.hash));
         }
-        // What etcd answers was made before it compacted.
+        // etcd computed this hash before it compacted.
         if local.compact_revision == revision && remote.compact_revision < revision {
             self.compare_keys(session, revision).await?;
             return Ok(Some(local.hash));
@@ -612,7 +631,8 @@ impl Migration<'_> {
         )))
     }
 
-    /// Compares every key. Of a revision at which everything is compacted there is no more than that.
+    /// Compares every key at `revision`. At the compaction revision this check is complete, because
+    /// no older history remains.
     async fn compare_keys(&self, session: &Session, revision: i64) -> Result<(), Interruption> {
         let Some(view) = self.standby.state().map(Store::view) else { return Ok(()) };
         let mut client = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -656,8 +676,10 @@ impl Migration<'_> {
     }
 }
 
-/// Everything from a revision on, until the second of these is dropped: requests that never end would keep a connection that
-/// nobody uses.
+/// Watches all keys from `start_revision` until the returned sender is dropped.
+///
+/// Dropping the sender ends the request stream, which would otherwise keep an unused connection
+/// open.
 async fn watch_all(
     session: &Session,
     start_revision: i64,
@@ -681,14 +703,16 @@ async fn fetch_position(session: &Session) -> Result<Position, Status> {
     }))
 }
 
-/// For how long a lease was granted, if it is there.
+/// Returns the TTL in seconds with which a lease was granted, or `None` if the lease does not
+/// exist.
 async fn granted_ttl(session: &Session, id: i64) -> Result<Option<i64>, Status> {
     let request: Request<_> = session.request(pb::LeaseTimeToLiveRequest { id, keys: false });
     let lease = LeaseClient::new(session.channel.clone()).lease_time_to_live(request).await?.into_inner();
     Ok(Some(lease.granted_ttl).filter(|&ttl| ttl > 0))
 }
 
-/// Says how it goes; if nobody listens any more, it goes all the same.
+/// Prints a progress line to stderr. Write errors are ignored, so that a closed stderr does not
+/// stop the migration.
 fn report(text: &str) {
     match writeln!(io::stderr(), "{text}") {
         Ok(()) | Err(_) => {}

@@ -1,12 +1,14 @@
-//! `kelson migrate --to`: into a cluster that runs, and so also the way back, while everybody goes on writing here. A cluster that was
-//! started on this one's snapshot is told what has changed since, as by any other client.
+//! `kelson migrate --to`: replays the writes of a live source cluster onto a running target that
+//! was restored from the source's snapshot. This is also how a migration is rolled back.
 //!
-//! Its revisions cannot be forced either, and need not be: where nobody else writes, the same changes in the same order get the
-//! same ones. Each revision of the source is one transaction there, which comes whole or not at all, and the revision that
-//! answers it must be the source's. So nothing has to be kept here: where to go on is how far the other one is.
+//! The replayer is an ordinary client, so it cannot choose the target's revisions. It does not need
+//! to: without other writers, the same changes in the same order get the same revisions. Each
+//! source revision becomes one atomic transaction, whose response must carry that revision. No
+//! local state is needed, because the target's revision is the resume point.
 //!
-//! Many are under way at once, and nothing promises their order. So each does nothing unless a key that the one before it puts has its
-//! revision; what came too early is sent again.
+//! Transactions are pipelined and may arrive out of order. Each is therefore conditional on the mod
+//! revision of a key that its predecessor puts. A transaction that arrives early has no effect and
+//! is sent again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,21 +30,23 @@ use super::{
 };
 use crate::client::session::{Session, Source};
 
-/// A lease lasts at least two seconds with etcd; so often all are renewed that live on in the source.
+/// Interval between lease renewals on the target. It is below etcd's minimum TTL of two seconds.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Operations of one transaction. etcd takes 128 by default, those of three transactions within each other together.
+/// Maximum operations per transaction level. etcd's default limit of 128 applies to the sum over
+/// nested levels, so three levels fit.
 const TXN_OPS_MAX: usize = 40;
-/// Revisions that are under way at most, and their bytes beyond the first one's.
+/// Limits on a pipelined batch: the number of revisions, and their size, which one revision may
+/// exceed.
 const IN_FLIGHT_REVISIONS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Why following ended.
+/// The reason why a replay session stopped early.
 enum Interruption {
-    /// One of the two does not answer.
+    /// The source or the target is unreachable or rejected a request.
     Unavailable(String),
-    /// The source lets in only who logs in now.
+    /// The source has just been fenced, so the session must log in again.
     Fenced,
-    /// Trying again would not help.
+    /// An error that a retry cannot fix.
     Fatal(String),
 }
 
@@ -55,8 +59,11 @@ impl From<fence::AuthError> for Interruption {
     }
 }
 
-/// Follows until both have the same, if that is asked for, else for ever; says how far they came. `fence` is whom the source is to let in
-/// at the end. `copies_passwords` is `--copy-passwords`.
+/// Replays `from` onto `to`, reconnecting after failures. With `should_finish`, returns a summary
+/// once both clusters match; otherwise returns only on an error.
+///
+/// `fence` is the name and password of the only user that the source will accept.
+/// `copies_passwords` is `--copy-passwords`.
 pub async fn follow(
     from: &Source,
     to: &Source,
@@ -97,7 +104,8 @@ struct Replayer<'a> {
     copies_passwords: bool,
     has_started: bool,
     has_fenced: bool,
-    /// How many revisions are sent together: twice as many as came in their order last time.
+    /// Number of revisions sent concurrently. Adapts to twice the number that last arrived in
+    /// order.
     window: usize,
 }
 
@@ -110,7 +118,7 @@ impl Replayer<'_> {
             return Err(self.diverged(replayed, "the target is ahead"));
         }
         let mut renewal = LeaseRenewal::new(replayed);
-        // Behind a fence the clients wait, and everything is compared at the end.
+        // Clients are waiting once the source is fenced, so rely on the final comparison.
         if !self.has_fenced {
             self.compare(&source, &target, &mut renewal).await?;
         }
@@ -169,7 +177,8 @@ impl Replayer<'_> {
         }
     }
 
-    /// What the watch has told, and what more has come meanwhile: who keeps up is told each revision by itself.
+    /// Collects the events of `first` and of any other responses that are ready. A synced watcher
+    /// gets one response per revision, so batches have to be formed here.
     fn collect_events(
         &self,
         first: Option<Result<pb::WatchResponse, Status>>,
@@ -193,19 +202,19 @@ impl Replayer<'_> {
         Ok(events)
     }
 
-    /// Sees to it that the source is fenced, if that is asked for.
+    /// Fences the source if `--fence` was given and the fence is not yet in place.
     async fn ensure_fenced(&mut self, source: &Session, target: &Session) -> Result<(), Interruption> {
         let Some(user @ (name, _)) = self.fence.filter(|_| !self.has_fenced) else { return Ok(()) };
-        // Only where users count does anybody get a token.
+        // A login yields a token only if authentication is enabled.
         let had_auth = target.token.is_some();
         if source.token.is_some() && !had_auth {
-            // An earlier call has raised it, unless somebody else has made users since.
+            // An earlier run set up the fence, unless another client has added users since.
             fence::require_sole_user(self.from, source, name).await?;
             self.has_fenced = true;
         } else if fence::enable(self.from, source, user, had_auth).await? {
             return Err(Interruption::Fenced);
         } else {
-            // Whoever writes there may do so as this user, and is waited for.
+            // Clients may be writing as this user, so wait for the writes to stop.
             self.fence = None;
             report(&format!(
                 "{} already accepts only user {name}, and so does {}",
@@ -224,7 +233,7 @@ impl Replayer<'_> {
     ) -> Result<Option<String>, Interruption> {
         let comparison = users::compare((self.from, source), (self.to, target), self.has_fenced, self.copies_passwords);
         let mut comparison = std::pin::pin!(comparison);
-        // A password change may invalidate the token in `there`. The renewal then fails, and
+        // A password change may invalidate the token in `target`. The renewal then fails, and
         // `follow` logs in again.
         loop {
             tokio::select! {
@@ -234,13 +243,14 @@ impl Replayer<'_> {
         }
     }
 
-    /// Whether the source has had no write after `reached`. Behind a fence only leases expire, as
-    /// they will on the target.
+    /// Returns true if the source has had no write after `replayed`. On a fenced source the only
+    /// changes are lease expiries, which the target will repeat.
     async fn is_quiet(&self, source: &Session, replayed: i64) -> Result<bool, Interruption> {
         Ok(self.has_fenced || self.source_revision(source).await? == replayed)
     }
 
-    /// Does there what made some revisions here, each of which is its events; says how many were done, which is the first at least.
+    /// Replays `revisions`, each given as its events, concurrently. Returns the number of leading
+    /// revisions that were applied, which is at least one.
     async fn replay_batch(
         &self,
         source: &Session,
@@ -261,7 +271,8 @@ impl Replayer<'_> {
         Ok(results.into_iter().take_while(|is_applied| *is_applied).count())
     }
 
-    /// One revision; `false` if it came earlier than a record that the one `before` it has put.
+    /// Replays one revision. `predecessor` is a record put by the previous revision. Returns false
+    /// if the transaction arrived before that record was written.
     async fn replay_revision(
         &self,
         target: &Session,
@@ -285,9 +296,10 @@ impl Replayer<'_> {
         let response = response.into_inner();
         match response.header.map_or(0, |header| header.revision) {
             _ if !response.succeeded && predecessor.is_some() => Ok(false),
-            // What was done already, and whose answer was lost, is not done again.
+            // Also covers a retry after a lost response, which is not applied a second time.
             replayed if replayed == revision => Ok(true),
-            // Several of them may have been. Whether that is all is compared at the next attempt.
+            // Several revisions may already have been applied. The comparison after reconnecting
+            // verifies that nothing else was written.
             replayed if replayed > revision && !response.succeeded => Err(Interruption::Unavailable(format!(
                 "{} has already advanced to revision {replayed}",
                 self.to.endpoint
@@ -296,8 +308,11 @@ impl Replayer<'_> {
         }
     }
 
-    /// Makes a lease there, if it is not there yet; `granted` is for how long it is here, if it is alive. One that was revoked here and
-    /// granted anew, for another time, is there from before: it is replaced, unless it has keys, which would go with it.
+    /// Grants lease `id` on the target if it is missing. `granted` is its TTL on the source, or
+    /// `None` if it has expired there.
+    ///
+    /// If the source revoked the ID and granted it again with a different TTL, the target still has
+    /// the old lease. That lease is replaced unless it has keys, which revoking it would delete.
     async fn ensure_lease(&self, target: &Session, id: i64, granted: Option<i64>) -> Result<(), Interruption> {
         let target_error = |status: Status| self.unavailable(self.to, &status);
         let mut client = LeaseClient::new(target.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -329,7 +344,7 @@ impl Replayer<'_> {
         }
     }
 
-    /// Makes leases there as they were granted here.
+    /// Grants the leases `ids` on the target with their TTLs from the source.
     async fn copy_leases(&self, ids: &[i64], source: &Session, target: &Session) -> Result<(), Interruption> {
         let copies = ids.iter().map(|&id| async move {
             let granted = self.source_ttl(source, id).await?;
@@ -338,7 +353,8 @@ impl Replayer<'_> {
         try_join_all(copies).await.map(drop)
     }
 
-    /// The same for all of them: no change tells of one that was granted anew, and with which nothing was written since.
+    /// Copies all of the source's leases. No event reveals a lease that was granted again and has
+    /// not been used in a write since.
     async fn copy_all_leases(
         &self,
         source: &Session,
@@ -353,8 +369,11 @@ impl Replayer<'_> {
         Ok(())
     }
 
-    /// Keeps alive there what is alive here: the clients renew their leases only here. Then makes those that no change has told of,
-    /// for nothing was written with them yet; whether there are no more of these.
+    /// Renews leases on the target, because clients send keep-alives only to the source. Then
+    /// copies one batch of missing leases, which no event has revealed because they have no keys
+    /// yet.
+    ///
+    /// Returns true if no missing leases remain.
     async fn renew_leases(
         &self,
         renewal: &mut LeaseRenewal,
@@ -373,13 +392,13 @@ impl Replayer<'_> {
                 response.map_err(|status| self.unavailable(self.to, &status))?;
             }
         }
-        // Nothing is written to a cluster that may be another one.
+        // Grant nothing until the target has been verified as a copy of the source.
         let missing: Vec<i64> = alive.difference(&known).copied().filter(|_| self.has_started).collect();
         self.copy_leases(&missing[..missing.len().min(LEASE_BATCH_MAX)], source, target).await?;
         Ok(missing.len() <= LEASE_BATCH_MAX)
     }
 
-    /// The same in the midst of what may take longer than a lease lasts.
+    /// Renews leases if the timer has fired. Called during work that can outlast a lease.
     async fn renew_if_due(
         &self,
         renewal: &mut LeaseRenewal,
@@ -392,8 +411,11 @@ impl Replayer<'_> {
         }
     }
 
-    /// Compares what there was at the revision that was reached, and says how. Hashes are of the history, too, and so differ where only
-    /// one has been compacted.
+    /// Verifies that both clusters match at the replayed revision, and returns a description of the
+    /// method used.
+    ///
+    /// Hashes include history and so differ if only one cluster has been compacted. The fallback is
+    /// a key-by-key comparison.
     async fn compare(
         &self,
         source: &Session,
@@ -454,7 +476,8 @@ impl Replayer<'_> {
         }
     }
 
-    /// For how long a lease was granted, if it is alive.
+    /// Returns the TTL with which the source granted a lease, or `None` if the lease no longer
+    /// exists.
     async fn source_ttl(&self, source: &Session, id: i64) -> Result<Option<i64>, Interruption> {
         granted_ttl(source, id).await.map_err(|status| self.unavailable(self.from, &status))
     }
@@ -486,12 +509,13 @@ impl Replayer<'_> {
     }
 }
 
-/// Which leases are kept alive there, and when.
+/// Decides which leases to renew on the target, and when.
 struct LeaseRenewal {
     timer: Interval,
-    /// Up to this revision everything is there.
+    /// The last revision applied on the target.
     replayed: i64,
-    /// Leases that are over here, and the source's revision when that was seen: by then their keys were gone.
+    /// Maps each lease that is gone from the source to the source's revision when that was first
+    /// seen. The lease's keys were deleted at or before that revision.
     expired: BTreeMap<i64, i64>,
 }
 
@@ -502,8 +526,11 @@ impl LeaseRenewal {
         Self { timer, replayed, expired: BTreeMap::new() }
     }
 
-    /// Those to renew of the leases that are `known` there, when `alive` are alive here and `newest` is the newest revision: also what is
-    /// over, until the other one has been told that its keys are gone. If it ran out there before, it would take them away by itself.
+    /// Selects the leases to renew. `alive` are the source's leases, `known` are the target's, and
+    /// `latest` is the source's revision.
+    ///
+    /// An expired lease is still renewed until the deletion of its keys has been replayed.
+    /// Otherwise the target would delete the keys on its own, and the revisions would diverge.
     fn leases_to_renew(&mut self, alive: &BTreeSet<i64>, known: &BTreeSet<i64>, latest: i64) -> Vec<i64> {
         let Self { replayed, expired, .. } = self;
         expired.retain(|id, _| known.contains(id) && !alive.contains(id));
@@ -530,7 +557,8 @@ fn bytes_of(events: &[mvccpb::Event]) -> usize {
     events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.as_bytes().len()).sum()
 }
 
-/// How many of the next revisions go together. Behind one that only removes there is nothing to ask for.
+/// Returns how many of the leading revisions can be sent concurrently. A delete-only revision ends
+/// the batch, because it leaves no key for its successor to compare.
 fn batch_len(revisions: &[&[mvccpb::Event]], limit: usize) -> usize {
     let mut bytes = 0;
     let can_pipeline = |events: &&&[mvccpb::Event]| {
@@ -540,7 +568,8 @@ fn batch_len(revisions: &[&[mvccpb::Event]], limit: usize) -> usize {
     (revisions.iter().take_while(can_pipeline).count() + 1).min(limit).min(revisions.len())
 }
 
-/// What does the same there, and what holds until it is done.
+/// Converts an event to the operation that reproduces it. A put comes with a guard that holds only
+/// until the put is applied.
 fn event_to_op(event: &mvccpb::Event) -> Option<(Option<pb::Compare>, Op)> {
     let record = event.kv.as_ref()?;
     let key = bytes::Bytes::copy_from_slice(record.key());
@@ -552,8 +581,10 @@ fn event_to_op(event: &mvccpb::Event) -> Option<(Option<pb::Compare>, Op)> {
     Some((Some(is_older), Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })))
 }
 
-/// One transaction for any number of changes, each with what must hold. A lease that runs out removes more keys at once than etcd
-/// takes operations, and so does a range that is deleted: transactions within it have room for them.
+/// Builds one transaction from any number of guarded operations.
+///
+/// A lease expiry or range delete can remove more keys in one revision than etcd allows operations,
+/// so large revisions are split into nested transactions.
 fn build_txn(mut changes: Vec<(Option<pb::Compare>, Op)>) -> pb::TxnRequest {
     let flat_txn = |changes: &[(Option<pb::Compare>, Op)]| pb::TxnRequest {
         compare: changes.iter().filter_map(|(compare, _)| compare.clone()).collect(),
@@ -566,7 +597,7 @@ fn build_txn(mut changes: Vec<(Option<pb::Compare>, Op)>) -> pb::TxnRequest {
     flat_txn(&changes)
 }
 
-/// Compares the revision at which a key was last written with its record's.
+/// Builds a comparison of the key's current mod revision with that of `record`.
 fn compare_revision(record: &Record, result: pb::compare::CompareResult) -> pb::Compare {
     pb::Compare {
         key: bytes::Bytes::copy_from_slice(record.key()),
@@ -581,7 +612,8 @@ fn compare_revision(record: &Record, result: pb::compare::CompareResult) -> pb::
 mod tests {
     use super::*;
 
-    /// Whoever was further behind than a session lasts had to begin anew when one ended.
+    /// Otherwise any lease expiry would make the target diverge while the lag exceeds the lease's
+    /// TTL.
     #[tokio::test]
     async fn expired_lease_is_renewed_until_its_deletes_are_replayed() {
         let mut renewal = LeaseRenewal::new(10);
@@ -612,7 +644,8 @@ mod tests {
         assert_eq!(batch_len(&revisions, 2), 2);
     }
 
-    /// The operations in a transaction and those within it, and how many etcd counts.
+    /// Returns the operation count that etcd checks against its limit, and appends all keys,
+    /// including nested ones, to `keys`.
     fn count_ops(txn: &pb::TxnRequest, keys: &mut Vec<bytes::Bytes>) -> usize {
         let mut nested = 0;
         for op in txn.success.iter().filter_map(|op| op.request.as_ref()) {
@@ -626,7 +659,7 @@ mod tests {
         txn.success.len().max(txn.compare.len()) + nested
     }
 
-    /// Whoever had used Kubernetes' Events could not go back: a thousand of them end with one lease.
+    /// Large revisions are common: Kubernetes attaches a thousand Events to one lease.
     #[test]
     fn large_revision_fits_etcd_txn_op_limit() {
         for size in [1, 40, 41, 1000, 60_000] {

@@ -29,7 +29,7 @@ use super::fence::AuthError;
 use super::report;
 use crate::client::session::{Session, Source};
 
-/// The most differences that one message lists.
+/// Maximum number of differences listed in one message.
 const LISTED_MAX: usize = 10;
 
 /// A cluster, and a connection to it.
@@ -42,7 +42,7 @@ type Passwords = BTreeMap<String, Bytes>;
 
 /// Everything that the Auth API returns.
 struct Accounts {
-    /// Whether authentication is enabled; `None` for etcd 3.4, which has no `AuthStatus`.
+    /// True if authentication is enabled; `None` for etcd 3.4, which has no `AuthStatus`.
     is_enabled: Option<bool>,
     /// The roles of each user.
     users: BTreeMap<String, BTreeSet<String>>,
@@ -138,7 +138,8 @@ impl Accounts {
         Ok(accounts)
     }
 
-    /// Whether authentication is enabled. etcd 3.4 shows it only by issuing a token at a login.
+    /// Returns true if authentication is enabled. etcd 3.4 reveals this only by issuing a token at
+    /// login.
     fn auth_enabled(&self, (source, session): Side<'_>) -> Option<bool> {
         self.is_enabled.or(source.credentials().map(|_| session.token.is_some()))
     }

@@ -1,4 +1,5 @@
-//! `kelson export etcd-data-dir`: a data directory for etcd, from a snapshot file or a stopped member.
+//! `kelson export etcd-data-dir`: creates an etcd data directory from a snapshot file or a stopped
+//! member.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -22,7 +23,7 @@ Usage:
   kelson export etcd-data-dir --help                  List the flags and limitations.
 ";
 
-/// Before the flags.
+/// Help text printed above the flag list.
 pub const HELP: &str =
     "Creates an etcd data directory from a kelson or etcd snapshot file, or from the data directory of a
 stopped kelson member. Use it to migrate back to etcd.
@@ -43,7 +44,7 @@ Examples:
   etcd --data-dir /var/lib/etcd
 ";
 
-/// Its flags.
+/// Flags of `export etcd-data-dir`.
 pub const FLAGS: &[Flag] = &[
     Flag::text("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
     Flag::text("wal-dir", "DIR", "WAL directory for etcd, if it should be outside the data directory."),
@@ -70,7 +71,7 @@ pub const FLAGS: &[Flag] = &[
     flags::KMS,
 ];
 
-/// Runs the command that the arguments after `export` name.
+/// Runs `kelson export` with the arguments that follow it.
 pub fn run_group(args: Vec<OsString>) -> ExitCode {
     dispatch("export", GROUP_HELP, &[Command { name: "etcd-data-dir", help: HELP, flags: FLAGS, run }], args)
 }

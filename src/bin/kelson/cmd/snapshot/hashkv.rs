@@ -1,4 +1,4 @@
-//! `kelson snapshot hashkv`: the hash by which members are compared, of a file.
+//! `kelson snapshot hashkv`: computes a snapshot file's KV hash, the hash used to compare members.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::flags::{self, Flag, Given};
 use super::output::{self, Item};
 use crate::client::session::Progress;
 
-/// Before the flags.
+/// Help text printed above the flag list.
 pub const HELP: &str =
     "Hashes the keys and their history in a kelson or etcd snapshot file. The hash is the one printed by
 `etcdutl hashkv` and `etcdctl endpoint hashkv`. Equal hashes at the same revision and compaction
@@ -28,7 +28,7 @@ Examples:
   kelson snapshot hashkv backup.db --rev 1234 -w json
 ";
 
-/// Its flags.
+/// Flags of `snapshot hashkv`.
 pub const FLAGS: &[Flag] = &[
     flags::KEY_FILE,
     flags::KMS,
@@ -51,15 +51,15 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
         .map_err(CommandError::Usage)
 }
 
-/// What is said of a file, up to a revision; of 0 for all of it.
+/// Hashes the file up to `revision` (0 for the latest) and returns the output fields.
 ///
 /// # Errors
-/// What is wrong with the file or the revision.
+/// Fails if the file is unreadable or corrupt, or does not contain `revision`.
 pub fn items(disk: Arc<dyn Disk>, path: &Path, revision: i64) -> Result<[Item; 3], String> {
     let open = |disk: &dyn Disk| SnapshotReader::open_on(disk, path).map_err(|error| error.to_string());
     let file = open(&*disk)?;
     let meta = file.meta().map_err(|error| error.to_string())?;
-    // What a compaction has left is looked for in a pass of its own.
+    // A compacted file takes an extra pass to find the records that the compaction kept.
     let passes = if meta.scheduled_compact.or(meta.finished_compact).is_some() { 2 } else { 1 };
     let (bytes, progress) = (file.used_bytes(), Mutex::new(Progress::new()));
     let on_progress = Arc::new(move |read, total| progress.lock().update(read / passes, total / passes));

@@ -1,6 +1,8 @@
-//! `kelson snapshot save|status|hashkv|restore|export`: what `etcdctl` and `etcdutl` do with snapshots, for kelson's data directory.
+//! `kelson snapshot save|status|hashkv|restore|export`: kelson's equivalents of the snapshot
+//! commands in `etcdctl` and `etcdutl`.
 //!
-//! Here is the command line; the work is done in the files below, in `kelson::restore` and `kelson::export`.
+//! This module parses the command line and dispatches to one submodule per command. Restore and
+//! export are implemented in the library.
 
 pub mod export;
 pub mod hashkv;
@@ -18,7 +20,7 @@ pub use restore::config;
 
 use crate::flags::{self, Flag, Given};
 
-/// Exit code when the command line cannot be read.
+/// Exit code for an invalid command line.
 const EXIT_USAGE: u8 = 2;
 
 const HELP: &str = "Saves, inspects and restores snapshots. The files use etcd's format, so kelson and etcd's tools can
@@ -44,20 +46,21 @@ Examples:
     etcd --data-dir /var/lib/etcd
 ";
 
-/// One command.
+/// A subcommand of `snapshot`, `backup` or `export`.
 pub struct Command {
-    /// The word for it.
+    /// The name typed on the command line.
     pub name: &'static str,
-    /// Stands before the flags in its help.
+    /// Help text printed above the flag list.
     pub help: &'static str,
-    /// All it takes.
+    /// The accepted flags.
     pub flags: &'static [Flag],
-    /// Does it and returns what to print.
+    /// Runs the command and returns its output.
     pub run: fn(&Given) -> Result<String, CommandError>,
 }
 
 impl Command {
-    /// Runs it on the arguments behind its name; `before` is what stood before that.
+    /// Parses `args`, runs the command and prints the result. `parent` is the command path for
+    /// usage hints, such as `kelson snapshot`.
     pub fn execute(&self, parent: &str, args: Vec<OsString>) -> ExitCode {
         let Self { name, help, flags, run } = self;
         let outcome = match Given::parse(args, flags) {
@@ -73,7 +76,7 @@ impl Command {
     }
 }
 
-/// One command in three places: by itself, and among those for snapshots and for backups.
+/// The command shared by `kelson restore`, `kelson snapshot restore` and `kelson backup restore`.
 pub const RESTORE: Command = Command { name: "restore", help: restore::HELP, flags: restore::FLAGS, run: restore::run };
 
 const COMMANDS: [Command; 5] = [
@@ -84,27 +87,27 @@ const COMMANDS: [Command; 5] = [
     Command { name: "export", help: export::HELP, flags: export::FLAGS, run: export::run },
 ];
 
-/// Why a command did nothing.
+/// A command failure. The variant determines the exit code.
 pub enum CommandError {
-    /// It was asked for wrongly.
+    /// The command line is invalid.
     Usage(String),
-    /// It did not succeed.
+    /// The operation failed.
     Failed(String),
 }
 
 impl CommandError {
-    /// With the words of an error.
+    /// Wraps the message of `error` in [`Self::Failed`].
     pub fn failed(error: impl std::fmt::Display) -> Self {
         Self::Failed(error.to_string())
     }
 }
 
-/// Runs the command that the arguments after `snapshot` name.
+/// Runs `kelson snapshot` with the arguments that follow it.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     dispatch("snapshot", HELP, &COMMANDS, args)
 }
 
-/// Runs the command of a group that the arguments name.
+/// Runs the subcommand of `group` named by the first argument.
 pub fn dispatch(group: &str, group_help: &str, commands: &[Command], mut args: Vec<OsString>) -> ExitCode {
     if args.is_empty() {
         return usage_error(&format!("missing command\n\n{group_help}"));

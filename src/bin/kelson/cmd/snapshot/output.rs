@@ -1,10 +1,10 @@
-//! What is known of a file, in the formats of `etcdutl -w`, byte for byte.
+//! Formats the results of `snapshot status` and `hashkv` byte for byte like `etcdutl -w`.
 
 use serde_json::Value;
 
 use super::flags::Flag;
 
-/// Chooses the format.
+/// The `--write-out` flag.
 pub const FLAG: Flag = Flag {
     name: "write-out",
     short: Some('w'),
@@ -12,17 +12,17 @@ pub const FLAG: Flag = Flag {
     help: "Output format: simple (comma-separated), table, json or fields. Default: simple",
 };
 
-/// One thing that is known.
+/// One named value in the output.
 pub struct Item {
-    /// Its name above a table, among the fields, and in JSON.
+    /// The item's names in the `table`, `fields` and `json` formats, in that order.
     pub names: [&'static str; 3],
-    /// As people read it.
+    /// The human-readable value, for `simple` and `table`.
     pub display: String,
-    /// As programs do.
+    /// The machine-readable value, for `fields` and `json`.
     pub value: Value,
 }
 
-/// The items in a format, if there is such a one.
+/// Renders `items` in `format`. Fails if the format is unknown.
 pub fn render(format: &str, items: &[Item]) -> Result<String, String> {
     match format {
         "simple" => Ok(items.iter().map(|item| item.display.as_str()).collect::<Vec<_>>().join(", ") + "\n"),

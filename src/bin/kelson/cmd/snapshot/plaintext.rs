@@ -1,5 +1,5 @@
-//! Whether a snapshot file is written encrypted or in clear, for `snapshot save` and `backup save`: of what was encrypted, one in
-//! clear is made only for whoever says so.
+//! Decides if `snapshot save` and `backup save` encrypt their output. Encrypted data is written as
+//! plaintext only when the operator passes `--in-clear`.
 
 use std::sync::Arc;
 
@@ -10,22 +10,22 @@ use kelson::internal::storage::fs::{Disk, RealDisk};
 use super::CommandError;
 use super::flags::{Flag, Given};
 
-/// Says so.
+/// The `--in-clear` flag.
 pub const FLAG: Flag =
     Flag::switch("in-clear", "Write an unencrypted file, as etcd's tools require, even if the source is encrypted.");
 
-/// How the flags have a file written.
+/// The encryption of the output file, as selected by the flags.
 pub enum OutputMode {
-    /// With the first of the keys, on this disk.
+    /// Encrypt with the first configured key, by writing through this disk.
     Encrypted(Arc<dyn Disk>),
-    /// In clear, as it was asked for.
+    /// Plaintext, requested with `--in-clear`.
     Plaintext,
-    /// In clear, for no flag says anything.
+    /// Plaintext by default: neither keys nor `--in-clear` were given.
     Unspecified,
 }
 
 impl OutputMode {
-    /// By [`FLAG`] and the flags for keys. Blocks.
+    /// Derives the mode from [`FLAG`] and the key flags. Blocks while loading the keys.
     pub fn new(matches: &Given) -> Result<Self, CommandError> {
         if matches.is_on(FLAG.name).map_err(CommandError::Usage)? {
             return Ok(Self::Plaintext);
@@ -43,7 +43,7 @@ impl OutputMode {
         }
     }
 
-    /// Where the file is to be written.
+    /// Returns the disk through which to write the file.
     pub fn disk(&self) -> Arc<dyn Disk> {
         match self {
             Self::Encrypted(disk) => disk.clone(),
@@ -51,7 +51,7 @@ impl OutputMode {
         }
     }
 
-    /// What is said of the file, as a line of its own if it is anything.
+    /// Returns a line to print after saving an encrypted file, or an empty string for plaintext.
     pub fn notice(&self) -> &'static str {
         match self {
             Self::Encrypted(_) => {

@@ -1,4 +1,5 @@
-//! `kelson restore`: a data directory from a snapshot file or from backups, with the flags of `etcdutl snapshot restore`.
+//! `kelson restore`: creates a data directory from a snapshot file or from backups. Takes the flags
+//! of `etcdutl snapshot restore`.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -15,7 +16,7 @@ use super::flags::{self, Flag, Given};
 use crate::client::session::Progress;
 use crate::process::memory_tuning;
 
-/// Before the flags.
+/// Help text printed above the flag list.
 pub const HELP: &str =
     "Creates the data directory for a member of a new cluster from a kelson or etcd snapshot file. All
 keys, revisions, leases (TTLs restart) and alarms are restored. The directory must not already hold
@@ -49,7 +50,7 @@ Examples:
   kelson snapshot restore /var/lib/etcd/member/snap/db --data-dir /var/lib/kelson --skip-hash-check
 ";
 
-/// Its flags.
+/// Flags of `restore`.
 pub const FLAGS: &[Flag] = &[
     Flag::text(
         "from",
@@ -97,7 +98,7 @@ pub const FLAGS: &[Flag] = &[
 
 const BUMP: &str = "bump-revision";
 const MARK: &str = "mark-compacted";
-/// Flags that mean here what they mean to the server.
+/// Flags that are passed to the server's configuration parser.
 const SERVER_FLAGS: [&str; 8] = [
     "data-dir",
     "wal-dir",
@@ -118,8 +119,9 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
         return Ok(format_summary(&restore(&config, &source)?));
     };
     restore::check(&config).map_err(CommandError::failed)?;
-    // On the disk of the new directory, which must have room for as much anyway. Above a mount point
-    // the user may not be allowed to write.
+    // Stage the snapshot on the new directory's file system, which needs that much free space
+    // anyway. Use the nearest existing directory, because the parent of a mount point may not be
+    // writable.
     let data_dir = config.data_dir.as_deref().unwrap_or(Path::new("."));
     let temp_parent = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let temp_dir = tempfile::Builder::new().prefix(TEMP_DIR_PREFIX).tempdir_in(temp_parent);
@@ -138,11 +140,11 @@ fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
     restore::restore_with_progress(config, source, &on_progress).map_err(CommandError::failed)
 }
 
-/// The member that the flags describe.
+/// Builds the new member's configuration from the flags.
 pub fn config(matches: &Given) -> Result<Config, String> {
     let args =
         SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", matches.value(name)?))));
-    // As etcdutl: what is in the environment is meant for the server.
+    // Like etcdutl, ignore the environment: its variables are meant for the server.
     match Config::from_args(args, []) {
         Ok(Parsed::Run { mut config, .. }) => {
             config.resolve_initial_cluster();

@@ -1,4 +1,5 @@
-//! `kelson snapshot save`: a running member's data as a file, through `Maintenance.Snapshot`.
+//! `kelson snapshot save`: downloads a running member's data to a file through
+//! `Maintenance.Snapshot`.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +13,7 @@ use super::flags::{self, Flag, Given};
 use super::plaintext::{self, OutputMode};
 use crate::client::session::{self, Source};
 
-/// Before the flags.
+/// Help text printed above the flag list.
 pub const HELP: &str =
     "Saves a consistent snapshot of a running kelson or etcd member while the member keeps serving. The
 file appears only once it is complete, verified and synced, and replaces any file of the same name.
@@ -34,7 +35,7 @@ Examples:
       --cert /etc/kubernetes/pki/etcd/server.crt --key /etc/kubernetes/pki/etcd/server.key
 ";
 
-/// Its flags.
+/// Flags of `snapshot save`: the connection flags, then the encryption flags.
 pub const FLAGS: &[Flag] = &{
     const ENCRYPTION_FLAGS: [Flag; 3] = [flags::KEY_FILE, flags::KMS, plaintext::FLAG];
     let mut all = [plaintext::FLAG; session::FLAGS.len() + ENCRYPTION_FLAGS.len()];
@@ -44,7 +45,7 @@ pub const FLAGS: &[Flag] = &{
     all
 };
 
-/// Begins the names of etcdctl's variables.
+/// Prefix of etcdctl's environment variables.
 const ENV_PREFIX: &str = "ETCDCTL";
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
 const PART_SUFFIX: &str = ".part";
@@ -59,7 +60,7 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
     let mode = OutputMode::new(&matches)?;
     match mode {
         OutputMode::Unspecified => source.unless_encrypted = true,
-        // Nothing is read with them here, so whoever names keys expects them to be used.
+        // This command decrypts nothing, so an operator who passes keys expects encrypted output.
         OutputMode::Plaintext if matches.encryption() != Encryption::default() => {
             return Err(CommandError::Usage("--in-clear and encryption keys are mutually exclusive".to_owned()));
         }
@@ -71,15 +72,17 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
     Ok(summary + mode.notice())
 }
 
-/// Takes the snapshot into a file of `disk`, which is this machine's, that appears when it is whole; returns what to say of it.
+/// Downloads a snapshot and atomically creates `file`. Returns the message to print. `disk` must be
+/// backed by the local file system.
 pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String, String> {
     let part = PathBuf::from(format!("{file}{PART_SUFFIX}"));
     match download_and_rename(source, disk, &part, Path::new(file)).await {
-        // etcd says which only since 3.6.
+        // etcd reports the version only since 3.6.
         Ok(version) if version.is_empty() => Ok(format!("Snapshot saved at {file}\n")),
         Ok(version) => Ok(format!("Snapshot saved at {file}\nServer version {version}\n")),
         Err(reason) => {
-            // It may never have been made; if it stays, the next attempt replaces it.
+            // The partial file may not exist. If it cannot be removed, the next attempt overwrites
+            // it.
             match fs::remove_file(&part) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -90,7 +93,7 @@ pub async fn save(source: &Source, disk: &dyn Disk, file: &str) -> Result<String
     }
 }
 
-/// Takes the snapshot into `part` and gives it its name; returns the version of the data.
+/// Downloads the snapshot to `part` and durably renames it to `file`. Returns the storage version.
 async fn download_and_rename(source: &Source, disk: &dyn Disk, part: &Path, file: &Path) -> Result<String, String> {
     let version = source.save(disk, part).await?;
     fs::rename(part, file).map_err(|error| format!("cannot rename the snapshot to {}: {error}", file.display()))?;

@@ -1,4 +1,4 @@
-//! `kelson snapshot status`: what is in a snapshot file, as `etcdutl snapshot status` prints it.
+//! `kelson snapshot status`: summarizes a snapshot file like `etcdutl snapshot status`.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use super::flags::{self, Flag, Given};
 use super::output::{self, Item};
 use crate::client::session::Progress;
 
-/// Before the flags.
+/// Help text printed above the flag list.
 pub const HELP: &str =
     "Prints the hash, revision, key count, size and version of a kelson or etcd snapshot file. The hash
 is the one that `etcdutl snapshot status` prints; equal hashes mean equal content. Unlike etcdutl,
@@ -29,7 +29,7 @@ Examples:
   kelson snapshot status backup.db -w table
 ";
 
-/// Its flags.
+/// Flags of `snapshot status`.
 pub const FLAGS: &[Flag] = &[
     output::FLAG,
     Flag::switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time."),
@@ -37,18 +37,18 @@ pub const FLAGS: &[Flag] = &[
     flags::KMS,
 ];
 
-/// Of one file.
+/// Summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Status {
-    /// CRC-32C over the names of the buckets and everything in them.
+    /// CRC-32C over all bucket names, keys and values.
     hash: u32,
-    /// Of the last record.
+    /// Revision of the last record.
     revision: i64,
-    /// Keys that exist.
+    /// Number of live keys.
     total_key: usize,
-    /// Bytes of the pages in use.
+    /// Size of the pages in use, in bytes.
     total_size: u64,
-    /// Of the storage's schema; empty before etcd 3.6.
+    /// Storage schema version; empty before etcd 3.6.
     version: String,
 }
 
@@ -64,18 +64,18 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
     output::render(format, &status.items()).map_err(CommandError::Usage)
 }
 
-/// Refuses the `member/snap/db` of a kelson member, which does not hold the member's data.
+/// Rejects the `member/snap/db` of a kelson member, which does not hold the member's data.
 ///
 /// # Errors
-/// The way to a current backup.
+/// Returns a message that explains how to take a current backup.
 pub fn reject_stale_db(file: &str) -> Result<(), String> {
     frozen_database_note(&kelson::internal::storage::fs::RealDisk, Path::new(file)).map_or(Ok(()), Err)
 }
 
-/// What is said of a file.
+/// Verifies the file and returns its status as output fields.
 ///
 /// # Errors
-/// The file's.
+/// Fails if the file is unreadable or corrupt.
 pub fn items(disk: &dyn Disk, path: &Path) -> Result<[Item; 5], Error> {
     Ok(read(disk, path, false)?.items())
 }
