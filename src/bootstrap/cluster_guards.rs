@@ -1,5 +1,6 @@
-//! Start-up checks of a member's place in its cluster's history: the rollback marker
-//! (`raft::rollback`) and the origin of a restored cluster (`raft::origin`).
+//! Startup checks of a member against its cluster's history: the rollback marker
+//! (`raft::guards::rollback`) and the origin of a restored cluster
+//! (`raft::guards::restore_digest`).
 
 use std::io;
 use std::path::Path;
@@ -11,10 +12,10 @@ use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FI
 use crate::raft::guards::restore_digest::Origin;
 use crate::storage::fs::{Disk as _, RealDisk};
 
-/// Refuses a data directory that is marked as rolled back, without opening it.
+/// Rejects a data directory that is marked as rolled back, without opening it.
 ///
 /// # Errors
-/// [`Error::Recovery`]; the disk's.
+/// [`Error::Recovery`] if the marker exists, or an I/O error.
 pub fn reject_rolled_back(data_dir: &Path) -> Result<(), Error> {
     let marker = data_dir.join(ROLLED_BACK_FILE);
     match RealDisk.exists(&marker) {
@@ -30,10 +31,11 @@ pub fn reject_rolled_back(data_dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Gives `identity` its origin and the place for its files.
+/// Attaches the member files and the cluster's origin to `identity`. Computes the origin on the
+/// first start after a restore.
 ///
 /// # Errors
-/// The disk's.
+/// Fails on I/O errors.
 pub async fn attach(identity: Identity, opened: &MemberStorage) -> Result<Identity, Error> {
     let Some(data_dir) = &opened.data_dir else { return Ok(identity) };
     let (files, state) = (MemberFiles::new(data_dir), &opened.applied_state);

@@ -1,5 +1,9 @@
-//! Finds the members of a new cluster that are not named: by the SRV records of a domain, or at another cluster, etcd's or
-//! ours, where each writes itself down and waits until all have (`v3discovery`). Only a first start comes here.
+//! Cluster discovery: finds the initial members when `--initial-cluster` does not list them. Runs
+//! only on a member's first start.
+//!
+//! The members come from DNS SRV records or from a discovery service, as in etcd's `v3discovery`.
+//! The service is another etcd or kelson cluster, where each member registers and waits for the
+//! rest.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,18 +26,19 @@ use crate::tls::Dialer;
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;
 
-/// Below it each cluster has its size and its members.
+/// Key prefix under which the discovery service stores each cluster's size and members.
 const REGISTRY: &str = "/_etcd/registry";
-/// Pause before the other cluster is asked again after a failure; twice as long after each further one, up to the longest.
+/// Initial retry delay for the discovery service. Doubles with each failure, up to
+/// `RETRY_DELAY_MAX`.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(256);
-/// How often it is asked whether all are there.
+/// Polling interval while waiting for the other members to register.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Puts the members that are found where they would stand if they had been named.
+/// Discovers the members and stores them in `config.initial_cluster`.
 ///
 /// # Errors
-/// [`Error::Discovery`]: there are none, or this one is not among them.
+/// [`Error::Discovery`] if no members are found, or this member is not among them.
 pub async fn discover_members(config: &mut Config) -> Result<(), Error> {
     let discovered =
         if config.discovery.srv.is_empty() { discover_by_service(config).await } else { discover_by_srv(config).await };
@@ -50,7 +55,8 @@ pub async fn discover_members(config: &mut Config) -> Result<(), Error> {
 
 type Members = BTreeMap<String, Vec<Url>>;
 
-/// As etcd's `srv.GetCluster`: whoever is at an advertised address of this member is this member; the others are numbered.
+/// Discovers members from SRV records, like etcd's `srv.GetCluster`. A record that resolves to one
+/// of this member's advertised addresses gets this member's name. The others are numbered.
 async fn discover_by_srv(config: &Config) -> Result<Members, String> {
     let mut local_addresses = BTreeMap::new();
     for url in &config.initial_advertise_peer_urls {
@@ -101,9 +107,9 @@ async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host((host, port)).await?.collect())
 }
 
-/// Writes this member down at the other cluster, and waits until all are there.
+/// Registers this member with the discovery service and waits until all members have registered.
 async fn discover_by_service(config: &mut Config) -> Result<Members, String> {
-    // The new cluster's ids come from its name there.
+    // The new cluster's IDs derive from the discovery token.
     config.initial_cluster_token = config.discovery.token.clone();
     let urls = &config.initial_advertise_peer_urls;
     let id = ids::member_id(urls, &config.discovery.token, None);
@@ -151,7 +157,7 @@ fn parse_registrations<'a>(values: impl Iterator<Item = &'a str>) -> Result<Memb
     Ok(members)
 }
 
-/// The other cluster.
+/// A client of the discovery service.
 struct DiscoveryClient {
     channels: Vec<Channel>,
     user: Option<(String, String)>,
@@ -191,7 +197,7 @@ impl DiscoveryClient {
         })
     }
 
-    /// Keys and values, the oldest first; of one key, or of all that begin so.
+    /// Reads one key, or all keys with that prefix. Returns key-value pairs in creation order.
     async fn get(&self, key: &str, is_prefix: bool) -> Vec<(String, String)> {
         let mut range_end = key.as_bytes().to_vec();
         if let Some(last) = range_end.last_mut() {
@@ -222,8 +228,8 @@ impl DiscoveryClient {
         .await;
     }
 
-    /// Asks one endpoint after the other, as etcd for as long as it takes: whoever waits for a cluster that is still to be
-    /// made may come first.
+    /// Tries each endpoint in turn until a call succeeds. Like etcd, retries forever, because this
+    /// member may start before the discovery service.
     async fn call_with_retry<T, F>(&self, call: impl Fn(KvClient<Channel>, Option<MetadataValue<Ascii>>) -> F) -> T
     where
         F: Future<Output = Result<T, Status>>,

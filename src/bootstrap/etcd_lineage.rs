@@ -1,11 +1,11 @@
-//! Checks that etcd's files are the ones that a member imported, where no import record says so:
-//! an earlier release did the import, or the record is lost. Called by every start and by the
-//! commands that read a stopped member. Writes nothing.
+//! Checks that the etcd files in a data directory are the ones that the member imported. The check
+//! applies when there is no import record, because an earlier release did the import or the record
+//! is lost. Called on every start and by the offline tools. Writes nothing.
 //!
 //! An import stamps the membership with the last etcd entry that it applied, and every snapshot
-//! repeats that stamp until the membership changes. So if etcd's WAL ends at the stamp, etcd has not
-//! run since. If it ends elsewhere, the guard file has to vouch for it, because etcd cannot start
-//! while that is in place.
+//! repeats that stamp until the membership changes. If etcd's WAL ends at the stamp, etcd has not
+//! run since the import. Otherwise the guard file must be present, because it prevents etcd from
+//! starting.
 
 use crate::persist::raft_types::StoredMembership;
 use crate::persist::snapshot::read_applied_state;
@@ -14,14 +14,15 @@ use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::Tail;
 use crate::storage::fs::encrypted;
 
-/// A member that began from a restore has terms above this; see `raft::past::terms_left_out`.
+/// A restore skips terms, so a restored member's term is above this value. See
+/// `raft::guards::divergence`.
 const RESTORED_TERM_MIN: u64 = 1_000_000;
 const NOT_IMPORTED: &str = "kelson's data did not come from etcd's files, so a restore was copied in or etcd ran here";
 
 /// Compares etcd's files in an unlocked directory with the member's oldest readable snapshot.
 ///
 /// # Errors
-/// [`Error::TwoStores`]; the disk's.
+/// [`Error::TwoStores`] if they do not match, or an I/O error.
 pub fn check(dir: &DataDir) -> Result<(), Error> {
     let Some(etcd) = dir.unrecorded_etcd()? else { return Ok(()) };
     let reject = |reason: &str| Err(dir.two_stores_error(reason.to_owned()));
@@ -57,12 +58,13 @@ pub fn check(dir: &DataDir) -> Result<(), Error> {
     Ok(())
 }
 
-/// Decides whether a WAL is the imported one, by the membership of a snapshot if one is readable.
+/// Checks that `wal` is the imported WAL. `membership` comes from a snapshot, if one is readable.
 fn check_wal(wal: &Tail, etcd: &EtcdFiles, membership: Option<&StoredMembership>) -> Result<(), String> {
     if let Some(membership) = membership {
         let (term, stamp) = membership.log_id().map_or((0, 0), |id| (id.leader_id.term, id.index));
         let is_sole_voter = membership.membership().voter_ids().nth(1).is_none();
-        // A single voter applies its whole WAL; one of several applies what it knows to be committed.
+        // A sole voter applies its whole WAL. With several voters, only committed entries are
+        // applied.
         let applied_min = if is_sole_voter { wal.last_index } else { wal.state.commit };
         if stamp > 0 && (applied_min..=wal.last_index).contains(&stamp) && term <= wal.state.term {
             return Ok(());
@@ -70,7 +72,8 @@ fn check_wal(wal: &Tail, etcd: &EtcdFiles, membership: Option<&StoredMembership>
         if stamp == 0 || wal.is_fresh_restore() && term < RESTORED_TERM_MIN {
             return Err(NOT_IMPORTED.to_owned());
         }
-        // One of several may carry the stamp of a leader that was imported at an earlier entry.
+        // With several voters, the stamp may come from a leader that was imported at an earlier
+        // entry.
         if is_sole_voter && stamp < applied_min {
             return Err(format!(
                 "kelson imported etcd's entries up to {stamp}, and etcd has since written up to {applied_min}"

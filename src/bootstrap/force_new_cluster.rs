@@ -1,7 +1,9 @@
-//! `--force-new-cluster`: a member that has lost the others goes on alone, with everything that it has.
+//! `--force-new-cluster`: turns a surviving member into a single-member cluster that keeps all its
+//! data. Called during startup, after recovery.
 //!
-//! Two that did so would be two clusters, and one that did so twice would lose whoever had joined it since. So it is refused while
-//! another member runs, and the flag has its effect once, until the member was started without it.
+//! Forcing two members would create two clusters, so the flag is rejected while another member is
+//! running. Forcing one member twice would remove the members that joined in between, so the flag
+//! takes effect only once, until the member is started without it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +18,11 @@ use crate::persist::raft_types::MemberInfo;
 use crate::raft::force_new_cluster;
 use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 
-/// Does what the flag asks for, if it is given. `None` when everything has to be opened anew.
+/// Applies `--force-new-cluster` if it is set. Returns `None` if the caller must reopen the
+/// storage.
 ///
 /// # Errors
-/// [`Error::Recovery`] when another member runs; the disk's.
+/// [`Error::Recovery`] if another member is running, or an I/O error.
 pub async fn apply_if_requested(
     config: &Arc<Config>,
     storage: MemberStorage,
@@ -84,7 +87,7 @@ async fn ensure_no_peer_is_running(
     )))
 }
 
-/// Blocks.
+/// Removes `others` from the membership and records that the flag was applied. Blocks.
 fn remove_other_members(
     config: &Config,
     own_id: u64,

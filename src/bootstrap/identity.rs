@@ -1,5 +1,7 @@
-//! Who a member is, and of which cluster: decided once, when it is made, and then kept with its data. As with etcd the
-//! `--initial-*` flags count only for the first start.
+//! Determines the member ID and cluster ID during startup.
+//!
+//! Both are chosen on the first start and stored in the data directory. As in etcd, the
+//! `--initial-*` flags are ignored on later starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,39 +18,39 @@ use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
 
-/// How often a member that joins asks around before it gives up, and the pause between.
+/// Number of times a joining member queries all its peers before it gives up.
 const JOIN_ATTEMPTS: u32 = 15;
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Who a member is, and with whom it begins.
+/// A member's identity and the membership that it bootstraps with.
 pub struct ResolvedIdentity {
-    /// Its ids.
+    /// The member ID and cluster ID.
     pub identity: Identity,
-    /// The members of a cluster to be made; empty for one that is there.
+    /// The members of a new cluster; empty when joining an existing one.
     pub initial_members: BTreeMap<u64, MemberInfo>,
 }
 
-/// Writes the ids down, durably.
+/// Durably stores the member ID and cluster ID.
 ///
 /// # Errors
-/// The disk's.
+/// Fails on an I/O error.
 pub fn save_ids(data_dir: &DataDir, member_id: u64, cluster_id: u64) -> Result<(), Error> {
     Ok(data_dir.set_ids(member_id, cluster_id)?)
 }
 
-/// The ids of member and cluster that a directory holds, if it does.
+/// Returns the stored member ID and cluster ID, if any.
 ///
 /// # Errors
-/// [`Error::DataDir`] when they cannot be read.
+/// [`Error::DataDir`] if they cannot be read.
 pub fn load_ids(data_dir: &DataDir) -> Result<Option<(u64, u64)>, Error> {
     Ok(data_dir.ids()?)
 }
 
-/// Whether a member has been here before; if not, it must be one that may start for the first time, before anything is made
-/// for it.
+/// Returns true if the data directory is already initialized. If it is not, checks that the
+/// `--initial-*` flags allow a first start. Call this before creating any file.
 ///
 /// # Errors
-/// [`Error::Initial`]; the disk's.
+/// [`Error::Initial`] if the flags are invalid, or an I/O error.
 pub fn check_first_start(config: &Config) -> Result<bool, Error> {
     let is_initialized = config.data_dir.as_ref().map_or(Ok(false), |dir| DataDir::has_member(&RealDisk, dir))?;
     match &config.initial_refusal {
@@ -57,11 +59,13 @@ pub fn check_first_start(config: &Config) -> Result<bool, Error> {
     }
 }
 
-/// Finds out who this member is, and sees to it that it stays so. `known` are its own id and its cluster's, where
-/// the caller has kept them. `first` is the result of [`first_identity`], if the caller has it.
+/// Determines this member's identity and stores it. `known_ids` holds the member ID and cluster ID
+/// of a restarted in-memory member. `first` is the result of [`first_identity`], if the caller has
+/// it.
 ///
 /// # Errors
-/// [`Error::Recovery`] when the member cannot join, was there before, or its data is another's.
+/// [`Error::Recovery`] if the member cannot join, was already bootstrapped, or cannot be identified
+/// from its data.
 pub async fn resolve(
     config: &Config,
     storage: &MemberStorage,
@@ -87,7 +91,7 @@ pub async fn resolve(
     }
     let members: Vec<u64> = storage.applied_state.membership.membership().nodes().map(|(id, _)| *id).collect();
     let identity = match members[..] {
-        // Data of a version that kept no ids: it ran alone, and can be nobody but the one named there.
+        // Versions that stored no IDs ran only as a single member, so the membership identifies it.
         [only_id] => Identity::new(only_id, ids::cluster_id(&[only_id])),
         [_, _, ..] => {
             return Err(Error::Recovery(format!(
@@ -111,10 +115,10 @@ pub async fn resolve(
     Ok(with_members(identity))
 }
 
-/// Decides the ids of a member without data, by asking the other members. Writes nothing.
+/// Determines the IDs of a member without data by querying its peers. Writes nothing.
 ///
 /// # Errors
-/// [`Error::Recovery`] when the member cannot join, or has run before.
+/// [`Error::Recovery`] if the member cannot join or was already bootstrapped.
 pub async fn first_identity(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     match config.initial_cluster_state {
         ClusterState::New => bootstrap_new(config, dial).await,
@@ -122,7 +126,7 @@ pub async fn first_identity(config: &Config, dial: &Arc<dyn Dial>) -> Result<Ide
     }
 }
 
-/// The members that `--initial-cluster` names.
+/// Returns the members listed in `--initial-cluster`.
 pub fn initial_members(config: &Config) -> BTreeMap<u64, MemberInfo> {
     let members = config.initial_cluster.values().map(|urls| {
         let id = ids::member_id(urls, &config.initial_cluster_token, None);
@@ -132,8 +136,8 @@ pub fn initial_members(config: &Config) -> BTreeMap<u64, MemberInfo> {
     members.collect()
 }
 
-/// A member of a new cluster; unless the cluster knows it, for then it has lost its data, and would vote again where it
-/// has voted before.
+/// Returns the identity of a member of a new cluster. Fails if a peer reports that the member has
+/// already started: it has then lost its data and could vote twice in one term.
 async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     let identity = Identity::new(config.member_id(), config.cluster_id());
     let deadline = first_response_timeout(&**dial);
@@ -152,11 +156,13 @@ async fn bootstrap_new(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
     Ok(identity)
 }
 
-/// A member that was added to a cluster: its ids are what the cluster says, as of now. One of its members may still know
-/// the id that this one had before it was removed, and nobody would speak to it by that.
+/// Fetches the IDs that an existing cluster assigned to this member.
+///
+/// The leader must confirm the member list. A lagging peer may still list the ID that this member
+/// had before it was removed, and the cluster no longer accepts that ID.
 async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity, Error> {
     let own_urls: BTreeSet<String> = url_strings(&config.initial_advertise_peer_urls).into_iter().collect();
-    // The cluster may have been told another name than the member advertises.
+    // The member may have been added under other URLs than it advertises.
     let initial_urls: BTreeSet<String> =
         config.initial_cluster.get(&config.name).into_iter().flat_map(|urls| url_strings(urls)).collect();
     let find = |response: &MembersResponse| match join_status(response, &own_urls) {
@@ -204,37 +210,39 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
     )))
 }
 
-/// What a list of members says of one that joins.
+/// The status of a joining member in a peer's member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JoinStatus {
-    /// It was added and has never served: this is its id. It may have run, but had no vote yet (`raft::membership`).
+    /// The member was added with this ID and has never served. It may have run, but not as a voter
+    /// (see `raft::membership`).
     Added(u64),
-    /// Who has its URLs ran already. Either that one lost its data, and would vote again where it has voted before; or the
-    /// list is old, of a member that has not heard yet that this one was removed and somebody was added in its place.
+    /// A member with the same URLs has already run. Either it lost its data and could vote twice in
+    /// one term, or the list is stale and predates that member's replacement.
     Started(u64),
-    /// Nobody has its URLs.
+    /// No member has the joining member's URLs.
     NotListed,
 }
 
 fn join_status(response: &MembersResponse, own_urls: &BTreeSet<String>) -> JoinStatus {
     let is_self = |member: &&pb::Member| member.peer_ur_ls.iter().any(|url| own_urls.contains(url));
-    // A joining member that found itself in a cluster that does not run yet would make another one of it.
+    // Joining a cluster that is not running yet would create a second cluster.
     match response.members.iter().find(is_self) {
-        // A member tells its name when it first serves, and votes only then.
+        // A member publishes its name when it first serves, and votes only after that.
         Some(member) if member.name.is_empty() => JoinStatus::Added(member.id),
         Some(member) => JoinStatus::Started(member.id),
         None => JoinStatus::NotListed,
     }
 }
 
-/// The peer URLs of the other members that `--initial-cluster` names. This one may stand there under an earlier name.
+/// Returns the peer URLs of the other members in `--initial-cluster`. This member is also matched
+/// by URL, because it may be listed under an earlier name.
 pub fn other_peer_urls(config: &Config) -> impl Iterator<Item = &[Url]> {
     let is_own = |urls: &[Url]| urls.iter().any(|url| config.initial_advertise_peer_urls.contains(url));
     let others = config.initial_cluster.iter().filter(move |(name, urls)| **name != config.name && !is_own(urls));
     others.map(|(_, urls)| urls.as_slice())
 }
 
-/// URLs as members tell them each other.
+/// Formats URLs as members exchange them.
 pub fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(ToString::to_string).collect()
 }
@@ -243,8 +251,8 @@ pub fn url_strings(urls: &[Url]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// A member was removed and added again in one breath; a peer that lagged still listed the removed one, whose id the
-    /// new one took for ever: "member bec2ae7b8d89c70a is here, not 90d3f244d4cbf6d7".
+    /// After a member is removed and immediately added again, a lagging peer still lists the old
+    /// ID. The new member must not adopt it.
     #[test]
     fn joining_member_does_not_reuse_a_started_id() {
         let own_urls: BTreeSet<String> = ["http://10.0.0.4:2380".to_owned()].into();

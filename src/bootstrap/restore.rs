@@ -1,13 +1,14 @@
-//! Makes a member's data directory from a snapshot file, etcd's or ours. The program's `snapshot restore` calls it; a
-//! member is then started on the directory as on any other.
+//! Creates a data directory from an etcd or kelson snapshot file. Called by
+//! `kelson snapshot restore`.
 //!
-//! Only what etcd knows is read, also from files that kelson wrote: etcd carries our bucket along without keeping it
-//! up to date, so that after a detour through etcd it would speak of the past.
+//! Only etcd's buckets are read, even from files that kelson wrote. etcd preserves kelson's bucket
+//! without updating it, so that bucket is stale in a file that has passed through etcd.
 //!
-//! No state is made of the records: they go from file to file, while the first one is compared with its hash.
+//! Records are streamed from file to file without building a store, while the hash of the source is
+//! verified in parallel.
 //!
-//! The directory is marked before anything is in it and until everything is there, durably; on one that a killed restore has
-//! left, no member starts.
+//! The directory carries a marker from before the first write until everything is durable, so no
+//! member can start on an interrupted restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,115 +34,116 @@ use crate::storage::fs::encrypted;
 use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::wal::{self, INDEX_MAX, Wal, WalOptions};
 
-/// The file to restore from, and how.
+/// The snapshot file to restore and the options for reading it.
 #[derive(Clone, Debug, Default)]
 pub struct Source {
-    /// A snapshot, or with `skip_hash_check` also a bare `member/snap/db` of etcd.
+    /// A snapshot or, with `skip_hash_check`, a copy of etcd's `member/snap/db`.
     pub file: PathBuf,
-    /// Whether the hash behind the image is left alone, or may be absent.
+    /// Skips verification of the trailing hash, which may then be missing.
     pub skip_hash_check: bool,
-    /// Revisions added to the newest one, where the compacted revision is then set, so that no client finds a revision that
-    /// it saw before the restore; 0 leaves both as they are.
+    /// Number added to the latest revision. The result is also marked compacted, so that no client
+    /// can read a revision that it saw before the restore. 0 disables both.
     pub bump_revision: u64,
 }
 
-/// What was restored.
+/// Summary of a completed restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The directory made.
+    /// The new data directory.
     pub data_dir: PathBuf,
-    /// Newest revision.
+    /// The latest revision.
     pub revision: i64,
     /// Compacted revision; 0 = never compacted.
     pub compact_revision: i64,
-    /// Keys that exist.
+    /// Number of live keys.
     pub keys: i64,
-    /// Leases, whose time begins anew.
+    /// Number of leases. Their TTLs restart.
     pub leases: usize,
-    /// Raised alarms.
+    /// Number of active alarms.
     pub alarms: usize,
-    /// Users.
+    /// Number of users.
     pub users: usize,
-    /// Roles.
+    /// Number of roles.
     pub roles: usize,
 }
 
-/// Why nothing was restored. Each text says what to do.
+/// A restore failure.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file cannot be read, or is not as it was written.
+    /// The file is unreadable or corrupt.
     #[error("{0}; nothing was restored: take another snapshot, or use another copy of this one")]
     File(#[from] etcd_snapshot::Error),
-    /// There is no such file.
+    /// The file does not exist.
     #[error("file {} does not exist", .0.display())]
     NoFile(PathBuf),
-    /// There is no hash to check.
+    /// The file has no trailing hash.
     #[error(
         "{} has no trailing hash, so it is truncated or a copy of an etcd member's db file. For a copy of \
          member/snap/db made while etcd was stopped, add --skip-hash-check; otherwise take another snapshot",
         .0.display()
     )]
     NoHash(PathBuf),
-    /// Its owner writes to it.
+    /// A running etcd has the file open for writing.
     #[error(
         "{} is in use by a running etcd and may change while it is read; stop etcd first, or take a snapshot with \
          `etcdctl snapshot save`",
         .0.display()
     )]
     InUse(PathBuf),
-    /// The records contradict each other.
+    /// The records are inconsistent.
     #[error("{}: {reason}; nothing was restored: take another snapshot", .file.display())]
     Records {
-        /// The file.
+        /// The snapshot file.
         file: PathBuf,
-        /// What does not fit.
+        /// A description of the inconsistency.
         reason: String,
     },
-    /// The revision cannot be raised so far.
+    /// The bumped revision would exceed the maximum.
     #[error("--bump-revision {bump} added to revision {revision} exceeds the maximum revision; use a smaller number")]
     Bump {
-        /// As asked for.
+        /// The requested increment.
         bump: u64,
-        /// The newest in the file.
+        /// The latest revision in the file.
         revision: i64,
     },
-    /// There is something already.
+    /// A target directory is not empty.
     #[error("{} is not empty: choose a new {flag}, or move its contents elsewhere", .dir.display())]
     NotEmpty {
-        /// Which flag named it.
+        /// The flag that names the directory.
         flag: &'static str,
         /// The directory.
         dir: PathBuf,
     },
-    /// The configuration keeps nothing on disk, or does not name its own member.
+    /// The configuration is unusable, for example because it has no data directory or omits this
+    /// member.
     #[error("{0}")]
     Config(String),
-    /// The directory cannot be made.
+    /// The directory cannot be created.
     #[error(transparent)]
     DataDir(#[from] data_dir::Error),
-    /// Making it failed midway.
+    /// Writing the directory failed midway.
     #[error("cannot finish writing {} ({reason}): remove it before you try again", .dir.display())]
     Incomplete {
         /// The directory.
         dir: PathBuf,
-        /// The disk's answer.
+        /// The underlying error.
         reason: String,
     },
 }
 
-/// Makes `config.data_dir` from a snapshot for the member that `config` describes; blocks. Everything is durable on
-/// return. Of `config` only the directories, the name and the `initial_*` fields count.
+/// Creates `config.data_dir` from a snapshot. Blocks until everything is durable. Uses only the
+/// directories, name, encryption and `initial_*` fields of `config`.
 ///
 /// # Errors
-/// [`Error`]; nothing was made, unless it is [`Error::Incomplete`].
+/// See [`Error`]. Only [`Error::Incomplete`] leaves a partly written directory.
 pub fn restore(config: &Config, source: &Source) -> Result<Restored, Error> {
     restore_with_progress(config, source, &|_, _| ())
 }
 
-/// As [`restore`], for whoever wants to know how far it is: `note` hears with each record how many bytes are done, and of how many.
+/// Like [`restore`], but calls `on_progress(done_bytes, total_bytes)` after each record.
 ///
 /// # Errors
-/// The same.
+/// See [`restore`].
 pub fn restore_with_progress(
     config: &Config,
     source: &Source,
@@ -156,15 +158,15 @@ pub fn restore_noting(config: &Config, source: &Source, on_progress: &dyn Fn(u64
     restore_with_progress(config, source, on_progress)
 }
 
-/// Says what stands in the way of a restore, whatever it is from; for those who have much to do before.
+/// Checks the target directories, so that a caller can fail before it prepares a source.
 ///
 /// # Errors
-/// [`Error`]
+/// Fails if a directory is not configured, invalid or not empty.
 pub fn check(config: &Config) -> Result<(), Error> {
     check_target_on(&RealDisk, config).map(drop)
 }
 
-/// The directory to be made.
+/// Checks the target directories on `disk` and returns the data directory.
 fn check_target_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBuf, Error> {
     let Some(data_dir) = &config.data_dir else {
         return Err(Error::Config("an in-memory member has no directory to restore into".to_owned()));
@@ -177,7 +179,7 @@ fn check_target_on<'a>(disk: &dyn Disk, config: &'a Config) -> Result<&'a PathBu
     Ok(data_dir)
 }
 
-/// On any disk; the source is a file of this machine.
+/// Restores onto `disk`. The source is always read from the real file system.
 fn restore_on(
     disk: Arc<dyn Disk>,
     config: &Config,
@@ -186,7 +188,7 @@ fn restore_on(
 ) -> Result<Restored, Error> {
     use crate::storage::data_dir::Error::{InUse, OrphanWal};
     let data_dir = check_target_on(&*disk, config)?;
-    // Before the file is read, which may take long: nobody else is to fill these directories meanwhile.
+    // Claim the directories first, so that no other process fills them during a slow read.
     let was_created = data_dir::begin_restore(&*disk, data_dir)?;
     let opened = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
     let result = opened.and_then(|dir| {
@@ -197,7 +199,7 @@ fn restore_on(
             dir.finish_restore().map_err(|error| incomplete(data_dir, error.to_string()))?;
             Ok(summary)
         }
-        // What another process has open is not for this one to remove.
+        // Never remove files that another process may have open.
         Err(error @ (Error::Incomplete { .. } | Error::DataDir(InUse { .. } | OrphanWal { .. }))) => Err(error),
         Err(error) => {
             data_dir::abort_restore(&*disk, data_dir, config.wal_dir.as_deref(), was_created)?;
@@ -210,7 +212,7 @@ fn incomplete(data_dir: &Path, reason: String) -> Error {
     Error::Incomplete { dir: data_dir.to_owned(), reason }
 }
 
-/// Fills the directory from a file; what then says that it is whole is for the caller.
+/// Writes the contents of `file` to `dir`. The caller marks the restore as complete.
 fn restore_into(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -221,9 +223,10 @@ fn restore_into(
 ) -> Result<(DataDir, Restored), Error> {
     let data_dir = dir.root().to_owned();
     let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
-    // As a state has it.
+    // Normalize the metadata by passing it through a store.
     let meta = build_store(meta, std::iter::empty(), source)?.meta();
-    // The members of a cluster must begin at one position, whichever tool restored each. This is etcdutl's.
+    // All members must start at the same log position, whichever tool restored them, so use
+    // etcdutl's.
     let members = identity::initial_members(config).len() as u64;
     let first = if members > 1 { log_id(1, members) } else { applied };
     let applied_state =
@@ -251,19 +254,19 @@ fn restore_into(
     Ok((dir, summary))
 }
 
-/// Refuses the directory that `flag` names unless it is vacant; see [`data_dir::is_vacant`].
+/// Fails unless the directory named by `flag` is vacant; see [`data_dir::is_vacant`].
 pub(crate) fn ensure_vacant(disk: &dyn Disk, flag: &'static str, dir: &Path) -> Result<(), Error> {
     let is_vacant = if flag == "--wal-dir" { data_dir::is_vacant_for_wal } else { data_dir::is_vacant };
     if is_vacant(disk, dir)? { Ok(()) } else { Err(Error::NotEmpty { flag, dir: dir.to_owned() }) }
 }
 
-/// The state in a snapshot file, which may be encrypted, and the log entry that it is said to end with.
+/// Loads a possibly encrypted snapshot file. Returns its state and last applied log ID.
 pub(crate) fn read_file(config: &Config, source: &Source) -> Result<(Store, LogId), Error> {
     with_verified_file(config, source, |file| read(file, source))
 }
 
-/// Does something with a snapshot file, which may be encrypted, while that is compared with its hash. If it does not fit, nothing
-/// was done that counts.
+/// Runs `action` on a possibly encrypted snapshot file while its hash is verified. On a mismatch,
+/// the result of `action` is discarded.
 fn with_verified_file<T>(
     config: &Config,
     source: &Source,
@@ -282,7 +285,8 @@ fn with_verified_file<T>(
         opened => opened?,
     };
     if source.skip_hash_check {
-        // Pages of one moment and of another make a tree now and then. Where a file system knows no locks, nobody can tell.
+        // Pages read at different times can still form a valid tree, so check etcd's file lock. On
+        // a file system without locks, a running etcd goes undetected.
         let lock = RealDisk.lock_shared(&source.file);
         return if matches!(lock, Ok(None)) { Err(Error::InUse(source.file.clone())) } else { action(&file) };
     }
@@ -294,12 +298,13 @@ fn with_verified_file<T>(
     result
 }
 
-/// What a file says beside its records.
+/// The contents of a snapshot file other than its records.
 struct SnapshotHeader {
     meta: Meta,
-    /// The log entry that it is said to end with.
+    /// The last applied log ID recorded in the file.
     applied: LogId,
-    /// Where etcd marks a raised revision, with a record without a key; the hash of the state covers it, so ours must have it.
+    /// The revision of the keyless record with which etcd marks a revision bump. The KV hash covers
+    /// that record, so kelson must write it too.
     bump_marker: Option<i64>,
 }
 
@@ -308,7 +313,8 @@ impl SnapshotHeader {
         let file_meta = file.meta()?;
         let compact_revision = [file_meta.scheduled_compact, file_meta.finished_compact];
         let compact_revision = compact_revision.into_iter().flatten().map(|revision| revision.main).max().unwrap_or(0);
-        // When everything was removed and compacted, the compacted revision alone says how far the revisions had come.
+        // If all keys were deleted and compacted, only the compacted revision records the latest
+        // revision.
         let newest = last_revision(file, &source.file)?.max(compact_revision).max(1);
         let bump = source.bump_revision;
         let revision = i64::try_from(bump)
@@ -327,23 +333,23 @@ impl SnapshotHeader {
                 .map(|lease| LeaseMeta { id: lease.id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl })
                 .collect(),
             alarms: file.alarms()?,
-            // They were members of another cluster.
+            // The members belong to the old cluster.
             members: Vec::new(),
             auth: Some(AuthMeta { enabled, revision: auth_revision, logins_since: 0, users, roles }),
-            // So was whoever wanted to go back to an older release.
+            // A pending downgrade also belongs to the old cluster.
             downgrade: None,
         };
         if file_meta.term.max(file_meta.consistent_index) > INDEX_MAX {
             let reason = format!("entry {} of term {} is out of range", file_meta.consistent_index, file_meta.term);
             return Err(Error::Records { file: source.file.clone(), reason });
         }
-        // Entry and term go on from those of the file: whoever watches them sees no step back.
+        // Continue from the file's index and term, so that neither appears to go backwards.
         let applied = log_id(file_meta.term.max(1), file_meta.consistent_index.max(1));
         Ok(Self { meta, applied, bump_marker: (bump > 0).then_some(revision) })
     }
 }
 
-/// The state in the file, and the log entry that it is said to end with.
+/// Loads the state and last applied log ID from an open snapshot file.
 pub(crate) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, LogId), Error> {
     let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
     let marker_record = |main| Ok((Revision { main, sub: 0 }, false, Record::default()));
@@ -366,7 +372,7 @@ fn build_store(
     })
 }
 
-/// The largest revision of a record; 0 without any.
+/// Returns the highest revision of any record, or 0 if there are none.
 fn last_revision(file: &SnapshotReader, path: &Path) -> Result<i64, Error> {
     let Some(key) = file.last_key(Bucket::Key)? else { return Ok(0) };
     let revision = RevisionKey::decode(&key).ok_or_else(|| {
@@ -376,7 +382,7 @@ fn last_revision(file: &SnapshotReader, path: &Path) -> Result<i64, Error> {
     Ok(revision.main)
 }
 
-/// The members that `config` names, as if they had become so with the last entry.
+/// Builds the membership from `--initial-cluster`, as if entry `applied` had committed it.
 pub(crate) fn membership(config: &Config, applied: LogId) -> Result<StoredMembership, Error> {
     if let Some(reason) = &config.initial_refusal {
         return Err(Error::Config(reason.clone()));
@@ -390,23 +396,24 @@ pub(crate) fn membership(config: &Config, applied: LogId) -> Result<StoredMember
     Ok(StoredMembership::new(Some(applied), membership))
 }
 
-/// What a member's log holds behind its state.
+/// The part of the Raft log that follows a member's initial snapshot.
 pub(crate) struct LogSuffix {
-    /// The newest term that it has heard of.
+    /// The highest term that the member has seen.
     pub term: u64,
-    /// Not known to be committed.
+    /// Entries that are not known to be committed.
     pub entries: Vec<Entry>,
 }
 
 impl LogSuffix {
-    /// Nothing, in a cluster that begins from a state of this term: what it writes has ids that the one before never gave.
+    /// Returns an empty suffix for a cluster restored from a state at `term`. Terms are skipped so
+    /// that the new cluster never reuses a log ID of the old one.
     pub fn after_restore(term: u64) -> Self {
         let skipped_terms = restore_term_gap(Clock::system().unix_millis());
         Self { term: term.saturating_add(skipped_terms), entries: Vec::new() }
     }
 }
 
-/// Makes log and snapshot in an opened directory, durably; what then says that it is whole is for the caller.
+/// Durably writes the initial WAL and snapshot. The caller marks the directory as complete.
 pub(crate) fn write_wal_and_snapshot(
     dir: &mut DataDir,
     disk: Arc<dyn Disk>,
@@ -419,7 +426,7 @@ pub(crate) fn write_wal_and_snapshot(
     let applied = content.applied_state().log_id.ok_or("the state has no applied entry")?;
     log_store::start_log_after(&wal, member_id, applied, suffix.term).map_err(|error: io::Error| to_message(&error))?;
     log_store::append(&wal, suffix.entries).map_err(|error: io::Error| to_message(&error))?;
-    // The log's thread ends before the directory is said to be whole.
+    // Stop the WAL thread before the directory is marked as complete.
     drop(wal);
     let snapshots =
         Snapshots::open_encrypted(disk, dir.snapshot_dir(), dir.cipher()).map_err(|error| to_message(&error))?;
@@ -440,7 +447,6 @@ mod tests {
     use crate::persist::snapshot::StateView;
     use crate::storage::fs::{Faults, SimDisk};
 
-    /// Writes a snapshot without keys.
     fn write_empty_snapshot(file: &Path) {
         let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
         let store = Store::new();
@@ -458,7 +464,7 @@ mod tests {
         assert!(matches!(check_dir(), Err(Error::NotEmpty { .. })));
     }
 
-    /// Without a hash nobody could tell what came of it.
+    /// Without a hash, an inconsistent read would go undetected.
     #[test]
     fn database_of_running_etcd_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
@@ -471,7 +477,8 @@ mod tests {
         assert!(read_file(&config, &source).is_ok());
     }
 
-    /// One that could not read its own file removed the log that another member had there by then.
+    /// Otherwise the cleanup of a failed restore could delete a WAL that another member has
+    /// created.
     #[test]
     fn directories_are_claimed_before_the_file_is_read() {
         let dir = tempfile::tempdir().unwrap();
@@ -487,7 +494,8 @@ mod tests {
         };
         std::thread::scope(|scope| {
             let first = scope.spawn(|| restore_to("a", Some(keys.clone())).is_err());
-            // Opens when somebody reads there, who waits until it is closed.
+            // Returns once the first restore opens the FIFO. That restore then blocks until the
+            // FIFO is closed.
             let fifo_writer = std::fs::File::options().write(true).open(&keys).unwrap();
             assert!(matches!(restore_to("b", None), Err(Error::NotEmpty { flag: "--wal-dir", .. })));
             drop(fifo_writer);
@@ -496,7 +504,7 @@ mod tests {
         assert!(restore_to("b", None).is_ok());
     }
 
-    /// Six of 24 restores that were killed left a member that started, healthy and empty.
+    /// An interrupted restore must not leave a member that starts healthy but empty.
     #[test]
     fn interrupted_restore_never_starts() {
         let backup = tempfile::tempdir().unwrap();

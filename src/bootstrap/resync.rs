@@ -1,5 +1,8 @@
-//! A start without usable data: where the cluster has other members, they have it. Without a state it is enough to get one;
-//! without a log the member must also make good for what it promised there (`raft::fetch` says how).
+//! Replaces a member's corrupt data with a copy from its peers. Called during startup when recovery
+//! fails.
+//!
+//! If only the state is lost, fetching a snapshot is enough. If the WAL is lost, the member must
+//! also honour the votes and acknowledgements that it recorded there; `raft::resync` explains how.
 
 use std::io;
 use std::path::Path;
@@ -20,16 +23,16 @@ use crate::storage::fs::RealDisk;
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Transports;
 
-/// How often all members are asked, and the pause between.
+/// Number of times that all peers are tried.
 const ATTEMPTS: u32 = 60;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Checked before the directory is opened, so that the refusal changes nothing.
+/// This case is checked before the directory is opened, so that the failed start changes nothing.
 const NO_PEERS: &str = "--initial-cluster names no other member";
 
-/// Gets the state up to entry `index` from another member that `--initial-cluster` names.
+/// Fetches a snapshot that covers entry `index` from a peer in `--initial-cluster`.
 ///
 /// # Errors
-/// `reason`, why it is needed, and why it could not be had.
+/// Fails if no peer provides one. The error includes `reason`, the original recovery failure.
 pub async fn resync_state(
     config: &Config,
     dir: &Path,
@@ -55,11 +58,12 @@ pub async fn resync_state(
     resync_responder::serve_during(config, transports, &fetcher, fetching).await
 }
 
-/// `--resync-from-peers`: sets log and state aside, and gets everything from the other members that `--initial-cluster` names. The
-/// member stays who it is.
+/// Implements `--resync-from-peers`: quarantines the WAL and the state, and fetches a replacement
+/// from the peers in `--initial-cluster`. The member keeps its ID.
 ///
 /// # Errors
-/// `reason`, why it is needed, and why it could not be done. Nothing was touched then, or the next start goes on with it.
+/// The error includes `reason`, the original recovery failure. Either nothing was changed, or the
+/// next start resumes the resync.
 pub async fn resync_all(
     config: &Config,
     dir: &Path,
@@ -88,7 +92,7 @@ fn no_quorum_error(reason: &str, cause: &str) -> Error {
     Error::Recovery(format!("{reason}. --resync-from-peers needs a quorum without this member: {cause}"))
 }
 
-/// Puts what the others have in the place of log and state.
+/// Replaces the WAL and the state with a peer's snapshot.
 async fn replace_all(
     config: &Config,
     data_dir: &DataDir,
@@ -97,7 +101,7 @@ async fn replace_all(
     fetcher: &ResyncClient,
 ) -> Result<(), Error> {
     let to_error = |cause: String| no_quorum_error(&reason, &cause);
-    // The others go first: without them what is here is all there is.
+    // Reach a quorum before changing anything. Without one, the local data may be the only copy.
     let (_, index) = try_peers(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(to_error)?;
     let quarantine_name = data_dir.begin_resync()?;
     let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
@@ -110,7 +114,7 @@ async fn replace_all(
     let (wal, _) = Wal::open(data_dir.disk().clone(), data_dir.wal_dir(), options)?;
     log_store::start_log_after(&wal, member_id, last, last.leader_id.term)?;
     drop(wal);
-    // Both describe the data that was set aside.
+    // Both files describe the quarantined data.
     let files = MemberFiles::new(data_dir);
     files.remove(ORIGIN_FILE)?;
     files.remove(ROLLED_BACK_FILE)?;
@@ -125,8 +129,8 @@ async fn replace_all(
     Ok(())
 }
 
-/// Asks the other members one after the other, again and again, until one can help; which one that was, or why the last one
-/// could not.
+/// Tries `request` on each peer in turn, with retries. Returns the URLs and response of the first
+/// peer that succeeds, or the last error.
 async fn try_peers<T, F>(
     config: &Config,
     reason: &str,

@@ -1,6 +1,8 @@
-//! The peers' port of a member that gets its data from the others: it says there that it is the one who asks, and nothing else.
+//! A minimal peer listener that runs while `resync` fetches data.
 //!
-//! A copy of the data is given to members only, and who is one is found out at its address (`raft/admission`).
+//! A peer sends its data only to members, and authenticates a member by calling back to its peer
+//! URL (see `raft::guards::peer_auth`). This listener serves that `Confirm` call and rejects all
+//! others.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,17 +30,18 @@ use crate::proto::{Codec, peer};
 use crate::raft::resync::ResyncClient;
 use crate::tls::Transports;
 
-/// Calls of one connection; each is answered at once.
+/// Maximum concurrent calls per connection. Every call completes immediately.
 const STREAMS_MAX: u32 = 64;
-/// Of a question, which holds the secrets that were shown in this member's name.
+/// Maximum size of a request, which lists the secrets presented in this member's name.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
-/// Of all answers that nobody reads.
+/// Maximum total size of unread responses.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
-/// Runs `fetching` while the ports for other members are open, and closes them: the member opens them anew.
+/// Listens on the peer URLs while `fetch` runs. Then closes the ports, so that the member can bind
+/// them.
 ///
 /// # Errors
-/// A port cannot be had; those of `fetching`.
+/// Fails if a port cannot be bound or `fetch` fails.
 pub async fn serve_during(
     config: &Config,
     transports: &Transports,
@@ -82,7 +85,7 @@ pub async fn serve_during(
     fetch_result.and(accept_result.map_err(Error::from))
 }
 
-/// Answers whether a secret is this member's.
+/// Confirms whether a secret belongs to this member.
 #[derive(Clone)]
 struct ConfirmService(Arc<ResyncClient>);
 
@@ -99,7 +102,7 @@ impl listener::Handler for ConfirmService {
                     let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
                     grpc.unary(service, request).await
                 }
-                // Then each question is a call of its own.
+                // Makes the peer fall back to unary calls.
                 "/kelson_peer.Peer/Talk" => Status::unimplemented("Talk").into_http(),
                 _ => resyncing_status().into_http(),
             }

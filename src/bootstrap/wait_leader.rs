@@ -1,4 +1,4 @@
-//! For whom a member waits that starts and finds no leader: said by name, every few seconds.
+//! Periodically logs the unreachable peers while a starting member waits for a leader.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use crate::config::{Config, ids};
 use crate::raft::Node;
 use crate::raft::transport::Peer;
 
-/// How often it is said; and whoever was silent for so long is missing.
+/// Time between warnings. A peer that has been silent for this long is reported as missing.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tells until it is dropped.
+/// Logs a warning every [`INTERVAL`] while there is no leader. Runs until it is dropped.
 pub async fn log_missing_peers(node: &Node, config: &Config) -> Infallible {
     let mut waited = Duration::ZERO;
     loop {
@@ -28,7 +28,8 @@ pub async fn log_missing_peers(node: &Node, config: &Config) -> Infallible {
     }
 }
 
-/// As the cluster knows it, else as `--initial-cluster` does; and where it was looked for.
+/// Formats a peer's name and URLs. Uses the published name, then the name in `--initial-cluster`,
+/// then the ID.
 fn describe_peer(peer: &Peer, node: &Node, config: &Config) -> String {
     let members = node.store().members();
     let known = members.iter().find(|member| member.id == peer.id && !member.name.is_empty());

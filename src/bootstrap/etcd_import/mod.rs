@@ -1,15 +1,15 @@
-//! Makes a member of ours out of an etcd member, in its own data directory: with the same ids, in the same cluster, with
-//! everything that it had. Comes before anything else of a start, and does nothing where there is no etcd member, or ours is
-//! there already.
+//! In-place import of an etcd data directory (`--migrate-from-etcd`). The member keeps its IDs,
+//! cluster and data. This is the first step of startup, and does nothing unless the directory holds
+//! an etcd member and no kelson member.
 //!
-//! etcd's database is behind its log, by a tenth of a second where it was killed. What the log holds behind it and is known
-//! to be committed is applied to the state here; the rest goes into our log as it is, at the same places and terms, so that
-//! Raft decides about it as it would have decided among etcd's members. So each member of a cluster may be taken over by
-//! itself, in any order: those that have come to us speak only to each other, those that have not cannot either, and more than
-//! half of them have everything that was ever acknowledged.
+//! etcd's database lags its WAL, by about 100 ms after a kill. WAL entries that are known to be
+//! committed are applied to the imported state. The rest are copied to kelson's WAL with the same
+//! indexes and terms, so Raft decides their outcome as it would have in etcd. Members can therefore
+//! be migrated one by one, in any order. kelson and etcd members cannot replicate to each other,
+//! and any majority holds every acknowledged write.
 //!
-//! etcd's files are never written. Until the new member is complete, a start begins again with them.
-//! Afterwards the data directory records them as imported and renames the database.
+//! The import never writes to etcd's files, so an interrupted import starts over. Once it is
+//! complete, the data directory records the files as imported and renames the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -34,10 +34,10 @@ use crate::storage::fs::{self, Disk, RealDisk};
 
 mod request;
 
-/// Whether an etcd member is in the data directory, and none of ours.
+/// Returns true if the data directory holds an etcd member and no kelson member.
 ///
 /// # Errors
-/// The refusal of a directory that no member can start on; the disk's.
+/// Fails on I/O errors, or if no member can start on the directory.
 pub fn needs_import(config: &Config) -> Result<bool, Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(false) };
     Ok(data_dir::classify(&RealDisk, data_dir, config.wal_dir.as_deref())? == Contents::Etcd)
@@ -59,12 +59,15 @@ pub(crate) fn warn_of_unused_wal_disk(config: &Config) {
     }
 }
 
-/// Takes over the etcd member in the data directory, if there is one; blocks. One that runs, or could, is left alone unless
-/// `config.migrate_from_etcd` says so; what `etcdutl snapshot restore` made is taken as it is.
+/// Imports the etcd member in the data directory, if there is one. Blocks.
+///
+/// The fresh output of `etcdutl snapshot restore` is always imported. Any other member requires
+/// `config.migrate_from_etcd`.
 ///
 /// # Errors
-/// [`Error::DataDir`] where nobody has asked for it; [`Error::Recovery`] where etcd runs, or the data is ours; [`Error::Migration`].
-/// Nothing of etcd's was changed.
+/// [`Error::DataDir`] if the migration was not requested, [`Error::Recovery`] if etcd is running or
+/// its WAL may predate a restore, and [`Error::Migration`] if the import fails. etcd's files are
+/// unchanged in each case.
 pub fn migrate(config: &Config) -> Result<(), Error> {
     let Some(data_dir) = &config.data_dir else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
@@ -126,10 +129,10 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether a directory in which there is no member of ours has anything of etcd's, for who is to read it.
+/// Checks that a directory without a kelson member holds etcd data. Used by the offline commands.
 ///
 /// # Errors
-/// What it is instead.
+/// Returns a message that describes what was found instead.
 pub(crate) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
     let path = data_dir.display();
     if !data_dir.exists() {
@@ -143,7 +146,7 @@ pub(crate) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
     }
 }
 
-/// The directory of etcd's WAL: `--wal-dir` if that has one, else `member/wal`.
+/// Returns the directory of etcd's WAL: `--wal-dir` if it holds a WAL, otherwise `member/wal`.
 fn etcd_wal_dir(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<PathBuf, data_dir::Error> {
     let own = data_dir.join(ETCD_WAL);
     let has_wal =
@@ -156,24 +159,24 @@ fn etcd_wal_dir(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Res
     }
 }
 
-/// What an etcd member has.
+/// The state and log positions of an etcd member.
 pub(crate) struct EtcdMemberInfo {
     pub member_id: u64,
     pub cluster_id: u64,
-    /// The last entry in its database.
+    /// Index of the last entry applied to the database.
     pub consistent_index: u64,
-    /// The last one that is known to be committed, and its term.
+    /// Index of the last entry known to be committed. `term` is that entry's term.
     pub applied: u64,
     pub term: u64,
-    /// The last one in its log.
+    /// Index of the last WAL entry.
     pub last: u64,
-    /// Bytes of the log's entries behind the database.
+    /// Total size of the WAL entries after `consistent_index`.
     pub log_bytes: u64,
     pub applied_state: AppliedState,
     pub store: Store,
 }
 
-/// Looks at an etcd member's data, which may be running, and changes nothing.
+/// Reads an etcd member's data without modifying it. etcd may be running.
 pub(crate) fn inspect_etcd(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMemberInfo, String> {
     let located =
         data_dir::classify(&RealDisk, data_dir, wal_dir).and_then(|_| etcd_wal_dir(&RealDisk, data_dir, wal_dir));
@@ -228,12 +231,12 @@ impl From<String> for OpenError {
 struct EtcdSource {
     db: PathBuf,
     file: SnapshotReader,
-    /// The last entry in the database.
+    /// Index of the last entry applied to the database.
     consistent_index: u64,
-    /// Its term.
+    /// Term of the entry at `consistent_index`.
     term: u64,
     wal: WalContents,
-    /// Behind that entry.
+    /// The membership at `consistent_index`.
     cluster: EtcdMembership,
 }
 
@@ -244,7 +247,8 @@ impl EtcdSource {
         if after == files.consistent_index {
             return Ok(files);
         }
-        // A leader has sent its database, and etcd ended before that took the place of its own.
+        // etcd received a snapshot from the leader, but exited before the snapshot replaced its
+        // database.
         let received_db = data_dir.join(format!("member/snap/{after:016x}.snap.db"));
         if after > state.commit {
             return Err(format!("etcd exited while it was receiving {}", received_db.display()).into());
@@ -273,8 +277,8 @@ impl EtcdSource {
         Ok(Self { db, file, consistent_index: meta.consistent_index, term, wal, cluster })
     }
 
-    /// Whether `etcdutl snapshot restore` made it and no member has run on it: its log ends with a snapshot of the first term,
-    /// in which no leader was ever elected.
+    /// Returns true if `etcdutl snapshot restore` created the files and no member has run on them.
+    /// The WAL then ends with a snapshot in term 1, which never has a leader.
     fn is_fresh_restore(&self) -> bool {
         let WalContents { state, snapshots, entries, .. } = &self.wal;
         let last = snapshots.last().and_then(|snapshot| snapshot.index).unwrap_or_default();
@@ -282,14 +286,14 @@ impl EtcdSource {
     }
 }
 
-/// What an etcd member had, up to its last entry that is known to be committed.
+/// An etcd member's state, up to the last entry known to be committed.
 struct ImportedState {
     store: Store,
     cluster: EtcdMembership,
     applied: LogId,
-    /// The entries behind that.
+    /// The entries after `applied`.
     uncommitted: Vec<Entry>,
-    /// Of the database, as etcd computes it.
+    /// The database's KV hash, as etcd computes it.
     hash: HashKv,
 }
 
@@ -319,7 +323,8 @@ impl ImportedState {
             ));
         }
         let cluster = files.cluster.clone();
-        // Who has a name here has taken part. `etcdutl` names members that never ran; URLs for clients they tell themselves.
+        // In kelson, a published name means that the member has run. `etcdutl` also names members
+        // that never ran, but only a running member publishes client URLs.
         let has_run = |member: &&Member| !member.name.is_empty() && !member.client_urls.is_empty();
         for member in cluster.members.values().filter(has_run) {
             let Member { id, name, client_urls, .. } = member.clone();
@@ -330,7 +335,7 @@ impl ImportedState {
         let mut imported = Self { store, cluster, applied, uncommitted: Vec::new(), hash: etcd_hash };
         let mut entries = files.wal.entries.iter();
         while let Some(entry) = entries.as_slice().first() {
-            // Of a member that votes alone everything is committed that its log holds.
+            // Every entry in a sole voter's log is committed.
             let is_committed = entry.index.unwrap_or_default() <= files.wal.state.commit
                 || imported.cluster.is_sole_voter(files.wal.member_id);
             if !is_committed {
@@ -348,7 +353,7 @@ impl ImportedState {
         match entry.kind.unwrap_or_default() {
             0 => {
                 if let Some(command) = decode_command(&data)? {
-                    // The answer belongs to a client of etcd's.
+                    // No client is waiting for the response.
                     self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
                 }
             }
@@ -359,7 +364,7 @@ impl ImportedState {
         Ok(())
     }
 
-    /// The state and the log behind it, as our member has them.
+    /// Converts the import into a kelson state and the log entries that follow it.
     fn finish(self, wal: &WalContents) -> Result<(StateView, LogSuffix), String> {
         let Self { store, cluster, applied, uncommitted, .. } = self;
         if !cluster.members.contains_key(&wal.member_id) {
@@ -378,12 +383,13 @@ impl ImportedState {
     }
 }
 
-/// A leader's first entry has no data.
+/// Decodes an entry's request. Returns `None` for an empty entry, such as a new leader's first.
 fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
     if data.is_empty() { Ok(None) } else { request::decode_command(data) }
 }
 
-/// An entry that may not be committed, at the same place in our log, and with the same bytes on every member.
+/// Converts a possibly uncommitted entry, keeping its index and term. Every member produces the
+/// same bytes.
 fn convert_entry(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, String> {
     let (index, term) = (entry.index.unwrap_or_default(), entry.term.unwrap_or_default());
     if entry.kind.unwrap_or_default() != 0 {
@@ -395,7 +401,8 @@ fn convert_entry(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, Str
         None => Payload::Blank,
         Some(command) => {
             let mut payload = BytesMut::new();
-            // No process of ours proposes in the cluster's name, and each entry is newer than the one before it.
+            // Use the cluster ID as the session, which no kelson process does, and the index as the
+            // increasing sequence number.
             Proposal::begin(cluster_id, &mut payload);
             Command::begin_batch(&mut payload);
             command.encode(&mut payload);
@@ -405,7 +412,7 @@ fn convert_entry(entry: Entry, cluster_id: u64) -> Result<raft_types::Entry, Str
     Ok(raft_types::Entry { log_id: log_id(term, index), payload })
 }
 
-/// Who is in etcd's cluster, and who was.
+/// The current and removed members of an etcd cluster.
 #[derive(Clone, Default)]
 struct EtcdMembership {
     members: BTreeMap<u64, Member>,
@@ -413,8 +420,11 @@ struct EtcdMembership {
 }
 
 impl EtcdMembership {
-    /// Behind the last entry in the database. That alone does not say it: before 3.5.20 etcd did not tell it that a learner had got its vote,
-    /// nor that a member had moved, and later releases leave it so. Whoever believes it may take himself for the only voter.
+    /// Reads the membership at the database's consistent index.
+    ///
+    /// The database alone is unreliable. Before 3.5.20, etcd did not record learner promotions or
+    /// peer URL updates there, and later releases do not repair that. A member that trusted the
+    /// database could mistake itself for the only voter.
     fn read(
         disk: &dyn Disk,
         file: &SnapshotReader,
@@ -425,7 +435,7 @@ impl EtcdMembership {
         let members = file.members().map_err(|error| error.to_string())?;
         let removed = file.removed_members().map_err(|error| error.to_string())?;
         let mut cluster = Self::new(members, removed);
-        // Nobody who has a vote becomes a learner again.
+        // A voter never becomes a learner again.
         for voter in &meta.conf_state.voters {
             if let Some(member) = cluster.members.get_mut(voter) {
                 member.is_learner = false;
@@ -442,11 +452,13 @@ impl EtcdMembership {
         history.changes.into_iter().try_for_each(|change| from_wal.apply(change.data.unwrap_or_default()))?;
         for (id, member) in &mut from_wal.members {
             let Some(from_db) = cluster.members.remove(id) else { continue };
-            // From 3.6 on the snapshot is written from what the database says.
+            // Since etcd 3.6, the snapshot's membership is copied from the database and may be
+            // stale too.
             member.is_learner &= from_db.is_learner;
             (member.name, member.client_urls) = (from_db.name, from_db.client_urls);
         }
-        // A database that etcd 3.4 restored has the lists of the cluster before, whose members may be here again.
+        // A database restored by etcd 3.4 keeps the old cluster's member lists, and the new cluster
+        // may reuse those IDs.
         from_wal.removed.retain(|id| !from_wal.members.contains_key(id));
         Ok(from_wal)
     }
@@ -455,14 +467,14 @@ impl EtcdMembership {
         Self { members: members.into_iter().map(|member| (member.id, member)).collect(), removed }
     }
 
-    /// Whether nobody else has a vote.
+    /// Returns true if `member_id` is the only voter.
     fn is_sole_voter(&self, member_id: u64) -> bool {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).eq([member_id])
     }
 
-    /// Follows a change as etcd does, which ignores what cannot be done.
+    /// Applies a configuration change. Like etcd, ignores a change that is not applicable.
     fn apply(&mut self, change: Bytes) -> Result<(), String> {
-        /// What etcd adds to a member in a change.
+        /// The JSON context of an etcd configuration change.
         #[derive(serde::Deserialize)]
         struct Context {
             #[serde(flatten)]
@@ -528,13 +540,15 @@ mod tests {
         Entry { kind: Some(Entry::CONF_CHANGE), term: Some(1), index: Some(index), data }
     }
 
-    /// Members that kubeadm adds are learners at first, and stayed so in the databases of etcd 3.5: the first one took itself for the only
-    /// voter, and what it had not heard of yet was lost.
+    /// kubeadm adds members as learners, and etcd 3.5 databases still list them as learners after
+    /// promotion. If the first member took itself for the only voter, writes that it has not
+    /// received would be lost.
     #[test]
     fn wal_overrides_stale_membership_in_database() {
         let dir = tempfile::tempdir().unwrap();
         let (db, log) = (dir.path().join("db"), dir.path().join(etcd_wal::FIRST_FILE));
-        // As etcd 3.5.15 leaves it: the second has its vote, the first has moved, and the third never was in this cluster.
+        // A stale etcd 3.5.15 database: member 2 was promoted, member 1 has moved, and member 3 was
+        // never in this cluster.
         let mut file = SnapshotWriter::create(&db).unwrap();
         file.write_members(&[
             member(1, "http://old", false),
@@ -585,11 +599,12 @@ mod tests {
         assert_eq!(read(&[1, 2]).members, expected, "as etcd 3.6 writes it after an upgrade");
     }
 
-    /// Other members were taken for removed ones, or had the old cluster's in their place.
+    /// The old cluster's lists must neither replace current members nor mark them as removed.
     #[test]
     fn membership_from_before_restore_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        // As etcd 3.4 leaves it, whose first member had once been removed, and has the same id now.
+        // A database restored by etcd 3.4. Member 1 was removed from the old cluster and has the
+        // same ID in the new one.
         let db = dir.path().join("db");
         let mut file = SnapshotWriter::create(&db).unwrap();
         file.write_members(&[member(3, "http://c", false)]).unwrap();

@@ -1,5 +1,8 @@
-//! What the entries of etcd's log ask for, as commands of our own state, which does the same with them. An entry gives the
-//! same command on every member: one may find it in the log where another has it in its data already.
+//! Translates the entries of etcd's WAL into equivalent state machine commands. The etcd import
+//! calls it to replay the entries that etcd's database does not contain yet.
+//!
+//! The translation must be deterministic and match etcd's behaviour, because one member may replay
+//! an entry that another member's database already contains.
 
 use std::sync::Arc;
 
@@ -14,10 +17,11 @@ use crate::state::Command;
 use crate::state::auth::{Caller, Change};
 use crate::storage::etcd_snapshot::Member;
 
-/// Of passwords that etcd was still to hash; its default.
+/// etcd's default bcrypt cost, used for passwords that etcd had not hashed yet.
 const BCRYPT_COST: u32 = 10;
 
-/// etcd's `InternalRaftRequest`, without what changes no key, lease, alarm, user or role.
+/// The subset of etcd's `InternalRaftRequest` that changes keys, leases, alarms, users, roles or
+/// member attributes.
 #[derive(Clone, PartialEq, Message)]
 struct Request {
     #[prost(message, optional, tag = "100")]
@@ -29,10 +33,10 @@ struct Request {
     operation: Option<Operation>,
 }
 
-/// Who asks.
+/// etcd's `RequestHeader`, which identifies the caller.
 #[derive(Clone, PartialEq, Message)]
 struct Header {
-    /// The request's own.
+    /// The unique request ID.
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
@@ -41,7 +45,7 @@ struct Header {
     auth_revision: u64,
 }
 
-/// One of etcd's fields; of all that there are, a request has one.
+/// The operation of a request. etcd declares these as separate fields and sets exactly one.
 #[derive(Clone, PartialEq, Oneof)]
 enum Operation {
     #[prost(message, tag = "4")]
@@ -84,7 +88,7 @@ enum Operation {
     Publish(Publish),
 }
 
-/// What a member says of itself.
+/// etcd's `ClusterMemberAttrSetRequest`: a member publishes its name and client URLs.
 #[derive(Clone, PartialEq, Message)]
 struct Publish {
     #[prost(uint64, tag = "1")]
@@ -101,8 +105,8 @@ struct Attributes {
     client_urls: Vec<String>,
 }
 
-/// A request of etcd's version 2, in which members say of themselves what they are up to 3.5. It has a method where there is
-/// nothing in those of version 3.
+/// An etcd v2 request, which members up to 3.5 use to publish their attributes. A non-empty
+/// `method` distinguishes it from a v3 request.
 #[derive(Clone, PartialEq, Message)]
 struct V2Request {
     #[prost(bytes = "bytes", tag = "2")]
@@ -114,7 +118,7 @@ struct V2Request {
 }
 
 impl V2Request {
-    /// `None` for whatever else it may be.
+    /// Returns the publish command, or `None` for any other v2 request.
     fn to_publish_command(&self) -> Option<Command> {
         let id = std::str::from_utf8(&self.path).ok()?.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
         let Member { name, client_urls, .. } = serde_json::from_slice(&self.value).ok()?;
@@ -126,10 +130,11 @@ fn publish_command(id: u64, name: String, client_ur_ls: Vec<String>) -> Command 
     Command::Publish(pb::Member { id, name, client_ur_ls, ..pb::Member::default() })
 }
 
-/// The command in an entry's data; `None` where nothing changes that we keep.
+/// Decodes the command in an entry's data. Returns `None` if the entry changes nothing that kelson
+/// stores.
 ///
 /// # Errors
-/// When it is no request, or one that only etcd can carry out.
+/// Fails if the data is not an etcd request or cannot be translated.
 pub fn decode_command(data: &Bytes) -> Result<Option<Command>, String> {
     let decode_error = |error: prost::DecodeError| format!("not a valid etcd request: {error}");
     let v2_request = V2Request::decode(data.clone()).map_err(decode_error)?;
@@ -181,12 +186,13 @@ impl Operation {
     }
 }
 
-/// Up to 3.4 a request has the password itself, and each member hashed it with a salt of its own. Ours must all come to the same.
+/// Replaces a plaintext password with its hash. Up to etcd 3.4, requests carry the plaintext and
+/// each member picks its own salt. kelson's members must all compute the same hash.
 fn hash_password(password: &mut String, hashed: &mut String, request_id: u64) -> Result<(), String> {
     if password.is_empty() || !hashed.is_empty() {
         return Ok(());
     }
-    // No other request has this id. Everybody may know a salt, so the password is not in it.
+    // The request ID is unique. A salt is public, so it must not depend on the password.
     let seed = Sha256::digest(request_id.to_be_bytes());
     let salt: [u8; 16] = *seed.first_chunk().expect("a SHA-256 digest has 32 bytes");
     let parts = bcrypt::hash_with_salt(std::mem::take(password), BCRYPT_COST, salt)
@@ -215,7 +221,7 @@ mod tests {
         assert_eq!((command.0.name(), command.0.revision(), &command.1), ("alice", 7, &Command::Put(put)));
     }
 
-    /// Where a request of version 3 has a put, one of version 2 has a value, which may be empty, as a put may.
+    /// A v2 value has the same tag as a v3 put, and both may be empty.
     #[test]
     fn irrelevant_requests_are_skipped() {
         assert_eq!(decode_command(&request(None, None)), Ok(None));
@@ -234,7 +240,7 @@ mod tests {
         assert_eq!(decode_command(&data.into()), Ok(Some(expected)));
     }
 
-    /// Whoever killed an etcd 3.4 that had just heard of a user could not take it over.
+    /// Needed to import an etcd 3.4 member that was killed right after a user was added.
     #[test]
     fn plaintext_password_is_hashed_deterministically() {
         let header = Header { id: 5, ..Header::default() };

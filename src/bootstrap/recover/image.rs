@@ -1,4 +1,4 @@
-//! The decisions of a start about the [index image](image). Only [`commit`] changes the disk.
+//! Decides whether recovery can use the [index image](image). Only [`commit`] changes the disk.
 
 use std::io;
 
@@ -7,8 +7,8 @@ use crate::persist::index_image::{self, IndexImage, VerifyMode};
 use crate::storage::blob_store::BlobStore;
 use crate::storage::wal::Wal;
 
-/// Reads the image while `work` runs, because loading it and opening the WAL take about equally
-/// long. An unusable image is logged and counts as none.
+/// Reads the image while `work` runs, because loading it takes about as long as opening the WAL. An
+/// unusable image is logged and ignored.
 pub(super) fn read_during<T>(blob_store: Option<&BlobStore>, work: impl FnOnce() -> T) -> (T, Option<IndexImage>) {
     let Some(blob_store) = blob_store else { return (work(), None) };
     let read = || {
@@ -17,7 +17,7 @@ pub(super) fn read_during<T>(blob_store: Option<&BlobStore>, work: impl FnOnce()
             None
         })
     };
-    // A simulation, and tests that count disk calls, need the same order each time.
+    // The simulation and tests that count disk calls need a deterministic order.
     if cfg!(any(test, feature = "simulation")) {
         return (work(), read());
     }
@@ -44,7 +44,7 @@ fn check(image: &IndexImage, wal: &Wal, span: &Span, snapshot_index: u64) -> Res
     } else if span.is_superseded(applied_state, snapshot_index) {
         "a snapshot was installed after it"
     } else {
-        // The checkpoint may be beyond a corrupt entry.
+        // Reject the image if a later WAL entry is corrupt. The checkpoint may be past that entry.
         return wal.verify_from(position.index).map_err(|error| error.to_string());
     };
     Err(reason.to_owned())

@@ -1,22 +1,22 @@
-//! Opens a member's files at its start: WAL, index image, checkpoint and snapshots.
+//! Startup recovery: opens a member's WAL, index image, checkpoint and snapshots.
 //!
-//! A start either serves every acknowledged write, or it refuses and changes nothing. So it has two
-//! phases. The [`survey`] only reads, and decides whether the start goes ahead. The second phase,
-//! here, repairs the WAL's tail, removes leftovers and loads the state.
+//! A start either serves every acknowledged write, or fails without changing anything. Recovery
+//! therefore has two phases. The [`survey`] only reads, and decides whether the start can proceed.
+//! The second phase, in this module, repairs the WAL's tail, removes leftovers and loads the state.
 //!
-//! The state comes from the index image if the WAL continues it, else from the checkpoint, else
-//! from the newest snapshot. The WAL is replayed on top and is never discarded. A corrupt checkpoint
-//! or snapshot is quarantined only when the other files hold everything. A transient error, such as
-//! too many open files, fails the start and quarantines nothing. On a full disk the checkpoint stays
-//! closed, because opening it takes space.
+//! The state comes from the index image if the WAL continues it, otherwise from the checkpoint,
+//! otherwise from the newest snapshot. The WAL is replayed on top and is never discarded. A corrupt
+//! checkpoint or snapshot is quarantined only if the other files hold all the data. A transient
+//! error, such as too many open files, fails the start and quarantines nothing. On a full disk the
+//! checkpoint stays closed, because opening it takes space.
 //!
-//! A member that was killed while it installed a snapshot finds a file that is ahead of both the
-//! checkpoint and the WAL, or a WAL that begins where the file ends. That is no corruption: the file
-//! is loaded, the checkpoint is brought up to it, and openraft purges the rest of the old WAL.
+//! A crash during snapshot installation leaves a snapshot that is ahead of both the checkpoint and
+//! the WAL, or a WAL that begins where the snapshot ends. This is not corruption: the snapshot is
+//! loaded, the checkpoint catches up, and openraft purges the rest of the old WAL.
 //!
-//! A member that was killed after it wrote a snapshot, and before its checkpoint had followed,
-//! replays the WAL from the checkpoint and writes the next snapshot while it serves
-//! ([`Snapshots::recall`] says why it may).
+//! After a crash between writing a snapshot and updating the checkpoint, the member replays the WAL
+//! from the checkpoint and writes the next snapshot while it serves. [`Snapshots::adopt_newest`]
+//! explains why that is safe.
 
 mod image;
 mod probe;
@@ -53,49 +53,53 @@ use crate::storage::disk_space::DiskSpace;
 use crate::storage::fs::{Disk, RealDisk, SimDisk, is_transient};
 use crate::storage::wal::{self, Wal, WalOptions, WalState};
 
-/// Keys and values of the checkpoint that are kept in memory when read; short ones take four times that. Hardly any is read twice.
+/// Size of the checkpoint's read cache, in key and value bytes. Short entries use four times as
+/// much memory. The cache is small because few entries are read twice.
 const CHECKPOINT_CACHE_BYTES: usize = 4 << 20;
-/// The checkpoint must open, load and pass its checks within this, else it is rebuilt.
+/// Time allowed to open, load and verify the checkpoint. On timeout it is rebuilt.
 const CHECKPOINT_OPEN_TIMEOUT: Duration = Duration::from_secs(300);
-/// A sync of the log that takes longer is told, as by etcd.
+/// A WAL fsync that takes longer than this logs a warning, as in etcd.
 const SLOW_FSYNC: Duration = Duration::from_secs(1);
-/// A checkpoint that is opened while the member serves is read no faster than this; the deadline allows for 19 GB.
+/// Rate limit for verifying a checkpoint while the member serves. At this rate
+/// [`CHECKPOINT_OPEN_TIMEOUT`] allows for 19 GB.
 const VERIFY_BYTES_PER_SECOND: u64 = 64 << 20;
 
-/// Everything a node starts with.
+/// The recovered storage that a node starts from.
 pub struct MemberStorage {
-    /// Held until the member has ended; `None` in memory.
+    /// Holds the directory lock until the member stops; `None` for an in-memory member.
     pub data_dir: Option<DataDir>,
-    /// The Raft log.
+    /// The WAL, which stores the Raft log.
     pub wal: Arc<Wal>,
-    /// What it holds.
+    /// The result of scanning the WAL.
     pub recovered: WalState,
     /// The state at `applied_state`.
     pub store: Arc<Store>,
-    /// How far the log is applied to it.
+    /// The Raft log position and membership of `store`.
     pub applied_state: AppliedState,
     /// The checkpoint, not yet running.
     pub checkpoint: Checkpoint,
     /// The snapshot files.
     pub snapshots: Snapshots,
-    /// What the file systems of all these have left.
+    /// Tracks free space on the file systems that hold the member's files.
     pub disk_space: Arc<DiskSpace>,
 }
 
-/// The disk of a member in memory, for tests that end the member and start it again; clones are the same disk.
+/// Storage that survives the restart of an in-memory member in tests. Clones share the same disk.
 #[derive(Clone)]
 pub struct MemoryDisk {
-    /// Holds the log, and can lose power.
+    /// Holds the WAL and can simulate a power cut.
     pub wal: SimDisk,
-    /// A directory for the snapshot files, which are files whatever holds the log.
+    /// Directory for snapshots, which are real files even if the WAL is in memory.
     pub snapshots: PathBuf,
 }
 
-/// Opens a member's files; blocks for as long as that takes. `memory` is the disk of a member without a data directory;
-/// if there is none, it has a new one that ends with it.
+/// Opens and recovers a member's storage. Blocks.
+///
+/// A member without a data directory uses `memory`, or a temporary in-memory disk if that is
+/// `None`.
 ///
 /// # Errors
-/// [`Error`] naming the file and the way out.
+/// The [`Error`] names the affected file and the next step.
 pub fn open(
     config: &Config,
     memory: Option<&MemoryDisk>,
@@ -175,7 +179,7 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     Ok(MemberStorage { data_dir: Some(data_dir), disk_space, ..opened })
 }
 
-/// An etcd member that was taken over left its files, which are not ours to change.
+/// Warns if an import left etcd's unencrypted files in `dir`. kelson never modifies them.
 fn warn_about_plaintext_etcd_files(dir: &Path) {
     let snap_dir = dir.join("member/snap");
     if snap_dir.read_dir().is_ok_and(|mut files| files.next().is_some()) {
@@ -183,7 +187,7 @@ fn warn_about_plaintext_etcd_files(dir: &Path) {
     }
 }
 
-/// The second phase of a start, on any disk and with any backend for the checkpoint.
+/// Runs the second phase of recovery. Works with any disk and any checkpoint backend.
 fn commit(
     survey: Survey,
     data_dir: &mut DataDir,
@@ -197,7 +201,7 @@ fn commit(
     ) -> Result<(Option<OpenedBackend>, Option<LoadedState>), Error>,
 ) -> Result<MemberStorage, Error> {
     let Survey { wal, recovered, repair, span, snapshots, snapshot_index, blobs, image } = survey;
-    // First, because the repair may need the space.
+    // Delete leftovers first, because the repair may need the space.
     image::commit(&blobs, image.as_ref())?;
     snapshots.prepare()?;
     repair.run()?;
@@ -208,7 +212,7 @@ fn commit(
     }
     let (from_image, origin) = image.map(|IndexImage { loaded, origin, .. }| (loaded, origin)).unzip();
     let (backend, loaded, durable) = match from_image {
-        // The checkpoint's thread opens the engine.
+        // The checkpoint thread opens the backend.
         Some(loaded) => (None, Some(loaded), origin.as_ref().map(|origin| origin.backend_state.durable)),
         None => {
             let (backend, loaded) = open_checkpoint(span.clone(), snapshot_index, blob_store.clone())?;
@@ -221,8 +225,8 @@ fn commit(
         Some(loaded) => {
             // Repeats the survey's check, which cannot probe the checkpoint on a full disk.
             span.check_covers("the checkpoint", &loaded.applied_state)?;
-            // Entries may have been applied that only the peers held durably. openraft counts them
-            // as purged then, which it does only for a snapshot.
+            // The member may have applied entries that were durable only on its peers. openraft
+            // must treat them as purged, which requires a snapshot.
             if index_of(&loaded.applied_state) > span.last {
                 snapshots.register_placeholder(&loaded.applied_state)?;
             } else {
@@ -256,11 +260,11 @@ fn commit(
     Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, checkpoint, snapshots, disk_space })
 }
 
-/// Opens a member of a simulation, whose log and snapshots are on `disk` and whose checkpoint is `engine`, which outlives
-/// the member; the same way otherwise.
+/// Like [`open`], for a simulated member. The WAL and snapshots are on `disk`, and `backend`
+/// returns a checkpoint backend that outlives the member.
 ///
 /// # Errors
-/// [`Error`]
+/// See [`open`].
 #[cfg(feature = "simulation")]
 pub fn open_simulated(
     disk: &Arc<dyn Disk>,
@@ -292,14 +296,14 @@ fn open_checkpoint(
     blob_store: Option<Arc<BlobStore>>,
 ) -> Result<(Option<OpenedBackend>, Option<LoadedState>), Error> {
     if !config.dir.exists() {
-        // Made by the checkpoint thread: nothing need wait for it.
+        // The checkpoint thread creates it in the background.
         return Ok((None, None));
     }
     let dir = config.dir.clone();
     let (sender, loaded) = sync_channel(1);
     let opened = open::open(config, move |backend| {
         let loaded = match load_checkpoint(backend, &span, snapshot_index, blob_store) {
-            // The store is as good as before, and the start fails below.
+            // A transient error must not quarantine the backend. The start fails below.
             Err(error) if is_transient(&error) => Err(error),
             loaded => Ok(loaded.map_err(|error| error.to_string())?),
         };
@@ -318,8 +322,10 @@ fn open_checkpoint(
     Ok((Some((backend, is_fresh)), loaded))
 }
 
-/// The state in an engine, unless a snapshot was installed over it. An error quarantines the engine,
-/// so a state that proves a loss in the WAL is returned, and the caller refuses the start.
+/// Loads the state from a backend, unless an installed snapshot supersedes it.
+///
+/// An error quarantines the backend. A state that proves that the WAL lost entries is therefore
+/// returned as `Ok`, and the caller fails the start.
 fn load_checkpoint(
     backend: &dyn Backend,
     span: &Span,
@@ -338,7 +344,7 @@ fn load_checkpoint(
     Ok(loaded)
 }
 
-/// How the checkpoint of a member is opened.
+/// Returns the options for opening a member's checkpoint backend.
 pub fn backend_options(dir: &DataDir) -> open::Options {
     open::Options {
         dir: dir.checkpoint_dir(),
@@ -349,7 +355,8 @@ pub fn backend_options(dir: &DataDir) -> open::Options {
     }
 }
 
-/// The state without image and checkpoint: the newest snapshot's, or an empty one before the WAL.
+/// Loads the newest snapshot, or returns an empty state if there is none and the WAL was never
+/// purged.
 fn from_snapshot_or_empty(data_dir: &DataDir, snapshots: &Snapshots, span: &Span) -> Result<LoadedState, Error> {
     match from_snapshot(snapshots, span)? {
         Some(loaded) => Ok(loaded),
@@ -359,15 +366,16 @@ fn from_snapshot_or_empty(data_dir: &DataDir, snapshots: &Snapshots, span: &Span
 }
 
 impl Survey {
-    /// Whether a start would continue from a checkpoint with this state.
+    /// Returns true if recovery would use a checkpoint with this state.
     pub fn can_resume_from(&self, state: &AppliedState) -> bool {
         !self.span.is_superseded(state, self.snapshot_index) && self.span.check_continues(state).is_ok()
     }
 
-    /// Loads the state as a start does without image and checkpoint, with its records in `blobs`.
+    /// Loads the state as recovery does without an index image or checkpoint. Records are written
+    /// to `blobs`.
     ///
     /// # Errors
-    /// No intact snapshot reaches the beginning of the WAL.
+    /// Fails if no intact snapshot reaches the start of the WAL.
     pub fn load_snapshot(&self, data_dir: &DataDir, blobs: Option<Arc<BlobStore>>) -> Result<LoadedState, Error> {
         if let Some(blobs) = blobs {
             self.snapshots.set_blob_store(blobs);

@@ -10,34 +10,34 @@ use crate::persist::applied_state::AppliedState;
 use crate::persist::checkpoint;
 use crate::storage::backend::open;
 
-/// A checkpoint and a place for its copy.
+/// A checkpoint to examine and a directory for its temporary copy.
 pub struct Probe {
-    /// The checkpoint.
+    /// Options of the original checkpoint.
     pub checkpoint: open::Options,
     /// A directory that only the probe uses; its parent exists.
     pub temp_dir: PathBuf,
 }
 
-/// How much of the checkpoint is read.
+/// The part of the checkpoint to read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
     /// Only the applied state.
     AppliedState,
-    /// Every entry, against the content checksum.
+    /// Every entry, verified against the content checksum.
     Full,
 }
 
-/// What a checkpoint holds.
+/// The outcome of examining a checkpoint.
 pub(super) enum ProbeOutcome {
     State(Box<AppliedState>),
-    /// The reason why it holds no state.
+    /// The checkpoint holds no usable state, for the given reason.
     Unusable(String),
     /// No copy could be made or opened, for example on a full disk.
     Unknown,
 }
 
 impl Probe {
-    /// The last entry that the checkpoint probably holds; 0 if there is no checkpoint.
+    /// Returns the likely applied index of the checkpoint, or 0 if there is no checkpoint.
     pub(super) fn applied_hint(&self) -> Option<u64> {
         if self.checkpoint.dir.exists() { open::applied_hint(&self.checkpoint) } else { Some(0) }
     }

@@ -1,5 +1,5 @@
-//! The range of entries in the WAL, and the rules by which a stored state fits it. The same rules
-//! apply to the index image, the checkpoint and the snapshot files.
+//! The range of entries in the WAL, and the rules that check a stored state against it. Recovery
+//! applies the same rules to the index image, the checkpoint and the snapshot files.
 
 use std::sync::{Arc, Weak};
 
@@ -10,20 +10,20 @@ use crate::persist::raft_types::LogId;
 use crate::raft::log_store::LogStore;
 use crate::storage::wal::{Wal, WalState};
 
-/// The entries that the WAL describes.
+/// The range of entries that the WAL covers.
 #[derive(Clone, Default)]
 pub(super) struct Span {
     /// The last entry that was purged; 0 if none was.
     pub purged: u64,
     pub last: u64,
     pub purged_id: Option<LogId>,
-    /// `None` if the data directory does not say.
+    /// `None` if the data directory stores no member ID.
     pub member_id: Option<u64>,
-    /// Weak, because a thread that opens a corrupt checkpoint may never end.
+    /// Weak, because a thread that opens a corrupt checkpoint may hang forever.
     pub wal: Weak<Wal>,
 }
 
-/// The last entry that was applied to a state; 0 if none was.
+/// Returns the index of the last entry applied to `state`, or 0 if there is none.
 pub(super) fn index_of(state: &AppliedState) -> u64 {
     state.log_id.map_or(0, |id| id.index)
 }
@@ -45,7 +45,7 @@ impl Span {
         entries.first().filter(|entry| entry.index == index).map(|entry| entry.term)
     }
 
-    /// Whether this member is the only voter in a state.
+    /// Returns true if this member is the only voter in `state`.
     pub fn is_sole_voter(&self, state: &AppliedState) -> bool {
         match self.member_id {
             Some(member_id) => state.membership.voter_ids().all(|voter| voter == member_id),
@@ -53,10 +53,10 @@ impl Span {
         }
     }
 
-    /// Whether a state proves that the WAL has lost entries.
+    /// Returns true if `state` proves that the WAL has lost entries.
     ///
-    /// The only voter applies an entry only after its own WAL holds it durably. Any other member
-    /// may have applied entries that only its peers held, or that came in a snapshot.
+    /// A sole voter applies an entry only after it is durable in its own WAL. Any other member may
+    /// have applied entries that only its peers held, or that came in a snapshot.
     pub fn has_lost_entries(&self, state: &AppliedState) -> bool {
         let Some(applied) = state.log_id else { return false };
         // --force-new-cluster writes the state without the other members before it writes the WAL.
@@ -67,7 +67,8 @@ impl Span {
                 || self.term_at(applied.index).is_some_and(|term| term < applied.leader_id.term))
     }
 
-    /// Refuses the start if a state, which `source` names, proves that the WAL has lost entries.
+    /// Fails if `state` proves that the WAL has lost entries. `source` names the state in the
+    /// error.
     pub fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
         let (Some(applied), Some(wal)) = (state.log_id, self.wal.upgrade()) else { return Ok(()) };
         if !self.has_lost_entries(state) || planted(Mutant::LostWalTailAccepted) {
@@ -81,15 +82,16 @@ impl Span {
         Err(wal.lost_tail_error(reason).into())
     }
 
-    /// Whether the WAL has an entry of a later term where a state ends. An applied entry is never
-    /// replaced, so such a state is from another history, such as the one before a restore.
+    /// Returns true if the WAL has a later term at the applied index of `state`. An applied entry
+    /// is never replaced, so the state belongs to a diverged history, such as the one before a
+    /// restore.
     pub fn has_diverged(&self, state: &AppliedState) -> bool {
         state
             .log_id
             .is_some_and(|applied| self.term_at(applied.index).is_some_and(|term| term > applied.leader_id.term))
     }
 
-    /// Checks that the WAL continues a state.
+    /// Checks that the WAL can be replayed on top of `state`.
     pub fn check_continues(&self, state: &AppliedState) -> Result<(), String> {
         let applied = index_of(state);
         if applied < self.purged {
@@ -104,8 +106,8 @@ impl Span {
         Ok(())
     }
 
-    /// Whether a snapshot that ends at entry `snapshot` was installed over a state: it is ahead,
-    /// and the WAL does not lead from one to the other. Otherwise replaying the WAL is enough.
+    /// Returns true if the snapshot at index `snapshot` was installed over `state`: the snapshot is
+    /// ahead, and the WAL does not cover the gap. Otherwise replaying the WAL is enough.
     pub fn is_superseded(&self, state: &AppliedState, snapshot: u64) -> bool {
         let applied = index_of(state);
         snapshot > applied && (applied < self.purged || self.last < snapshot)

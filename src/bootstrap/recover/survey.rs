@@ -1,13 +1,13 @@
-//! The read-only phase of a start: reads the WAL and what each stored state says about itself, and
-//! decides whether the member can serve every acknowledged write. A start and the offline tools
-//! share it, so `kelson verify` fails wherever a start refuses.
+//! The read-only phase of recovery. Reads the WAL and the metadata of each stored state, and
+//! decides whether the member can serve every acknowledged write. Startup and the offline tools
+//! share this code, so `kelson verify` fails whenever a start would.
 //!
 //! The checks, in order:
 //!
 //! 1. The WAL is intact and reaches its watermark.
 //! 2. No index image, snapshot or checkpoint proves that the WAL has lost entries.
-//! 3. The index image fits the WAL; or the newest intact snapshot does, so that the checkpoint is
-//!    dispensable; or a copy of the checkpoint is intact and fits.
+//! 3. The WAL continues the index image, the newest intact snapshot or, failing those, an intact
+//!    copy of the checkpoint.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::fs::for_wal;
 use crate::storage::wal::{Repair, Wal, WalOptions, WalState};
 
-/// A checkpoint of an older release has no hint of its applied index. Beside a usable index image
-/// it is probed only up to this size, so that the first start after an upgrade stays fast.
+/// A checkpoint from an older release has no applied-index hint. If there is a usable index image,
+/// such a checkpoint is probed only up to this size, to keep the first start after an upgrade fast.
 const UNHINTED_PROBE_BYTES_MAX: u64 = 64 << 20;
 
-/// What the state is wanted for.
+/// The intended use of the recovered state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// To continue in the cluster, which supplies what this member lacks.
+    /// The member rejoins its cluster, which supplies any missing entries.
     Rejoin,
-    /// To continue alone. A checkpoint that is ahead of the WAL must then not be passed over.
+    /// The member has the only copy, so a checkpoint that is ahead of the WAL must not be skipped.
     LastCopy,
 }
 
@@ -56,7 +56,7 @@ pub fn watermark_path(data_dir: &DataDir) -> PathBuf {
     data_dir.state_dir().join("wal-watermark")
 }
 
-/// Whether records may lie in blob files, which are not encrypted.
+/// Returns true if records may be stored in blob files, which are not encrypted.
 pub fn uses_blob_files(data_dir: &DataDir) -> bool {
     data_dir.cipher().is_none_or(|cipher| cipher.current().is_none())
 }
@@ -66,11 +66,11 @@ pub fn open_blobs(data_dir: &DataDir) -> std::io::Result<BlobStore> {
     BlobStore::open(data_dir.disk().clone(), data_dir.state_dir().join("records"))
 }
 
-/// Checks a data directory; only a new one gets a WAL. `probe` is `None` where the checkpoint is
-/// not on a real disk.
+/// Checks a data directory without changing it, except that a new directory gets a WAL. `probe` is
+/// `None` if the checkpoint is not on a real disk.
 ///
 /// # Errors
-/// The reason why a start refuses.
+/// Returns the reason why the member cannot start.
 pub fn survey(
     data_dir: &DataDir,
     options: WalOptions,
@@ -87,7 +87,7 @@ pub fn survey(
     let wal = Arc::new(wal);
     let span = Span::new(&wal, &recovered, member_id)?;
 
-    // The header counts even if the rest of the image is unusable.
+    // Check the header even if the rest of the image is unusable.
     if let Ok(Some(header)) = read_header(&blobs) {
         span.check_covers("the index image", &header.applied_state)?;
     }
@@ -122,7 +122,7 @@ fn check_snapshot(data_dir: &DataDir, span: &Span, snapshots: &Snapshots) -> Res
 }
 
 impl Survey {
-    /// Finds out whether the checkpoint is ahead of the WAL, if its hint does not rule that out.
+    /// Checks whether the checkpoint is ahead of the WAL, unless its hint rules that out.
     fn check_checkpoint_ahead(&mut self, probe: &Probe, purpose: Purpose) -> Result<(), Error> {
         let hint = probe.applied_hint();
         let image = self.image.as_ref().map(|image| &image.loaded.applied_state).filter(|_| purpose == Purpose::Rejoin);
@@ -159,7 +159,7 @@ impl Survey {
                 Err(reason) => reason,
             },
             ProbeOutcome::Unusable(reason) => reason,
-            // Opening the checkpoint itself decides.
+            // The second phase decides when it opens the real checkpoint.
             ProbeOutcome::Unknown => return Ok(()),
         };
         if let Ok(Err(corrupt_wal)) = from_snapshot {
@@ -169,7 +169,7 @@ impl Survey {
     }
 }
 
-/// The refusal when no state reaches the beginning of the WAL.
+/// Builds the error for a directory in which no stored state reaches the start of the WAL.
 pub(super) fn state_lost(data_dir: &DataDir, span: &Span, snapshots: &Snapshots, checkpoint: Option<String>) -> Error {
     let checkpoint = checkpoint.map(|reason| format!("checkpoint: {reason}"));
     let causes: String =

@@ -1,4 +1,4 @@
-//! Starts of a member that ended somewhere on the way from an old state to a snapshot that it was sent.
+//! Tests of startup recovery: crashes during snapshot installation, index images and corrupt files.
 
 mod refusals;
 
@@ -23,13 +23,14 @@ use crate::storage::fs::{self, Faults, OpenMode};
 use crate::storage::wal::LogEntry;
 use crate::watch::{self, Hub};
 
-/// The old state, which is also where the log ends, and the snapshot.
+/// `OLD` is the index of the initial state and of the last WAL entry; `NEW` is the snapshot's
+/// index.
 const OLD: u64 = 10;
 const NEW: u64 = 20;
-/// As the log store numbers what an entry holds.
+/// The log store's entry kind for a blank entry.
 const BLANK: u8 = 0;
 
-/// Where the member was killed.
+/// The step of snapshot installation at which the member crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CrashPoint {
     Receiving,
@@ -61,7 +62,7 @@ impl TestDir {
     }
 }
 
-/// One voter, which is this member, and a learner that nobody reaches.
+/// Returns an applied state with this member as the only voter and one unreachable learner.
 fn applied_state(index: u64) -> AppliedState {
     let members = BTreeMap::from([(1, MemberInfo::default()), (2, MemberInfo::default())]);
     let membership = Membership::new(vec![BTreeSet::from([1])], members).unwrap();
@@ -77,7 +78,7 @@ fn put(store: &Store, number: u64) {
     assert!(store.apply(&Command::Put(put)).0.response.is_ok());
 }
 
-/// The state at an entry.
+/// Returns the store as of entry `index`.
 fn store_at(index: u64) -> Store {
     let store = Store::new();
     (1..=index).for_each(|number| put(&store, number));
@@ -92,7 +93,7 @@ fn hub(store: &Arc<Store>) -> Arc<Hub> {
     Arc::new(Hub::new(store.clone(), |_| pb::ResponseHeader::default(), watch::Options::default()))
 }
 
-/// Brings the checkpoint to a state, durably, and ends.
+/// Flushes the checkpoint at `applied_state` and closes it.
 async fn write_checkpoint(storage: MemberStorage, applied_state: AppliedState) {
     let checkpoint = run_checkpoint(storage, applied_state);
     assert!(checkpoint.flush().await);
@@ -124,7 +125,7 @@ fn purge(wal: &Wal, index: u64) {
     durable.recv().unwrap().unwrap();
 }
 
-/// A member at the old state, with log and checkpoint up to it.
+/// Creates a member whose WAL and checkpoint both end at [`OLD`].
 async fn member() -> TestDir {
     let dir = TestDir(tempfile::tempdir().unwrap());
     let mut storage = dir.open().unwrap();
@@ -134,7 +135,7 @@ async fn member() -> TestDir {
     dir
 }
 
-/// Sends the member a snapshot and kills it.
+/// Sends the member a snapshot and simulates a crash at `crash_point`.
 async fn send_snapshot(dir: &TestDir, crash_point: CrashPoint) {
     let storage = dir.open().unwrap();
     let store = store_at(NEW);
@@ -239,7 +240,7 @@ async fn raft_resumes_with_state_ahead_of_wal() {
     assert_eq!(hash(node.store()).revision, store_at(OLD + 2).revision() + 1);
     node.shutdown().await;
     drop((node, storage));
-    // It has the old snapshot still, with which nobody could go on behind what was purged.
+    // The old snapshot ends before the purged index, so it must not be the current snapshot.
     let storage = dir.open().unwrap();
     assert!(
         storage.snapshots.current().is_none_or(|snapshot| snapshot.meta.last_log_id >= applied_state(OLD + 2).log_id)
@@ -273,7 +274,7 @@ async fn start(storage: &MemberStorage) -> Arc<Node> {
     start_with_session(1, storage).await
 }
 
-/// Each process proposes under a number of its own.
+/// Starts a node. Each process needs its own proposer session ID.
 async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Node> {
     let options = Options {
         initial_members: BTreeMap::new(),
@@ -328,7 +329,7 @@ async fn local_snapshot_is_skipped_if_wal_reaches_it() {
     assert_eq!(hash(&storage.store), hash(&store_at(OLD)));
 }
 
-/// It wrote another snapshot before it served anybody, which takes minutes where there is much.
+/// Writing a large snapshot takes minutes and must not delay serving.
 #[tokio::test]
 async fn serves_before_rewriting_snapshot_after_crash() {
     let dir = member().await;
@@ -356,7 +357,8 @@ async fn serves_before_rewriting_snapshot_after_crash() {
     node.shutdown().await;
 }
 
-/// The state was read from an old snapshot and a long log instead, because too many files had been open for a moment.
+/// Briefly running out of file descriptors must not force a rebuild from an old snapshot and a long
+/// WAL.
 #[tokio::test]
 async fn transient_error_does_not_quarantine_checkpoint() {
     let dir = TestDir(tempfile::tempdir().unwrap());
@@ -365,7 +367,7 @@ async fn transient_error_does_not_quarantine_checkpoint() {
     let store = storage.store.clone();
     let checkpoint = run_checkpoint(storage, applied_state(OLD));
     assert!(checkpoint.flush().await);
-    // These lie in a file of their own.
+    // Values of this size are stored in a separate file.
     for number in 0..20_u8 {
         let value = vec![number; 3000].into();
         let put = pb::PutRequest { key: format!("{number}").into(), value, ..pb::PutRequest::default() };
@@ -395,14 +397,14 @@ async fn restart_after_graceful_shutdown_uses_index_image() {
     let checkpoint = dir.state_dir().join("checkpoint");
     for index in [OLD, OLD + 1] {
         assert!(RealDisk.exists(&dir.state_dir().join(IMAGE)).unwrap());
-        // The state comes from nowhere else; and a checkpoint that is gone, or older, is made anew.
+        // Leave the image as the only source. A missing or stale checkpoint is rebuilt.
         RealDisk.rename(&checkpoint, &dir.0.path().join(format!("gone-{index}"))).unwrap();
         let storage = dir.open().unwrap();
         assert_eq!(storage.applied_state.log_id, applied_state(index).log_id);
         assert_eq!(hash(&storage.store), hash(&store_at(index)));
         append(&storage.wal, index + 1..=index + 1);
         put(&storage.store, index + 1);
-        // The checkpoint has none of it yet.
+        // The checkpoint does not contain this state yet.
         run_checkpoint(storage, applied_state(index + 1)).close().await;
         write_checkpoint(dir.open().unwrap(), applied_state(index + 1)).await;
         RealDisk.remove(&dir.state_dir().join(IMAGE)).unwrap();
@@ -413,7 +415,7 @@ async fn restart_after_graceful_shutdown_uses_index_image() {
     }
 }
 
-/// It was gone, so that whoever had forgotten to mount the log's disk waited for the checkpoint to be read.
+/// Forgetting to mount the WAL disk must not cost the next start a full load of the checkpoint.
 #[tokio::test]
 async fn failed_wal_open_preserves_index_image() {
     let dir = member().await;
@@ -423,7 +425,7 @@ async fn failed_wal_open_preserves_index_image() {
     assert!(matches!(dir.open().map(drop), Err(Error::DataDir(crate::storage::data_dir::Error::EmptyLog(_)))));
     assert_eq!(dir.list("records"), original);
     RealDisk.rename(&moved, &segment).unwrap();
-    // The state comes from nowhere else.
+    // Leave the image as the only source.
     RealDisk.rename(&dir.state_dir().join("checkpoint"), &moved).unwrap();
     assert_eq!(hash(&dir.open().unwrap().store), hash(&store_at(OLD)));
 }
@@ -501,7 +503,7 @@ async fn corrupt_image_falls_back_to_checkpoint() {
     }
 }
 
-/// Writes an image of a state, half of which is in a blob file already.
+/// Writes an index image of the state at `index`, with half of the records already in a blob file.
 fn write_image(storage: &MemberStorage, index: u64) {
     let (blob_store, store) = (storage.checkpoint.blob_store().unwrap(), store_at(index));
     let mut flush = |packing: BlobBuilder| blob_store.put(packing.as_bytes()).map(|bytes| packing.finish_mapped(bytes));
@@ -528,7 +530,7 @@ async fn image_is_reused_even_if_snapshot_is_newer() {
     }
 }
 
-/// With an image nobody saw that the log had lost its end, and the checkpoint came back in the place of what was written since.
+/// If a lost WAL tail goes unnoticed, a stale checkpoint must not replace the writes made since.
 #[tokio::test]
 async fn checkpoint_from_diverged_history_is_ignored() {
     let dir = member().await;
@@ -599,7 +601,7 @@ fn image_survives_power_cut_if_blob_files_are_intact() {
     }
 }
 
-/// A member whose files all lie on `disk`, where there is never room to open a checkpoint.
+/// Opens a member on `disk` as if there were never enough space to open the checkpoint.
 fn open_without_checkpoint(disk: &SimDisk) -> Result<MemberStorage, Error> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let mut data_dir = DataDir::open(disk.clone(), Path::new("/data"), None)?;
@@ -617,7 +619,7 @@ async fn intact_member_serves_reads_on_full_disk() {
     let storage = open_without_checkpoint(&disk).unwrap();
     append(&storage.wal, 0..=OLD);
     let store = store_at(OLD);
-    // Records of so many bytes go to a file when there is room.
+    // A record of this size goes to a blob file if there is space.
     let put = pb::PutRequest { key: "long".into(), value: vec![b'v'; 3000].into(), ..pb::PutRequest::default() };
     assert!(store.apply(&Command::Put(put)).0.response.is_ok());
     storage
@@ -634,7 +636,8 @@ async fn intact_member_serves_reads_on_full_disk() {
     node.shutdown().await;
 }
 
-/// Flips a bit in a snapshot: one near the start is in the bucket of our own, which every start reads.
+/// Flips a bit in a snapshot. kelson's own bucket, which every start reads, is near the start of
+/// the file.
 fn corrupt_snapshot(dir: &TestDir, name: &str, offset: u64) {
     let path = dir.state_dir().join("snapshot").join(name);
     let file = RealDisk.open(&path, OpenMode::Write).unwrap();
@@ -643,7 +646,6 @@ fn corrupt_snapshot(dir: &TestDir, name: &str, offset: u64) {
     file.write_at(offset, &[byte[0] ^ 1]).unwrap();
 }
 
-/// No start went past it, although moving the file away by hand lost nothing.
 #[tokio::test]
 async fn corrupt_snapshot_is_quarantined_if_redundant() {
     let dir = member().await;
@@ -665,7 +667,7 @@ async fn corrupt_snapshot_is_quarantined_if_redundant() {
     assert_eq!(dir.list("snapshot"), [format!("{name}.bad")]);
     drop(storage);
 
-    // Without a checkpoint the log alone has everything, as long as nothing of it was purged.
+    // Without a checkpoint, the WAL is sufficient as long as it was never purged.
     let bad = dir.state_dir().join("snapshot").join(format!("{name}.bad"));
     RealDisk.rename(&bad, &dir.state_dir().join("snapshot").join(&name)).unwrap();
     let checkpoint = dir.state_dir().join("checkpoint");
@@ -676,7 +678,7 @@ async fn corrupt_snapshot_is_quarantined_if_redundant() {
     assert_eq!((storage.applied_state.log_id, storage.recovered.last), (None, Some((OLD, 1))));
     drop(storage);
 
-    // Where it is needed, the start says what is wrong with it, and leaves it where it is.
+    // If the snapshot is needed, the start reports the corruption and leaves the file in place.
     RealDisk.rename(&bad, &dir.state_dir().join("snapshot").join(&name)).unwrap();
     let storage = dir.open().unwrap();
     purge(&storage.wal, OLD);

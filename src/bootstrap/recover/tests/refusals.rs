@@ -1,10 +1,10 @@
-//! Starts that are refused because a stored state contradicts the WAL. None may change a file.
+//! Tests of starts that fail because a stored state contradicts the WAL. None may change a file.
 
 use super::*;
 
 const VOTER_ID: u64 = 1;
 
-/// The content of every file below a directory.
+/// Returns the checksum of every file under `dir`.
 fn file_checksums(dir: &Path) -> BTreeMap<PathBuf, Option<u32>> {
     let mut checksums = BTreeMap::new();
     for path in RealDisk.read_dir(dir).unwrap().iter().map(|name| dir.join(name)) {
@@ -23,7 +23,7 @@ fn open_error(dir: &TestDir) -> Error {
     error
 }
 
-/// A member at [`OLD`] that knows its id; it is the only voter if that is [`ME`].
+/// Creates a member at [`OLD`] with a stored ID. It is the sole voter if `id` is [`VOTER_ID`].
 async fn member_with_id(id: u64) -> TestDir {
     let dir = member().await;
     dir.open().unwrap().data_dir.unwrap().set_ids(id, 8).unwrap();
@@ -84,7 +84,7 @@ async fn salvage_uses_index_image_if_newest() {
     assert_eq!((recovered.index, recovered.revision), (OLD + 2, store_at(OLD + 2).revision()));
 }
 
-/// The snapshot of a cluster of one names only the leader.
+/// The snapshot of a single-member cluster lists only the leader.
 #[tokio::test]
 async fn recovers_from_crash_while_joining_single_member_cluster() {
     let dir = member_with_id(VOTER_ID + 1).await;
@@ -113,7 +113,7 @@ async fn last_corrupt_copies_are_not_quarantined() {
     purge(&storage.wal, OLD);
     drop(storage);
     std::fs::remove_dir_all(dir.state_dir().join("records")).unwrap();
-    // In the hash at the end, so that the applied state is still readable.
+    // Corrupt the trailing hash, so that the applied state is still readable.
     let name = dir.list("snapshot").swap_remove(0);
     corrupt_snapshot(&dir, &name, dir.state_dir().join("snapshot").join(&name).metadata().unwrap().len() - 1);
     let manifest = dir.state_dir().join("checkpoint/MANIFEST");
