@@ -1,5 +1,7 @@
-//! A small client for tests and for programs that embed a member: keys, watches, leases and transactions, typed. It is none
-//! for programs that run against a cluster elsewhere: it knows neither TLS nor users, and tries no call again.
+//! A small typed client for tests and for programs that embed a member. It covers keys, watches,
+//! leases and transactions.
+//!
+//! It is not meant for remote clusters: it has no TLS, authentication or retries.
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -14,7 +16,7 @@
 //! assert_eq!(client.get("jobs/1").await?.unwrap().value, "waiting");
 //! assert_eq!(watch.next().await?.value.unwrap(), "waiting");
 //!
-//! // Whoever comes first takes the job.
+//! // Only the first transaction claims the job.
 //! let take = Txn::when([Compare::value("jobs/1", "waiting")]).then([Op::put("jobs/1", "taken")]);
 //! assert!(client.txn(take.clone()).await?.succeeded);
 //! assert!(!client.txn(take).await?.succeeded);
@@ -43,23 +45,23 @@ pub use watch::{Event, Watch};
 #[deprecated(note = "renamed to `TxnResponse`")]
 pub type TxnAnswer = TxnResponse;
 
-/// A call waits no longer, unless told otherwise: a test is to fail, not to hang.
+/// Default timeout per call, so that a test fails instead of hanging.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a call has no answer.
+/// A failed client call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// No member runs that could be asked. Nothing was done.
+    /// No member is running. The request was not sent.
     #[error("no member is running")]
     NobodyRuns,
-    /// A write may have been done or not.
+    /// The call timed out. A write may or may not have been applied.
     #[error("no response within {0:?}")]
     Late(Duration),
-    /// What the member says, or the way to it. A write may have been done all the same when the code is `Unavailable`, `Unknown`,
-    /// `Cancelled` or `DeadlineExceeded`: a member that lost its leader meanwhile does not know.
+    /// A server or transport error. With `Unavailable`, `Unknown`, `Cancelled` or
+    /// `DeadlineExceeded`, a write may still have been applied, for example during a leader change.
     #[error("{}", .0.message())]
     Status(#[from] Status),
-    /// The watch has ended, and why.
+    /// The server cancelled the watch for the given reason.
     #[error("watch cancelled: {0}")]
     WatchEnded(String),
 }
@@ -69,15 +71,15 @@ pub enum Error {
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The value. It can be compared with text: `assert_eq!(found.value, "hello")`.
+    /// The value. It can be compared with a string: `assert_eq!(kv.value, "hello")`.
     pub value: Bytes,
-    /// Revision that made the key.
+    /// The revision that created the key.
     pub create_revision: i64,
-    /// Revision of its last change.
+    /// The revision that last modified the key.
     pub mod_revision: i64,
-    /// 1 when it was made, one more with each put.
+    /// Starts at 1 and increases with each put.
     pub version: i64,
-    /// The lease with which it goes; 0 is none.
+    /// The ID of the attached lease, or 0.
     pub lease: i64,
 }
 
@@ -95,9 +97,10 @@ impl From<&Record> for KeyValue {
     }
 }
 
-/// A client of one member, or of whichever runs. Clones are cheap and may be used at the same time.
+/// A client for one member or for a test cluster. Clones are cheap and can be used concurrently.
 ///
-/// Keys and values are text or bytes: whatever makes [`Bytes`], such as `"a"`, `String` and `Vec<u8>`.
+/// Keys and values can be anything that converts to [`Bytes`], such as `"a"`, `String` or
+/// `Vec<u8>`.
 #[derive(Clone)]
 pub struct Client {
     route: Route,
@@ -105,10 +108,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the member at an endpoint, `http://HOST:PORT`. It connects when it is first used.
+    /// Creates a client for an endpoint of the form `http://HOST:PORT`. It connects on first use.
     ///
     /// # Errors
-    /// When that is no URL.
+    /// Fails if `endpoint` is not a valid URL.
     pub fn connect(endpoint: &str) -> Result<Self, Error> {
         let parsed = Endpoint::from_shared(endpoint.to_owned())
             .map_err(|error| Status::invalid_argument(format!("{endpoint}: {error}")))?;
@@ -122,44 +125,44 @@ impl Client {
         Self { route, timeout: DEFAULT_TIMEOUT }
     }
 
-    /// The same client, which waits so long for each answer and each event; 30 seconds unless told otherwise.
+    /// Sets the timeout for each call and each watch event. The default is 30 seconds.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Gives a key a value, and returns the revision of that.
+    /// Sets a key and returns the new revision.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
         self.put_leased(key, value, 0).await
     }
 
-    /// As [`Client::put`]; the key goes when the [lease](Client::grant) does.
+    /// Like [`Client::put`], but attaches the key to a [lease](Client::grant).
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn put_leased(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> Result<i64, Error> {
         let request = pb::PutRequest { key: key.into(), value: value.into(), lease, ..pb::PutRequest::default() };
         let response = self.await_response(self.kv()?.put(request)).await?;
         Ok(revision(response.header))
     }
 
-    /// What a key has, if it is there. Every write that was answered before is seen, whoever made it.
+    /// Reads a key linearizably. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
         let kvs = self.range(key.into(), Bytes::new()).await?;
         Ok(kvs.into_iter().next())
     }
 
-    /// All keys that begin so, in order; `""` is every key.
+    /// Reads all keys with the given prefix, in key order. An empty prefix matches every key.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn get_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<KeyValue>, Error> {
         let (key, range_end) = prefix_range(prefix.into());
         self.range(key, range_end).await
@@ -171,18 +174,19 @@ impl Client {
         Ok(response.kvs.iter().map(KeyValue::from).collect())
     }
 
-    /// Deletes a key, and says whether it was there.
+    /// Deletes a key. Returns true if it existed.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
         Ok(self.delete_range(key.into(), Bytes::new()).await? > 0)
     }
 
-    /// Deletes all keys that begin so, and says how many there were; `""` is every key.
+    /// Deletes all keys with the given prefix and returns their number. An empty prefix matches
+    /// every key.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<i64, Error> {
         let (key, range_end) = prefix_range(prefix.into());
         self.delete_range(key, range_end).await
@@ -193,44 +197,45 @@ impl Client {
         Ok(self.await_response(self.kv()?.delete_range(request)).await?.deleted)
     }
 
-    /// Does one list of operations or another, by what the store holds, and all of it at once.
+    /// Executes a transaction atomically.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, Error> {
         Ok(self.await_response(self.kv()?.txn(txn.into_request())).await?.into())
     }
 
-    /// Forgets what was replaced or deleted up to a revision. A watch that is to begin before that ends at once, as for a program that was
-    /// away for long.
+    /// Compacts the history up to `revision`. A watch that starts at an earlier revision is then
+    /// cancelled immediately.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn compact(&self, revision: i64) -> Result<(), Error> {
         self.await_response(self.kv()?.compact(pb::CompactionRequest { revision, physical: false })).await.map(drop)
     }
 
-    /// Watches a key from its next change on.
+    /// Watches a key for future changes.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn watch(&self, key: impl Into<Bytes>) -> Result<Watch, Error> {
         self.watch_range(key.into(), Bytes::new(), 0).await
     }
 
-    /// Watches all keys that begin so, from their next change on; `""` is every key.
+    /// Watches all keys with the given prefix for future changes. An empty prefix matches every
+    /// key.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn watch_prefix(&self, prefix: impl Into<Bytes>) -> Result<Watch, Error> {
         self.watch_prefix_from(prefix, 0).await
     }
 
-    /// As [`Client::watch_prefix`], with the changes since a revision, its own among them. The first write of all is
-    /// revision 2.
+    /// Like [`Client::watch_prefix`], but starts at `revision`, inclusive. A store's first write
+    /// has revision 2.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn watch_prefix_from(&self, prefix: impl Into<Bytes>, revision: i64) -> Result<Watch, Error> {
         let (key, range_end) = prefix_range(prefix.into());
         self.watch_range(key, range_end, revision).await
@@ -241,22 +246,23 @@ impl Client {
         Watch::start(self.route.clone(), request, self.timeout).await
     }
 
-    /// Makes a lease, and returns its id: what is put with it goes when it ends. It ends so long after it was made or last
-    /// [kept alive](Client::keep_alive); a part of a second counts as a whole one. No test has to wait for that: see
-    /// [`Cluster::skew`](crate::testing::Cluster::skew).
+    /// Grants a lease and returns its ID. `ttl` is rounded up to whole seconds.
+    ///
+    /// Unless it is [renewed](Client::keep_alive) within the TTL, the lease expires and its keys
+    /// are deleted. Tests can skip the wait with [`Cluster::skew`](crate::testing::Cluster::skew).
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
         let request = pb::LeaseGrantRequest { ttl: i64::try_from(seconds).unwrap_or(i64::MAX), id: 0 };
         Ok(self.await_response(self.lease()?.lease_grant(request)).await?.id)
     }
 
-    /// Lets a lease begin anew, and says whether it was still there.
+    /// Renews a lease. Returns false if it no longer exists.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn keep_alive(&self, lease: i64) -> Result<bool, Error> {
         let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
         let mut client = self.lease()?;
@@ -268,10 +274,10 @@ impl Client {
         Ok(self.await_response(call).await?.ttl > 0)
     }
 
-    /// Ends a lease, and deletes what was put with it.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`Error`].
     pub async fn revoke(&self, lease: i64) -> Result<(), Error> {
         self.await_response(self.lease()?.lease_revoke(pb::LeaseRevokeRequest { id: lease })).await.map(drop)
     }
@@ -302,10 +308,10 @@ fn revision(header: Option<pb::ResponseHeader>) -> i64 {
     header.map(|header| header.revision).unwrap_or_default()
 }
 
-/// As a range's end it is the end of all keys; as the first key, the smallest there is.
+/// In etcd's API, `\0` is the smallest key, and as a range end it means "no upper bound".
 const NUL_KEY: Bytes = Bytes::from_static(b"\0");
 
-/// The first key behind all that begin with `prefix`, as a range of etcd's API ends.
+/// Returns the exclusive `range_end` that selects all keys with the given prefix.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
@@ -313,7 +319,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// The first key of a prefix, and the one behind its last.
+/// Returns the `key` and `range_end` for a prefix.
 fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
     (if prefix.is_empty() { NUL_KEY } else { prefix }, end)

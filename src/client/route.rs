@@ -1,4 +1,4 @@
-//! Where a client's calls go, whichever runtime they are made in.
+//! Routes a client's calls to a member, from any tokio runtime.
 
 use std::sync::Arc;
 
@@ -7,24 +7,25 @@ use tokio::runtime::{Handle, Id};
 use tokio::sync::watch::Sender;
 use tonic::transport::{Channel, Endpoint};
 
-/// Connections to one member that are kept. A process of tests has had many runtimes, and few at a time.
+/// Maximum cached connections per member. A test process creates many runtimes, but uses few at a
+/// time.
 const CONNECTIONS_MAX: usize = 64;
 
-/// The way to one member. A connection stands still when the runtime does in which it was made, and ends with it, so that each runtime
-/// has its own.
+/// The channels to one member, one per runtime. A channel works only while the runtime that created
+/// it is running.
 pub struct ChannelPool {
     endpoint: Endpoint,
-    // Guards the list; held for a moment.
+    // Oldest first.
     connections: Mutex<Vec<(Id, Channel)>>,
 }
 
 impl ChannelPool {
-    /// Nothing is connected yet.
+    /// Creates an empty pool.
     pub fn new(endpoint: Endpoint) -> Arc<Self> {
         Arc::new(Self { endpoint, connections: Mutex::default() })
     }
 
-    /// The connection of the runtime in which this is called.
+    /// Returns the channel for the current runtime.
     pub fn channel(&self) -> Channel {
         let runtime = Handle::current().id();
         let mut connections = self.connections.lock();
@@ -40,29 +41,30 @@ impl ChannelPool {
     }
 }
 
-/// Where calls go. Whoever knows which members run points it to one that does, under clients that go on.
+/// The member that a group of clients currently uses. The test cluster updates it to fail the
+/// clients over.
 #[derive(Clone, Default)]
 pub struct Route(Arc<Sender<Option<Arc<ChannelPool>>>>);
 
 impl Route {
-    /// Always to the same member.
+    /// Creates a route to a single member.
     pub fn fixed(pool: Arc<ChannelPool>) -> Self {
         let route = Self::default();
         route.set(Some(pool));
         route
     }
 
-    /// Leads calls there from now on; `None` is to nobody.
+    /// Sends future calls to `pool`. `None` means that no member is available.
     pub fn set(&self, pool: Option<Arc<ChannelPool>>) {
         self.0.send_replace(pool);
     }
 
-    /// Where calls go now.
+    /// Returns the current destination.
     pub fn current(&self) -> Option<Arc<ChannelPool>> {
         self.0.borrow().clone()
     }
 
-    /// Returns when calls go to another member than this way leads to.
+    /// Waits until the route points to a pool other than `pool`.
     pub async fn changed_from(&self, pool: &Arc<ChannelPool>) {
         let mut receiver = self.0.subscribe();
         let is_different = |to: &Option<Arc<ChannelPool>>| to.as_ref().is_some_and(|to| !Arc::ptr_eq(to, pool));

@@ -1,4 +1,4 @@
-//! Transactions: what must hold, and what is done then.
+//! The client's transaction builder and response type.
 
 use bytes::Bytes;
 
@@ -6,7 +6,8 @@ use super::{KeyValue, revision};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
 
-/// What is done if all comparisons hold, and what otherwise. See [`Client::txn`](super::Client::txn).
+/// A transaction: comparisons, and the operations to run if they succeed or fail. See
+/// [`Client::txn`](super::Client::txn).
 ///
 /// ```
 /// use kelson::client::{Compare, Op, Txn};
@@ -17,20 +18,20 @@ use crate::proto::etcdserverpb::{self as pb, request_op::Request, response_op::R
 pub struct Txn(pb::TxnRequest);
 
 impl Txn {
-    /// What must hold; nothing holds always.
+    /// Starts a transaction with the given comparisons. An empty list always succeeds.
     pub fn when(comparisons: impl IntoIterator<Item = Compare>) -> Self {
         let compare = comparisons.into_iter().map(|comparison| comparison.0).collect();
         Self(pb::TxnRequest { compare, ..pb::TxnRequest::default() })
     }
 
-    /// What is done if it holds.
+    /// Sets the operations to run if all comparisons succeed.
     #[must_use]
     pub fn then(mut self, operations: impl IntoIterator<Item = Op>) -> Self {
         self.0.success = requests(operations);
         self
     }
 
-    /// What is done if it does not.
+    /// Sets the operations to run if any comparison fails.
     #[must_use]
     pub fn otherwise(mut self, operations: impl IntoIterator<Item = Op>) -> Self {
         self.0.failure = requests(operations);
@@ -46,22 +47,22 @@ fn requests(operations: impl IntoIterator<Item = Op>) -> Vec<pb::RequestOp> {
     operations.into_iter().map(|operation| pb::RequestOp { request: Some(operation.0) }).collect()
 }
 
-/// Something that holds of a key, or does not.
+/// A condition on a key.
 #[derive(Clone, Debug)]
 pub struct Compare(pb::Compare);
 
 impl Compare {
-    /// It has this value.
+    /// Succeeds if the key has the given value.
     pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self::equal(key.into(), CompareTarget::Value, TargetUnion::Value(value.into()))
     }
 
-    /// Its last change was this revision: nobody has changed it since.
+    /// Succeeds if the key was last modified at `revision`.
     pub fn mod_revision(key: impl Into<Bytes>, revision: i64) -> Self {
         Self::equal(key.into(), CompareTarget::Mod, TargetUnion::ModRevision(revision))
     }
 
-    /// It is not there.
+    /// Succeeds if the key does not exist.
     pub fn absent(key: impl Into<Bytes>) -> Self {
         Self::equal(key.into(), CompareTarget::Create, TargetUnion::CreateRevision(0))
     }
@@ -77,28 +78,28 @@ impl Compare {
     }
 }
 
-/// One thing that a transaction does.
+/// An operation in a transaction.
 #[derive(Clone, Debug)]
 pub struct Op(Request);
 
 impl Op {
-    /// Gives a key a value.
+    /// Sets a key.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self::put_leased(key, value, 0)
     }
 
-    /// As [`Op::put`]; the key goes when the [lease](super::Client::grant) does.
+    /// Like [`Op::put`], but attaches the key to a [lease](super::Client::grant).
     pub fn put_leased(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> Self {
         let (key, value) = (key.into(), value.into());
         Self(Request::RequestPut(pb::PutRequest { key, value, lease, ..pb::PutRequest::default() }))
     }
 
-    /// Reads a key; see [`TxnAnswer::found`].
+    /// Reads a key; see [`TxnResponse::found`].
     pub fn get(key: impl Into<Bytes>) -> Self {
         Self(Request::RequestRange(pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() }))
     }
 
-    /// Deletes a key, if it is there.
+    /// Deletes a key if it exists.
     pub fn delete(key: impl Into<Bytes>) -> Self {
         Self(Request::RequestDeleteRange(pb::DeleteRangeRequest {
             key: key.into(),
@@ -107,14 +108,14 @@ impl Op {
     }
 }
 
-/// What a transaction has done.
+/// The result of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnResponse {
-    /// Whether all comparisons held.
+    /// True if all comparisons succeeded.
     pub succeeded: bool,
-    /// The store's newest revision: the transaction's own, if it changed anything.
+    /// The store's latest revision, which is the transaction's own if it changed anything.
     pub revision: i64,
-    /// What each [`Op::get`] found, in their order.
+    /// The result of each [`Op::get`], in order.
     pub found: Vec<Option<KeyValue>>,
 }
 

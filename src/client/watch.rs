@@ -1,4 +1,4 @@
-//! A watch: what changes, one event at a time.
+//! The client's watch, which yields one event at a time and resumes after a failover.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb;
 use crate::proto::mvccpb::event::EventType;
 
-/// Between two attempts to go on when no member answers.
+/// Delay between attempts to reconnect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The key.
     pub key: Bytes,
-    /// Its new value; `None` if it was deleted.
+    /// The new value, or `None` if the key was deleted.
     pub value: Option<Bytes>,
-    /// The revision that changed it.
+    /// The revision of the change.
     pub revision: i64,
 }
 
@@ -41,33 +41,34 @@ impl From<mvccpb::Event> for Event {
     }
 }
 
-/// Changes as they come, each once and in order. It ends when it is dropped.
+/// A stream of changes, delivered in order and exactly once. Dropping it cancels the watch.
 ///
-/// When its member ends, is paused or cut off, it goes on at the one that the client's calls go to by then, or at the same one when that is
-/// back, and misses nothing.
+/// If the member stops, is paused or is partitioned, the watch resumes without missing events. It
+/// moves to the client's current member, or waits for the same member to come back.
 pub struct Watch {
     route: Route,
-    /// What is watched, from the first revision on that has not come yet; 0 until a member has said which that is.
+    /// The request to resume with. `start_revision` is the next expected revision, or 0 until the
+    /// first response.
     request: pb::WatchCreateRequest,
-    /// Where it watches now.
+    /// The current member and its response stream.
     stream: Option<(Arc<ChannelPool>, Streaming<pb::WatchResponse>)>,
     events: VecDeque<Event>,
     timeout: Duration,
 }
 
 impl Watch {
-    /// Returns when a member watches: nothing that is written from then on is missed.
+    /// Returns once a member has created the watch, so that no later write is missed.
     pub(super) async fn start(route: Route, request: pb::WatchCreateRequest, timeout: Duration) -> Result<Self, Error> {
         let mut watch = Self { route, request, stream: None, events: VecDeque::new(), timeout };
         tokio::time::timeout(timeout, watch.connect()).await.unwrap_or(Err(Error::Late(timeout)))?;
         Ok(watch)
     }
 
-    /// The next change.
+    /// Waits for the next event.
     ///
     /// # Errors
-    /// [`Error::Late`] when there is none for as long as the client [is patient](super::Client::patience), after which it can
-    /// be asked for again; [`Error::WatchEnded`] when there will be none.
+    /// [`Error::Late`] if no event arrives within the [timeout](super::Client::with_timeout); the
+    /// watch stays usable. [`Error::WatchEnded`] if the server cancelled the watch.
     pub async fn next(&mut self) -> Result<Event, Error> {
         let timeout = self.timeout;
         let next_event = async {
@@ -88,7 +89,7 @@ impl Watch {
         tokio::time::timeout(timeout, next_event).await.unwrap_or(Err(Error::Late(timeout)))
     }
 
-    /// Takes one message from where it watches, or begins to watch where the client's calls go now.
+    /// Handles one response, or connects to the current member if there is no stream.
     async fn receive(&mut self) -> Result<(), Error> {
         let Some((pool, responses)) = &mut self.stream else { return self.connect().await };
         let response = tokio::select! {
@@ -104,7 +105,7 @@ impl Watch {
     async fn connect(&mut self) -> Result<(), Error> {
         let pool = self.route.current().ok_or(Error::NobodyRuns)?;
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
-        // The member ends the watch when this stream does.
+        // Keep the request stream open, because closing it ends the watch.
         let requests = stream::once(async { request }).chain(stream::pending());
         let mut client = WatchClient::new(pool.channel()).max_decoding_message_size(usize::MAX);
         let mut responses = client.watch(requests).await?.into_inner();
@@ -127,7 +128,7 @@ impl Watch {
             self.request.start_revision = revision(response.header) + 1;
         }
         self.events.extend(response.events.into_iter().map(Event::from));
-        // What one revision has changed comes in one message.
+        // All events of a revision arrive in one response.
         if let Some(last) = self.events.back() {
             self.request.start_revision = last.revision + 1;
         }
