@@ -1,4 +1,8 @@
-//! From arguments and environment to a [`Config`], by the rules of etcd's command line.
+//! Builds a [`Config`] from the command line and the environment. The binary calls it at startup.
+//!
+//! The parser is our own because existing unit files and scripts rely on the exact behaviour of
+//! Go's `flag` package, which etcd uses: long flags with one dash, boolean values only after `=`,
+//! and Go's error messages. Rust's argument parsers follow different rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -11,37 +15,37 @@ use super::text::excerpt;
 use super::{file, flags, gates, help, suggest};
 use crate::base::mutants::{Mutant, planted};
 
-/// What the command line asked for.
+/// The action that the command line requests.
 #[derive(Debug)]
 pub enum Parsed {
     /// Run a member.
     Run {
-        /// What was chosen.
+        /// The validated configuration.
         config: Box<Config>,
-        /// What to tell the operator once the log is open.
+        /// Warnings to log once logging is initialized.
         warnings: Vec<String>,
-        /// Names of the flags that were given, in whatever way.
+        /// Names of the flags that were set by an argument, an environment variable or the file.
         given: BTreeSet<&'static str>,
     },
-    /// Say what there is to choose.
+    /// Print the help.
     Help,
-    /// Print this and end well: `--version`.
+    /// Print this text and exit successfully, as for `--version`.
     Print(String),
 }
 
-/// Why there is no [`Config`].
+/// An error from [`Config::from_args`].
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Error {
-    /// A flag is unknown, or its value cannot be read. Printed in a line.
+    /// A flag is unknown or its value is malformed. The binary prints this error to stderr.
     #[error("{0}")]
     Usage(String),
-    /// The flags are readable, but may not be so. Logged.
+    /// The settings failed validation. The binary logs this error.
     #[error("{0}")]
     Invalid(String),
 }
 
 impl Error {
-    /// The process's exit code, as etcd's.
+    /// Returns the exit code that etcd uses for this kind of error.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) => 2,
@@ -52,13 +56,15 @@ impl Error {
 
 const CONFIG_FILE: &str = "config-file";
 const CONFIG_FILE_VARIABLE: &str = "ETCD_CONFIG_FILE";
-/// Variables of etcd that are no flag's; `ETCD_UNSUPPORTED_ARCH` is for machines that we do not tell apart.
+/// etcd's environment variables that have no entry in the flag table. `ETCD_UNSUPPORTED_ARCH` is
+/// ignored because kelson does not check the architecture.
 const NON_FLAG_VARIABLES: [&str; 2] = [CONFIG_FILE_VARIABLE, "ETCD_UNSUPPORTED_ARCH"];
 /// Flags that etcd validates after parsing: only the last value, and none if a file is given.
 const DEFERRED_FLAGS: [&str; 5] = ["auth-token", "log-format", "log-level", "log-outputs", "logger"];
 
 impl Config {
-    /// Reads the arguments after the program's name, and the environment. A given file replaces both.
+    /// Parses the arguments (without the program name) and the environment. If they name a
+    /// configuration file, its settings replace both.
     pub fn from_args(
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -100,7 +106,8 @@ impl Config {
     }
 }
 
-/// Extends an error with the file, and with the line or variable behind each flag that it names.
+/// Extends an error with the file name, and with the line or variable that set each flag it
+/// mentions.
 fn with_origins(error: String, file: Option<&str>, origins: &BTreeMap<&str, String>) -> String {
     let words = error.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
     let named: BTreeSet<_> = words.filter_map(|word| origins.get(word.strip_prefix("--")?)).cloned().collect();
@@ -111,14 +118,14 @@ fn with_origins(error: String, file: Option<&str>, origins: &BTreeMap<&str, Stri
     }
 }
 
-/// One argument, taken apart.
+/// A flag from the command line, split into name and value.
 struct RawFlag {
     name: String,
     value: Option<String>,
 }
 
-/// Takes arguments apart as Go's `flag` package does: one dash or two, `--name=value` or `--name value`, and for
-/// flags that are true or false no value, unless after `=`.
+/// Splits arguments as Go's `flag` package does: `--name=value` or `--name value`, with one or two
+/// dashes. A boolean flag takes a value only after `=`.
 fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, Error> {
     let mut raw_flags = Vec::new();
     let mut args = args.into_iter().map(|arg| {
@@ -128,7 +135,8 @@ fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, 
         let arg = arg?;
         let Some(name) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|name| !name.is_empty())
         else {
-            // Behind two dashes there are no flags, and there may be nothing.
+            // `--` ends the flags. It must come last, because the server takes no positional
+            // arguments.
             let positional = if arg == "--" { args.next().transpose()? } else { Some(arg) };
             match positional {
                 Some(positional) => return Err(Error::Invalid(format!("\"{positional}\" is not a valid flag"))),
@@ -171,7 +179,8 @@ fn find_flag(name: &str) -> Result<&'static Flag, Error> {
     })
 }
 
-/// Gates were flags once: `--experimental-initial-corrupt-check` is `--feature-gates=InitialCorruptCheck=true`.
+/// Returns the feature gate that replaced an etcd 3.5 flag. For example,
+/// `--experimental-initial-corrupt-check` means `--feature-gates=InitialCorruptCheck=true`.
 fn gate_for_legacy_flag(name: &str) -> Option<&'static str> {
     let old = name.strip_prefix("experimental-").filter(|old| !old.is_empty())?;
     gates::GATES.iter().find(|gate| gate.old_flag == old).map(|gate| gate.name)
@@ -209,20 +218,22 @@ fn set_from_args(builder: &mut ConfigBuilder, name: &str, value: Option<String>)
     })
 }
 
-/// The variable, if its name is one for us.
+/// Returns the name and value of a variable that has the prefix `ETCD_` or `KELSON_`.
 fn filter_variable(name: &OsString, value: OsString) -> Option<(String, String)> {
     let name = name.to_str().filter(|name| name.starts_with("ETCD_") || name.starts_with("KELSON_"))?;
-    // What starts members may pass on etcd's variables only, as kops does.
+    // Accept `ETCD_KELSON_*`, because some deployment tools, such as kops, forward only `ETCD_*`.
     let name = name.strip_prefix("ETCD_").filter(|rest| rest.starts_with("KELSON_")).unwrap_or(name);
     Some((name.to_owned(), value.to_string_lossy().into_owned()))
 }
 
-/// Sets what the environment says. A variable and a flag for the same thing stop the start, even if they agree: the
-/// operator believes in one of them only. An empty variable is none.
+/// Applies the environment variables. Empty variables are ignored.
+///
+/// Setting both a flag and its variable is an error even if the values agree, because the operator
+/// is probably unaware of one of them.
 fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result<(), Error> {
     for (name, value) in env.iter().filter(|(name, _)| !NON_FLAG_VARIABLES.contains(&name.as_str())) {
         let Some(flag) = flags::all().find(|flag| flag.env_var() == *name && flags::find(flag.name).is_some()) else {
-            // Not its value: container images keep passwords there.
+            // Never log the value: container images pass passwords in such variables.
             let logged = if planted(Mutant::ValuesLogged) { &format!("{name}={value}") } else { name };
             builder.warn(format!("unrecognized environment variable {logged}"));
             continue;

@@ -1,19 +1,20 @@
-//! `--audit-log` and what belongs to it: where each call is written down, and which calls.
+//! Audit log settings (`--audit-log*`), and the filter that `api::middleware::audit` applies to
+//! each request.
 
 use std::path::PathBuf;
 
-/// Where calls are written down, and which.
+/// The destination, filter and rotation settings of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditLog {
-    /// A file, or `-` for standard output; `None` is nowhere.
+    /// The log file, or `-` for stdout. `None` disables the audit log.
     pub path: Option<PathBuf>,
-    /// Which calls.
+    /// Selects the requests to log.
     pub filter: AuditFilter,
-    /// One of so many calls that go well; those that fail are all written.
+    /// One in this many successful requests is logged. Failed requests are not sampled.
     pub sample: u32,
-    /// Megabytes after which the file is put aside.
+    /// The size at which the file is rotated.
     pub size_megabytes: u64,
-    /// How many of those are kept; 0 is all.
+    /// The number of rotated files to keep; 0 keeps all.
     pub files: usize,
 }
 
@@ -23,22 +24,23 @@ impl Default for AuditLog {
     }
 }
 
-/// What a call must be to be written. Of each list one is enough, and an empty one asks for nothing.
+/// The conditions that a request must meet to be logged. A list matches if it is empty or if any of
+/// its items matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditFilter {
-    /// Only calls that change something.
+    /// Log only mutating requests.
     pub is_for_writes: bool,
-    /// Only calls that fail.
+    /// Log only failed requests.
     pub is_for_failures: bool,
-    /// Such as `Put`, `KV/Put`, or `Auth` for all of a service.
+    /// Method or service names, such as `Put`, `KV/Put` or `Auth`.
     pub methods: Vec<String>,
-    /// What the keys begin with.
+    /// Key prefixes.
     pub prefixes: Vec<String>,
-    /// Who calls.
+    /// User names.
     pub users: Vec<String>,
 }
 
-/// Calls that change nothing, by the end of their path.
+/// The methods that the `writes` filter excludes, as `Service/Method`.
 const READ_ONLY_METHODS: [&str; 21] = [
     "KV/Range",
     "KV/RangeStream",
@@ -64,10 +66,10 @@ const READ_ONLY_METHODS: [&str; 21] = [
 ];
 
 impl AuditFilter {
-    /// Reads words such as `writes,prefix=/registry/secrets/,user=alice`.
+    /// Parses a filter such as `writes,prefix=/registry/secrets/,user=alice`.
     ///
     /// # Errors
-    /// What is wrong with one of them.
+    /// Returns a message that quotes the first unknown term.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut filter = Self::default();
         for term in text.split(',').map(str::trim).filter(|term| !term.is_empty()) {
@@ -87,7 +89,7 @@ impl AuditFilter {
         Ok(filter)
     }
 
-    /// Whether calls of this method, such as `/etcdserverpb.KV/Put`, may be written.
+    /// Returns true if the filter matches a gRPC path such as `/etcdserverpb.KV/Put`.
     pub fn admits_method(&self, path: &str) -> bool {
         let (service, method) = path.rsplit_once('/').unwrap_or((path, ""));
         let service = service.rsplit('.').next().unwrap_or(service);
@@ -97,12 +99,13 @@ impl AuditFilter {
             && (self.methods.is_empty() || self.methods.iter().any(is_named))
     }
 
-    /// Whether calls of this user may be.
+    /// Returns true if the filter matches the user.
     pub fn admits_user(&self, user: Option<&str>) -> bool {
         self.users.is_empty() || user.is_some_and(|user| self.users.iter().any(|listed| listed == user))
     }
 
-    /// Whether calls about a range of keys may be; an end that is empty stands for one key, and `\0` for none.
+    /// Returns true if the filter matches any key in the range. An empty `range_end` selects a
+    /// single key, and `\0` means no upper bound.
     pub fn admits_keys(&self, key: &[u8], range_end: &[u8]) -> bool {
         let overlaps = |prefix: &String| {
             let prefix = prefix.as_bytes();

@@ -1,6 +1,7 @@
-//! A [`Config`] in the making: the fields that flags fill one by one, and the rules that hold between them.
+//! Collects settings from `args` or `file`, derives defaults, and validates the resulting
+//! [`Config`].
 //!
-//! The texts of etcd's own rules are etcd's, because operators search for them.
+//! Checks that etcd also makes use etcd's error messages, because operators search for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -16,19 +17,21 @@ use super::{
     LogLevel, LogOutput, MetricsLevel, QUOTA_BYTES_DEFAULT, Scheme, Url, cluster, is_secret,
 };
 
-/// A message between members has 64 MiB, and more than a request in it.
+/// Upper bound for `--max-request-bytes`. A peer message is limited to 64 MiB and must hold a
+/// request plus overhead.
 const REQUEST_BYTES_LIMIT: usize = 48 << 20;
-/// How long a signed token counts, unless it is said.
+/// The lifetime of a JWT if `--auth-token` has no `ttl` option.
 const JWT_TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
-/// Longest election timeout, in milliseconds, as etcd.
+/// etcd's upper bound for `--election-timeout`.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
-/// Least number of heartbeats in an election timeout, as etcd.
+/// etcd's minimum ratio of election timeout to heartbeat interval.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 
-/// A sampling rate by which every call is traced.
+/// The sampling rate at which every request is traced.
 const SAMPLING_RATE_MAX: u32 = 1_000_000;
 
-/// etcd's pauses in a compaction, which are there because one without them is felt.
+/// etcd's default compaction throttle, which etcd needs to avoid latency spikes. These values
+/// select no throttling here.
 const COMPACTION_PAUSES_DEFAULT: CompactionPauses =
     CompactionPauses { revisions: 1000, time: Duration::from_millis(10) };
 
@@ -37,24 +40,24 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Further warnings are dropped.
 const WARNINGS_MAX: usize = 1000;
 
-/// The stages of etcd's way out of version 2 that it still takes.
+/// The values of `--v2-deprecation` that etcd still accepts.
 const V2_DEPRECATIONS: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
-/// A configuration in the making.
+/// A partial [`Config`], plus the raw values that can be interpreted only after all flags are set.
 pub struct ConfigBuilder {
-    /// What is known so far; the defaults at first.
+    /// The defaults, overridden by the flags applied so far.
     pub config: Config,
-    /// `--auto-compaction-mode`, which gives the retention its meaning.
+    /// `--auto-compaction-mode`, which determines the unit of the retention.
     pub compaction_mode: String,
     /// `--auto-compaction-retention`.
     pub compaction_retention: String,
     /// `--cipher-suites`.
     pub cipher_suites: Vec<String>,
-    /// Whether it comes from a configuration file.
+    /// True if the settings come from a configuration file.
     is_from_file: bool,
-    /// `--tls-min-version`; empty is the default.
+    /// `--tls-min-version`; empty selects the default.
     pub tls_min_version: String,
-    /// `--tls-max-version`; empty is no limit.
+    /// `--tls-max-version`; empty means no limit.
     pub tls_max_version: String,
     /// `--enable-log-rotation`.
     pub enable_log_rotation: bool,
@@ -64,9 +67,9 @@ pub struct ConfigBuilder {
     sampling_rate: i64,
     /// `--compaction-batch-limit` and `--compaction-sleep-interval`.
     pub compaction_pauses: CompactionPauses,
-    /// Flags that were given, in whatever way.
+    /// The flags that were set explicitly, from any source.
     given: BTreeSet<&'static str>,
-    /// What they said.
+    /// The raw value of each flag that was set, excluding secrets.
     settings: BTreeMap<&'static str, String>,
     /// The line or variable that set each flag, for error messages.
     origins: BTreeMap<&'static str, String>,
@@ -101,17 +104,17 @@ impl Default for ConfigBuilder {
 }
 
 impl ConfigBuilder {
-    /// Nothing yet, of a configuration file.
+    /// Creates a builder for settings from a configuration file.
     pub fn for_file() -> Self {
         Self { is_from_file: true, ..Self::default() }
     }
 
-    /// Notes that a flag was given; `false` if it was already.
+    /// Marks a flag as explicitly set. Returns false if it was already marked.
     pub fn mark_given(&mut self, name: &'static str) -> bool {
         self.given.insert(name)
     }
 
-    /// Keeps what a flag was set to, unless nobody may see it.
+    /// Records the raw value of a flag, unless it is a secret.
     pub fn record_setting(&mut self, name: &'static str, text: &str) {
         if !is_secret(name) {
             self.settings.insert(name, text.to_owned());
@@ -128,41 +131,42 @@ impl ConfigBuilder {
         &self.origins
     }
 
-    /// Whether a flag was given.
+    /// Returns true if the flag was set explicitly.
     pub fn is_given(&self, name: &str) -> bool {
         self.given.contains(name)
     }
 
-    /// All flags that were given.
+    /// Returns the names of the flags that were set explicitly.
     pub fn given(&self) -> &BTreeSet<&'static str> {
         &self.given
     }
 
-    /// Notes something to tell the operator once the log is open.
+    /// Queues a warning to be logged once logging is initialized. Duplicates are dropped.
     pub fn warn(&mut self, warning: String) {
         if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&warning) {
             self.warnings.push(warning);
         }
     }
 
-    /// Notes something that must stop the start.
+    /// Records a validation error, which makes [`Self::build`] fail.
     pub fn reject(&mut self, error: String) {
         self.errors.push(error);
     }
 
-    /// `--data-dir`; empty is the default, which follows the name.
+    /// Sets `--data-dir`. An empty value selects the default, `<name>.etcd`.
     pub fn set_data_dir(&mut self, text: &str) -> Result<(), String> {
         self.config.data_dir = (!text.is_empty()).then(|| text.into());
         Ok(())
     }
 
-    /// `--wal-dir`; empty is below the data directory.
+    /// Sets `--wal-dir`. An empty value keeps the WAL in the data directory.
     pub fn set_wal_dir(&mut self, text: &str) -> Result<(), String> {
         self.config.wal_dir = (!text.is_empty()).then(|| text.into());
         Ok(())
     }
 
-    /// `--quota-backend-bytes`: 0 is the default, negative no limit.
+    /// Sets `--quota-backend-bytes`. 0 selects the default, and a negative value disables the
+    /// quota.
     pub fn set_quota(&mut self, text: &str) -> Result<(), String> {
         self.config.quota_backend_bytes = match parse_int(text)? {
             0 => Some(QUOTA_BYTES_DEFAULT),
@@ -171,26 +175,26 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--max-learners`, which is a signed flag in etcd.
+    /// Sets `--max-learners`, which is a signed flag in etcd.
     pub fn set_max_learners(&mut self, text: &str) -> Result<(), String> {
         self.config.max_learners = usize::try_from(parse_int(text)?).map_err(|_| "expected 0 or more")?;
         Ok(())
     }
 
-    /// `--compaction-batch-limit`; 0 or less is the default.
+    /// Sets `--compaction-batch-limit`. 0 or less selects the default.
     pub fn set_compaction_batch_limit(&mut self, text: &str) -> Result<(), String> {
         self.compaction_pauses.revisions = parse_int(text)?.try_into().unwrap_or(0);
         Ok(())
     }
 
-    /// `--max-snapshots`: a number, of no use but to be warned of.
+    /// Validates the unused `--max-snapshots` and queues etcd's deprecation warning.
     pub fn set_max_snapshots(&mut self, text: &str) -> Result<(), String> {
         parse_uint(text)?;
         self.warn("--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.".into());
         Ok(())
     }
 
-    /// `--v2-deprecation`: one of etcd's stages, of no use but to be warned of.
+    /// Validates the unused `--v2-deprecation` and queues etcd's deprecation warning.
     pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
         // etcd does not validate the value in a file.
         if !self.is_from_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
@@ -204,7 +208,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--discovery-fallback`, of the discovery that is gone.
+    /// Validates `--discovery-fallback`, a remnant of v2 discovery.
     pub fn set_discovery_fallback(&mut self, text: &str) -> Result<(), String> {
         match text {
             "exit" => Ok(()),
@@ -216,7 +220,7 @@ impl ConfigBuilder {
         }
     }
 
-    /// `--cors`: origins, of which etcd looks at the scheme, too.
+    /// Sets `--cors`. As in etcd, each origin must have a known scheme.
     pub fn set_cors(&mut self, text: &str) -> Result<(), String> {
         let normalize = |origin: String| match origin.split_once("://").map(|(name, rest)| (Scheme::parse(name), rest))
         {
@@ -228,13 +232,14 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--distributed-tracing-sampling-rate`. As with etcd it matters only where calls are traced.
+    /// Sets `--distributed-tracing-sampling-rate`. As in etcd, its range is checked only if tracing
+    /// is enabled.
     pub fn set_sampling_rate(&mut self, text: &str) -> Result<(), String> {
         self.sampling_rate = parse_int(text)?;
         Ok(())
     }
 
-    /// `--auth-token`. As with etcd, one that means nothing can be read, and may not be.
+    /// Sets `--auth-token`. As in etcd, a bad value is a validation error, not a usage error.
     pub fn set_auth_token(&mut self, text: &str) -> Result<(), String> {
         match self.parse_auth_token(text) {
             Ok(token) => self.config.auth_token = token,
@@ -257,7 +262,7 @@ impl ConfigBuilder {
         }
         let mut take = |name| options.remove(name).filter(|value| !value.is_empty());
         let token = match kind {
-            // With an empty one etcd starts too, but lets nobody log in.
+            // etcd also starts with an empty token type, but then rejects every login.
             "" | "simple" => AuthToken::Simple,
             "jwt" => AuthToken::Jwt(JwtOptions {
                 sign_method: take("sign-method").unwrap_or_default().to_owned(),
@@ -273,7 +278,8 @@ impl ConfigBuilder {
         Ok(token)
     }
 
-    /// The `ttl` option of `--auth-token`. etcd accepts a negative one, and issues expired tokens.
+    /// Parses the `ttl` option of `--auth-token`. etcd accepts a negative TTL and issues expired
+    /// tokens.
     fn parse_jwt_ttl(&mut self, text: &str) -> Result<Duration, String> {
         let ttl = match text.strip_prefix('-').filter(|rest| !rest.starts_with(['+', '-'])) {
             Some(magnitude) => parse_duration(magnitude).map(|_| Duration::ZERO),
@@ -287,7 +293,7 @@ impl ConfigBuilder {
         Ok(ttl)
     }
 
-    /// `--auth-token-ttl`; as with etcd, 0 is the default.
+    /// Sets `--auth-token-ttl`. As in etcd, 0 selects the default.
     pub fn set_auth_token_ttl(&mut self, text: &str) -> Result<(), String> {
         let seconds = match parse_uint(text)? {
             0 => 300,
@@ -297,7 +303,8 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--bcrypt-cost`; as with etcd, one that bcrypt does not know is answered with a warning.
+    /// Sets `--bcrypt-cost`. As in etcd, an out-of-range cost falls back to the default with a
+    /// warning.
     pub fn set_bcrypt_cost(&mut self, text: &str) -> Result<(), String> {
         self.config.bcrypt_cost = match parse_uint(text)? {
             cost @ 4..=31 => cost as u32,
@@ -309,7 +316,8 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--disk-reserve-bytes`.
+    /// Sets `--disk-reserve-bytes`. 0 selects the default, and a negative value disables the
+    /// reserve.
     pub fn set_disk_reserve(&mut self, text: &str) -> Result<(), String> {
         self.config.disk_reserve = match parse_int(text)? {
             0 => DiskReserve::Usual,
@@ -318,20 +326,20 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--memory-limit`.
+    /// Sets `--memory-limit`.
     pub fn set_memory_limit(&mut self, text: &str) -> Result<(), String> {
         self.config.memory_limit_bytes =
             parse_bytes(text).map_err(|_| "expected bytes, or a number such as 500MiB or 2GiB")?;
         Ok(())
     }
 
-    /// `--hot-bytes`.
+    /// Sets `--hot-bytes`.
     pub fn set_hot_bytes(&mut self, text: &str) -> Result<(), String> {
         self.config.hot_bytes = parse_bytes(text).map_err(|_| "expected bytes, or a number such as 64KiB or 2GiB")?;
         Ok(())
     }
 
-    /// `--feature-gates`; a gate that changes nothing here is told.
+    /// Sets `--feature-gates`, and warns about changed gates that have no effect in kelson.
     pub fn set_feature_gates(&mut self, text: &str) -> Result<(), String> {
         // A gate that an earlier flag named takes precedence over a later AllAlpha or AllBeta.
         self.gates = format!("{},{text}", self.gates);
@@ -344,7 +352,8 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--initial-cluster`. What is wrong with it is told by a member that needs it.
+    /// Sets `--initial-cluster`. A parse error is deferred to `initial_refusal`, because a member
+    /// that already has data can start without this flag.
     pub fn set_initial_cluster(&mut self, text: &str) -> Result<(), String> {
         let config = &mut self.config;
         (config.initial_cluster, config.initial_refusal) = match cluster::parse(text) {
@@ -354,7 +363,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--initial-cluster-state`.
+    /// Sets `--initial-cluster-state`.
     pub fn set_initial_cluster_state(&mut self, text: &str) -> Result<(), String> {
         self.config.initial_cluster_state = match text {
             "new" => ClusterState::New,
@@ -364,7 +373,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--metrics`; as with etcd, what is not extensive is basic.
+    /// Sets `--metrics`. As in etcd, any value other than `extensive` means `basic`.
     pub fn set_metrics(&mut self, text: &str) -> Result<(), String> {
         self.config.metrics = match text {
             "basic" => MetricsLevel::Basic,
@@ -377,7 +386,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--logger`.
+    /// Validates `--logger`.
     pub fn set_logger(&mut self, text: &str) -> Result<(), String> {
         match text {
             "zap" => {}
@@ -387,7 +396,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--log-outputs`.
+    /// Sets `--log-outputs`.
     pub fn set_log_outputs(&mut self, text: &str) -> Result<(), String> {
         let (mut names, mut seen) = (split_list(text), BTreeSet::new());
         names.retain(|name| seen.insert(name.clone()));
@@ -409,7 +418,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--log-level`.
+    /// Sets `--log-level`.
     pub fn set_log_level(&mut self, text: &str) -> Result<(), String> {
         self.config.log.level = match text.to_ascii_lowercase().as_str() {
             "debug" => LogLevel::Debug,
@@ -423,7 +432,7 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// `--log-format`.
+    /// Sets `--log-format`.
     pub fn set_log_format(&mut self, text: &str) -> Result<(), String> {
         self.config.log.format = Some(match text {
             "json" | "" => LogFormat::Json,
@@ -436,21 +445,21 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Which calls the audit log has.
+    /// Sets `--audit-log-filter`.
     pub fn set_audit_filter(&mut self, text: &str) -> Result<(), String> {
         self.config.audit_log.filter = AuditFilter::parse(text)?;
         Ok(())
     }
 
-    /// How many of them.
+    /// Sets `--audit-log-sample`.
     pub fn set_audit_sample(&mut self, text: &str) -> Result<(), String> {
         let sample = u32::try_from(parse_uint(text)?).ok().filter(|&sample| sample > 0);
         self.config.audit_log.sample = sample.ok_or("expected 1 or more")?;
         Ok(())
     }
 
-    /// Fills what follows from other fields and checks the rules between fields. Gives the configuration and what to
-    /// warn of.
+    /// Derives the remaining defaults and checks the constraints between fields. Returns the
+    /// configuration and the warnings to log.
     pub fn build(mut self) -> Result<(Config, Vec<String>), String> {
         self.derive_defaults();
         self.check_urls()?;
@@ -476,7 +485,7 @@ impl ConfigBuilder {
         self.check_log_rotation()?;
         self.check_backup()?;
         self.check_tracing()?;
-        // 0 is the default, as with etcd, here and below.
+        // As in etcd, 0 selects the default for each of the following settings.
         let (config, defaults) = (&mut self.config, Config::default());
         for (count, default) in [
             (&mut config.snapshot_count, defaults.snapshot_count),
@@ -520,7 +529,7 @@ impl ConfigBuilder {
         Ok((self.config, self.warnings))
     }
 
-    /// What was not given follows the name.
+    /// Fills in the defaults that depend on the member name and the listen URLs.
     fn derive_defaults(&mut self) {
         let config = &mut self.config;
         if config.name.is_empty() {
@@ -529,10 +538,10 @@ impl ConfigBuilder {
         if !self.given.contains("data-dir") || config.data_dir.is_none() {
             config.data_dir = Some(format!("{}.etcd", config.name).into());
         }
-        // As etcd: who listens everywhere is to be found at the machine's own address, unless he says where.
+        // As in etcd, a member that listens on 0.0.0.0 advertises the host's IP address by default.
         for (flag, listen_urls, advertised) in [
             ("initial-advertise-peer-urls", &config.listen_peer_urls, &mut config.initial_advertise_peer_urls),
-            // Only a file may leave it out.
+            // Only a configuration file may omit this setting; see `check_urls`.
             ("advertise-client-urls", &config.listen_client_urls, &mut config.advertise_client_urls),
         ] {
             let port = listen_urls.first().filter(|url| url.host() == "0.0.0.0").and_then(Url::port);
@@ -572,7 +581,7 @@ impl ConfigBuilder {
     }
 
     fn check_urls(&self) -> Result<(), String> {
-        // A file keeps the default, as with etcd.
+        // As in etcd, a configuration file may rely on the default advertised URL.
         if !self.is_from_file && self.is_given("listen-client-urls") && !self.is_given("advertise-client-urls") {
             return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
         }
@@ -617,7 +626,8 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// By etcd's rules members are named, or found in one way.
+    /// Checks the discovery flags. As in etcd, only one bootstrap method is allowed: static, DNS
+    /// SRV or a discovery cluster.
     fn check_discovery(&self) -> Result<(), String> {
         let Config { discovery, initial_cluster, initial_refusal, .. } = &self.config;
         let is_static = self.is_given("initial-cluster") && (!initial_cluster.is_empty() || initial_refusal.is_some());
@@ -718,15 +728,15 @@ fn log_path(output: &str) -> &str {
     ["file://localhost", "file://", "file:"].into_iter().find_map(path).unwrap_or(output)
 }
 
-/// From where this machine reaches others. Nothing is sent.
+/// Returns the source address of the default route. Connecting a UDP socket sends no packets.
 fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
 }
 
-/// The meaning of mode and retention: a bare number is hours, or revisions. A time is its nanoseconds where revisions are
-/// asked for, as with etcd.
+/// Parses the auto-compaction settings. A bare number means hours in periodic mode and revisions in
+/// revision mode. As in etcd, revision mode reads a duration as its number of nanoseconds.
 fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String> {
     const EXPECTED_MODE: &str = "expected periodic or revision for --auto-compaction-mode";
     const SECONDS_PER_HOUR: u64 = 3600;
@@ -783,7 +793,7 @@ mod tests {
         }
     }
 
-    /// Clients were told to look for it on their own machine.
+    /// Advertising `localhost` would direct remote clients to their own machine.
     #[test]
     fn wildcard_listener_advertises_host_address() {
         let mut builder = ConfigBuilder::for_file();

@@ -73,7 +73,7 @@ struct Entries<'a> {
     legacy: BTreeMap<&'static str, Entry<'a>>,
 }
 
-/// Reads a file. The error names the file and what is wrong with it.
+/// Reads a configuration file. Errors include its path.
 pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
     let mut bytes = Vec::new();
     File::open(path)

@@ -1,4 +1,5 @@
-//! What one flag is: its name, how its text is read, where the value goes, and how far this server honours it.
+//! The definition of a server flag: its name, syntax, target field and level of support. The table
+//! of flags is in `flags`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,23 +11,25 @@ use super::go_parse::{
 use super::list::{parse_urls, split_list};
 use super::url::Url;
 
-/// One flag. The same row serves the command line, the environment, the file and `--help`.
+/// A server flag. One definition drives the command line, the environment, the configuration file
+/// and `--help`.
 pub struct Flag {
-    /// Without dashes.
+    /// The name, without leading dashes.
     pub name: &'static str,
-    /// What `--help` shows, and what leaves a flag without effect silent.
+    /// The default shown by `--help`. An ignored flag causes a warning only if set to another
+    /// value.
     pub default: &'static str,
-    /// One or two sentences for `--help`.
+    /// The description for `--help` and the reference page.
     pub help: &'static str,
-    /// How the text is read and where the value goes.
+    /// The syntax of the value and the field that stores it.
     pub kind: Kind,
-    /// How far this server honours it.
+    /// The extent to which kelson implements the flag.
     pub honour: Support,
-    /// Kelson's own, which etcd does not have.
+    /// True if the flag is specific to kelson.
     pub is_extension: bool,
 }
 
-/// How a flag's text is read, and the field that gets the value.
+/// The type of a flag's value, with an accessor for the field that stores it.
 pub enum Kind {
     Bool(fn(&mut ConfigBuilder) -> &mut bool),
     U32(fn(&mut ConfigBuilder) -> &mut u32),
@@ -34,21 +37,21 @@ pub enum Kind {
     Usize(fn(&mut ConfigBuilder) -> &mut usize),
     Duration(fn(&mut ConfigBuilder) -> &mut Duration),
     Text(fn(&mut ConfigBuilder) -> &mut String),
-    /// A file; empty is none.
+    /// A path; an empty string means `None`.
     Path(fn(&mut ConfigBuilder) -> &mut Option<PathBuf>),
-    /// Comma-separated.
+    /// A comma-separated list.
     List(fn(&mut ConfigBuilder) -> &mut Vec<String>),
-    /// At least one URL, sorted, each once.
+    /// One or more URLs, sorted and deduplicated.
     Urls(fn(&mut ConfigBuilder) -> &mut Vec<Url>),
-    /// As `Urls`, or none.
+    /// Like `Urls`, but the list may be empty.
     OptionalUrls(fn(&mut ConfigBuilder) -> &mut Vec<Url>),
-    /// Read by its own function.
+    /// Parsed and stored by a dedicated setter.
     Custom(fn(&mut ConfigBuilder, &str) -> Result<(), String>),
-    /// Checked and dropped: the flag has no field.
+    /// Validated and then discarded.
     Unused(Syntax),
 }
 
-/// How the text of a flag without a field must look.
+/// The syntax of a [`Kind::Unused`] value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {
     Bool,
@@ -58,61 +61,63 @@ pub enum Syntax {
     Text,
 }
 
-/// How far this server honours a flag.
+/// The extent to which kelson implements a flag.
 pub enum Support {
-    /// It means what etcd means.
+    /// The flag behaves as in etcd.
     Full,
-    /// Accepted; a value other than the default is answered with a warning that gives this reason.
+    /// Accepted but ignored. A non-default value causes a warning with this reason.
     Ignored(&'static str),
-    /// Etcd shows it in its `--help` and takes it nowhere any more, for this reason.
+    /// Listed in `--help` with this reason, but rejected. etcd also lists and rejects these flags.
     Removed(&'static str),
 }
 
 impl Flag {
-    /// A flag that means what etcd means.
+    /// Defines a flag that behaves as in etcd.
     pub const fn new(name: &'static str, default: &'static str, kind: Kind, help: &'static str) -> Self {
         Self { name, default, help, kind, honour: Support::Full, is_extension: false }
     }
 
-    /// A flag that etcd does not have.
+    /// Defines a flag that is specific to kelson.
     pub const fn extension(name: &'static str, default: &'static str, kind: Kind, help: &'static str) -> Self {
         Self { is_extension: true, ..Self::new(name, default, kind, help) }
     }
 
-    /// A flag that is accepted without effect.
+    /// Marks the flag as accepted but ignored.
     pub const fn ignored(mut self, reason: &'static str) -> Self {
         self.honour = Support::Ignored(reason);
         self
     }
 
-    /// A flag that only `--help` still knows.
+    /// Marks the flag as listed in `--help` but no longer accepted.
     pub const fn removed(mut self, reason: &'static str) -> Self {
         self.honour = Support::Removed(reason);
         self
     }
 
-    /// Whether the flag may stand without a value.
+    /// Returns true if the flag is a boolean, and so needs no value.
     pub fn is_bool(&self) -> bool {
         matches!(self.kind, Kind::Bool(_) | Kind::Unused(Syntax::Bool))
     }
 
-    /// Whether the value is a duration, which a file must write as nanoseconds.
+    /// Returns true if the value is a duration, which a configuration file must give in
+    /// nanoseconds.
     pub fn is_duration(&self) -> bool {
         matches!(self.kind, Kind::Duration(_) | Kind::Unused(Syntax::Duration))
     }
 
-    /// True if the value is an integer.
+    /// Returns true if the value is an integer.
     pub fn is_integer(&self) -> bool {
         !matches!(self.kind, Kind::Text(_)) && self.default.parse::<i64>().is_ok()
     }
 
-    /// The name of the flag's environment variable.
+    /// Returns the name of the flag's environment variable.
     pub fn env_var(&self) -> String {
         let prefix = if self.is_extension { "KELSON_" } else { "ETCD_" };
         format!("{prefix}{}", self.name.to_ascii_uppercase().replace('-', "_"))
     }
 
-    /// Puts `text` where it belongs. The error is what is wrong with `text`, without the flag's name.
+    /// Parses `text` and stores the value in the builder. The error does not include the flag's
+    /// name.
     pub fn set(&self, builder: &mut ConfigBuilder, text: &str) -> Result<(), String> {
         // Only etcd's flags have octal numbers.
         let text = if self.is_extension && self.is_integer() { without_leading_zeros(text) } else { text };
@@ -144,7 +149,7 @@ impl Flag {
         Ok(())
     }
 
-    /// Notes a warning for a value that this server does not honour.
+    /// Queues a warning if an ignored flag is set to a non-default value.
     fn warn_if_ignored(&self, builder: &mut ConfigBuilder, text: &str) {
         match self.honour {
             Support::Ignored(reason) if !self.is_default(text) => {

@@ -1,12 +1,12 @@
-//! The table of all flags, in the groups of `--help`: every flag of etcd 3.7, those that older releases had, and
-//! kelson's own. A row says what the flag does here; `flag` says how rows are read.
+//! The table of server flags: all of etcd 3.7's, obsolete flags of earlier releases, and kelson's
+//! extensions. `args` and `file` look flags up here, and `help` prints them by group.
 
 use super::builder::ConfigBuilder;
 use super::flag::{Flag, Kind, Support, Syntax};
 
-/// Flags under one title of `--help`.
+/// A section of `--help`.
 pub struct Group {
-    /// The title.
+    /// The section heading.
     pub title: &'static str,
     /// The flags, in the order of `--help`.
     pub flags: &'static [Flag],
@@ -884,14 +884,14 @@ const EXTENSIONS: &[Flag] = &[
     ),
 ];
 
-/// Keys of the file's TLS blocks that are no flags, in etcd neither.
+/// Keys of the configuration file's TLS blocks that have no command-line flag, as in etcd.
 pub static FILE_ONLY: &[Flag] = &[
     Flag::new("client-cert-allowed-cn", "", Kind::List(|b| &mut b.config.client_tls.allowed_cns), ""),
     Flag::new("skip-client-san-verification", "false", Kind::Unused(Syntax::Bool), "")
         .ignored("as in etcd, a client's address is never checked against its certificate"),
 ];
 
-/// Flags of older releases: accepted, and no part of `--help`.
+/// Flags of older etcd releases. They are accepted, ignored and omitted from `--help`.
 static LEGACY: &[Flag] = &[
     legacy("cluster-active-size"),
     legacy("cluster-remove-delay"),
@@ -922,13 +922,13 @@ const fn legacy(name: &'static str) -> Flag {
     Flag::new(name, "", Kind::Custom(|_, _| Ok(())), "").ignored(OBSOLETE)
 }
 
-/// Every flag but those of older releases.
+/// Returns all flags that `--help` lists.
 pub fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.iter().flat_map(|group| group.flags)
 }
 
-/// The flag of this name, if there is one. The names of etcd 3.5, which begin with `experimental-`, lead to the flag
-/// that took their place.
+/// Looks up an accepted flag by name. An `experimental-` name from etcd 3.5 resolves to the flag
+/// that replaced it.
 pub fn find(name: &str) -> Option<&'static Flag> {
     let is_removed = |flag: &Flag| matches!(flag.honour, Support::Removed(_));
     let by_name = |name: &str| all().chain(LEGACY).find(|flag| flag.name == name && !is_removed(flag));
@@ -940,7 +940,8 @@ pub fn is_security(flag: &Flag) -> bool {
     SECURITY.iter().any(|other| other.name == flag.name)
 }
 
-/// Whether a flag of an older release, which may stand without a value, whatever it was then.
+/// Returns true for a flag of an older etcd release. Such a flag needs no value, whatever its
+/// original type.
 pub fn is_old(flag: &Flag) -> bool {
     LEGACY.iter().any(|other| std::ptr::eq(other, flag))
 }
@@ -968,7 +969,7 @@ mod tests {
             let mut builder = ConfigBuilder::default();
             flag.set(&mut builder, flag.default).unwrap_or_else(|error| panic!("--{}: {error}", flag.name));
             if flag.name == "log-format" {
-                continue; // Not given, the output decides.
+                continue; // The default format depends on the output.
             }
             assert_eq!(builder.config, ConfigBuilder::default().config, "--{}", flag.name);
         }

@@ -1,27 +1,27 @@
-//! etcd's feature gates: which there are, their stage and default, and how `--feature-gates` is read.
+//! etcd's feature gates, and the parser for `--feature-gates`.
 
 use std::collections::BTreeMap;
 
 use super::go_parse::parse_bool;
 
-/// One gate, as etcd 3.7 knows it.
+/// The definition of an etcd feature gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gate {
-    /// Its name.
+    /// The name used in `--feature-gates`.
     pub name: &'static str,
-    /// Whether etcd calls it ALPHA or BETA.
+    /// The gate's maturity in etcd.
     pub stage: Stage,
-    /// Whether it is on when nothing is said.
+    /// True if the gate is enabled by default.
     pub default: bool,
-    /// What the gate does here.
+    /// A description of the gate's effect in kelson.
     pub here: &'static str,
-    /// Whether turning it changes anything.
+    /// True if changing the gate has an effect in kelson.
     pub is_honoured: bool,
-    /// The flag that had its place in etcd 3.5, without `experimental-`.
+    /// The equivalent etcd 3.5 flag without its `experimental-` prefix; empty if there is none.
     pub old_flag: &'static str,
 }
 
-/// How far etcd trusts a feature.
+/// The maturity of a feature in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants are self-explanatory")]
 pub enum Stage {
@@ -30,7 +30,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// As etcd prints it.
+    /// Returns the name that etcd prints.
     pub fn name(self) -> &'static str {
         match self {
             Self::Alpha => "ALPHA",
@@ -39,11 +39,11 @@ impl Stage {
     }
 }
 
-/// All gates, by name.
+/// All gates, sorted by name.
 pub static GATES: [Gate; 13] = [
     alpha(ALL_ALPHA, "", "only sets the other alpha gates"),
     Gate { default: false, ..beta(ALL_BETA, "", "only sets the other beta gates") },
-    // Of the release after 3.7, as the other one below.
+    // This gate and `NonBlockingDefrag` come from the etcd release after 3.7.
     alpha("AutoPromoteLearners", "", "learners must be promoted explicitly"),
     supported(alpha(
         "CompactHashCheck",
@@ -84,7 +84,7 @@ const fn supported(gate: Gate) -> Gate {
     Gate { is_honoured: true, ..gate }
 }
 
-/// The gates at their values.
+/// The enabled state of every feature gate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureGates(BTreeMap<&'static str, bool>);
 
@@ -95,7 +95,8 @@ impl Default for FeatureGates {
 }
 
 impl FeatureGates {
-    /// Reads `gate=true,…` over what is set. Unknown gates are refused with etcd's text.
+    /// Applies a list such as `A=true,B=false` on top of the current values. An unknown gate is
+    /// rejected with etcd's error message.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         let mut named = BTreeMap::new();
         let mut stages = Vec::new();
@@ -129,12 +130,12 @@ impl FeatureGates {
         Ok(())
     }
 
-    /// Whether a gate is on; `false` for a name that is none.
+    /// Returns true if the gate exists and is enabled.
     pub fn is_on(&self, name: &str) -> bool {
         self.0.get(name).copied().unwrap_or(false)
     }
 
-    /// All gates at their values, by name; for `etcd_server_feature_enabled`.
+    /// Returns each gate with its value, sorted by name, for `etcd_server_feature_enabled`.
     pub fn iter(&self) -> impl Iterator<Item = (Gate, bool)> {
         GATES.iter().map(|gate| (*gate, self.is_on(gate.name)))
     }

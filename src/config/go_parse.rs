@@ -1,15 +1,16 @@
-//! Numbers, durations and truth values as Go's `flag` package reads them, since operators' files are written for it.
+//! Parses and formats booleans, integers, durations and sizes as Go does, because existing etcd
+//! configurations use Go's syntax. Used for the flags of the server and of all subcommands.
 
 use std::time::Duration;
 
 const EXPECTED_DURATION: &str = "expected a duration with a unit (ns, us, ms, s, m or h), such as 30s or 1h30m";
-/// Go's text for a number that does not fit.
+/// Go's error message for an overflow.
 pub const RANGE_ERROR: &str = "value out of range";
 
-/// Decimal, as etcd prints sizes.
+/// Decimal size units, as etcd prints them.
 const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 
-/// `1`, `t`, `true`, `0`, `f`, `false` and their usual capitals.
+/// Parses a boolean as Go's `strconv.ParseBool` does.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -18,7 +19,7 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     }
 }
 
-/// A signed integer in the syntax of [`parse_uint`].
+/// Parses a signed integer in the syntax of [`parse_uint`].
 pub fn parse_int(text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let magnitude = magnitude(digits).ok_or("expected an integer without a unit, such as 1000")?;
@@ -26,13 +27,13 @@ pub fn parse_int(text: &str) -> Result<i64, String> {
         .map_err(|_| format!("{RANGE_ERROR}: expected {} to {}", i64::MIN, i64::MAX))
 }
 
-/// An unsigned Go integer literal: decimal, or with the prefix 0x, 0b, 0o or 0 (octal). Underscores
-/// may separate digits.
+/// Parses an unsigned Go integer literal: decimal, or with the prefix 0x, 0b, 0o or 0 (octal).
+/// Underscores may separate digits.
 pub fn parse_uint(text: &str) -> Result<u64, String> {
     parse_uint_up_to(text, u64::MAX)
 }
 
-/// As [`parse_uint`], with an upper bound.
+/// Like [`parse_uint`], with an upper bound.
 pub fn parse_uint_up_to(text: &str, max: u64) -> Result<u64, String> {
     let magnitude = magnitude(text).ok_or("expected an integer without a sign or a unit, such as 1000")?;
     u64::try_from(magnitude)
@@ -66,7 +67,7 @@ pub fn without_leading_zeros(mut text: &str) -> &str {
     text
 }
 
-/// Bytes as in `GOMEMLIMIT`, such as `2GiB`, `500MiB` or `4194304`.
+/// Parses a size in the syntax of `GOMEMLIMIT`, such as `2GiB`, `500MiB` or `4194304`.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let units = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0)];
     let (digits, shift) = units
@@ -76,19 +77,19 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     Ok(parse_uint_up_to(without_leading_zeros(digits), u64::MAX >> shift)? << shift)
 }
 
-/// A non-negative duration such as `1h30m` or `1.5s`. Only 0 needs no unit.
+/// Parses a non-negative duration such as `1h30m` or `1.5s`. Only 0 needs no unit.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let nanos =
         u64::try_from(parse_nanos(text)?).map_err(|_| "expected a duration that is not negative, such as 30s")?;
     Ok(Duration::from_nanos(nanos))
 }
 
-/// As [`parse_duration`], for settings where etcd treats a negative duration like 0.
+/// Like [`parse_duration`], for settings where etcd treats a negative duration as 0.
 pub fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_nanos(parse_nanos(text)?.max(0).cast_unsigned()))
 }
 
-/// The syntax of Go's `time.ParseDuration`.
+/// Parses the syntax of Go's `time.ParseDuration`.
 fn parse_nanos(text: &str) -> Result<i64, String> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" {
@@ -105,7 +106,7 @@ fn parse_nanos(text: &str) -> Result<i64, String> {
     }
 }
 
-/// Bytes for people, as etcd prints them: one digit behind the point below ten, none from there on.
+/// Formats a size as etcd does, with one decimal place only below 10: `9.9 kB`, `20 kB`.
 pub fn byte_size(bytes: u64) -> String {
     let mut unit = 0;
     let mut scale = 1_u64;
@@ -120,11 +121,11 @@ pub fn byte_size(bytes: u64) -> String {
     if tenths < 10.0 { format!("{tenths:.1} {}", UNITS[unit]) } else { format!("{tenths:.0} {}", UNITS[unit]) }
 }
 
-/// A duration as Go prints it: `1m0s`, `100ms`, `2.5s`.
+/// Formats a duration as Go does: `1m0s`, `100ms`, `2.5s`.
 pub fn go_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if seconds < 60 {
-        // The same up to a minute.
+        // Below one minute, Rust's `Debug` format matches Go's.
         return if duration.is_zero() { "0s".into() } else { format!("{duration:?}") };
     }
     let rest = Duration::from_secs(seconds % 60) + Duration::from_nanos(duration.subsec_nanos().into());

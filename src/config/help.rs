@@ -1,4 +1,4 @@
-//! What `--help` and `--version` print, made from the table of flags.
+//! Renders the server's `--help` from the flag table, and its `--version` output.
 
 use std::sync::OnceLock;
 
@@ -9,7 +9,7 @@ use crate::base::mutants;
 
 const WIDTH: usize = 100;
 
-/// What stands before the flags.
+/// The part of `kelson --help` that precedes the flags.
 const USAGE: &str = "Usage:
   kelson [server] [flags]    Run a member.
   kelson dev                 Run an in-memory member or cluster for development and tests.
@@ -49,7 +49,7 @@ Examples:
   ETCD_NAME=a ETCD_AUTO_COMPACTION_RETENTION=8 kelson   Keep eight hours of history
 ";
 
-/// What stands before the flags of one command.
+/// The part of `kelson server --help` that precedes the flags.
 const SERVER_USAGE: &str = "Runs a member, standalone or as part of a cluster.
 
 Usage:
@@ -57,12 +57,12 @@ Usage:
   kelson [flags]
 ";
 
-/// The whole help.
+/// Returns the output of `kelson --help`.
 pub fn text() -> String {
     format!("{USAGE}{}", render_flags())
 }
 
-/// That of `kelson server`.
+/// Returns the output of `kelson server --help`.
 pub fn server() -> String {
     format!("{SERVER_USAGE}{}", render_flags())
 }
@@ -78,22 +78,24 @@ fn render_flags() -> String {
     text
 }
 
-/// The commit that a release is made of.
+/// The commit of a release build.
 const RELEASE_COMMIT: Option<&str> = option_env!("KELSON_COMMIT");
-/// The one that any other program is made of, as it says itself: were it known here, each commit would compile the library again.
+/// The commit of any other build. The binary sets it at startup, because embedding it here would
+/// recompile the library after every commit.
 static CHECKOUT_COMMIT: OnceLock<Option<&str>> = OnceLock::new();
 
-/// Lets the program say once which commit was checked out when it was compiled.
+/// Records the commit from which the binary was built. Only the first call has an effect.
 pub fn set_commit(commit: Option<&'static str>) {
     CHECKOUT_COMMIT.get_or_init(|| commit);
 }
 
-/// Kelson's own version, and a release's commit. It is the same in all programs that are made of one library.
+/// Returns kelson's version, with the commit only for a release. All binaries that link the same
+/// build of the library return the same value.
 pub fn build_version() -> String {
     with_commit(RELEASE_COMMIT)
 }
 
-/// As [`build`], for people: with the commit of a checkout, too.
+/// Like [`build_version`], but also includes the commit of a development build. For display only.
 pub fn display_version() -> String {
     with_commit(RELEASE_COMMIT.or(CHECKOUT_COMMIT.get().copied().flatten()))
 }
@@ -103,7 +105,8 @@ fn with_commit(commit: Option<&str>) -> String {
     format!("{}{}", env!("CARGO_PKG_VERSION"), commit.unwrap_or_default())
 }
 
-/// The four lines of `etcd --version`, which scripts take apart, with what stands behind the compatibility.
+/// Returns the four lines of `etcd --version`, which scripts parse. The `Git SHA` line carries
+/// kelson's own version.
 pub fn version() -> String {
     let warning = mutants::warning().map(|warning| format!("{warning}\n")).unwrap_or_default();
     format!(
@@ -114,7 +117,7 @@ pub fn version() -> String {
     )
 }
 
-/// Go's name of an architecture.
+/// Translates a Rust architecture name to Go's.
 fn go_arch(arch: &str) -> &str {
     match arch {
         "x86_64" => "amd64",
@@ -140,7 +143,7 @@ fn render_flag(text: &mut String, flag: &Flag) {
     }
 }
 
-/// Breaks a sentence at blanks, four columns in.
+/// Appends a paragraph, indented by four columns and wrapped at [`WIDTH`].
 fn wrap(text: &mut String, paragraph: &str) {
     let mut column = 0;
     for word in paragraph.split_whitespace() {

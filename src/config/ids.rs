@@ -1,12 +1,15 @@
-//! Cluster and member ids, computed as etcd computes them, so that tools and records agree when a cluster moves.
+//! Computes cluster and member IDs with etcd's algorithm, so that IDs known to tools and operators
+//! stay valid after a migration.
 
 use sha1::{Digest, Sha1};
 
 use super::{Config, Url};
 
-/// The member's id: the first eight bytes of the SHA-1 over its peer URLs, sorted and without separator, and the
-/// cluster's token. `added_unix_seconds` is given for a member that joins later, so that a member which comes back on
-/// the same URLs gets another id.
+/// Computes a member ID: the first eight bytes of the SHA-1 of the sorted, concatenated peer URLs
+/// followed by the cluster token.
+///
+/// `added_unix_seconds` is set for a member that is added at runtime, so that a replacement with
+/// the same URLs gets a different ID.
 pub fn member_id(peer_urls: &[Url], token: &str, added_unix_seconds: Option<i64>) -> u64 {
     let mut urls: Vec<_> = peer_urls.iter().map(ToString::to_string).collect();
     urls.sort();
@@ -17,7 +20,7 @@ pub fn member_id(peer_urls: &[Url], token: &str, added_unix_seconds: Option<i64>
     truncated_sha1(text.as_bytes())
 }
 
-/// The cluster's id: the first eight bytes of the SHA-1 over the sorted ids of its first members.
+/// Computes a cluster ID: the first eight bytes of the SHA-1 of the initial members' sorted IDs.
 pub fn cluster_id(member_ids: &[u64]) -> u64 {
     let mut ids = member_ids.to_vec();
     ids.sort_unstable();
@@ -26,13 +29,13 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
 }
 
 impl Config {
-    /// This member's id at the first start of its cluster.
+    /// Returns the ID that this member gets when it bootstraps a new cluster.
     pub fn member_id(&self) -> u64 {
         let urls = self.initial_cluster.get(&self.name).unwrap_or(&self.initial_advertise_peer_urls);
         member_id(urls, &self.initial_cluster_token, None)
     }
 
-    /// The id of the cluster of `initial_cluster`.
+    /// Returns the ID of the cluster that `initial_cluster` describes.
     pub fn cluster_id(&self) -> u64 {
         let ids: Vec<_> =
             self.initial_cluster.values().map(|urls| member_id(urls, &self.initial_cluster_token, None)).collect();

@@ -1,13 +1,14 @@
-//! Comma-separated lists, as flags carry them.
+//! Parsers for comma-separated flag values.
 
 use super::url::Url;
 
-/// Parts without surrounding blanks; empty parts are dropped.
+/// Splits a list at commas, trims each item and drops empty items.
 pub fn split_list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
-/// As etcd, sorted and each once: what a member reports does not depend on how its operator ordered them.
+/// Parses a URL list. As in etcd, the result is sorted and deduplicated, so the URLs that a member
+/// reports do not depend on their order in the flag.
 pub fn parse_urls(text: &str) -> Result<Vec<Url>, String> {
     let mut urls = Url::parse_list(text)?;
     urls.sort();

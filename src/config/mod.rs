@@ -1,7 +1,7 @@
-//! What an operator may choose: [`Config`], and how it is made from flags, the environment or a file.
+//! A member's [`Config`], and its parsing from flags, environment variables or a file.
 //!
-//! Reading is a pure function of its arguments ([`Config::from_args`]); nothing here listens, opens or starts
-//! anything. `main` makes a `Config`, every other module reads it.
+//! Parsing ([`Config::from_args`]) has no side effects: it binds no ports and starts nothing. The
+//! binary or the embedding application builds a `Config`, and all other modules only read it.
 
 mod args;
 mod audit;
@@ -43,7 +43,7 @@ pub use gates::FeatureGates;
 pub use tls::{TlsConfig, TlsVersion};
 pub use url::{Address, Scheme, Url};
 
-/// Why something cannot be had in a build without the feature `full`.
+/// Returns the error message for functionality that needs the `full` Cargo feature.
 #[cfg(not(feature = "full"))]
 pub(crate) fn missing_feature(feature: &str) -> String {
     format!(
@@ -52,17 +52,18 @@ pub(crate) fn missing_feature(feature: &str) -> String {
     )
 }
 
-/// The etcd release whose behaviour clients are promised; what `/version` and `Maintenance.Status` report.
+/// The etcd release that kelson is compatible with, as reported by `/version` and
+/// `Maintenance.Status`.
 pub const ETCD_VERSION: &str = "3.7.3";
-/// The etcd minor release that the cluster as a whole speaks.
+/// The etcd cluster version that kelson advertises.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
-/// Whether nobody is to see what a flag says.
+/// Returns true if the value of the flag `name` must be redacted.
 pub fn is_secret(name: &str) -> bool {
     name.contains("password") || name == "discovery-user"
 }
 
-/// The program's arguments as they may be logged and shown.
+/// Returns the command line with secret values redacted, for logs and diagnostics.
 pub fn without_passwords(args: &[OsString]) -> Vec<String> {
     let mut next_is_secret = false;
     let redacted = args.iter().map(|arg| {
@@ -81,211 +82,223 @@ pub fn without_passwords(args: &[OsString]) -> Vec<String> {
     redacted.collect()
 }
 
-/// `major.minor` of a release, as logs, metrics and answers name it.
+/// Returns the `major.minor` part of a `major.minor.patch` version.
 pub fn minor_of(version: &str) -> &str {
     version.rsplit_once('.').map_or(version, |(minor, _)| minor)
 }
 
-/// Used when `--quota-backend-bytes` is 0, as etcd.
+/// The quota used when `--quota-backend-bytes` is 0, as in etcd.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
 
-/// All the choices of one member. Fields are named after etcd's flags and mean what they mean there, unless said.
+/// The configuration of one member. Unless noted, each field has the name and meaning of an etcd
+/// flag.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     /// The member's name in `initial_cluster`.
     pub name: String,
-    /// Where the member's files are; `None` keeps everything in memory and nothing over a restart.
+    /// The data directory. With `None`, all state is in memory and is lost on restart.
     pub data_dir: Option<PathBuf>,
-    /// Where the Raft log is, when not below `data_dir`.
+    /// A separate directory for the WAL. By default, the WAL is under `data_dir`.
     pub wal_dir: Option<PathBuf>,
-    /// Start as the only member of a new cluster, with the data that is there.
+    /// Start as the only member of a new cluster, keeping the existing data.
     pub force_new_cluster: bool,
-    /// Whether an etcd member's data directory is taken over.
+    /// Import the data directory of an etcd member.
     pub migrate_from_etcd: bool,
-    /// Whether damaged data is replaced by that of the other members. Kelson's own.
+    /// Replace corrupt local data with a copy from the other members. Kelson extension.
     pub resync_from_peers: bool,
-    /// Answer before the log is on disk. Loses acknowledged writes when the machine stops.
+    /// Acknowledge writes before the WAL is synced. A machine crash can then lose acknowledged
+    /// writes.
     pub unsafe_no_fsync: bool,
 
-    /// gRPC, and HTTP too unless `listen_client_http_urls` is set.
+    /// Client listeners. They serve gRPC, and also HTTP unless `listen_client_http_urls` is set.
     pub listen_client_urls: Vec<Url>,
-    /// HTTP only; when set, `listen_client_urls` serve gRPC only.
+    /// HTTP-only client listeners.
     pub listen_client_http_urls: Vec<Url>,
-    /// `/metrics` and the health pages.
+    /// Additional listeners for `/metrics` and the health endpoints.
     pub listen_metrics_urls: Vec<Url>,
-    /// What other members connect to.
+    /// Listeners for peer traffic.
     pub listen_peer_urls: Vec<Url>,
-    /// What this member tells clients to use.
+    /// The URLs that this member advertises to clients.
     pub advertise_client_urls: Vec<Url>,
-    /// What this member tells the others to use; also decides its id.
+    /// The URLs that this member advertises to peers. Its member ID is derived from them.
     pub initial_advertise_peer_urls: Vec<Url>,
-    /// Members by name at the first start of the cluster.
+    /// Peer URLs by member name, for bootstrapping the cluster.
     pub initial_cluster: BTreeMap<String, Vec<Url>>,
-    /// How the members are found, where they are not named.
+    /// Bootstrap discovery, as an alternative to `initial_cluster`.
     pub discovery: Discovery,
-    /// Why the fields above make no cluster with this member in it. As with etcd only a first start asks: a member that has
-    /// data knows its cluster.
+    /// The error, if the bootstrap settings do not describe a cluster that contains this member. As
+    /// in etcd, it is reported only on the first start; later starts take the membership from the
+    /// data directory.
     pub initial_refusal: Option<String>,
-    /// Whether a first start makes a cluster or joins one.
+    /// Selects between creating and joining a cluster on the first start.
     pub initial_cluster_state: ClusterState,
-    /// Enters the ids, so that clusters made alike are not mistaken for each other.
+    /// Mixed into member and cluster IDs, to tell identically configured clusters apart.
     pub initial_cluster_token: String,
 
-    /// TLS of `listen_client_urls`, `listen_client_http_urls` and `listen_metrics_urls`, where those say https.
+    /// TLS settings for the `https` URLs in `listen_client_urls`, `listen_client_http_urls` and
+    /// `listen_metrics_urls`.
     pub client_tls: TlsConfig,
-    /// TLS between members, where their URLs say https.
+    /// TLS settings for `https` peer URLs.
     pub peer_tls: TlsConfig,
-    /// The oldest version of TLS that is spoken.
+    /// Minimum TLS version.
     pub tls_min_version: TlsVersion,
-    /// The newest; `None` is no limit.
+    /// Maximum TLS version; `None` means no limit.
     pub tls_max_version: Option<TlsVersion>,
-    /// Names out of [`tls::CIPHER_SUITES`]; empty is all. As with etcd, those of TLS 1.3 are always on.
+    /// Enabled suites from [`tls::CIPHER_SUITES`]; empty enables all. As in etcd, TLS 1.3 suites
+    /// are always enabled.
     pub cipher_suites: Vec<&'static str>,
-    /// How long a certificate made by `auto_tls` is valid, in years.
+    /// Validity of the certificates generated for `auto_tls`.
     pub self_signed_cert_validity_years: u32,
 
-    /// What users' tokens are.
+    /// The kind of auth token to issue.
     pub auth_token: AuthToken,
-    /// How long a token counts that nobody uses.
+    /// Idle time after which a simple token expires.
     pub auth_token_ttl: Duration,
-    /// Cost of a password's hash: so many doublings of its work.
+    /// bcrypt cost for password hashes. Each increment doubles the work.
     pub bcrypt_cost: u32,
 
-    /// A leader's heartbeat, in milliseconds.
+    /// Interval between the leader's heartbeats.
     pub heartbeat_interval_ms: u64,
-    /// Silence after which a follower stands for election, in milliseconds.
+    /// Time without a message from the leader after which a follower campaigns.
     pub election_timeout_ms: u64,
-    /// Ask for votes before raising the term.
+    /// Run a pre-vote before incrementing the term (Raft thesis §9.6).
     pub pre_vote: bool,
-    /// Refuse membership changes that would lose quorum.
+    /// Reject membership changes that would lose quorum.
     pub strict_reconfig_check: bool,
-    /// Most learners in a cluster.
+    /// Maximum number of learners in the cluster.
     pub max_learners: usize,
-    /// Applied entries between two snapshots.
+    /// Number of applied entries between snapshots.
     pub snapshot_count: u64,
-    /// Log entries kept behind a snapshot for slow followers.
+    /// Number of log entries retained before a snapshot, so that slow followers can catch up.
     pub snapshot_catchup_entries: u64,
-    /// Log bytes between two snapshots, and kept behind one; 0 is by the size of the store.
+    /// Log bytes between snapshots, and retained before one; 0 scales with the size of the store.
     pub snapshot_log_bytes: u64,
 
-    /// Most bytes that the store may take before it refuses writes; `None` is no limit.
+    /// Store size at which writes are rejected; `None` disables the quota.
     pub quota_backend_bytes: Option<u64>,
-    /// What is compacted without being asked.
+    /// The automatic compaction policy.
     pub auto_compaction: AutoCompaction,
-    /// `None`: a compaction goes in slices that are too short to be felt, and needs no pauses.
+    /// Throttling for compactions. With `None`, a compaction runs without pauses, in batches too
+    /// short to affect requests.
     pub compaction_pauses: Option<CompactionPauses>,
-    /// Between two comparisons of all members' hashes; zero is never.
+    /// Interval between corruption checks, which compare all members' hashes; zero disables them.
     pub corrupt_check_time: Duration,
-    /// Between two comparisons of compaction hashes, when that gate is on.
+    /// Interval between comparisons of compaction hashes, if the `CompactHashCheck` gate is
+    /// enabled.
     pub compact_hash_check_time: Duration,
 
-    /// How much a defragmentation at the start would have to free; 0 asks for none.
+    /// Minimum reclaimable space for a defragmentation at startup; 0 requests none.
     pub bootstrap_defrag_threshold_megabytes: u64,
 
-    /// Most operations in one transaction, in each of its lists.
+    /// Maximum number of entries in each of a transaction's compare, success and failure lists.
     pub max_txn_ops: usize,
-    /// Most bytes of one request, without gRPC's overhead.
+    /// Maximum request size, excluding gRPC overhead.
     pub max_request_bytes: usize,
-    /// Most streams of one client connection.
+    /// Maximum number of concurrent streams per client connection.
     pub max_concurrent_streams: u32,
-    /// Least time between two pings of a client, who is sent away otherwise.
+    /// Minimum interval between a client's pings. Clients that ping more often are disconnected.
     pub grpc_keepalive_min_time: Duration,
-    /// How often clients may call.
+    /// Per-client rate limits.
     pub rate_limits: RateLimits,
-    /// Between two pings of a silent client; zero is never.
+    /// Interval between the server's pings on an idle connection; zero disables them.
     pub grpc_keepalive_interval: Duration,
-    /// How long a client may take to answer a ping before it is closed.
+    /// Time to wait for a ping response before closing the connection.
     pub grpc_keepalive_timeout: Duration,
-    /// SO_REUSEPORT on listeners.
+    /// Set `SO_REUSEPORT` on listeners.
     pub socket_reuse_port: bool,
-    /// SO_REUSEADDR on listeners.
+    /// Set `SO_REUSEADDR` on listeners.
     pub socket_reuse_address: bool,
-    /// Between two progress notifications on an idle watch that asked for them.
+    /// Interval between progress notifications on idle watches that request them.
     pub watch_progress_notify_interval: Duration,
     /// Serve the JSON gateway.
     pub enable_grpc_gateway: bool,
-    /// Web origins that may use the HTTP API and WebSockets; empty or `*` is all.
+    /// Web origins that may use the HTTP API and WebSockets; empty or `*` allows all.
     pub cors: Vec<String>,
-    /// Host names that plain HTTP requests may name; empty or `*` is all.
+    /// Host names accepted in plaintext HTTP requests; empty or `*` allows all.
     pub host_whitelist: Vec<String>,
 
-    /// How much is measured.
+    /// Level of detail of the metrics.
     pub metrics: MetricsLevel,
-    /// Profiles at `/debug/pprof/`.
+    /// Serve CPU profiles at `/debug/pprof/`.
     pub enable_pprof: bool,
-    /// Traces of calls.
+    /// OpenTelemetry tracing.
     pub distributed_tracing: DistributedTracing,
-    /// A unary request that takes longer is logged.
+    /// Threshold for logging a slow unary request.
     pub warning_unary_request_duration: Duration,
-    /// An apply that takes longer is logged.
+    /// Threshold for logging a slow apply.
     pub warning_apply_duration: Duration,
-    /// What is logged, how and where.
+    /// Logging settings.
     pub log: Log,
-    /// Which calls are written down, and where. Kelson's own.
+    /// Audit log settings. Kelson extension.
     pub audit_log: AuditLog,
-    /// The flags that were given, in whatever way, as they were written; without passwords. For people who ask.
+    /// The explicitly set flags from all sources, with their original values but without passwords.
+    /// Used for diagnostics.
     pub settings: BTreeMap<&'static str, String>,
-    /// etcd's switches for features.
+    /// etcd's feature gates.
     pub feature_gates: FeatureGates,
 
-    /// The status page at `/ui`. Kelson's own.
+    /// Serve the status page at `/ui`. Kelson extension.
     pub enable_ui: bool,
-    /// Where that page asks for faults, in `kelson dev`. There is no flag for it.
+    /// URL of the fault injection API, for the status page. Set by `kelson dev`; there is no flag.
     pub control_url: Option<String>,
-    /// Threads that serve connections; 0 is one for each two cores. Kelson's own.
+    /// Number of threads that serve connections; 0 means one per two cores. Kelson extension.
     pub io_threads: usize,
-    /// Most connections of clients at once. Kelson's own.
+    /// Maximum number of concurrent client connections. Kelson extension.
     pub max_connections: usize,
-    /// Memory that the process may have; 0 is what its container or its machine has. Kelson's own.
+    /// Memory limit of the process; 0 uses the container's limit or the machine's memory. Kelson
+    /// extension.
     ///
-    /// This and `hot_bytes` are the process's: of members that share one, all go by what the last one was started with, and each
-    /// takes its shares of the whole limit.
+    /// This field and `hot_bytes` are process-wide. If several members share a process, the values
+    /// of the last one started apply to all, and each member sizes its budgets from the whole
+    /// limit.
     pub memory_limit_bytes: u64,
-    /// Bytes of records that are taken to fit into it; 0 is two thirds of it. Kelson's own.
+    /// Bytes of records assumed to fit in memory; 0 means two thirds of the memory limit. Kelson
+    /// extension.
     pub hot_bytes: u64,
-    /// Bytes of answers that clients may leave unread, all together, and of requests that they may leave unfinished; 0 is an
-    /// eighth of the memory. Kelson's own.
+    /// Total memory for responses that clients have not read, and likewise for partly received
+    /// requests; 0 means one eighth of the memory limit. Kelson extension.
     pub unread_answer_bytes: usize,
-    /// What is left free on the disk when writes are refused. Kelson's own.
+    /// Free disk space below which writes are rejected. Kelson extension.
     pub disk_reserve: DiskReserve,
-    /// Which backups are kept, and where. Kelson's own.
+    /// Continuous backup settings. Kelson extension.
     pub backup: Backup,
-    /// Who keeps the keys for encryption at rest. Kelson's own.
+    /// Encryption at rest. Kelson extension.
     pub encryption: Encryption,
 }
 
-/// Who keeps the keys with which everything is encrypted that the member writes to a disk. Nobody: it is in clear.
+/// Key providers for encrypting everything that the member writes to disk. Without one, data is
+/// stored unencrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Encryption {
-    /// A file with keys, one a line; `cipher` says how it looks.
+    /// A file with one key per line, in the format described in `storage::encryption`.
     pub key_file: Option<PathBuf>,
-    /// The socket of a KMS plugin, `unix:///…`. If there is a file as well, this comes first.
+    /// The socket of a KMS plugin, as `unix:///…`. Takes precedence over `key_file`.
     pub kms: String,
-    /// No new data key is made, whatever the first of these is: for tools that read a member's data, whose next start has to know all
-    /// keys.
+    /// Never generate a new data key, whichever provider is primary. Tools that read a member's
+    /// data set this, because the member must know every key at its next start.
     pub is_for_reading: bool,
 }
 
 impl Encryption {
-    /// The same keys, to read what is there.
+    /// Returns the same providers with `is_for_reading` set.
     #[must_use]
     pub fn for_reading(&self) -> Self {
         Self { is_for_reading: true, ..self.clone() }
     }
 }
 
-/// Which backups are kept, and where.
+/// Continuous backup settings. Backups are disabled unless `dir` or `url` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
-    /// The directory.
+    /// A local backup directory.
     pub dir: Option<PathBuf>,
-    /// Or the place in an object store. Without either there are none.
+    /// An object store location, as an alternative to `dir`.
     pub url: String,
-    /// Between two snapshots.
+    /// Interval between full snapshots.
     pub interval: Duration,
-    /// Between two looks for entries that were committed since.
+    /// Interval between uploads of newly committed entries.
     pub log_interval: Duration,
-    /// How far back every point in time can be had.
+    /// Length of the window for point-in-time restore.
     pub retention: Duration,
 }
 
@@ -301,39 +314,39 @@ impl Default for Backup {
     }
 }
 
-/// How the members of a new cluster find each other: by SRV records of a domain, or at another cluster where each writes
-/// itself down. Nothing of it is given where they are named.
+/// Settings for discovering the members of a new cluster, either from DNS SRV records or by
+/// registering with a discovery cluster. Unused if the members are listed explicitly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discovery {
-    /// The domain.
+    /// The domain to query for SRV records.
     pub srv: String,
-    /// A suffix of the records' names.
+    /// Suffix for the SRV service names.
     pub srv_name: String,
-    /// The new cluster's name at the other one.
+    /// Identifies the new cluster in the discovery cluster.
     pub token: String,
-    /// Client addresses of the other one.
+    /// Client endpoints of the discovery cluster.
     pub endpoints: Vec<String>,
-    /// How long a connection to it may take.
+    /// Timeout for connecting to an endpoint.
     pub dial_timeout: Duration,
-    /// How long it may take to answer.
+    /// Timeout for each request.
     pub request_timeout: Duration,
-    /// Silence after which a connection is tried for life.
+    /// Idle time after which a keepalive ping is sent.
     pub keepalive_time: Duration,
-    /// How long that may take.
+    /// Time to wait for the response to a keepalive ping.
     pub keepalive_timeout: Duration,
-    /// Without TLS.
+    /// Connect without TLS.
     pub insecure_transport: bool,
-    /// With TLS, but whoever answers is believed.
+    /// Use TLS, but do not verify the server's certificate.
     pub insecure_skip_tls_verify: bool,
-    /// The certificate to show.
+    /// The client certificate.
     pub cert_file: Option<PathBuf>,
-    /// Its key.
+    /// The client certificate's private key.
     pub key_file: Option<PathBuf>,
-    /// Who vouches for the other cluster.
+    /// CA bundle for verifying the discovery cluster.
     pub ca_file: Option<PathBuf>,
-    /// A user there, perhaps with his password behind a colon.
+    /// The login, as `user` or `user:password`.
     pub user: String,
-    /// His password.
+    /// The password, if `user` does not include it.
     pub password: String,
 }
 
@@ -367,106 +380,106 @@ impl Discovery {
             || [&self.cert_file, &self.key_file, &self.ca_file].into_iter().any(Option::is_some)
     }
 
-    /// Whether members are to be found.
+    /// Returns true if either discovery method is configured.
     pub fn is_enabled(&self) -> bool {
         !self.srv.is_empty() || !self.endpoints.is_empty()
     }
 }
 
-/// What users' tokens are.
+/// The kind of auth token that a member issues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AuthToken {
-    /// Letters, which each member remembers.
+    /// Random tokens, which each member stores in memory.
     #[default]
     Simple,
-    /// Signed texts that say whose they are.
+    /// Signed JSON Web Tokens.
     Jwt(JwtOptions),
 }
 
-/// How tokens are signed.
+/// Signing options for JWTs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtOptions {
-    /// The method's name in the token.
+    /// The signing algorithm, as named in the token's `alg` header.
     pub sign_method: String,
-    /// The key to verify with, where it is not in the private one.
+    /// The verification key, unless it is derived from the private key.
     pub public_key: Option<PathBuf>,
-    /// The key to sign with, or the secret; without it no token is made here.
+    /// The signing key or HMAC secret. Without it, the member only verifies tokens.
     pub private_key: Option<PathBuf>,
-    /// How long a token counts.
+    /// Lifetime of a token.
     pub ttl: Duration,
 }
 
-/// What is left free on the disk when writes are refused.
+/// Free disk space below which writes are rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskReserve {
-    /// 64 MiB, or an eighth of the file system where that is less.
+    /// The smaller of 64 MiB and one eighth of the file system.
     #[default]
     Usual,
-    /// So many bytes.
+    /// A fixed number of bytes.
     Bytes(u64),
-    /// Nothing.
+    /// No reserve.
     Off,
 }
 
-/// Whether a first start makes a cluster or joins one.
+/// The bootstrap mode of a member's first start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
-    /// Make the cluster of `initial_cluster`.
+    /// Create the cluster described by `initial_cluster`.
     New,
-    /// Join the cluster that is there.
+    /// Join a running cluster.
     Existing,
 }
 
-/// What is compacted without being asked.
+/// The automatic compaction policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Nothing.
+    /// Compact only on request.
     Off,
-    /// All that is older than this.
+    /// Retain the history of this period.
     Periodic(Duration),
-    /// All but this many revisions.
+    /// Retain this many revisions.
     Revision(i64),
 }
 
-/// Calls that may begin in a second; 0 is any number.
+/// Limits on new calls per second; 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RateLimits {
-    /// Of each address.
+    /// Limit per client IP address.
     pub by_address: u32,
-    /// Of each user who has logged in.
+    /// Limit per authenticated user.
     pub by_user: u32,
 }
 
-/// Pauses in a compaction.
+/// Throttling for compactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactionPauses {
-    /// Revisions that are dropped between two of them.
+    /// Number of revisions removed between pauses.
     pub revisions: usize,
-    /// How long each is.
+    /// Length of each pause.
     pub time: Duration,
 }
 
-/// How much is measured.
+/// Level of detail of the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricsLevel {
-    /// Counters and gauges.
+    /// The default set.
     Basic,
-    /// Also how long every gRPC method takes.
+    /// Adds a latency histogram for each gRPC method.
     Extensive,
 }
 
-/// Traces of calls, and the collector that gets them.
+/// OpenTelemetry tracing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DistributedTracing {
-    /// Whether there are any.
+    /// Enables tracing.
     pub is_on: bool,
-    /// Host and port of the collector, which takes OTLP by gRPC.
+    /// Host and port of the OTLP/gRPC collector.
     pub address: String,
-    /// What the member is called there.
+    /// The `service.name` resource attribute.
     pub service_name: String,
-    /// Which of the members it is; empty is unsaid.
+    /// The `service.instance.id` resource attribute; omitted if empty.
     pub instance_id: String,
-    /// Of a million calls whose caller has not decided, so many are traced.
+    /// Sampling rate for calls that carry no sampling decision from the client.
     pub samples_per_million: u32,
 }
 
@@ -482,18 +495,18 @@ impl Default for DistributedTracing {
     }
 }
 
-/// What is logged, how and where.
+/// Logging settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
     /// The least severe level that is written.
     pub level: LogLevel,
-    /// How a line looks; `None` is JSON, or for people when the output is a terminal.
+    /// The line format. `None` selects console format on a terminal and JSON elsewhere.
     pub format: Option<LogFormat>,
-    /// Where lines go; each gets every line.
+    /// The destinations. Each receives every line.
     pub outputs: Vec<LogOutput>,
-    /// When a file is put aside; `None` is never.
+    /// Rotation of file outputs; `None` disables it.
     pub rotation: Option<crate::logging::Rotation>,
-    /// The newest warnings, for people who ask; filled by [`logging::init`].
+    /// Buffer of recent warnings for diagnostics, filled once [`logging::init`] has run.
     pub recent: crate::logging::Recent,
 }
 
@@ -509,27 +522,27 @@ pub enum LogLevel {
     Fatal,
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// For people.
+    /// Human-readable text.
     Console,
 }
 
-/// Where log lines go.
+/// A destination for log lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogOutput {
     /// Standard error; etcd's `default` and `stderr`.
     Stderr,
     /// Standard output.
     Stdout,
-    /// systemd's journal, message by message.
+    /// The systemd journal, with one entry per line.
     Journal,
     /// Appended to a file.
     File(PathBuf),
-    /// Nowhere.
+    /// Discards all lines.
     Off,
 }
 
@@ -623,15 +636,19 @@ impl Default for Config {
 }
 
 impl Config {
-    /// From which address the other members are to see this one come, for their certificates may demand it; `None` leaves that to the
-    /// system. As etcd chooses it: the first that is advertised to them, but for names and for those that lead nowhere else.
+    /// Returns the source address for outgoing peer connections, which peers may check against this
+    /// member's certificate. `None` lets the kernel choose.
+    ///
+    /// As in etcd, this requires the `SetMemberLocalAddr` gate, and picks the first advertised peer
+    /// IP that is neither loopback nor unspecified. Host names are skipped.
     pub fn peer_source(&self) -> Option<IpAddr> {
         let advertised = self.initial_advertise_peer_urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
         let mut sources = advertised.filter(|address| !address.is_loopback() && !address.is_unspecified());
         sources.next().filter(|_| self.feature_gates.is_on("SetMemberLocalAddr"))
     }
 
-    /// A member for tests and for `kelson dev`: in memory only, on a free port of 127.0.0.1, quiet, no peers' port.
+    /// Returns a configuration for tests and `kelson dev`: in memory, on a free port of 127.0.0.1,
+    /// without logging or a peer listener.
     pub fn for_test() -> Self {
         Self {
             data_dir: None,
@@ -650,7 +667,7 @@ impl Config {
     }
 }
 
-/// As etcd's defaults are written.
+/// Returns a URL in the form of etcd's defaults.
 fn local_url(port: u16) -> Url {
     Url::parse(&format!("http://localhost:{port}")).expect("a valid URL by construction")
 }

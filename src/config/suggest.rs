@@ -1,21 +1,21 @@
-//! What somebody may have meant who wrote a name that there is not.
+//! "Did you mean" suggestions for mistyped flags and commands.
 
-/// Names that differ by so many letters are taken for slips.
+/// Words within this edit distance of a name count as typos of that name.
 const EDIT_DISTANCE_MAX: usize = 2;
 
-/// Whether one word may be a slip for the other, or its beginning.
+/// Returns true if `word` is a likely typo or a prefix of `name`.
 pub fn is_similar(word: &str, name: &str) -> bool {
     edit_distance(word, name) <= EDIT_DISTANCE_MAX || name.starts_with(word)
 }
 
-/// ` (did you mean NAME?)`, if one of the names is near.
+/// Returns ` (did you mean NAME?)` for the closest name, or an empty string if none is close.
 pub fn did_you_mean<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> String {
     let nearest = names.into_iter().map(|name| (edit_distance(word, name), name)).min();
     let nearest = nearest.filter(|(edits, name)| *edits <= EDIT_DISTANCE_MAX.min(name.len() / 2));
     nearest.map_or_else(String::new, |(_, name)| format!(" (did you mean {name}?)"))
 }
 
-/// How many letters to put in, take out or change to make one word of the other.
+/// Returns the Levenshtein distance between two words.
 fn edit_distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().collect();
     let mut row: Vec<usize> = (0..=right.len()).collect();

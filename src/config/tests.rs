@@ -1,5 +1,7 @@
-//! The page of all flags in `docs/`, made from their table, and the rule by which such pages are kept true: a test makes them anew
-//! and compares. `KELSON_WRITE_REFERENCE=1 cargo test --lib reference` writes them.
+//! Generates the flag reference page from the flag table and checks that the committed page is up
+//! to date. Other generated pages share these helpers.
+//!
+//! To regenerate the pages, run `KELSON_WRITE_REFERENCE=1 cargo test --lib reference`.
 
 use std::fs;
 use std::path::Path;
@@ -26,10 +28,11 @@ in the blocks `client-transport-security` and `peer-transport-security`. See
 [Input formats](input.md) for the syntax.
 ";
 
-/// Fails unless a page below `docs/src/reference` is this text.
+/// Asserts that a page in `docs/src/reference` equals `text`. Writes the page first if
+/// `KELSON_WRITE_REFERENCE` is set.
 ///
 /// # Panics
-/// Then, and when it cannot be written.
+/// Panics if the page differs or cannot be written.
 pub fn assert_reference_page(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/src/reference").join(name);
     if std::env::var_os("KELSON_WRITE_REFERENCE").is_some() {
@@ -40,7 +43,7 @@ pub fn assert_reference_page(name: &str, text: &str) {
     assert!(committed == text, "docs/src/reference/{name} is out of date; regenerate it with: {command}");
 }
 
-/// A text within a table.
+/// Escapes text for a Markdown table cell.
 pub fn escape_cell(text: &str) -> String {
     text.replace('|', "\\|").replace('<', "&lt;")
 }

@@ -2,7 +2,7 @@
 
 const EXCERPT_CHARS_MAX: usize = 200;
 
-/// User input for a message: truncated, with control characters escaped.
+/// Prepares user input for an error message: truncates it and escapes control characters.
 pub fn excerpt(text: &str) -> String {
     let (mut shown, mut chars) = (String::new(), text.chars());
     for c in chars.by_ref().take(EXCERPT_CHARS_MAX) {

@@ -1,12 +1,12 @@
-//! What an operator may choose about TLS: certificates, and whom they let in, once for clients and once for peers.
+//! TLS settings for client and peer connections, and their validation.
 //!
-//! Here are the fields and the rules between them; no file is opened. `crate::tls` does what they say.
+//! This module opens no files. `crate::tls` loads the certificates and applies the settings.
 
 use std::path::PathBuf;
 
 use super::{Config, Url};
 
-/// Cipher suites by their IANA names: all that the TLS library has, and none without forward secrecy.
+/// The IANA names of the cipher suites that rustls supports. All provide forward secrecy.
 pub const CIPHER_SUITES: [&str; 9] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -19,8 +19,8 @@ pub const CIPHER_SUITES: [&str; 9] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// Suites that etcd's library has besides: without forward secrecy, or broken, or with CBC. Lists that hardening guides give for
-/// etcd name some of them.
+/// Suites that Go supports but rustls does not, because they lack forward secrecy, are broken or
+/// use CBC. They are recognized because etcd hardening guides list some of them.
 const UNSUPPORTED_SUITES: [&str; 16] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -40,44 +40,48 @@ const UNSUPPORTED_SUITES: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-/// Names without their hash, which etcd takes too.
+/// Suite names without the hash suffix, which etcd also accepts.
 const SHORT_NAMES: [&str; 2] = ["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"];
 
-/// TLS on one side: towards clients, or between members. Fields are named after the keys of the file's two blocks.
+/// TLS settings for either client or peer connections. Field names follow the keys of the
+/// configuration file's TLS blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// The certificate that the listeners show, with the intermediate ones behind it. Given with `key_file` or not at
-    /// all.
+    /// The listeners' certificate, followed by its intermediates. Must be set together with
+    /// `key_file`.
     pub cert_file: Option<PathBuf>,
-    /// Its key.
+    /// The private key for `cert_file`.
     pub key_file: Option<PathBuf>,
-    /// The certificate shown when dialing; without it `cert_file`.
+    /// The certificate for outgoing connections. Defaults to `cert_file`.
     pub client_cert_file: Option<PathBuf>,
-    /// Its key.
+    /// The private key for `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
-    /// CAs of the other side's certificates. Set, the listeners demand a certificate.
+    /// CA certificates for verifying the remote side. If set, listeners require a client
+    /// certificate.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Demand a certificate of whoever connects; needs `trusted_ca_file`.
+    /// Require a client certificate. Needs `trusted_ca_file`.
     pub client_cert_auth: bool,
-    /// Serial numbers that are refused.
+    /// The certificate revocation list.
     pub crl_file: Option<PathBuf>,
-    /// Make a certificate when none is given. Encrypts and proves nothing.
+    /// Generate a self-signed certificate if none is configured. Provides encryption but no
+    /// authentication.
     pub auto_tls: bool,
-    /// Common names that are let in; empty is all. Excludes `allowed_hostnames`.
+    /// Allowed common names; empty allows all. Mutually exclusive with `allowed_hostnames`.
     pub allowed_cns: Vec<String>,
-    /// Host names of which a certificate must carry one to be let in; empty is all.
+    /// Host names, one of which a certificate must match; empty allows all.
     pub allowed_hostnames: Vec<String>,
-    /// Let a peer in from an address that its certificate does not name.
+    /// Accept a peer whose source address is not in its certificate's SANs.
     pub skip_client_san_verification: bool,
 }
 
 impl TlsConfig {
-    /// Whether there is a certificate to show, given or made.
+    /// Returns true if a certificate is configured or will be generated.
     pub fn has_certificate(&self) -> bool {
         self.cert_file.is_some() || self.auto_tls
     }
 
-    /// What is left where no listener speaks TLS: other members may still want to be called by it.
+    /// Drops the settings that apply only to listeners. A member without TLS listeners may still
+    /// have to dial its peers over TLS.
     fn for_dialing(&self) -> Self {
         Self {
             client_cert_auth: false,
@@ -88,28 +92,28 @@ impl TlsConfig {
         }
     }
 
-    /// Whether a certificate is made.
+    /// Returns true if a self-signed certificate will be generated.
     pub fn makes_certificate(&self) -> bool {
         self.cert_file.is_none() && self.auto_tls
     }
 }
 
-/// Towards whom.
+/// The kind of connection that a [`TlsConfig`] applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Clients.
+    /// Connections from clients.
     Client,
-    /// Other members.
+    /// Connections between members.
     Peer,
 }
 
 impl Side {
-    /// The flag of a key of the file's block.
+    /// Returns the flag that corresponds to a key in this side's block of the configuration file.
     pub fn flag(self, key: &str) -> String {
         match (self, key) {
             (Self::Client, "crl-file") => "--client-crl-file".into(),
             (Self::Client, "allowed-hostname") => "--client-cert-allowed-hostname".into(),
-            // No flag, in etcd neither.
+            // As in etcd, this key has no flag.
             (Self::Client, "allowed-cn") => "client-transport-security.allowed-cn".into(),
             (Self::Client, _) => format!("--{key}"),
             (Self::Peer, "allowed-cn" | "allowed-hostname") => format!("--peer-cert-{key}"),
@@ -125,7 +129,7 @@ impl Side {
     }
 }
 
-/// A version of TLS.
+/// A TLS protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the variants are self-explanatory")]
 pub enum TlsVersion {
@@ -134,7 +138,7 @@ pub enum TlsVersion {
 }
 
 impl TlsVersion {
-    /// Reads etcd's names; the error is etcd's text.
+    /// Parses `TLS1.2` or `TLS1.3`. The error message matches etcd's.
     pub fn parse(text: &str) -> Result<Self, String> {
         match text {
             "TLS1.2" => Ok(Self::Tls12),
@@ -143,7 +147,7 @@ impl TlsVersion {
         }
     }
 
-    /// As etcd writes it.
+    /// Returns the name that etcd uses for this version.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tls12 => "TLS1.2",
@@ -152,8 +156,11 @@ impl TlsVersion {
     }
 }
 
-/// Reads the names of `--cipher-suites` into those of [`CIPHER_SUITES`]. What only etcd's library has is left out, and the text
-/// beside them warns of it; a list of nothing else is refused.
+/// Resolves the names in `--cipher-suites` to entries of [`CIPHER_SUITES`]. Suites that only etcd
+/// supports are skipped and listed in the returned warning.
+///
+/// # Errors
+/// Fails if a name is unknown, or if every listed suite is unsupported.
 pub fn parse_suites(names: &[String]) -> Result<(Vec<&'static str>, Option<String>), String> {
     let (mut suites, mut missing) = (Vec::new(), Vec::new());
     for name in names {
@@ -179,7 +186,8 @@ fn cipher_suite_error(reason: &str) -> String {
     format!("--cipher-suites: {reason}; supported suites: {}", CIPHER_SUITES.join(", "))
 }
 
-/// Checks everything about TLS, and forgets what no `https://` URL asks for. Gives what to warn of.
+/// Validates the TLS settings and clears those that no `https://` URL uses. Returns the warnings to
+/// log.
 pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
     if let Some(max) = config.tls_max_version.filter(|max| *max < config.tls_min_version) {
         return Err(format!(
@@ -226,14 +234,17 @@ pub fn check(config: &mut Config) -> Result<Vec<String>, String> {
     Ok(warnings)
 }
 
-/// The rules of one side. Where TLS is spoken, what looks protected and is not stops the start; what merely does nothing
-/// warns, and so does all of it where no URL is `https://`, as with etcd.
+/// Validates the settings of one [`Side`].
+///
+/// If the side uses TLS, a setting that appears to protect it but does not is an error, and a
+/// setting that merely has no effect is a warning. If no URL is `https://`, both are warnings, as
+/// in etcd.
 struct Validator<'a> {
     side: Side,
-    /// Whether others than `urls` want a certificate.
+    /// True if a metrics listener needs this side's certificate.
     has_tls_metrics: bool,
     tls: &'a TlsConfig,
-    /// Where it listens, with the flags' names.
+    /// The listen URLs, by flag name.
     urls: Vec<(&'static str, &'a Vec<Url>)>,
 }
 
@@ -284,7 +295,8 @@ impl Validator<'_> {
         Err(format!("{given}={} requires {missing}: set the certificate and its key together", file.display()))
     }
 
-    /// Whoever is checked needs somebody to vouch for. etcd would take the system's CAs, who vouch for half the world.
+    /// Requires an explicit CA if any setting verifies certificates. etcd falls back to the system
+    /// roots, which would accept any publicly issued certificate.
     fn require_ca(&self) -> Result<(), String> {
         let (side, tls) = (self.side, self.tls);
         let checks = [
@@ -360,7 +372,7 @@ impl Validator<'_> {
     }
 }
 
-/// As Go prints a list of texts.
+/// Formats a list of strings as Go's `%q` does.
 fn quote_list(names: &[String]) -> String {
     let quoted: Vec<_> = names.iter().map(|name| format!("\"{name}\"")).collect();
     format!("[{}]", quoted.join(" "))
@@ -370,7 +382,7 @@ fn quote_list(names: &[String]) -> String {
 mod tests {
     use super::*;
 
-    /// A member that is well set up; each test spoils one thing.
+    /// Returns a valid mutual TLS configuration for the tests to modify.
     fn mtls_config() -> Config {
         let https = |port: u16| vec![Url::parse(&format!("https://127.0.0.1:{port}")).unwrap()];
         let tls = TlsConfig {

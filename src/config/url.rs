@@ -1,10 +1,11 @@
-//! The URLs that flags carry, by etcd's rules; not a general URL parser. Used by `config` and by whoever listens.
+//! Listen and advertise URLs, parsed by etcd's rules. This is not a general URL parser. Used by
+//! `config`, the listeners and the dialers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-/// What comes before `://`.
+/// A URL scheme.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {
     /// Plain TCP.
@@ -20,12 +21,12 @@ pub enum Scheme {
 impl Scheme {
     const ALL: [Self; 4] = [Self::Http, Self::Https, Self::Unix, Self::Unixs];
 
-    /// The scheme of this name, in any case.
+    /// Parses a scheme name, ignoring case.
     pub(super) fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|scheme| scheme.name().eq_ignore_ascii_case(name))
     }
 
-    /// As it is written.
+    /// Returns the lowercase name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Http => "http",
@@ -36,8 +37,8 @@ impl Scheme {
     }
 }
 
-/// One URL of a flag: a scheme and `host:port`, or a socket's path. It prints as it was written, the scheme in small
-/// letters.
+/// A scheme with either `host:port` or a Unix socket path. `Display` reproduces the input, with the
+/// scheme in lowercase.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     scheme: Scheme,
@@ -47,17 +48,17 @@ pub struct Url {
     address: String,
 }
 
-/// Where to listen.
+/// An address that a listener can bind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// An IP address and port; port 0 takes a free one.
+    /// An IP address and port. Port 0 selects a free port.
     Tcp(SocketAddr),
     /// A Unix socket's path.
     Unix(PathBuf),
 }
 
 impl Url {
-    /// Reads one URL. The error is etcd's text.
+    /// Parses a URL. Error messages follow etcd's.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let parts = text.split_once(':').and_then(|(name, raw)| Some((Scheme::parse(name)?, raw)));
@@ -92,32 +93,35 @@ impl Url {
         Ok(url)
     }
 
-    /// Reads a comma-separated list, keeping its order. An empty text is an empty list.
+    /// Parses a comma-separated list, preserving its order. An empty string gives an empty list.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, String> {
         text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(Self::parse).collect()
     }
 
-    /// What comes before `://`.
+    /// Returns the scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// Whether the other side is to speak TLS.
+    /// Returns true if the scheme requires TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }
 
-    /// The host without brackets or port; for Unix sockets the path.
+    /// Returns the host without brackets or port, or the path of a Unix socket.
     pub fn host(&self) -> &str {
         self.split_port().map_or(&self.address, |(host, _)| host)
     }
 
-    /// The TCP port; `None` for Unix sockets.
+    /// Returns the TCP port, or `None` for a Unix socket.
     pub fn port(&self) -> Option<u16> {
         self.split_port().map(|(_, port)| port)
     }
 
-    /// Where to listen. As etcd, refuses DNS names other than `localhost`, which may point anywhere tomorrow.
+    /// Returns the address to bind.
+    ///
+    /// # Errors
+    /// As in etcd, DNS names other than `localhost` are rejected, because their address can change.
     pub fn listen_address(&self) -> Result<Address, String> {
         let Some((host, port)) = self.split_port() else {
             return Ok(Address::Unix(PathBuf::from(&self.address)));
@@ -130,11 +134,11 @@ impl Url {
         Ok(Address::Tcp(SocketAddr::new(ip, port)))
     }
 
-    /// Where a member listens for others, and is reached by them: as with etcd a Unix socket has the name that stands where
-    /// a host would, and the path behind it says nothing. Without one it is the path.
+    /// Returns the socket address of a peer URL. As in etcd, a Unix socket is named by the URL's
+    /// host component and the path is ignored. The path is used only if there is no host.
     ///
     /// # Errors
-    /// As [`Url::listen_address`].
+    /// Fails in the same cases as [`Url::listen_address`].
     pub fn peer_address(&self) -> Result<Address, String> {
         match self.listen_address()? {
             Address::Unix(path) => {
@@ -145,7 +149,7 @@ impl Url {
         }
     }
 
-    /// Whether other machines can reach whoever listens here without TLS.
+    /// Returns true if a listener on this URL accepts plaintext connections from other machines.
     pub fn is_open(&self) -> bool {
         !self.is_tls() && matches!(self.listen_address(), Ok(Address::Tcp(address)) if !address.ip().is_loopback())
     }

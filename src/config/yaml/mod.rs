@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 128;
 const ALIASED_NODES_MAX: usize = 1 << 20;
 const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
-/// A value and its place in the file.
+/// A value and its position in the file.
 pub struct Node<'a> {
     pub value: Value<'a>,
     /// The value as it was typed.
