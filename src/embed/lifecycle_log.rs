@@ -1,5 +1,5 @@
-//! What a member says of itself in the log when it starts, serves and ends, with etcd's texts and keys: container tools,
-//! tests and operators wait for these lines.
+//! The log lines that a member writes when it starts, serves and stops. Messages and field names
+//! match etcd's, because container tools, tests and operators wait for them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::raft::Identity;
 use crate::raft::quota::used_bytes;
 use crate::state::Store;
 
-/// Says how a member is set up, before anything can go wrong with it.
+/// Logs the member's configuration, before the storage is opened.
 pub fn log_starting(config: &Config, is_initialized: bool) {
     let path = |path: Option<&Path>| path.map(|path| path.display().to_string()).unwrap_or_default();
     let cluster = config.initial_cluster.iter().flat_map(|(name, urls)| urls.iter().map(move |url| (name, url)));
@@ -80,7 +80,8 @@ pub fn log_starting(config: &Config, is_initialized: bool) {
     tracing::info!(fields = field_list(&fields), "starting an etcd server");
 }
 
-/// Says that `--bootstrap-defrag-threshold-megabytes` has found nothing to do, as it always will: compaction gives space back.
+/// Logs that `--bootstrap-defrag-threshold-megabytes` found nothing to do. That is always the case,
+/// because compaction already frees space.
 pub fn log_defrag_skipped(config: &Config, store: &Store) {
     let threshold = config.bootstrap_defrag_threshold_megabytes << 20;
     if threshold == 0 {
@@ -98,7 +99,7 @@ pub fn log_defrag_skipped(config: &Config, store: &Store) {
     tracing::info!(fields = field_list(&fields), "Skipping defragmentation");
 }
 
-/// Says that the other members have heard this one's name and URLs.
+/// Logs that the member has published its name and client URLs.
 pub fn log_published(config: &Config, identity: &Identity) {
     let fields = [
         ("local-member-id", hex(identity.member_id)),
@@ -109,7 +110,7 @@ pub fn log_published(config: &Config, identity: &Identity) {
     tracing::info!(fields = field_list(&fields), "published local member to cluster through raft");
 }
 
-/// Says what release the cluster acts as: once, by whoever makes it.
+/// Logs the cluster version. The "initial" lines appear only when the cluster is new.
 pub fn log_cluster_version(identity: &Identity, is_new: bool, store: &Store) {
     let version = store.cluster_version();
     let version = minor_of(&version);
@@ -130,16 +131,17 @@ pub fn log_cluster_version(identity: &Identity, is_new: bool, store: &Store) {
         ("cluster-version", json!(version)),
     ];
     tracing::info!(fields = field_list(&fields), "set initial cluster version");
-    // In these words older releases said it, and some tools still wait for them.
+    // Older etcd releases use this wording, and some tools still wait for it.
     tracing::info!("cluster-version" = version, "set the initial cluster version");
 }
 
-/// Says that a flag which only a first start reads has another address than the cluster knows.
+/// Warns if `--initial-advertise-peer-urls`, which applies only to the first start, differs from
+/// the stored peer URLs.
 pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: &[pb::Member]) {
     let Some(member) = members.iter().find(|member| member.id == identity.member_id) else { return };
     let stored: BTreeSet<String> = member.peer_ur_ls.iter().cloned().collect();
     let matches_stored = |urls: &Vec<Url>| urls.iter().map(ToString::to_string).collect::<BTreeSet<_>>() == stored;
-    // The cluster may have been told another name than the member advertises.
+    // The member may have been added under other URLs than it advertises.
     let matches_initial_cluster = config.initial_cluster.get(&config.name).is_some_and(matches_stored);
     let is_flag_set = config.settings.contains_key("initial-advertise-peer-urls");
     if is_flag_set && !matches_initial_cluster && !matches_stored(&config.initial_advertise_peer_urls) {
@@ -151,16 +153,16 @@ pub fn warn_if_peer_urls_ignored(config: &Config, identity: &Identity, members: 
     }
 }
 
-/// What is served where clients may connect.
+/// The protocols that a client listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TrafficKind {
     /// `grpc`, `http` or `grpc+http`.
     pub kind: &'static str,
-    /// Over TLS.
+    /// True if the listener uses TLS.
     pub is_secure: bool,
 }
 
-/// Says that clients are served.
+/// Logs that the member is serving clients.
 pub fn log_serving(listeners: &[(TrafficKind, String)]) {
     tracing::info!("ready to serve client requests");
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
@@ -173,7 +175,7 @@ pub fn log_serving(listeners: &[(TrafficKind, String)]) {
     }
 }
 
-/// Says that the member ends, and that it has ended.
+/// Logs the start of shutdown, or its end if `is_done` is set.
 pub fn log_closing(config: &Config, is_done: bool) {
     let fields = [
         ("name", json!(config.name)),

@@ -1,4 +1,5 @@
-//! The ports that a member opens, and what is served on each.
+//! Opens a member's peer, metrics and client ports, and selects the handler and options for each.
+//! Called by [`Server`] during startup.
 
 use std::io;
 use std::sync::Arc;
@@ -22,27 +23,27 @@ use crate::net::socket::{self, BoundSocket};
 use crate::net::write_coalesce::TrafficCounters;
 use crate::tls::{Acceptor, Transports};
 
-/// Connections of peers: every call of theirs is a stream.
+/// Maximum concurrent streams per peer connection. Every peer call is a stream.
 const PEER_STREAMS_MAX: u32 = 1 << 16;
-/// Silence after which a peer's connection is tried for life, and how long it may take to answer.
+/// Idle time before a peer connection is pinged, and the time allowed for the reply.
 const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The open ports for clients, or those for other members, which close together.
+/// A group of listeners that close together: either the client ports or the peer ports.
 #[derive(Default)]
 pub(super) struct Listeners {
     closed: channel::Sender<bool>,
-    // Guards the tasks that accept until somebody waits for them.
+    // Taken by `join`.
     accept_tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Listeners {
-    /// Lets nobody in any more, and has whoever is there go when his calls are answered.
+    /// Stops accepting, and closes each connection once its in-flight calls finish.
     pub(super) fn close(&self) {
         self.closed.send_replace(true);
     }
 
-    /// Returns when the ports are free, once they are closed.
+    /// Waits until the ports are released. Call `close` first.
     pub(super) async fn join(&self) {
         let accept_tasks = std::mem::take(&mut *self.accept_tasks.lock());
         for task in accept_tasks {
@@ -53,17 +54,17 @@ impl Listeners {
     }
 }
 
-/// One port for clients, which several URLs may name: those who speak TLS there are told from the others by their first
-/// byte.
+/// A client port, which several URLs may share. TLS and plaintext connections are distinguished by
+/// their first byte.
 struct ClientPort<'a> {
     address: Address,
     urls: Vec<&'a Url>,
-    /// Of `--listen-client-http-urls`.
+    /// True for a port from `--listen-client-http-urls`.
     is_http_only: bool,
 }
 
 impl Server {
-    /// Opens the port for other members, which is served by the thread that runs Raft.
+    /// Opens the peer ports, whose connections are served on the Raft thread.
     pub(super) fn listen_for_peers(&mut self, config: &Config, transports: &Transports) -> Result<(), Error> {
         let options = listener::Options {
             max_concurrent_streams: PEER_STREAMS_MAX,
@@ -94,7 +95,7 @@ impl Server {
         Ok(())
     }
 
-    /// Opens the ports for metrics and probes, which are there before the member is ready.
+    /// Opens the ports for metrics and probes, which serve before the member is ready.
     pub(super) fn listen_for_metrics(&mut self, config: &Config, transports: &Transports) -> Result<(), Error> {
         for url in &config.listen_metrics_urls {
             let endpoints = ListenerHandler::wrap(self.services.metrics_http(), &[url], config);
@@ -102,7 +103,7 @@ impl Server {
                 tls: tls_for(url, &transports.client),
                 ..self.base_options(config, &self.conn_limits.probes)
             };
-            // As with peers, the path behind a Unix socket's name says nothing.
+            // As in peer URLs, a path after the name of a Unix socket is ignored.
             let bound = socket::bind(&with_url_context(url, url.peer_address())?, config.socket_reuse_port)?;
             tracing::info!(address = %url, "serving metrics");
             let io_threads = self.io_threads.clone();
@@ -111,7 +112,7 @@ impl Server {
         Ok(())
     }
 
-    /// Opens the ports for clients.
+    /// Opens the client ports.
     pub(super) fn listen_for_clients(
         &mut self,
         config: &Config,
@@ -133,7 +134,7 @@ impl Server {
             let options = listener::Options {
                 traffic: (!is_http_only).then_some(traffic),
                 conn_stats: self.services.conn_stats(),
-                // As with etcd, where pages and gRPC share a port with TLS nobody counts.
+                // As in etcd, the ping policy is off if HTTP and gRPC share a TLS port.
                 ping_min_interval: Some(config.grpc_keepalive_min_time)
                     .filter(|_| !is_http_only && (is_split || urls.iter().any(|url| !url.is_tls()))),
                 tls: urls.iter().find_map(|url| tls_for(url, &transports.client)),
@@ -157,12 +158,12 @@ impl Server {
         Ok(())
     }
 
-    /// Says that clients are served.
+    /// Logs that the member is serving clients.
     pub(super) fn log_serving(&self) {
         lifecycle_log::log_serving(&self.serving);
     }
 
-    /// How clients are served, without TLS.
+    /// Returns the options of a plaintext client listener.
     fn base_options(&self, config: &Config, conn_limit: &ConnLimit) -> listener::Options {
         listener::Options {
             max_concurrent_streams: config.max_concurrent_streams,
@@ -191,7 +192,7 @@ impl Server {
     ) {
         let (listeners, thread) = match options.side {
             Side::Client => (&self.client_listeners, io_threads.next_handle()),
-            // Strangers may knock there without end, and Raft's thread does not open to them.
+            // Accept off the Raft thread, so that a connection flood cannot stall Raft.
             Side::Peer => (&self.peer_listeners, self.io_threads.offload_handle()),
         };
         let accept = listener::accept(bound, io_threads.clone(), handler, options, listeners.closed.subscribe());
@@ -204,23 +205,24 @@ impl Server {
     }
 }
 
-/// Whether all ports can be had, which are let go of again: a first start that fails for one of them leaves nothing behind.
+/// Binds and releases all ports, so that a first start with an unavailable port fails before it
+/// creates files.
 ///
 /// # Errors
-/// As when they are opened.
+/// Fails if an address cannot be resolved or bound.
 pub(super) fn check_available(config: &Config) -> Result<(), Error> {
     let others = config.listen_peer_urls.iter().chain(&config.listen_metrics_urls);
     let mut addresses = others.map(|url| with_url_context(url, url.peer_address())).collect::<Result<Vec<_>, _>>()?;
     addresses.extend(client_ports(config)?.into_iter().map(|port| port.address));
-    // Some port is always free for port 0. A Unix socket takes the place of whichever was there, maybe of one that is in use.
+    // Port 0 is always available. Binding a Unix socket would replace one that may be in use.
     addresses.retain(|address| matches!(address, Address::Tcp(address) if address.port() != 0));
-    // All at once, for two of them may be the same.
+    // Hold all sockets at the same time to detect duplicates.
     let bound: io::Result<Vec<BoundSocket>> =
         addresses.iter().map(|address| socket::bind(address, config.socket_reuse_port)).collect();
     Ok(bound.map(drop)?)
 }
 
-/// The ports that the URLs for clients name, in their order.
+/// Groups the client URLs by address, in their configured order.
 fn client_ports(config: &Config) -> Result<Vec<ClientPort<'_>>, Error> {
     let urls = config.listen_client_urls.iter().map(|url| (url, false));
     let mut ports = Vec::<ClientPort<'_>>::new();
@@ -238,12 +240,12 @@ fn client_ports(config: &Config) -> Result<Vec<ClientPort<'_>>, Error> {
     Ok(ports)
 }
 
-/// What speaks TLS at a URL, if that says so.
+/// Returns the acceptor if `url` has a TLS scheme.
 fn tls_for(url: &Url, acceptor: &Option<Arc<Acceptor>>) -> Option<Arc<Acceptor>> {
     acceptor.clone().filter(|_| url.is_tls())
 }
 
-/// Where to listen, or why that cannot be found out.
+/// Adds `url` to an address resolution error.
 fn with_url_context(url: &Url, address: Result<Address, String>) -> Result<Address, Error> {
     address.map_err(|reason| Error::Listen { url: url.to_string(), reason })
 }
@@ -253,7 +255,8 @@ mod tests {
     use super::*;
     use crate::config::TlsConfig;
 
-    /// The directory was made with the wrong address in it, also in a certificate, and what the next start said of that had no effect.
+    /// Otherwise the wrong address would be stored in the directory and the certificate, and
+    /// correcting the flags would have no effect.
     #[tokio::test]
     async fn first_start_with_busy_port_creates_no_files() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! What a member's memory is used for.
+//! Breaks down a member's memory use by component, for the metrics. Registered once at startup.
 
 use std::sync::{Arc, Weak};
 
@@ -9,12 +9,12 @@ use crate::raft::Node;
 use crate::state::MemoryUsage;
 use crate::watch::Hub;
 
-/// What a connection takes that has had a call and rests, and a watch of a key that nobody else watches, among others on its stream; measured
-/// with 5,000 and 20,000 of them.
+/// Estimated memory of an idle connection that has served a call, and of the only watcher of a key
+/// on a shared stream. Measured with 5,000 connections and 20,000 watchers.
 const CONNECTION_BYTES: u64 = 19 << 10;
 const WATCHER_BYTES: u64 = 470;
 
-/// Lets the metrics say what takes how much.
+/// Registers the callback that reports the memory of each component.
 pub fn register(
     metrics: &Metrics,
     node: &Arc<Node>,

@@ -1,5 +1,8 @@
-//! A member: opens storage, recovers the state, starts Raft, the lessor and the services, owns every task, and closes
-//! in reverse. `main` runs one; tests and programs that embed kelson start as many as they like, which never meet.
+//! The lifecycle of a member, like etcd's `embed` package.
+//!
+//! [`Server`] opens the storage, recovers the state, and starts Raft, the lessor and the services.
+//! It owns every task and shuts down in reverse order. The binary runs one member. Tests and
+//! embedding programs can run any number of independent members.
 
 mod lifecycle_log;
 mod listeners;
@@ -55,27 +58,27 @@ use crate::watch::{self, Hub};
 use listeners::Listeners;
 pub(crate) use pause::PauseGuard;
 
-/// How long a leader that stops looks for somebody to lead after it. It goes on taking part while calls are under way, and in the end the
-/// others elect somebody by themselves.
+/// Time allowed for leadership transfer at shutdown. After that the member stays in Raft while
+/// calls drain, and the peers elect a new leader themselves.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
-/// How long calls that are under way at a shutdown may take before they are refused.
+/// Time allowed for in-flight calls to finish at shutdown before they are rejected.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long connections may take then to end with the refusals, before they are cut.
+/// Time allowed for connections to deliver those rejections before they are closed.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long whoever ends a member waits for those who still write its files.
+/// Time that dropping a member waits for its background writers.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Parts of a member that only tests and drills change.
+/// Dependencies of a member that only tests and restore drills replace.
 pub(crate) struct Overrides {
-    /// Which ways to the other members are cut.
+    /// Simulated network partitions between members.
     pub links: Option<Links>,
-    /// By which the member's leases run.
+    /// The clock that drives lease expiry.
     pub clock: Clock,
-    /// What a member in memory has for a disk, and finds again when it is started on it once more.
+    /// The disk of an in-memory member, kept across restarts.
     pub disk: Option<MemoryDisk>,
-    /// The ids of a member in memory that was there before: its own and its cluster's.
+    /// The member ID and cluster ID of a restarted in-memory member.
     pub ids: Option<(u64, u64)>,
-    /// What a new member in memory holds from its beginning.
+    /// The initial state of a new in-memory member.
     pub store: Option<Store>,
 }
 
@@ -85,7 +88,7 @@ impl Default for Overrides {
     }
 }
 
-/// Peers behind `https://` are met with TLS.
+/// Dials peers, with TLS for `https://` URLs.
 struct PeerDial {
     tls: Arc<tls::Dialer>,
     /// See [`Config::peer_source`].
@@ -110,33 +113,33 @@ impl Dial for PeerDial {
     }
 }
 
-/// Why a member could not start.
+/// An error that prevents a member from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A thread, socket or runtime could not be had.
+    /// A thread, socket or runtime could not be created.
     #[error("{0}")]
     Io(#[from] io::Error),
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] crate::storage::data_dir::Error),
-    /// The log cannot be used.
+    /// The WAL cannot be used.
     #[error(transparent)]
     Log(#[from] crate::storage::wal::Error),
     /// The checkpoint cannot be used.
     #[error("checkpoint: {0}")]
     Checkpoint(#[from] crate::storage::backend::Error),
-    /// What is on disk does not fit together.
+    /// The stored data is inconsistent.
     #[error("{0}")]
     Recovery(String),
-    /// Neither checkpoint nor snapshot holds the state that the log goes on from.
+    /// Neither the checkpoint nor a snapshot reaches the start of the WAL.
     #[error("{reason}")]
     StateLost {
-        /// The last entry of that state.
+        /// The index up to which the state is needed.
         index: u64,
-        /// What is wrong with them, and what to do.
+        /// The cause and the next step.
         reason: String,
     },
-    /// The data of an etcd member cannot be taken over.
+    /// The data of an etcd member cannot be imported.
     #[error(
         "cannot import the etcd data in {}, which is unchanged: {reason}. Start etcd on it again and stop it with \
          SIGTERM, or take a snapshot of the cluster (`etcdctl snapshot save FILE`) and run `kelson snapshot \
@@ -146,28 +149,28 @@ pub enum Error {
     Migration {
         /// The data directory.
         dir: std::path::PathBuf,
-        /// What is wrong.
+        /// The cause.
         reason: String,
     },
-    /// There is no such place for backups.
+    /// The backup location is invalid.
     #[error("--backup-url {0}")]
     Backup(String),
-    /// The members of a new cluster could not be found.
+    /// Discovery of a new cluster's members failed.
     #[error("{0}")]
     Discovery(String),
-    /// There is no data, and the `--initial-*` flags make no cluster.
+    /// The member has no data, and the `--initial-*` flags do not describe a valid cluster.
     #[error("{0}")]
     Initial(String),
-    /// The cluster has removed this member, for good.
+    /// The member was permanently removed from the cluster.
     #[error("{0}")]
     Removed(String),
-    /// Raft did not come up.
+    /// Raft failed to start.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
-    /// The member's data is not that of the others, or could not be compared.
+    /// The member's data differs from its peers' data, or could not be compared.
     #[error("corruption check: {0}")]
     Corrupt(#[from] corrupt::Error),
-    /// Users' tokens cannot be signed or verified.
+    /// Auth tokens cannot be signed or verified.
     #[error(transparent)]
     Tokens(#[from] jwt::Error),
     /// A certificate, key or CA cannot be used.
@@ -176,15 +179,16 @@ pub enum Error {
     /// A listen address cannot be resolved.
     #[error("listen on {url}: {reason}")]
     Listen {
-        /// As it was given.
+        /// The configured URL.
         url: String,
-        /// Why not.
+        /// The cause.
         reason: String,
     },
 }
 
 impl Error {
-    /// Whether it is about data that this member had and has no more. What is only not there, or cannot be reached, may come back.
+    /// Returns true if the member has permanently lost data. Files that are only missing or
+    /// unreachable do not count, because they may come back.
     pub(crate) fn is_corruption(&self) -> bool {
         use crate::storage::encryption;
         use crate::storage::{data_dir, wal};
@@ -205,14 +209,14 @@ impl Error {
 pub struct Server {
     config: Arc<Config>,
     endpoints: Vec<String>,
-    /// Where clients are served, and what.
+    /// The scope and address of each client listener.
     serving: Vec<(lifecycle_log::TrafficKind, String)>,
     node: Arc<Node>,
     hub: Arc<Hub>,
     client_listeners: Listeners,
     peer_listeners: Listeners,
     services: Arc<Services>,
-    // Dropped in this order: first what serves, then what it serves from.
+    // Drop order matters: the serving threads stop before Raft and the storage.
     io_threads: Arc<IoThreads>,
     peer_io_threads: Option<Arc<IoThreads>>,
     pub(crate) conn_limits: ConnLimits,
@@ -220,13 +224,14 @@ pub struct Server {
     files: StorageGuard,
 }
 
-/// The member's files, and the lock on their directory, which goes when nobody changes them any more.
+/// Owns the member's files. On drop, releases the directory lock once all writers have stopped.
 struct StorageGuard {
     writers: BackgroundWriters,
     data_dir: Option<DataDir>,
 }
 
-/// What works on the files apart from the member's runtimes, or on helper threads, which outlive these.
+/// Components that write files from their own threads or the blocking pool, and so outlive the
+/// member's runtimes.
 #[derive(Clone)]
 struct BackgroundWriters {
     checkpoint: Checkpoint,
@@ -247,11 +252,13 @@ impl Drop for StorageGuard {
         self.writers.snapshots.stop();
         let (writers, (dir_sender, dir_receiver)) = (self.writers.clone(), sync_channel::<Option<DataDir>>(1));
         let (done, done_receiver) = sync_channel::<()>(1);
-        // On a thread of its own, which keeps the lock for as long as it takes, whoever waits.
+        // A separate thread holds the lock until the writers stop, even if the wait below times
+        // out.
         let stop_writers = move || {
             let data_dir = dir_receiver.recv();
             writers.stop();
-            // In this order: whoever waits finds no file any more, also of a member in memory, and the lock let go.
+            // Drop `done` last, so that the waiter finds the files released (also for an in-memory
+            // member) and the directory unlocked.
             drop((writers, data_dir, done));
         };
         if let Err(error) = std::thread::Builder::new().name("end".to_owned()).spawn(stop_writers) {
@@ -266,21 +273,21 @@ impl Drop for StorageGuard {
 }
 
 impl Server {
-    /// Starts a member and returns once it answers on its client ports.
+    /// Starts a member and returns once it is serving clients.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
+    /// See [`Error`]. Nothing is left running after a failure.
     pub async fn start(config: Config) -> Result<Self, Error> {
         Self::start_with(config, Overrides::default()).await
     }
 
-    /// Starts a new cluster of one member in memory, which holds what a restore takes from the snapshot `file` of `disk`.
+    /// Starts an in-memory, single-member cluster from the snapshot `file` on `disk`.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
+    /// See [`Server::start`].
     ///
     /// # Panics
-    /// If `config` names a data directory.
+    /// Panics if `config` has a data directory.
     #[doc(hidden)]
     pub async fn start_on_snapshot(config: Config, disk: Arc<dyn Disk>, file: &Path) -> Result<Self, Error> {
         assert!(config.data_dir.is_none(), "starting from a snapshot requires an in-memory member");
@@ -295,12 +302,12 @@ impl Server {
         Self::start_with(config, Overrides { store: Some(store), ..Overrides::default() }).await
     }
 
-    /// As [`Server::start`], with parts that only tests change.
+    /// Like [`Server::start`], with dependencies replaced for tests.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
-    // Behind a pointer: a future's code is compiled wherever it is awaited, and with this one's the whole member's, once
-    // more in each program and test.
+    /// See [`Server::start`].
+    // Boxed, because an unboxed future is compiled wherever it is awaited. That would compile the
+    // whole server again in every binary and test.
     pub(crate) fn start_with(
         config: Config,
         overrides: Overrides,
@@ -308,8 +315,8 @@ impl Server {
         Self::start_with_repair(config, overrides, true)
     }
 
-    /// `may_restart`: a rollback that is detected during this start is repaired by one more start,
-    /// if `--resync-from-peers` is set.
+    /// If `may_restart` and `--resync-from-peers` are set, a rollback detected during this start is
+    /// repaired by restarting once.
     fn start_with_repair(
         config: Config,
         overrides: Overrides,
@@ -321,7 +328,8 @@ impl Server {
     async fn open(config: Config, overrides: Overrides, may_restart: bool) -> Result<Self, Error> {
         let clock = overrides.clock.clone();
         let mut config = config;
-        // Before anything is made for it: a first start that cannot be leaves no directory, and no certificates in it.
+        // Validate before creating anything, so that a failed first start leaves no directory or
+        // certificates.
         let needs_import = match etcd_import::needs_import(&config) {
             Err(error) if config.resync_from_peers && error.is_corruption() => false,
             is_due => is_due?,
@@ -329,7 +337,7 @@ impl Server {
         if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
             listeners::check_available(&config)?;
         }
-        // What is wrong there is wrong at once, and reading the data may take long.
+        // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, &clock)?;
         if needs_import {
             let migrated = tokio::task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
@@ -360,7 +368,7 @@ impl Server {
             source: config.peer_source(),
             election_timeout: Duration::from_millis(config.election_timeout_ms),
         });
-        // Before anything is created: a member that its cluster turns away leaves no directory.
+        // Query the peers before creating anything, so that a rejected member leaves no directory.
         let first = match config.data_dir.is_some() && !is_initialized {
             true => Some(identity::first_identity(&config, &dial).await?),
             false => None,
@@ -468,7 +476,8 @@ impl Server {
                 return Self::start_with_repair(Config::clone(&config), overrides, false).await;
             }
             if matches!(error, Error::Corrupt(_)) {
-                // It may lead by now, which is for others to do, and whoever starts it again finds its files closed.
+                // The member may be the leader by now. Transfer leadership and close the files for
+                // the next start.
                 server.shutdown().await;
             } else {
                 server.teardown().await;
@@ -478,7 +487,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Opens the ports: first for the other members, and for clients when this one has everything.
+    /// Opens the peer ports, waits for the member to catch up, then opens the client ports.
     async fn start_serving(
         &mut self,
         transports: &Transports,
@@ -493,12 +502,14 @@ impl Server {
         let ready = async {
             self.node.ready().await?;
             if !identity.restore_guard.is_disarmed() {
-                // Most members may have been restored without the rest: whoever can be reached has a say first.
+                // A majority may have been restored without the other members, so contact every
+                // reachable peer first.
                 let peers = self.node.peers().all();
                 let requests = peers.iter().map(|peer| peer.members(false, peer.response_timeout * 2));
                 futures_util::future::join_all(requests).await;
             }
-            // Who is remembered by another member, and does not know it, ends below.
+            // If a peer remembers state that this member has lost, the node fails and the `select!`
+            // below returns.
             if identity.restore_guard.disarm() { Ok::<_, raft::Error>(()) } else { std::future::pending().await }
         };
         tokio::select! {
@@ -536,10 +547,10 @@ impl Server {
         Ok(())
     }
 
-    /// Tells the cluster this member's name and client URLs, if it does not know them yet.
+    /// Publishes this member's name and client URLs to the cluster, if they have changed.
     async fn publish(&self, config: &Config) -> Result<(), Error> {
         let has_ephemeral_port = |urls: &[Url]| urls.iter().any(|url| url.port() == Some(0));
-        // What was given is told as it is, unless it names no port either.
+        // Configured URLs are published unchanged, unless they also use port 0.
         let is_configured = config.advertise_client_urls != Config::default().advertise_client_urls;
         let uses_ephemeral_ports = has_ephemeral_port(&config.advertise_client_urls)
             || !is_configured && has_ephemeral_port(&config.listen_client_urls);
@@ -559,7 +570,7 @@ impl Server {
         if is_published {
             return Ok(());
         }
-        // Until it is done, as etcd: without a quorum this waits, and whoever waits for the member with it.
+        // Retry forever, as etcd does. Without a quorum, startup blocks here.
         loop {
             match self.node.propose(Command::Publish(member.clone())).await {
                 Ok(_) => return Ok(()),
@@ -569,51 +580,52 @@ impl Server {
         }
     }
 
-    /// A URL that a client on this machine can use.
+    /// Returns a URL that a client on this machine can use.
     pub fn client_endpoint(&self) -> String {
         self.endpoints.first().cloned().unwrap_or_default()
     }
 
-    /// All client URLs.
+    /// Returns all client URLs.
     pub fn client_endpoints(&self) -> &[String] {
         &self.endpoints
     }
 
-    /// A client of this member, if it serves in clear.
+    /// Returns a client for this member. The client does not support TLS.
     pub fn client(&self) -> Client {
         Client::connect(&self.client_endpoint()).expect("a member's own address is a URL")
     }
 
-    /// The member's Raft node.
+    /// Returns the member's Raft node.
     #[doc(hidden)]
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
-    /// Returns when the member has failed by itself, with the reason: a disk that refused, most of all. The process, or
-    /// whoever embeds it, must then let go of it; what it acknowledged is safe.
+    /// Waits until the member fails, typically on a disk error, and returns the reason. The caller
+    /// must then drop the server. Acknowledged writes are safe.
     pub async fn failed(&self) -> String {
         self.node.failed().await
     }
 
-    /// Whether [`Server::failed`] has come because the cluster has removed this member.
+    /// Returns true if [`Server::failed`] completed because the cluster removed this member.
     pub fn was_removed(&self) -> bool {
         self.node.was_removed()
     }
 
-    /// Stops gracefully: hands the leadership over, refuses new connections, ends watches, lets calls finish, brings the
-    /// checkpoint up to date.
+    /// Shuts down gracefully: transfers leadership, stops accepting connections, cancels watches,
+    /// drains in-flight calls and updates the checkpoint.
     pub async fn shutdown(self) {
         self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
         self.stop().await;
     }
 
-    /// How much longer than usual [`Server::shutdown`] may take: nothing up to two million keys, 20 s at most.
+    /// Returns the extra time that [`Server::shutdown`] may need for a large store: zero up to two
+    /// million keys, and at most 20 s.
     pub fn extra_shutdown_time(&self) -> Duration {
         crate::persist::checkpoint::extra_shutdown_time(self.node.store().sizes().keys)
     }
 
-    /// Gives the leadership, if this member has it, to another that takes it in time.
+    /// If this member is the leader, tries to transfer leadership within `timeout`.
     pub(crate) async fn transfer_leadership(&self, timeout: Duration) {
         let node = self.node.clone();
         if let Err(error) = self.raft.run(async move { node.resign_leadership(timeout).await }).await {
@@ -621,20 +633,20 @@ impl Server {
         }
     }
 
-    /// As [`Server::shutdown`], but there is nobody to lead after this member.
+    /// Like [`Server::shutdown`], without the leadership transfer.
     pub(crate) async fn stop(self) {
         self.stop_within(DRAIN_TIMEOUT).await;
     }
 
-    /// As [`Server::stop`], with so much time for calls that are under way.
+    /// Like [`Server::stop`], but gives in-flight calls `drain_timeout` to finish.
     pub(crate) async fn stop_within(self, drain_timeout: Duration) {
         let config = self.config.clone();
         lifecycle_log::log_closing(&config, false);
         self.client_listeners.close();
         self.services.stop();
         self.hub.close(tonic::Status::unavailable("etcdserver: server stopped"));
-        // The other members are still let in: what clients wait for is in entries that the leader sends, by streams that it may have yet
-        // to begin.
+        // Keep the peer listeners open. In-flight calls wait for entries from the leader, which may
+        // need to open new streams.
         let drained = async {
             self.client_listeners.join().await;
             self.io_threads.wait_idle().await;
@@ -645,7 +657,7 @@ impl Server {
         self.peer_listeners.close();
         let node = self.node.clone();
         let raft_stopped = self.raft.run(async move { node.shutdown().await });
-        // Whoever still waits is refused at the beginning of that.
+        // The node rejects the remaining calls as soon as its shutdown begins.
         let rejected = tokio::time::timeout(REJECT_TIMEOUT, self.io_threads.wait_idle());
         let (raft_stopped, rejected, ()) = tokio::join!(raft_stopped, rejected, self.peer_listeners.join());
         if let Err(error) = raft_stopped {
@@ -658,21 +670,24 @@ impl Server {
         lifecycle_log::log_closing(&config, true);
     }
 
-    /// Lets go of everything where it holds up nobody: threads are joined, and whoever still writes the files is waited for.
+    /// Drops the server on a blocking thread, because dropping joins threads and waits for file
+    /// writers.
     async fn teardown(self) {
         if tokio::task::spawn_blocking(move || drop(self)).await.is_err() {
             tracing::warn!("a thread panicked during shutdown");
         }
     }
 
-    /// Lets no thread that runs tasks of this member run any, until what this gives is dropped, or for `at_most`. For tests.
+    /// Blocks all runtime threads of this member until the guard is dropped or `timeout` passes.
+    /// For tests.
     pub(crate) async fn pause(&self, timeout: Duration) -> PauseGuard {
         let mut handles = self.io_threads.dedicated_handles();
         handles.push(self.raft.handle().clone());
         PauseGuard::start(&handles, timeout).await
     }
 
-    /// Ends at once, as a killed process does: nothing is flushed, drained or told. For tests.
+    /// Stops immediately, like a killed process: without flushing, draining or notifying peers. For
+    /// tests.
     pub fn kill(self) {
         drop(self);
     }
@@ -701,9 +716,10 @@ fn random_session_id() -> Result<u64, Error> {
     getrandom::u64().map_err(|error| Error::Io(io::Error::other(error.to_string())))
 }
 
-/// Threads that serve connections. On two cores one thread for connections, Raft and apply costs a third less CPU per
-/// put than a thread for each, for no command changes threads before the log's (figures in benches/HISTORY.md); where
-/// there are cores to spare, half of them serve.
+/// Returns the number of threads that serve connections: by default half the cores.
+///
+/// On two cores, sharing one thread between connections, Raft and apply uses a third less CPU per
+/// put than separate threads, because a command does not change threads until it reaches the WAL.
 fn io_thread_count(config: &Config) -> usize {
     match config.io_threads {
         0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),

@@ -1,5 +1,5 @@
-//! A member's threads held still, as a process that is stopped by a signal or swapped out for long stands still: its
-//! sockets stay open, its timers run on, and it does nothing. For tests.
+//! Freezes a member's threads for `testing::Cluster::pause`. Like a process that is stopped by
+//! SIGSTOP or swapped out, the member keeps its sockets open and does no work while time passes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// While this lives, the threads stand still.
+/// Keeps the threads blocked until it is dropped.
 pub struct PauseGuard(Arc<Gate>);
 
 #[derive(Default)]
 struct Gate {
-    // Guards whether the threads may go on; a lock, because whole threads wait for it.
+    // True once the threads may resume. A blocking lock is intended: it must stall whole threads.
     open: Mutex<bool>,
     opened: Condvar,
 }
@@ -24,7 +24,7 @@ impl Gate {
         while !*open {
             if self.opened.wait_for(&mut open, timeout).timed_out() && !*open {
                 tracing::error!("pause timed out; resuming the member");
-                // For all threads, and for whoever asks.
+                // Release the other threads too, and make `has_expired` return true.
                 *open = true;
                 self.opened.notify_all();
             }
@@ -33,8 +33,8 @@ impl Gate {
 }
 
 impl PauseGuard {
-    /// Stops the threads of these single-threaded runtimes; returns when each stands still. They go on after `at_most`, so that
-    /// a test that forgets them does not hold them for ever.
+    /// Blocks the threads of the given single-threaded runtimes, and returns once all are blocked.
+    /// They resume after `timeout`, so that a test cannot block them forever.
     pub async fn start(handles: &[Handle], timeout: Duration) -> Self {
         let gate = Arc::new(Gate::default());
         let pause = Self(gate.clone());
@@ -53,7 +53,7 @@ impl PauseGuard {
         pause
     }
 
-    /// Whether it has lasted too long, and the threads go on.
+    /// Returns true if the pause timed out and the threads have resumed.
     pub fn has_expired(&self) -> bool {
         *self.0.open.lock()
     }
