@@ -1,7 +1,7 @@
-//! Expiring: the task that proposes the revocation of every lease whose time is over.
+//! The expiry task, which proposes a revocation for each expired lease.
 //!
-//! There is no cap on leases per second: a round takes all that are due, a bounded number of them proposed at the same
-//! time, which the open batch joins into a few log entries.
+//! Revocations are not rate limited. Each round handles every lease that is due, with a bounded
+//! number of proposals in flight. The proposal batcher merges them into a few log entries.
 
 use std::convert::Infallible;
 use std::future::{Future, ready};
@@ -14,13 +14,15 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
 use crate::state::{self, ApplyResult, Command};
 
-/// Revocations proposed at the same time.
+/// Maximum number of revocation proposals in flight.
 const IN_FLIGHT_MAX: usize = 1024;
 
 impl Lessor {
-    /// Follows the leadership and revokes what expires, for ever; dropping the future ends it. Only the leader's clocks
-    /// run, and only what it proposes itself, having led ever since, ends a lease: whoever was asleep while another led
-    /// knows nothing of the renewals meanwhile.
+    /// Tracks leadership and revokes expired leases until the future is dropped.
+    ///
+    /// Timers run only on the leader, and a revocation takes effect only if this member proposes it
+    /// without having lost leadership in between. A member that was paused during another leader's
+    /// term has missed that term's renewals.
     pub async fn run(&self, node: &Node, grace: Duration) -> Infallible {
         let mut leadership = node.watch_leadership();
         let mut promoted_term = None;
@@ -38,15 +40,15 @@ impl Lessor {
                 }
             }
             if self.backfill_timers() {
-                // Raft and others of this thread have their turn.
+                // Let Raft and the other tasks on this thread run.
                 tokio::task::yield_now().await;
                 continue;
             }
             if let Ok(Ok(())) = tokio::time::timeout(self.clock.until_next(TICK), leadership.changed()).await {
                 continue;
             }
-            // A revocation can be under way for as long as there is no quorum. The clocks must stop as soon as this member
-            // does not lead any more: meanwhile another one may have given every lease its whole TTL again.
+            // Without a quorum, a revocation can stay in flight indefinitely. Stop as soon as
+            // leadership is lost, because a new leader may have reset every lease to its full TTL.
             tokio::select! {
                 revoked = self.revoke_expired(|command| node.propose_as_leader(command)) => {
                     node.meter().metrics.lease.expired.inc_by(revoked);
@@ -56,7 +58,7 @@ impl Lessor {
         }
     }
 
-    /// One round: everything that has expired by now. How many leases it ended.
+    /// Revokes every lease that has expired by now. Returns the number revoked.
     pub(super) async fn revoke_expired<P, F>(&self, propose: P) -> u64
     where
         P: Fn(Command) -> F,
@@ -77,14 +79,15 @@ impl Lessor {
                 tracing::warn!(found, unsettled = failures.len(), error, "failed to revoke expired leases; retrying");
                 break;
             }
-            // Where none had expired, nothing above waited; others of this thread must have their turn.
+            // If the batch had no expired lease, nothing above has yielded to other tasks.
             tokio::task::yield_now().await;
         }
         revoked
     }
 }
 
-/// Why a revocation has to be proposed again; `None` when the lease is gone, whoever revoked it.
+/// Returns the error for which a revocation must be retried, or `None` if the lease is gone, even
+/// if another request revoked it.
 fn retry_reason(result: Result<ApplyResult, raft::Error>) -> Option<String> {
     match result.map(|applied| applied.response) {
         Ok(Ok(_) | Err(state::Error::LeaseNotFound)) => None,

@@ -1,10 +1,13 @@
-//! The leader's clocks of leases: when each lease ends, how long it has left, and who has expired.
+//! The lessor tracks lease deadlines on the leader and revokes expired leases, like etcd's `lease`
+//! package.
 //!
-//! The state knows which leases exist and what they were granted; only the leader's lessor knows how long they still
-//! last, in its memory alone. A new leader gives every lease its whole TTL again, so that a lease may live longer than
-//! granted and never shorter. Expiring is a proposal like any other: a lease is gone when its revocation is applied.
+//! The replicated state records which leases exist and their granted TTLs. Deadlines live only in
+//! the leader's memory. A new leader resets every lease to its full TTL, so a lease may outlive its
+//! TTL but never expires early. Expiry is an ordinary proposal: a lease exists until its revocation
+//! is applied.
 //!
-//! `rpc::lease` renews and asks; the apply thread reports grants and revocations; `server` runs [`Lessor::run`].
+//! `api::grpc::lease` renews and queries leases, the apply thread reports grants and revocations,
+//! and `embed` runs [`Lessor::run`].
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,24 +25,24 @@ mod wheel;
 
 use wheel::{Position, Wheel};
 
-/// How fine the wheel is, and how often it is looked at.
+/// Resolution and polling interval of the timing wheel.
 const TICK: Duration = Duration::from_millis(250);
-/// After this a revocation whose outcome is unknown is proposed again.
+/// Delay before a revocation with an unknown outcome is proposed again.
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// Leases looked at while the lock is held once.
+/// Maximum number of leases processed per lock acquisition.
 const LEASES_PER_LOCK: usize = 1024;
 
-/// This member does not lead, so that it does not know how long leases last.
+/// This member is not the leader, so it has no lease deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this member is not the leader and does not track lease deadlines")]
 pub struct NotLeader;
 
-/// The clocks of all leases.
+/// Tracks the deadline of every lease while this member is the leader.
 pub struct Lessor {
     clock: Clock,
     ttl_seconds_min: i64,
-    /// Guards the clocks against renewals on the io threads, changes from the apply thread and the expiry task. A
-    /// mutex, because nearly every access writes; each holds it for a few look-ups.
+    /// Shared by renewals on the I/O threads, the apply thread and the expiry task. A mutex
+    /// suffices because nearly every access writes and takes only a few lookups.
     timers: Mutex<Timers>,
 }
 
@@ -48,26 +51,31 @@ struct Timers {
     is_leader: bool,
     leases: HashMap<i64, LeaseTimer>,
     wheel: Wheel,
-    /// Leases whose clocks are still to be started, since this member has begun to lead.
+    /// Set after a promotion until every lease has a timer.
     backfill: Option<Backfill>,
 }
 
-/// Reads leases of the state as (id, TTL in seconds): those from an id on, in order, and so many at most.
+/// Given `(first_id, limit)`, reads up to `limit` leases from the store in ID order, as
+/// `(ID, TTL in seconds)`.
 pub type LeaseReader = Box<dyn Fn(i64, usize) -> Vec<(i64, i64)> + Send + Sync>;
 
 struct Backfill {
     read_leases: LeaseReader,
-    /// The first id whose turn has not come.
+    /// The first lease ID that has not been scanned yet.
     next_id: i64,
-    /// From when on they run, or from when they are started, if that is later: none is ever early.
+    /// TTLs count from this time, or from the creation of the timer if that is later, so no lease
+    /// expires early.
     start_time: Duration,
 }
 
-/// One lease's clock. Invariant: its place in the wheel is at or before the first tick at or after `deadline`, or, for
-/// one that was found expired, at its retry.
+/// The timer of one lease.
+///
+/// Invariant: the wheel entry is due no later than the first tick at or after the deadline. Once
+/// the lease is found expired, the entry is due at the retry time.
 struct LeaseTimer {
     ttl_seconds: u64,
-    /// On the lessor's clock; never goes back. Half as long as a `Duration`, and enough for twice [`TTL_SECONDS_MAX`].
+    /// Deadline on the lessor's clock. Never decreases. A `u64` is half the size of a `Duration`
+    /// and holds twice [`TTL_SECONDS_MAX`].
     deadline_nanos: u64,
     position: Position,
 }
@@ -78,8 +86,8 @@ impl LeaseTimer {
     }
 }
 
-/// The shortest TTL that is granted, in seconds: one and a half elections, rounded up, as in etcd. Shorter ones are
-/// lengthened to it, so that a lease outlives a change of leader.
+/// Returns the minimum TTL in seconds: 1.5 election timeouts, rounded up, as in etcd. Shorter TTLs
+/// are raised to this value so that a lease survives a leader change.
 pub fn ttl_seconds_min(config: &Config) -> i64 {
     let heartbeat_ms = config.heartbeat_interval_ms.max(1);
     let election_ticks = config.election_timeout_ms / heartbeat_ms;
@@ -88,7 +96,7 @@ pub fn ttl_seconds_min(config: &Config) -> i64 {
 }
 
 impl Lessor {
-    /// A lessor that does not lead yet.
+    /// Creates a lessor in the follower state.
     pub fn new(clock: Clock, ttl_seconds_min: i64) -> Self {
         Self { clock, ttl_seconds_min, timers: Mutex::default() }
     }
@@ -100,25 +108,30 @@ impl Lessor {
         self.clock.now()
     }
 
-    /// The TTL that a grant of `ttl` seconds really gets.
+    /// Returns the TTL that is granted for a request of `ttl` seconds.
     pub fn effective_ttl(&self, ttl: i64) -> i64 {
         ttl.max(self.ttl_seconds_min)
     }
 
-    /// Begins to lead: every lease has its whole TTL again, and `grace` (an election) on top. There may be millions, about `count`,
-    /// so that [`Lessor::start_some`] has to be called until all clocks run. Who asks for a lease before its turn finds it all the
-    /// same.
+    /// Switches to the leader state. Every lease gets its full TTL plus `grace` (one election
+    /// timeout).
+    ///
+    /// `count` is the approximate number of leases. There can be millions, so timers start
+    /// incrementally: call [`Lessor::backfill_timers`] until it returns false. A lease that is
+    /// accessed earlier gets its timer on demand.
     pub fn promote(&self, grace: Duration, count: usize, read_leases: LeaseReader) {
         let backfill = Some(Backfill { read_leases, next_id: i64::MIN, start_time: self.now().saturating_add(grace) });
-        // With room for all: a table that grows moves everything that is in it.
+        // Preallocate, because growing the table would rehash every entry.
         let timers = Timers { is_leader: true, leases: HashMap::with_capacity(count), backfill, ..Timers::default() };
         self.replace_timers(timers);
     }
 
-    /// Starts some more clocks; whether there may be others left.
+    /// Starts the next batch of timers after a promotion. Returns true if more may remain.
     ///
-    /// The state is read while changes are held back. What it has already, and is not told here yet, follows at once and counts; what
-    /// was told before, it has: so no lease falls between, and none comes back that was revoked.
+    /// The store is read under the lock, which blocks [`Lessor::on_change`]. A change that is
+    /// applied but not yet reported arrives right afterwards and takes precedence. A change
+    /// reported earlier is already in the store. So no lease is missed and no revoked lease comes
+    /// back.
     pub fn backfill_timers(&self) -> bool {
         let now = self.now();
         let mut timers = self.timers.lock();
@@ -135,18 +148,19 @@ impl Lessor {
         timers.backfill.is_some()
     }
 
-    /// Stops the clocks: another member leads, or none.
+    /// Drops all timers because this member is no longer the leader.
     pub fn demote(&self) {
         self.replace_timers(Timers::default());
     }
 
     fn replace_timers(&self, timers: Timers) {
         let previous = std::mem::replace(&mut *self.timers.lock(), timers);
-        // Freeing millions takes long.
+        // Freeing millions of timers is slow.
         drop_later(previous);
     }
 
-    /// Follows the state; to be called for every applied change, in order, before the change is answered.
+    /// Mirrors a lease change in the store. Must be called for every applied change, in order,
+    /// before the client gets its response.
     pub fn on_change(&self, change: LeaseChange) {
         let now = self.now();
         let mut timers = self.timers.lock();
@@ -157,18 +171,18 @@ impl Lessor {
             LeaseChange::Granted { id, ttl } if timers.is_leader => timers.start(id, clamp_ttl(ttl), now),
             LeaseChange::Granted { .. } => {}
             LeaseChange::Revoked { id } => timers.stop(id),
-            // Only a member that follows is given another state, but it may have led until a moment ago, or lead again
-            // a moment later, without a word from whoever promotes: no clock of the old state stays, and whoever counts
-            // as leading has all those of the new one.
+            // Only a follower installs a snapshot, but promotion and demotion are asynchronous, so
+            // the lessor may be in the leader state here. Drop the old timers and, in that case,
+            // start one for every lease in the snapshot.
             LeaseChange::Replaced { leases } => timers.restart(leases, now),
         }
     }
 
-    /// Gives a lease its whole TTL again and returns it, in seconds; `None` when there is no such lease, or it has
-    /// expired and only waits for its revocation.
+    /// Resets a lease to its full TTL and returns that TTL in seconds. Returns `None` if the lease
+    /// does not exist, or has expired and awaits revocation.
     ///
     /// # Errors
-    /// [`NotLeading`].
+    /// Returns [`NotLeader`] if this member is not the leader.
     pub fn renew(&self, id: i64) -> Result<Option<i64>, NotLeader> {
         let now = self.now();
         let mut timers = self.timers.lock();
@@ -176,17 +190,17 @@ impl Lessor {
             return Err(NotLeader);
         }
         let Some(lease) = timers.get_or_start(id, now).filter(|lease| lease.deadline() > now) else { return Ok(None) };
-        // The wheel is not touched: the lease is filed anew when its old place comes up.
+        // Leave the wheel alone. The lease is rescheduled when its old entry comes due.
         if !planted(Mutant::RenewForgotten) {
             lease.deadline_nanos = lease.deadline_nanos.max(nanos_after(now, lease.ttl_seconds));
         }
         Ok(Some(lease.ttl_seconds as i64))
     }
 
-    /// How long a lease has left: zero for one that has expired, `None` when there is no such lease.
+    /// Returns the remaining TTL: zero if the lease has expired, `None` if it does not exist.
     ///
     /// # Errors
-    /// [`NotLeading`].
+    /// Returns [`NotLeader`] if this member is not the leader.
     pub fn remaining(&self, id: i64) -> Result<Option<Duration>, NotLeader> {
         let now = self.now();
         let mut timers = self.timers.lock();
@@ -196,11 +210,11 @@ impl Lessor {
         Ok(timers.get_or_start(id, now).map(|lease| lease.deadline().saturating_sub(now)))
     }
 
-    /// Sorts lease ids by expiry, the first to end first; those without a clock go last. All of them, by id, when this
-    /// member does not lead.
+    /// Sorts lease IDs by deadline, earliest first. Leases without a timer come last. On a
+    /// follower, the order is by ID.
     pub fn sort_by_expiry(&self, ids: &mut [i64]) {
         let (mut deadlines, now) = (Vec::with_capacity(ids.len()), self.now());
-        // The clocks are Raft's, too: nobody keeps them for as long as a million leases take.
+        // The Raft thread also takes this lock, so release it between chunks.
         for ids in ids.chunks(LEASES_PER_LOCK) {
             let mut timers = self.timers.lock();
             let mut deadline = |id| timers.get_or_start(id, now).map_or(Duration::MAX, |lease| lease.deadline());
@@ -210,8 +224,9 @@ impl Lessor {
         ids.iter_mut().zip(deadlines).for_each(|(slot, (_, id))| *slot = id);
     }
 
-    /// Leases that have expired, not more than are looked at under one lock; `None` when none is left to look at now.
-    /// Each comes up again after [`RETRY`] unless its revocation was applied.
+    /// Processes up to [`LEASES_PER_LOCK`] due wheel entries and returns the expired leases among
+    /// them, or `None` if no entry is due. A lease is returned again after
+    /// [`REVOKE_RETRY_INTERVAL`] unless its revocation has been applied.
     fn poll_expired(&self) -> Option<Vec<i64>> {
         let now = self.now();
         let mut timers = self.timers.lock();
@@ -235,7 +250,7 @@ impl Lessor {
 }
 
 impl Timers {
-    /// A lease's clock, which is started if its turn has not come yet.
+    /// Returns a lease's timer, starting it if the backfill has not reached the lease yet.
     fn get_or_start(&mut self, id: i64, now: Duration) -> Option<&mut LeaseTimer> {
         if let Some(backfill) =
             self.backfill.as_ref().filter(|backfill| id >= backfill.next_id && !self.leases.contains_key(&id))
@@ -248,7 +263,7 @@ impl Timers {
         self.leases.get_mut(&id)
     }
 
-    /// Forgets every clock and, when leading, starts these anew.
+    /// Drops all timers. On the leader, starts new timers for `leases`.
     fn restart(&mut self, leases: Vec<(i64, i64)>, start_time: Duration) {
         let empty = Self { is_leader: self.is_leader, ..Self::default() };
         drop_later(std::mem::replace(self, empty));
@@ -274,23 +289,24 @@ impl Timers {
     }
 }
 
-/// A TTL; the state may hold one that was granted elsewhere, so that it is not trusted to be positive.
+/// Clamps a TTL to the valid range. The store may hold leases that were granted elsewhere, so the
+/// TTL may even be negative.
 fn clamp_ttl(ttl: i64) -> u64 {
     let limit = if planted(Mutant::TtlUnbounded) { i64::MAX } else { TTL_SECONDS_MAX };
     ttl.clamp(0, limit) as u64
 }
 
-/// So many seconds after a time.
+/// Returns `time` plus `seconds` in nanoseconds, saturating on overflow.
 fn nanos_after(time: Duration, seconds: u64) -> u64 {
     u64::try_from(time.saturating_add(Duration::from_secs(seconds)).as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The first tick at or after a time: what is filed there is never looked at too early.
+/// Returns the first tick at or after `time`. Rounding up ensures that a timer never fires early.
 fn tick_after(time: Duration) -> u64 {
     time.as_nanos().div_ceil(TICK.as_nanos()) as u64
 }
 
-/// The last tick at or before a time.
+/// Returns the last tick at or before `time`.
 fn tick_before(time: Duration) -> u64 {
     (time.as_nanos() / TICK.as_nanos()) as u64
 }

@@ -1,4 +1,4 @@
-//! The clocks of leases, with a clock that the tests turn.
+//! Tests lease timers by advancing the clock manually.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +9,9 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft;
 use crate::state::{ApplyResult, Command, Response};
 
-// The tests turn the clock by hundreds of seconds: what the machine's own time adds to that does not matter.
+// The tests advance the clock by hundreds of seconds, so elapsed real time is negligible.
 
-/// Leases as a state has them.
+/// A stand-in for the store that maps lease IDs to TTLs.
 type State = Arc<Mutex<BTreeMap<i64, i64>>>;
 
 fn lease_reader(state: &State) -> LeaseReader {
@@ -19,14 +19,14 @@ fn lease_reader(state: &State) -> LeaseReader {
     Box::new(move |id, max| state.lock().range(id..).take(max).map(|(&id, &ttl)| (id, ttl)).collect())
 }
 
-/// Begins to lead these, and starts all of their clocks.
+/// Promotes `lessor` and starts the timers of all `leases`.
 fn promote(lessor: &Lessor, grace: Duration, leases: &[(i64, i64)]) {
     let state = State::new(Mutex::new(leases.iter().copied().collect()));
     lessor.promote(grace, leases.len(), lease_reader(&state));
     while lessor.backfill_timers() {}
 }
 
-/// A lessor that leads `leases`, and its clock.
+/// Returns a promoted lessor that tracks `leases`, and its clock.
 fn promoted_lessor(leases: &[(i64, i64)]) -> (Lessor, Clock) {
     let clock = Clock::system();
     let lessor = Lessor::new(clock.clone(), 2);
@@ -42,12 +42,12 @@ fn grant(lessor: &Lessor, id: i64, ttl: i64) {
     lessor.on_change(LeaseChange::Granted { id, ttl });
 }
 
-/// Everything that has expired by now, without revoking it.
+/// Returns the leases that have expired by now, without revoking them.
 fn expired(lessor: &Lessor) -> BTreeSet<i64> {
     std::iter::from_fn(|| lessor.poll_expired()).flatten().collect()
 }
 
-/// A round in which every proposal is applied; what was revoked.
+/// Runs an expiry round in which every proposal succeeds. Returns the revoked IDs.
 async fn run_expiry(lessor: &Lessor) -> BTreeSet<i64> {
     let ids = RefCell::new(BTreeSet::new());
     let apply = |command| {
@@ -121,7 +121,7 @@ fn promotion_grants_full_ttl_plus_grace() {
     assert_eq!(expired(&lessor), BTreeSet::from([1]));
 }
 
-/// They were all started at once, for which a leader of millions of leases kept everybody waiting.
+/// Starting millions of timers at once would stall a new leader.
 #[test]
 fn backfill_misses_no_lease_and_expires_none_early() {
     let (lessor, clock) = promoted_lessor(&[]);
@@ -136,7 +136,7 @@ fn backfill_misses_no_lease_and_expires_none_early() {
         "IDs that the backfill has not reached"
     );
     assert!(lessor.remaining(count - 1).unwrap().unwrap() > Duration::from_secs(900));
-    // The state comes first, and the lessor hears of it a moment later; with a slice in between, or without.
+    // The store changes before the lessor is notified, so a backfill batch can run in between.
     let revoke = |id| {
         state.lock().remove(&id);
         assert!(lessor.backfill_timers());
@@ -190,7 +190,8 @@ fn out_of_range_ttls_are_clamped() {
     assert_eq!(lessor.renew(2), Ok(Some(9_000_000_000)));
 }
 
-/// Its tick ran over and lay in the past, where it was filed again and again: every leader spun for ever.
+/// An overflowed tick would lie in the past, and the leader would reschedule the lease in an
+/// endless loop.
 #[test]
 fn huge_ttl_does_not_overflow_the_wheel() {
     let (lessor, clock) = promoted_lessor(&[]);
@@ -231,7 +232,8 @@ async fn revocation_with_unknown_outcome_is_retried() {
 }
 
 proptest::proptest! {
-    /// Any order of grants, renewals, revocations and time: nothing expires early, everything expires.
+    /// Under any sequence of grants, renewals, revocations and clock advances, every lease expires,
+    /// and none expires early.
     #[test]
     fn every_lease_expires_and_none_early(
         steps in proptest::collection::vec((0..5_u8, 1..8_i64, 1..20_i64), 1..200),

@@ -1,18 +1,19 @@
-//! A timing wheel: ids filed under the tick at which they are to be looked at. It knows no lease and no clock.
+//! The lessor's timing wheel, which buckets IDs by the tick at which they are due. The wheel is
+//! independent of leases and clocks.
 //!
-//! Slots are kept in an ordered map instead of a ring, so that a lease of a year needs no second hand; there are as
-//! many as ticks in use, and filing and removing cost a look-up among those.
+//! Slots live in an ordered map instead of a ring, so a year-long lease needs no hierarchy of
+//! wheels. Only occupied ticks have a slot, and an insert or removal costs one map lookup.
 
 use std::collections::BTreeMap;
 
-/// Where an id is filed: the tick, and the place within its slot.
+/// The location of an ID in the wheel: its tick and its index within that tick's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     tick: u64,
     index: usize,
 }
 
-/// Ids by tick.
+/// IDs bucketed by due tick.
 #[derive(Default)]
 pub(super) struct Wheel {
     /// Invariant: no slot is empty.
@@ -20,14 +21,14 @@ pub(super) struct Wheel {
 }
 
 impl Wheel {
-    /// Files an id, which must not be filed already.
+    /// Schedules `id` at `tick`. The ID must not already be in the wheel.
     pub fn insert(&mut self, id: i64, tick: u64) -> Position {
         let slot = self.slots.entry(tick).or_default();
         slot.push(id);
         Position { tick, index: slot.len() - 1 }
     }
 
-    /// Takes out the id at a place. Returns the id that stands there now, if another one was moved to fill the gap.
+    /// Removes the ID at `position`. Returns the ID that was moved into the gap, if any.
     pub fn remove(&mut self, position: Position) -> Option<i64> {
         let slot = self.slots.get_mut(&position.tick).expect("a position refers to an existing slot");
         slot.swap_remove(position.index);
@@ -38,10 +39,10 @@ impl Wheel {
         moved
     }
 
-    /// Takes out an id filed at or before `tick`, of the earliest tick first.
+    /// Removes and returns an ID that is due at or before `tick`, earliest tick first.
     pub fn pop(&mut self, tick: u64) -> Option<i64> {
         let mut slot = self.slots.first_entry().filter(|slot| *slot.key() <= tick)?;
-        // The last one, so that no other is moved.
+        // Pop from the end so that the other positions stay valid.
         let id = slot.get_mut().pop();
         if slot.get().is_empty() {
             slot.remove();
