@@ -1,10 +1,10 @@
-//! Lines for systemd's journal, which takes each as a datagram of fields. Elsewhere standard error ends there, too, but
-//! without levels.
+//! Log output to the systemd journal, in its native protocol of one datagram per entry. systemd can
+//! also capture standard error, but that loses the log levels.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 
-/// Where the journal listens.
+/// journald's native socket.
 const SOCKET: &str = "/run/systemd/journal/socket";
 /// Longer lines are split to fit a datagram. journald splits standard error at the same length.
 const MESSAGE_BYTES_MAX: usize = 48 << 10;
@@ -18,8 +18,10 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// Connects to the journal.
+    ///
     /// # Errors
-    /// When there is none.
+    /// Fails if journald is not running.
     pub fn open() -> io::Result<Self> {
         Self::connect(SOCKET)
     }

@@ -1,8 +1,9 @@
-//! Sets up logging once a process, from [`Log`]: lines in the shape of etcd's, or for people.
+//! Process-wide logging, configured by [`Log`]. The binary calls [`init`] once; all other code uses
+//! the `tracing` macros.
 //!
-//! A JSON line is `{"level":…,"ts":…,"caller":…,"msg":…}` and the event's fields after that, as log collectors for
-//! etcd expect. `main` calls [`init`]; everybody logs with `tracing`'s macros. A message that repeats is counted instead
-//! (`repeats`).
+//! Output is human-readable text or JSON in etcd's zap layout, which log collectors expect:
+//! `{"level":…,"ts":…,"caller":…,"msg":…}`, followed by the event's fields. `repeats` suppresses
+//! duplicate messages.
 
 mod journal;
 mod recent;
@@ -37,25 +38,27 @@ pub use recent::capture_logs;
 use repeats::RepeatFilter;
 pub use rotation::{RotatingFile, Rotation};
 
-/// Libraries that tell too much at `info`: they log what happens on every request.
+/// Libraries that log every request at `info`. They are filtered one level more strictly.
 const VERBOSE_TARGETS: [&str; 6] = ["sled", "h2", "hyper", "hyper_util", "tonic", "object_store"];
-/// Warns of every message that another member does not answer. Who cannot be reached is told by `raft::peers`.
+/// openraft warns about every failed message, so its warnings are hidden. `raft::transport` reports
+/// unreachable peers instead.
 const OPENRAFT_TARGET: &str = "openraft";
-/// Where openraft tells its callers that it has stopped: they get the same as an error, and at every orderly end as a line
-/// at level error besides.
+/// openraft modules that log an error on every graceful shutdown. Callers get the same error as a
+/// result, so these are shown only at debug level.
 const MUTED_TARGETS: [&str; 2] = ["openraft::raft", "openraft::core::heartbeat"];
-/// The field whose text is a [`list`] of fields.
+/// Name of the field that holds a [`field_list`].
 const LIST_FIELD: &str = "fields";
-/// A line with more fields than this would fill a terminal …
+/// A console line with more fields than this is abbreviated on a terminal.
 const TERMINAL_FIELDS_MAX: usize = 16;
-/// … and has only these there. Other outputs, and whoever asks for JSON, get all.
+/// The fields kept in an abbreviated line. JSON and non-terminal outputs keep all fields.
 const TERMINAL_FIELDS: [&str; 4] = ["name", "data-dir", "listen-peer-urls", "listen-client-urls"];
-/// Ids are random numbers of 64 bits: hardly any has fewer digits, and no other number has as many.
+/// Decimal numbers this long are taken to be IDs. Random 64-bit IDs are rarely shorter, and no
+/// other logged number is as long.
 const ID_DIGITS_MIN: usize = 17;
 /// Longer messages and field values are truncated, because clients choose some of them.
 const TEXT_BYTES_MAX: usize = 8 << 10;
 
-/// Why logging could not be set up.
+/// An error from [`init`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be opened.
@@ -63,18 +66,18 @@ pub enum Error {
     Open {
         /// The file.
         path: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// There is no journal.
+    /// The systemd journal's socket is unavailable.
     #[error("can't find journal ({0})")]
     NoJournal(io::Error),
-    /// It was set up before.
+    /// A global subscriber is already installed.
     #[error("logging is already initialized")]
     Again,
 }
 
-/// Starts logging for the whole process. Panics are logged from then on. `now` is a clock that never goes back.
+/// Installs the global subscriber, and a hook that logs panics. `now` must be monotonic.
 pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'static) -> Result<(), Error> {
     let layers = log.outputs.iter().filter_map(|output| layer(log, output, Box::new(now.clone())).transpose());
     let mut layers = layers.collect::<Result<Vec<_>, _>>()?;
@@ -87,8 +90,9 @@ pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'stati
     Ok(())
 }
 
-/// Many fields as the one field `fields` of an event, for `tracing` takes 32, and no lists among them:
-/// `tracing::info!(fields = list(&[("cors", json!(["*"]))]), "starting")`.
+/// Packs fields into the single event field `fields`, which the formatter expands. This works
+/// around `tracing`'s limit of 32 fields and its lack of arrays: `tracing::info!(fields =
+/// field_list(&[("cors", json!(["*"]))]), "starting")`.
 pub fn field_list(fields: &[(&str, Value)]) -> String {
     serde_json::to_string(fields).expect("JSON values always serialize")
 }
@@ -154,14 +158,14 @@ fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     tracing::error!(location, thread, reason, "panicked");
 }
 
-/// How lines look, and which are written.
+/// Formats events for one output and suppresses duplicates.
 struct LineFormatter {
     format: LogFormat,
     colored: bool,
     repeats: RepeatFilter,
 }
 
-/// What a line says.
+/// An event, ready to be formatted.
 #[derive(Clone)]
 struct LogLine {
     time: String,
@@ -212,7 +216,7 @@ impl LineFormatter {
     }
 }
 
-/// Ids as they are written everywhere else, in hexadecimal; libraries write them in decimal.
+/// Rewrites decimal IDs, as libraries print them, in the hexadecimal that is used everywhere else.
 fn with_hex_ids(text: &str) -> Cow<'_, str> {
     let is_id = |digits: &str| digits.len() >= ID_DIGITS_MIN && digits.bytes().all(|digit| digit.is_ascii_digit());
     let parts = || text.split_inclusive(|ch: char| !ch.is_ascii_digit());
@@ -231,7 +235,7 @@ fn with_hex_ids(text: &str) -> Cow<'_, str> {
     out.into()
 }
 
-/// As zap writes it: fixed keys first, the event's own in their order after.
+/// Formats a line as zap does: the fixed keys, then the event's fields in order.
 fn json_line(level: &str, time: &str, caller: &str, fields: &Fields) -> String {
     let mut line = String::from("{");
     let fixed = [("level", level), ("ts", time), ("caller", caller), ("msg", &fields.message)];
@@ -247,7 +251,8 @@ fn json_line(level: &str, time: &str, caller: &str, fields: &Fields) -> String {
     line
 }
 
-/// `raft/log_store.rs:12`, or the target where the file is not known.
+/// Returns the source location, such as `raft/log_store.rs:12`, or the target if the file is
+/// unknown.
 fn caller(file: Option<&str>, line: Option<u32>, target: &str) -> String {
     let Some(file) = file else { return target.to_owned() };
     let short = file.rsplit_once("src/").map_or(file, |(_, short)| short);
@@ -342,7 +347,7 @@ mod tests {
     use std::io::Write;
     use std::sync::Arc;
 
-    /// Shares what is written.
+    /// A writer whose clones share one buffer.
     #[derive(Clone, Default)]
     struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
@@ -447,7 +452,7 @@ mod tests {
         assert_eq!(lines(LogLevel::Warn), "cfg");
         assert_eq!(lines(LogLevel::Fatal), "cg");
     }
-    /// What is written when somebody logs at these seconds.
+    /// Calls `log` at each of the given clock times and returns the output lines.
     fn capture_at(seconds: &[u64], log: impl Fn(u64)) -> Vec<String> {
         let now = Arc::new(std::sync::atomic::AtomicU64::new(0));
         let clock = now.clone();

@@ -1,4 +1,5 @@
-//! The newest warnings, kept in memory for whoever asks how a member is and has no look at its log.
+//! In-memory ring buffer of recent warnings and errors, so that diagnostics can show them without
+//! access to the member's log.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -7,23 +8,23 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// So many lines.
+/// Capacity of the buffer.
 const LINES_MAX: usize = 50;
-/// Of a longer line the beginning.
+/// Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 2 << 10;
 
-/// Lines of the log, the oldest first. Clones are the same.
+/// The most recent log lines. Clones share the buffer.
 #[derive(Clone, Debug, Default)]
 pub struct Recent(Arc<Mutex<VecDeque<String>>>);
 
 impl Recent {
-    /// Copies of them.
+    /// Returns a copy of the lines, oldest first.
     pub fn lines(&self) -> Vec<String> {
         self.0.lock().iter().cloned().collect()
     }
 }
 
-/// What was logged is no part of a configuration.
+/// Always equal, so that buffered lines do not affect the comparison of configurations.
 impl PartialEq for Recent {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -33,7 +34,7 @@ impl PartialEq for Recent {
 impl Eq for Recent {}
 
 impl Write for Recent {
-    /// Takes one whole line, as `tracing` writes them.
+    /// Stores one line. `tracing` writes each event with a single call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let truncated = &line[..line.len().min(LINE_BYTES_MAX)];
         let mut lines = self.0.lock();
@@ -57,7 +58,7 @@ impl MakeWriter<'_> for Recent {
     }
 }
 
-/// What is logged on this thread while `act` runs.
+/// Returns everything logged on this thread while `action` runs.
 #[cfg(test)]
 pub fn capture_logs(action: impl FnOnce()) -> String {
     let recent = Recent::default();

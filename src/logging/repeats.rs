@@ -1,8 +1,9 @@
-//! Keeps messages that come again and again from filling the disk: each is written once, and from then on once a minute,
-//! with how often it came.
+//! Log deduplication, which keeps a recurring message from filling the disk. The first occurrence
+//! is written; repeats are summarized once per minute, with a count.
 //!
-//! Messages are the same when one line of our source says them of the same things, whatever the numbers are. Libraries say
-//! theirs in texts full of numbers, so that all from one line are the same. What is logged for debugging is never left out.
+//! kelson's messages are duplicates if they have the same callsite and string fields; numeric
+//! fields are ignored. Libraries format numbers into their text, so their messages are compared by
+//! callsite alone. Debug messages are never suppressed.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,34 +16,35 @@ use tracing::{Level, Metadata};
 use super::{Fields, LogLine};
 use crate::base::mutants::{Mutant, planted};
 
-/// How long a message that was written speaks for those like it.
+/// Time for which repeats of a written message are suppressed.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Things of which one line of the source may speak in an interval; all further ones count as one. Errors are not limited so.
+/// Distinct messages per callsite and interval. Further ones share one counter, unless they are
+/// errors.
 const DISTINCT_MAX: usize = 12;
-/// Messages that are remembered at once.
+/// Limit on tracked messages across all callsites.
 const TRACKED_MAX: usize = 1000;
-/// The name of the field that says how often a message came again.
+/// Name of the field that holds the repeat count.
 const REPEATED_FIELD: &str = "repeated";
 
-/// The time since whenever.
+/// A monotonic clock with an arbitrary origin.
 pub type NowFn = Box<dyn Fn() -> Duration + Send + Sync>;
 
-/// The messages of the last minute.
+/// Tracks recent messages and suppresses their repeats.
 pub struct RepeatFilter {
     now: NowFn,
-    // Guards what was written; loggers on all threads take it for a moment.
+    // Locked briefly by each thread that logs.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     messages: HashMap<MessageKey, TrackedMessage>,
-    /// How many messages of each line of the source are remembered.
+    /// Number of tracked messages per callsite.
     distinct: HashMap<Identifier, usize>,
     last_sweep: Duration,
 }
 
-/// A line of the source, and of what it speaks; nothing for all that is too much.
+/// A callsite and the message's text. `None` is the callsite's overflow bucket.
 type MessageKey = (Identifier, Option<String>);
 
 struct TrackedMessage {
@@ -52,12 +54,13 @@ struct TrackedMessage {
 }
 
 impl RepeatFilter {
-    /// Counts by this clock.
+    /// Creates a filter that reads the time from `now`.
     pub fn new(now: NowFn) -> Self {
         Self { now, state: Mutex::default() }
     }
 
-    /// What is to be written when a message has come: it itself, unless it repeats, and what has repeated until a while ago.
+    /// Returns the lines to write for a new event: any summaries that are due, and the event itself
+    /// unless it is a repeat.
     pub fn filter(&self, metadata: &Metadata<'_>, line: LogLine) -> Vec<LogLine> {
         if *metadata.level() > Level::INFO || planted(Mutant::RepeatsWritten) {
             return vec![line];
@@ -91,7 +94,7 @@ impl RepeatFilter {
 }
 
 impl State {
-    /// Forgets old messages; those that have repeated since they were written are written once more.
+    /// Once per interval, expires idle messages and returns summaries of those that have repeated.
     fn sweep(&mut self, now: Duration) -> Vec<LogLine> {
         let mut lines = Vec::new();
         if now.saturating_sub(self.last_sweep) < INTERVAL {
@@ -115,7 +118,7 @@ impl State {
 }
 
 impl TrackedMessage {
-    /// The message with how often it has come since it was written last.
+    /// Returns the latest occurrence with its repeat count, and starts a new interval.
     fn take_summary(&mut self, now: Duration) -> LogLine {
         let mut line = self.line.clone();
         line.fields.extra.push((REPEATED_FIELD.to_owned(), Value::from(self.repeated)));
@@ -125,7 +128,7 @@ impl TrackedMessage {
 }
 
 impl Fields {
-    /// What a message is about: all that is no number.
+    /// Joins the message and its string fields, which identify it.
     fn dedup_text(&self) -> String {
         let others = self.extra.iter().filter_map(|(_, value)| value.as_str());
         std::iter::once(&*self.message).chain(others).collect::<Vec<_>>().join("\n")

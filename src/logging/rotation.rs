@@ -1,5 +1,9 @@
-//! Log files that are put aside when they have grown, by `--enable-log-rotation`: `kelson.log` becomes
-//! `kelson-2026-12-18T16-41-37.906.log`, as with etcd's library, and a new one begins.
+//! Size-based rotation for log files (`--enable-log-rotation`) and the audit log.
+//!
+//! This is implemented here, instead of with a general-purpose crate, because it has to match
+//! lumberjack, the Go library that etcd uses. It takes the same `--log-rotation-config-json`
+//! options and produces the same file names (`kelson.log` becomes
+//! `kelson-2026-12-18T16-41-37.906.log`), so existing configurations and log shippers keep working.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,20 +26,20 @@ use crate::config::text::fold_case;
 const MEGABYTE: u64 = 1 << 20;
 const SIZE_MEGABYTES_DEFAULT: u64 = 100;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// What stands between a file's name and its extension once it is put aside; `0` is any digit.
+/// Format of the timestamp in a rotated file's name; `0` stands for any digit.
 const TIMESTAMP_PATTERN: &str = "0000-00-00T00-00-00.000";
 const GZIP_SUFFIX: &str = ".gz";
 
-/// `--log-rotation-config-json`.
+/// The options of `--log-rotation-config-json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
-    /// Megabytes after which a file is put aside; 0 is 100.
+    /// Size at which the file is rotated; 0 means 100.
     pub size_megabytes: u64,
-    /// Days after which one that was put aside is removed; 0 is never.
+    /// Age at which a rotated file is deleted; 0 means never.
     pub age_days: u32,
-    /// How many of those are kept; 0 is all.
+    /// Number of rotated files to keep; 0 keeps all.
     pub files: usize,
-    /// Whether they are compressed.
+    /// Compress rotated files with gzip.
     pub compress: bool,
 }
 
@@ -77,21 +81,22 @@ impl<'de> Visitor<'de> for RotationVisitor {
     }
 }
 
-/// A file that is put aside when it has grown.
+/// A log file that rotates when it reaches its size limit.
 pub struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
     bytes_max: u64,
     file: File,
-    /// By which the file is known again.
+    /// Used to detect external rotation.
     inode: u64,
     bytes: u64,
-    /// Looks after the files that were put aside. One at a time; what it leaves the next one finds.
+    /// The thread that prunes and compresses rotated files. At most one runs; the next picks up any
+    /// files that it misses.
     cleanup: Option<JoinHandle<()>>,
 }
 
 impl RotatingFile {
-    /// Goes on with the file, or begins it.
+    /// Opens the file for appending, creating it if needed.
     pub fn open(path: &Path, rotation: &Rotation) -> io::Result<Self> {
         let megabytes = if rotation.size_megabytes == 0 { SIZE_MEGABYTES_DEFAULT } else { rotation.size_megabytes };
         Self::with_limit(path, rotation, megabytes.saturating_mul(MEGABYTE))
@@ -104,12 +109,13 @@ impl RotatingFile {
         Ok(Self { path: path.to_owned(), rotation: rotation.clone(), bytes_max, file, inode, bytes, cleanup: None })
     }
 
-    /// Whether somebody else has put the file aside, or removed it.
+    /// Returns true if another process has renamed or deleted the file.
     fn was_moved(&self) -> bool {
         fs::metadata(&self.path).map_or(true, |existing| existing.ino() != self.inode)
     }
 
-    /// Begins the file anew; who may read it is the operator's choice, and stays.
+    /// Reopens the path. A newly created file inherits the old file's permissions, which the
+    /// operator may have changed.
     fn reopen(&mut self) -> io::Result<()> {
         let permissions = self.file.metadata()?.permissions();
         let existed = self.path.exists();
@@ -128,7 +134,7 @@ impl RotatingFile {
         self.reopen()?;
         if self.cleanup.as_ref().is_none_or(JoinHandle::is_finished) {
             let (path, rotation) = (self.path.clone(), self.rotation.clone());
-            // Nobody could be told of what fails here but the log itself, which is being written.
+            // Errors are ignored, because the only place to report them is this log.
             let job = move || drop(clean_up(&path, &rotation));
             self.cleanup = Some(std::thread::Builder::new().name("log-files".into()).spawn(job)?);
         }
@@ -139,11 +145,11 @@ impl RotatingFile {
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.was_moved() {
-            // As long as there can be no new one the old one goes on.
+            // If reopening fails, keep writing to the old file.
             drop(self.reopen());
         }
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.bytes_max {
-            // When the file cannot be put aside it goes on, and as much again is written before that is tried once more.
+            // If rotation fails, keep appending and retry after another `bytes_max` bytes.
             drop(self.rotate());
             self.bytes = 0;
         }
@@ -161,7 +167,7 @@ fn open_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// A file's name without its extension, and that with its dot.
+/// Splits a file name into its stem and its extension, including the dot.
 fn split_name(path: &Path) -> (String, String) {
     let text = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
     let extension = path.extension().map(|extension| format!(".{}", extension.to_string_lossy()));
@@ -176,17 +182,17 @@ fn rotated_path(path: &Path) -> PathBuf {
     path.with_file_name(format!("{name}-{stamp}{extension}"))
 }
 
-/// Whether a text is a time as [`aside`] writes it.
+/// Returns true if `text` is a timestamp in the format of [`rotated_path`].
 fn is_timestamp(text: &str) -> bool {
     let fits = |(ch, pattern): (u8, u8)| if pattern == b'0' { ch.is_ascii_digit() } else { ch == pattern };
     text.len() == TIMESTAMP_PATTERN.len() && text.bytes().zip(TIMESTAMP_PATTERN.bytes()).all(fits)
 }
 
-/// Removes the files that are too many or too old, and compresses the others.
+/// Deletes rotated files beyond the count or age limit, and compresses the rest if configured.
 fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
     let (name, extension) = split_name(path);
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // By time, and whether compressed or not: both are there when compressing was cut short.
+    // Group by timestamp, because an interrupted compression leaves both forms of a file.
     let mut stamps = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let file = entry?.file_name().to_string_lossy().into_owned();
@@ -194,7 +200,7 @@ fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
         let stamp = uncompressed.strip_prefix(&format!("{name}-")).and_then(|rest| rest.strip_suffix(&extension));
         stamps.extend(stamp.filter(|stamp| is_timestamp(stamp)).map(str::to_owned));
     }
-    // The newest file has just begun: no clock is needed to tell how old the others are.
+    // The active file was just created, so its mtime serves as the current time.
     let now = fs::metadata(path)?.modified()?;
     for (newer, stamp) in stamps.into_iter().rev().enumerate() {
         let plain = path.with_file_name(format!("{name}-{stamp}{extension}"));
@@ -239,7 +245,7 @@ mod tests {
             if let Some(cleanup) = log.cleanup.take() {
                 cleanup.join().unwrap();
             }
-            // Names differ by milliseconds.
+            // File names have millisecond resolution.
             std::thread::sleep(Duration::from_millis(2));
         }
         assert_eq!(fs::read_to_string(&path).unwrap(), "four\n");
