@@ -1,8 +1,9 @@
-//! What each compaction found: the hash of everything at its revision, as it was before anything was dropped. Clients who
-//! compare members ask for these, for the same revision hashes to something else once the past is gone.
+//! Compaction hashes: the hash of the store at each compact revision, taken before any version is
+//! dropped.
 //!
-//! They are kept in memory, as etcd does it: a member that has started since does not know them, and says so by another
-//! `compact_revision`.
+//! Clients that compare members request these hashes, because the same revision hashes differently
+//! once its history is gone. As in etcd, they are kept only in memory. A member that has restarted
+//! no longer has them and responds with a different `compact_revision`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,43 +15,44 @@ use crate::config::go_parse::byte_size;
 use crate::raft::Node;
 use crate::state::{HashKv, View};
 
-/// How many compactions are remembered, as etcd's `hashStorageMaxSize`.
+/// Number of hashes retained. Matches etcd's `hashStorageMaxSize`.
 const HASHES_MAX: usize = 10;
-/// Compactions whose hash is not there yet; what is beyond goes without one.
+/// Maximum number of compactions waiting for a hash. Further compactions get none.
 const PENDING_MAX: usize = 4;
-/// What etcd says of a compaction that has no hash, because the one before it was not done when it came or when the member ended.
+/// etcd's log message for a compaction without a hash, because the previous one was still running
+/// or was interrupted by a restart.
 const NO_HASH_MESSAGE: &str = "previous compaction was interrupted, skip storing compaction hash value";
 
 /// The hashes of the newest compactions.
 #[derive(Default)]
 pub struct CompactionHashes {
-    // Guards both lists for a moment; apply takes it once a compaction.
+    // Held only briefly. The applier takes it once per compaction.
     state: Mutex<HashState>,
-    /// Woken when a compaction was applied, and when its hash is there.
+    /// Notified when a compaction is queued and when its hash is ready.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct HashState {
-    /// By revision.
+    /// Finished hashes, in revision order.
     hashes: VecDeque<HashKv>,
-    /// With the revision that each goes to.
+    /// Queued compactions with their compact revisions.
     pending: VecDeque<(PendingCompaction, i64)>,
-    /// Whether the state of the first of these is being read.
+    /// True while the first pending compaction is being hashed.
     is_hashing: bool,
 }
 
-/// A compaction that is not reported yet.
+/// A compaction that has not been hashed and logged yet.
 #[derive(Clone)]
 pub(crate) enum PendingCompaction {
-    /// With the state as it was before.
+    /// Applied by this process. Holds a view from before the compaction.
     Applied(View),
-    /// By an earlier process, which was cut off.
+    /// Started by an earlier process that exited before finishing it.
     Resumed,
 }
 
 impl CompactionHashes {
-    /// Notes that a state was compacted.
+    /// Queues a compaction for hashing. `before` is a view from before the compaction.
     pub(crate) fn enqueue(&self, before: View, revision: i64) {
         let mut state = self.state.lock();
         if state.pending.len() < PENDING_MAX {
@@ -63,14 +65,14 @@ impl CompactionHashes {
         }
     }
 
-    /// Notes that a compaction goes on which an earlier process has begun.
+    /// Queues a compaction that an earlier process left unfinished.
     pub(crate) fn resume(&self, revision: i64) {
         tracing::info!("scheduled-compact-revision" = revision, "resume scheduled compaction");
         self.state.lock().pending.push_back((PendingCompaction::Resumed, revision));
         self.changed.notify_waiters();
     }
 
-    /// The next one to report.
+    /// Waits for the next pending compaction and marks it as started.
     async fn next(&self) -> (PendingCompaction, i64) {
         loop {
             let changed = self.changed.notified();
@@ -81,7 +83,7 @@ impl CompactionHashes {
         }
     }
 
-    /// The same if there is one.
+    /// Starts the next pending compaction, if there is one.
     pub(crate) fn try_next(&self) -> Option<(PendingCompaction, i64)> {
         let mut state = self.state.lock();
         let next = state.pending.front().cloned()?;
@@ -89,13 +91,14 @@ impl CompactionHashes {
         Some(next)
     }
 
-    /// Whether a state of before a compaction is being hashed. To drop anything meanwhile would free nothing, for that state has it; and each
-    /// leaf of the index would be copied first, while writers wait.
+    /// Returns true while a pre-compaction view is being hashed. Dropping versions during that time
+    /// frees nothing, because the view pins them. It would also copy every index leaf while writers
+    /// wait.
     pub(crate) fn is_hashing(&self) -> bool {
         self.state.lock().is_hashing
     }
 
-    /// Ends what [`Compactions::next`] has begun.
+    /// Completes the compaction returned by [`CompactionHashes::next`] and stores its hash.
     pub(crate) fn finish(&self, hash: Option<HashKv>) {
         let mut state = self.state.lock();
         let done = state.pending.pop_front();
@@ -106,16 +109,17 @@ impl CompactionHashes {
         }
         drop(state);
         self.changed.notify_waiters();
-        // It may hold what nobody else does any more.
+        // The view may hold the last reference to a lot of data, so drop it in the background.
         crate::base::blocking::drop_later(done);
     }
 
-    /// Returns when the compaction to a revision is hashed.
+    /// Waits until the compaction at `revision` is no longer pending.
     pub(crate) async fn wait_hashed(&self, revision: i64) {
         self.hash(revision).await;
     }
 
-    /// The hash of the compaction to a revision, if there was one and it is remembered.
+    /// Returns the hash of the compaction at `revision`, waiting for it if it is pending. Returns
+    /// `None` if no hash is stored.
     async fn hash(&self, revision: i64) -> Option<HashKv> {
         loop {
             let changed = self.changed.notified();
@@ -131,7 +135,7 @@ impl CompactionHashes {
 }
 
 impl Node {
-    /// Hashes the state before each compaction and reports what it did, for ever.
+    /// Hashes each compaction and logs its result, until the checkpoint thread exits.
     pub(crate) async fn run_compactions(self: Arc<Self>) {
         loop {
             let (compaction, revision) = self.applier.compactions.next().await;
@@ -142,7 +146,7 @@ impl Node {
                     let hash = crate::base::blocking::spawn(move || view.hash_before_compaction(revision)).await;
                     (hash.ok().and_then(Result::ok), dropped)
                 }
-                // It is the first one of this process.
+                // A resumed compaction is the first in this process, so the counter started at 0.
                 PendingCompaction::Resumed => (None, 0),
             };
             if let Some(HashKv { hash, compact_revision, revision }) = hash {
@@ -174,7 +178,7 @@ impl Node {
         self.meter().metrics.mvcc.db_compaction_keys.get()
     }
 
-    /// The hash of everything at a revision that was compacted to, as it was before; `None` when that is not known.
+    /// Returns the pre-compaction hash at compact revision `revision`, or `None` if none is stored.
     pub async fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
         self.applier.compactions.hash(revision).await
     }

@@ -1,7 +1,7 @@
-//! Auto-compaction: what is forgotten without being asked, by age or by number of revisions, by etcd's rules
-//! (`api/v3compactor`). Only the leader compacts; the compaction is a proposal like any other.
+//! Automatic compaction by age or by revision count, following etcd's `api/v3compactor`.
 //!
-//! Kubernetes compacts by itself and leaves this off. `server` runs [`Compactor::run`].
+//! Only the leader compacts, through an ordinary proposal. Kubernetes runs its own compactions and
+//! leaves this off. The server spawns [`Compactor::run`].
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -13,37 +13,39 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
 use crate::state::{self, ApplyResult, Command};
 
-/// How often the compaction by revision looks.
+/// Poll interval in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The longest time between two compactions by age.
+/// Maximum time between compactions in periodic mode.
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
-/// Samples taken in one interval of the compaction by age.
+/// Revision samples per compaction interval in periodic mode.
 const SAMPLES_PER_INTERVAL: u32 = 10;
 
-/// When to compact, and to which revision. It is told the time and the revision and knows nothing else.
+/// Decides when to compact and to which revision. Its only inputs are the time and the current
+/// revision.
 #[derive(Debug)]
 pub struct Compactor {
     mode: Mode,
-    /// The revision compacted last; 0 at first.
+    /// The last compacted revision, initially 0.
     last: i64,
 }
 
 #[derive(Debug)]
 enum Mode {
-    /// Keeps what is younger than `period`.
+    /// Retains the history of the last `period`.
     Periodic {
         period: Duration,
-        /// A revision per sample interval, the oldest first: at most one more than the samples in a period.
+        /// Sampled revisions, oldest first. They span at most one period plus one sample.
         samples: VecDeque<i64>,
-        /// When the next compaction is due: a period after the start, then an interval after each success.
+        /// Time of the next compaction: one period after startup, then one interval after each
+        /// success.
         due: Duration,
     },
-    /// Keeps this many revisions.
+    /// Retains a fixed number of revisions.
     Revision { retained: i64 },
 }
 
 impl Compactor {
-    /// The compactor of a setting, started at `now`; `None` when it is off.
+    /// Creates a compactor that starts at `now`. Returns `None` if auto-compaction is disabled.
     pub fn new(setting: AutoCompaction, now: Duration) -> Option<Self> {
         let mode = match setting {
             AutoCompaction::Off => return None,
@@ -57,7 +59,7 @@ impl Compactor {
         Some(Self { mode, last: 0 })
     }
 
-    /// Compacts for ever while this member leads; dropping the future ends it.
+    /// Proposes compactions whenever this member is the leader. Runs until the future is dropped.
     pub async fn run(mut self, node: &Node, clock: &Clock) -> Infallible {
         loop {
             self.sample(node.store().revision());
@@ -72,7 +74,7 @@ impl Compactor {
         }
     }
 
-    /// The time between two looks.
+    /// Returns the poll interval.
     fn interval(&self) -> Duration {
         match &self.mode {
             Mode::Periodic { period, .. } => compaction_interval(*period) / SAMPLES_PER_INTERVAL,
@@ -80,7 +82,7 @@ impl Compactor {
         }
     }
 
-    /// Notes the revision of now, once an interval.
+    /// Records the current revision. Called once per poll.
     fn sample(&mut self, revision: i64) {
         let interval = self.interval();
         if let Mode::Periodic { period, samples, .. } = &mut self.mode {
@@ -92,7 +94,7 @@ impl Compactor {
         }
     }
 
-    /// The revision to compact to now, if it is time and there is something to compact.
+    /// Returns the revision to compact to, if a compaction is due and there is new history to drop.
     fn due_revision(&self, now: Duration, revision: i64) -> Option<i64> {
         let target = match &self.mode {
             Mode::Periodic { samples, due, .. } => samples.front().copied().filter(|_| now >= *due)?,
@@ -101,7 +103,7 @@ impl Compactor {
         (target > 0 && target != self.last).then_some(target)
     }
 
-    /// Notes a compaction's fate. One that somebody else did is as good as done.
+    /// Records the result of a compaction. A revision that is already compacted counts as success.
     fn record_result(&mut self, now: Duration, revision: i64, result: Result<ApplyResult, raft::Error>) {
         let reason = match result.map(|applied| applied.response) {
             Ok(Ok(_) | Err(state::Error::Compacted)) => {
@@ -134,7 +136,8 @@ mod tests {
         Ok(ApplyResult { revision: 0, response })
     }
 
-    /// Looks `looks` times with one more revision at each; what was compacted, and at which minute.
+    /// Polls `polls` times, adding one revision each time. Returns the minute and revision of each
+    /// compaction.
     fn minutes_and_targets(mut compactor: Compactor, polls: u32) -> Vec<(u64, i64)> {
         let mut now = Duration::ZERO;
         let mut compacted = Vec::new();

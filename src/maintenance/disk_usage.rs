@@ -1,6 +1,7 @@
-//! What the member's files take on the disk, for the metrics and for `Maintenance.Status`.
+//! Measures the disk usage of a member's files, for the metrics and `Maintenance.Status`.
 //!
-//! Measured in the background, and not when it is asked for: anybody may ask, and it is wanted most when the disk does not answer.
+//! Measuring runs in the background rather than per request. Any client can request the figures,
+//! and they matter most when the disk is unresponsive.
 
 use std::convert::Infallible;
 use std::io;
@@ -13,17 +14,18 @@ use tokio::sync::Mutex;
 use crate::raft::Node;
 use crate::storage::disk_usage::Usage;
 
-/// How often the files are looked at.
+/// Interval between measurements.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Less than etcdctl waits for an answer: behind a start a round may have to open a large checkpoint first.
+/// Must be shorter than etcdctl's request timeout. The first commit after startup may have to open
+/// a large checkpoint.
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Where the files are; nowhere, for a member in memory.
-// Locked while they are looked at: by one helper at a time, so that the figures are those of the last look.
+/// The data directory and the optional WAL directory. Unset for an in-memory member.
+// Locked during a measurement, so that an older result cannot overwrite a newer one.
 pub(crate) type MeasuredDirs = OnceLock<Arc<Mutex<(PathBuf, Option<PathBuf>)>>>;
 
 impl Node {
-    /// Measures the files in these directories, for ever.
+    /// Measures these directories periodically. Runs until the future is dropped.
     pub fn run_disk_usage(
         self: Arc<Self>,
         data_dir: PathBuf,
@@ -38,20 +40,24 @@ impl Node {
         }
     }
 
-    /// What stands for the size of etcd's file: the checkpoint, as it was last measured. Not the copies of records that are mapped, with which
-    /// etcd's alerts would find every member fragmented. Never less than [`Node::db_bytes`], for it may hold records compressed, or not yet, and a
-    /// member in memory has none.
+    /// Returns the equivalent of etcd's database size: the last measured size of the checkpoint.
+    ///
+    /// Mapped copies of records are excluded, or etcd's alerts would report every member as
+    /// fragmented. The result is at least [`Node::db_bytes`], because the checkpoint may be
+    /// compressed or lagging, and an in-memory member has none.
     pub fn db_file_bytes(&self) -> u64 {
         self.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(self.db_bytes())
     }
 
-    /// Returns when the files are rid of what the newest compaction lets go, and have been measured; or after two seconds, for it goes
-    /// on by itself. Nobody else waits for it.
+    /// Waits until the latest compaction has freed its disk space and the files have been measured
+    /// again. Returns after two seconds at most, while the work continues in the background. Does
+    /// not block other requests.
     pub async fn reclaim(&self) {
         let reclaimed = async {
             if self.file_usage.get().is_some() && self.checkpoint.compaction_done(self.store().compact_revision()).await
             {
-                // Out of memory it is by now; a round ends when it is out of the engine, too.
+                // The versions are gone from memory. The next commit ends once they are gone from
+                // the backend too.
                 self.checkpoint.flush().await;
                 self.measure_files().await;
             }
@@ -77,7 +83,8 @@ impl Node {
         if let Err(error) =
             crate::base::blocking::spawn(measure).await.map_err(io::Error::other).and_then(|result| result)
         {
-            // Whoever needs these files says more; the figures stay as they were.
+            // Keep the previous figures. The components that use these files report their own
+            // errors.
             tracing::debug!(%error, "cannot measure disk usage");
         }
     }

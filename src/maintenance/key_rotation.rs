@@ -1,9 +1,15 @@
-//! Writes everything anew after encryption was turned on or off, or its key was changed, while the member serves.
+//! Online key rotation: rewrites all files after encryption is enabled or disabled, or the key
+//! changes. Driven by the retention task.
 //!
-//! Nothing is written over for that. What is new is encrypted with the current key anyhow, and what is old is superseded, as it
-//! would be sooner or later: first the snapshot by a new one, then the log by a segment with the new key and a purge up to there,
-//! and the checkpoint by an empty one that is filled from memory. So a member that is killed on the way finds what it finds after
-//! any other kill, and goes on at its next start. Old keys are forgotten, durably, when nothing needs them any more.
+//! Nothing is overwritten in place. New data always uses the current key, and old files are
+//! replaced through the normal mechanisms:
+//!
+//! 1. A new snapshot replaces the old one.
+//! 2. The WAL starts a segment with the new key and is purged up to it.
+//! 3. An empty checkpoint replaces the old one and is rebuilt from memory.
+//!
+//! A crash during rotation therefore needs no special recovery, and the next start resumes the
+//! work. Old keys are durably deleted once no file needs them.
 
 use std::io;
 use std::time::Duration;
@@ -14,31 +20,33 @@ use crate::persist::snapshot;
 use crate::raft::Node;
 use crate::storage::encryption::{self, Cipher};
 
-/// How often it is asked whether the keeper has another key; as often as Kubernetes' API server asks a KMS that is not well.
+/// Interval for polling the key provider. Matches how often the Kubernetes API server polls an
+/// unhealthy KMS.
 const KEY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How far it is.
+/// The progress of key rotation.
 #[derive(Default)]
 pub(super) struct KeyRotation {
-    /// When the keeper is asked next.
+    /// Time of the next key provider poll.
     next_poll: Duration,
-    /// Asks it now. Nothing waits for that: a KMS may take its time.
+    /// The poll in flight. It is not awaited until it has finished, because a KMS can be slow.
     poll_task: Option<JoinHandle<Result<bool, encryption::Error>>>,
-    /// What was left at the last look; `None` before the first one.
+    /// The stale data at the last check. `None` before the first check.
     stale: Option<StaleData>,
-    /// Whether there was something that it has not said to be done.
+    /// True if a rotation has started and its completion has not been logged yet.
     in_progress: bool,
-    /// Why the keeper could not be asked, if so.
+    /// The error of the last key provider poll, if it failed.
     last_error: Option<String>,
 }
 
-/// What is not encrypted as it would be now.
+/// The amount of data that does not use the current key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct StaleData {
     log_bytes: u64,
     snapshot_bytes: u64,
     checkpoint_bytes: u64,
-    /// Whether there is nothing: a part may have no bytes yet.
+    /// True if nothing is stale. Zero sizes do not imply this, because a component may not have a
+    /// size yet.
     is_done: bool,
 }
 
@@ -49,7 +57,7 @@ impl StaleData {
 }
 
 impl KeyRotation {
-    /// Asks the keeper for its key, now and then, and hears what it has said.
+    /// Collects the result of the last key provider poll, and starts another one if it is due.
     async fn poll_key_provider(&mut self, cipher: &Cipher, now: Duration) {
         if self.poll_task.as_ref().is_some_and(JoinHandle::is_finished)
             && let Some(task) = self.poll_task.take()
@@ -73,12 +81,12 @@ impl KeyRotation {
 }
 
 impl Node {
-    /// Whether what this member writes to its disk is encrypted.
+    /// Returns true if this member encrypts the data that it writes to disk.
     pub fn is_encrypted(&self) -> bool {
         self.wal.cipher().and_then(Cipher::current).is_some()
     }
 
-    /// Looks what is left, and sees to it that it becomes less; whether it takes another snapshot.
+    /// Advances key rotation by one step. Returns true if it needs a new snapshot.
     pub(super) async fn advance_key_rotation(&self, rotation: &mut KeyRotation) -> bool {
         let Some(cipher) = self.wal.cipher() else { return false };
         rotation.poll_key_provider(cipher, self.meter().clock.now()).await;
@@ -118,14 +126,14 @@ impl Node {
             tracing::warn!(%error, "encryption: cannot delete the old keys; will retry");
             rotation.stale = None;
         } else if std::mem::take(&mut rotation.in_progress) {
-            // Whoever reads this may take the old keys away at once.
+            // Operators may revoke the old keys as soon as they see this line.
             tracing::info!(key = name, "encryption: everything on the disk has the current key");
         }
         wants_snapshot
     }
 
-    /// What there is besides the snapshots, each of which is replaced when the one before it was; and whether that needs another
-    /// snapshot.
+    /// Measures the stale data, and starts replacing the WAL and the checkpoint when their turn
+    /// comes. The flag is true if a new snapshot is needed first.
     fn replace_stale_data(&self, key: u64, snapshot: snapshot::StaleSnapshots) -> (StaleData, bool) {
         let wal = self.wal.stale_segments(key);
         if wal.includes_active {
@@ -148,8 +156,9 @@ impl Node {
         (stale, wants_snapshot)
     }
 
-    /// Up to which entry the log is to be purged for the sake of encryption, as far as a snapshot goes. Not while a member is
-    /// being sent one: the log behind that has to be there when it arrives.
+    /// Returns the index up to which key rotation needs the WAL purged, or 0 if `snapshot` does not
+    /// cover it. Also returns 0 while a snapshot is being sent, because the receiver needs the
+    /// entries after it.
     pub(super) fn rotation_purge_index(&self, snapshot: u64) -> u64 {
         let old = self.wal.cipher().map_or(0, |cipher| self.wal.stale_segments(cipher.current_id()).last_index);
         if old <= snapshot && !self.peers.is_sending_snapshot() { old } else { 0 }

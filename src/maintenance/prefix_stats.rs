@@ -1,5 +1,8 @@
-//! Who uses the store for what: keys, bytes, writes and watchers by directory. Keys and bytes the index knows; writes are
-//! counted by the checkpoint's thread, behind the hot path, for it goes over every revision anyway.
+//! Usage statistics per key prefix: keys, bytes, writes and watchers. Served by the metrics and
+//! debug endpoints.
+//!
+//! Key and byte counts come from the index. The checkpoint thread counts writes off the hot path,
+//! because it visits every revision anyway.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,43 +12,45 @@ use parking_lot::Mutex;
 use crate::raft::Node;
 use crate::state::{PrefixStats, Store, prefix_of};
 
-/// Directories whose writes are counted apart; those of others are counted together, without a name.
+/// Maximum number of prefixes with their own write counter. The rest are counted under the empty
+/// prefix.
 const PREFIXES_MAX: usize = 1024;
-/// Revisions and bytes that are looked at together.
+/// Maximum number of revisions read at a time. `CHUNK_BYTES` limits their size.
 const CHUNK_REVISIONS: usize = 4096;
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// What is done with the keys of a directory.
+/// Usage statistics for one key prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixUsage {
-    /// Such as `/registry/pods`; empty for keys in none.
+    /// The prefix, such as `/registry/pods`. Empty for keys without one.
     pub name: Bytes,
-    /// Keys that exist.
+    /// Number of live keys.
     pub keys: u64,
-    /// Bytes of their records, without history.
+    /// Size of the live records, excluding history.
     pub bytes: u64,
-    /// Keys written or removed since the process began, up to some seconds ago.
+    /// Number of puts and deletes since the process started. Lags by a few seconds.
     pub writes: u64,
-    /// Watches that begin there, those of one range on one stream counted once.
+    /// Number of watches whose range starts in the prefix. Identical ranges on one stream count
+    /// once.
     pub watchers: u64,
 }
 
-/// Writes by directory.
+/// Write counters per key prefix.
 pub struct PrefixWrites(Mutex<WriteCounts>);
 
 struct WriteCounts {
-    /// The revision up to which all are.
+    /// The last revision counted.
     last_revision: i64,
     by_prefix: HashMap<Box<[u8]>, u64>,
 }
 
 impl PrefixWrites {
-    /// Counts those after this revision.
+    /// Creates counters for the writes after `revision`.
     pub fn after(revision: i64) -> Self {
         Self(Mutex::new(WriteCounts { last_revision: revision, by_prefix: HashMap::new() }))
     }
 
-    /// Counts what has come since the last time. To be called before compaction drops any of it.
+    /// Counts the revisions added since the last call. Must run before compaction drops them.
     pub(crate) fn catch_up(&self, store: &Store) {
         loop {
             let last_revision = self.0.lock().last_revision;
@@ -72,7 +77,8 @@ impl WriteCounts {
 }
 
 impl Node {
-    /// What the store is used for, those with the most bytes first. Takes milliseconds, so not to be called where others wait.
+    /// Returns the statistics of all prefixes, largest first. Takes milliseconds, so do not call it
+    /// on a latency-sensitive thread.
     pub fn prefix_usage(&self) -> Vec<PrefixUsage> {
         let mut by_name = BTreeMap::<Bytes, PrefixUsage>::new();
         for PrefixStats { name, keys, bytes } in self.store().view().prefix_stats() {

@@ -1,9 +1,9 @@
-//! How much of the log is kept: when a snapshot is due, and what is purged behind it. Nobody else decides on either.
+//! The WAL retention policy: the only place that decides when to take a snapshot and how far to
+//! purge (Raft thesis §5.1). Runs as a background task of the node.
 //!
-//! The log is purged behind what the snapshot, the checkpoint and the index image all hold. Where room is short, or the checkpoint fails,
-//! a snapshot that has just been checked is enough: the log must not fill the disk for the other's sake.
-//!
-//! In a [lull](super::lull) a snapshot is written before it is due, if it is much shorter than the log that goes for it.
+//! Normally the WAL is purged only up to what the snapshot, the checkpoint and the index image all
+//! cover. If disk space is low or the checkpoint is failing, a freshly verified snapshot is enough,
+//! so that the WAL cannot fill the disk.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -20,40 +20,46 @@ use crate::raft::{Error, Node};
 use crate::storage::fs::compressed;
 use crate::storage::wal::Wal;
 
-/// How often the size of the log is looked at.
+/// Interval between checks of the WAL size.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a snapshot that could not be written; twice as long after each further one, up to the longest.
+/// Initial backoff after a failed snapshot. It doubles with each failure, up to
+/// `RETRY_INTERVAL_MAX`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// Fewest log bytes between two snapshots, where `--snapshot-log-bytes` does not say.
+/// Minimum WAL growth between snapshots, unless `--snapshot-log-bytes` is set.
 const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;
-/// A state of so many bytes is written by `--snapshot-count` alone, as etcd does it with every state, …
+/// A state up to this size is snapshotted based on `--snapshot-count`, as etcd does for every
+/// state.
 const SMALL_STATE_BYTES: u64 = 8 << 20;
-/// … once the log behind the last snapshot has this part of them: small entries are no reason to write much.
+/// A small state still waits until the WAL has grown by 1/N of its size, to limit write
+/// amplification from tiny entries.
 const SMALL_STATE_DIVISOR: u64 = 8;
-/// On a small file system a log of this part of it is enough for a snapshot.
+/// On a small file system, the minimum WAL growth is lowered to 1/N of its capacity.
 const DISK_CAPACITY_DIVISOR: u64 = 16;
-/// A member that is behind by more than so many snapshots is sent one, and no more entries.
+/// A follower that lags by more than this many times the snapshot size gets a snapshot instead of
+/// entries.
 const LAG_SNAPSHOTS_MAX: u64 = 2;
-/// All members become quiet together; their lulls begin one after the other within so many looks.
 const LULL_SPREAD_LOOKS: u64 = 30;
-/// In a lull a snapshot is written if so much log goes for it, …
+/// When space is low, the state must shrink by at least this much to trigger a snapshot.
 const FREED_BYTES_MIN: u64 = 16 << 20;
-/// … and this part of the state, for the work is by the state's size however well it compresses, …
+/// When space is low, the state must also shrink by at least 1/N to trigger a snapshot, because the
+/// cost of a snapshot grows with the state size.
 const FREED_DIVISOR: u64 = 4;
-/// … and so many times what the file is expected to take.
 const FREED_FILES_MIN: u64 = 2;
-/// Where room becomes short, one is written if it makes room for this part of the log behind the last one; …
+/// As the disk fills up, a snapshot is written early if its net gain is at least 1/N of the WAL
+/// since the last one.
 const NET_GAIN_DIVISOR: u64 = 4;
-/// … if not, that is judged again when the log has grown, or the state shrunk, by this part.
+/// After a negative estimate, the gain is estimated again once the WAL has grown or the state has
+/// shrunk by 1/N.
 const REESTIMATE_DIVISOR: u64 = 32;
-/// What a snapshot, or a lull, leaves of a log that nobody else reads.
+/// WAL retained after a snapshot if no follower or backup reads it.
 const STANDALONE_WAL_BYTES: u64 = 2 << 20;
-/// How well the log's entries compress is tried at so many places, with so much at each.
+/// Number of samples, of `SAMPLE_BYTES` each, used to estimate how well the WAL compresses.
 const SAMPLES: u64 = 4;
 const SAMPLE_BYTES: usize = 1 << 20;
 
-/// Looks after the log for as long as there is a node. Whoever rings `asked` wants a snapshot now, due or not.
+/// Enforces the retention policy until the node is dropped. Notifying `force_snapshot` triggers a
+/// snapshot immediately.
 pub(crate) async fn run(node: Weak<Node>, force_snapshot: Arc<Notify>) {
     let mut retention = RetentionState::default();
     let mut rotation = KeyRotation::default();
@@ -65,7 +71,6 @@ pub(crate) async fn run(node: Weak<Node>, force_snapshot: Arc<Notify>) {
         retention.rotation_needs_snapshot = node.advance_key_rotation(&mut rotation).await;
         let before = std::mem::replace(&mut seen, node.seen());
         let work = Work { log_bytes: node.wal.bytes_after(before.index), ranges: seen.ranges - before.ranges };
-        // Whoever has said how long the log is to be gets that.
         if lull.begins(work, node.stagger_offset(LULL_SPREAD_LOOKS)) && node.options.snapshot_log_bytes == 0 {
             node.use_lull(&mut retention).await;
         }
@@ -73,15 +78,12 @@ pub(crate) async fn run(node: Weak<Node>, force_snapshot: Arc<Notify>) {
     }
 }
 
-/// How far a member had come at a look.
 struct Seen {
-    /// The log's last entry.
     index: u64,
-    /// Answered so far.
     ranges: u64,
 }
 
-/// What the entries behind `index` would take if they were compressed, judged by some of them. Blocks.
+/// Estimates the compressed size of the entries after `index` by sampling. Blocks.
 fn estimate_compressed_bytes(wal: &Wal, index: u64) -> io::Result<u64> {
     let wal_bytes = wal.bytes_after(index);
     let mut expected = 0;
@@ -89,7 +91,7 @@ fn estimate_compressed_bytes(wal: &Wal, index: u64) -> io::Result<u64> {
         let start = wal.purge_index_retaining(wal_bytes / SAMPLES * part).max(index) + 1;
         let entries = wal.read(start, u64::MAX, SAMPLE_BYTES).map_err(io::Error::other)?;
         let sample = entries.iter().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat();
-        // Where there is nothing to judge by, nothing is gained.
+        // Without a sample, assume no compression.
         let ratio =
             if sample.is_empty() { 1.0 } else { compressed::compressed_len(&sample)? as f64 / sample.len() as f64 };
         expected += (ratio * (wal_bytes / SAMPLES) as f64) as u64;
@@ -97,36 +99,36 @@ fn estimate_compressed_bytes(wal: &Wal, index: u64) -> io::Result<u64> {
     Ok(expected)
 }
 
-/// What became of the last snapshots.
+/// The state that the retention task keeps between polls.
 #[derive(Default)]
 pub(crate) struct RetentionState {
     failures: u32,
     retry_at: Duration,
-    /// Whether the last one failed for want of room: then it is tried again as soon as there is some.
+    /// True if the last snapshot failed on a full disk. It is then retried as soon as there is
+    /// space.
     was_disk_full: bool,
     /// Index of the last snapshot that this process has written.
     written_index: Option<u64>,
     /// Size of the state in that snapshot.
     written_state_bytes: Option<u64>,
-    /// Index of the last snapshot that was read back before the log was purged behind it alone.
+    /// Index of the last snapshot that was verified in order to purge past the checkpoint.
     verified_index: Option<u64>,
-    /// Whether the newest one, or the log behind it, is not encrypted as it should be.
+    /// True if key rotation needs a new snapshot.
     rotation_needs_snapshot: bool,
-    /// Up to which entry the log was to be purged at the last look; 0 = it was not.
+    /// The purge index requested at the last poll, or 0 if there was none.
     requested_purge: u64,
-    /// Whether the next look is to write a snapshot, for a lull has begun in which one pays.
     is_early: bool,
-    /// Up to which entry the log was of no use to anybody else at the last snapshot or lull; 0 = not at all.
+    /// The value of `standalone_purge_index` at the last snapshot.
     standalone_purge_index: u64,
-    /// Bytes of the log and of the state when a snapshot would have made no room.
+    /// The WAL and state sizes at which a snapshot was last estimated to free too little space.
     no_gain_at: Option<(u64, u64)>,
 }
 
 impl Node {
-    /// Has a snapshot written soon, due or not, behind which the log is purged; for tests.
+    /// Requests a snapshot and a purge, even if none is due. For tests.
     ///
     /// # Errors
-    /// [`Error::Stopped`].
+    /// Returns [`Error::Stopped`] if the node has stopped.
     pub async fn snapshot_now(&self) -> Result<(), Error> {
         if self.batcher.is_closed() {
             return Err(Error::Stopped);
@@ -135,7 +137,7 @@ impl Node {
         Ok(())
     }
 
-    /// Has the log kept as for a slow follower, though there may be none: backups are made of it.
+    /// Retains the WAL as if there were a slow follower, because backups read from it.
     pub fn retain_wal_for_backups(&self) {
         self.is_backed_up.store(true, Ordering::Relaxed);
     }
@@ -146,21 +148,19 @@ impl Node {
         Seen { index, ranges: self.meter().metrics.mvcc.range.get() }
     }
 
-    /// Whether neither another member nor a backup will ask for entries.
+    /// Returns true if no other member and no backup reads the WAL.
     fn has_no_wal_readers(&self) -> bool {
         self.applier.cluster_members().membership.nodes().count() == 1 && !self.is_backed_up.load(Ordering::Relaxed)
     }
 
-    /// Up to which entry a log that nobody else reads may go, once a snapshot is as far; 0 for any other, and where the operator has said
-    /// how much is kept.
+    /// Returns the index up to which a WAL without readers may be purged once a snapshot covers it.
+    /// Returns 0 if it has readers or `--snapshot-log-bytes` is set.
     fn standalone_purge_index(&self) -> u64 {
         let is_standalone = self.has_no_wal_readers() && self.options.snapshot_log_bytes == 0;
         if is_standalone { self.wal.purge_index_retaining(STANDALONE_WAL_BYTES) } else { 0 }
     }
 
-    /// Gives back the room that many writes have taken, as far as that is cheap; the next looks do what is left to do.
     pub(crate) async fn use_lull(&self, retention: &mut RetentionState) {
-        // A log that has failed says so to whoever writes.
         self.wal.remove_spares(Box::new(drop));
         retention.standalone_purge_index = self.standalone_purge_index();
         let by_entries = self.applier.applied_index().saturating_sub(self.options.snapshot_catchup_entries);
@@ -171,7 +171,6 @@ impl Node {
             });
     }
 
-    /// Whether a snapshot, for which the log would go up to entry `purged`, makes much more room than it takes.
     async fn pays_early(&self, purged: u64) -> io::Result<bool> {
         let (last, state_bytes) = (self.snapshot_index(), self.state_bytes());
         let wal_bytes = self.wal.bytes_after(last);
@@ -186,11 +185,11 @@ impl Node {
         Ok(freed >= FREED_FILES_MIN * expected)
     }
 
-    /// What the newest snapshot takes on the disk, and what another one is expected to.
+    /// Returns the on-disk size of the newest snapshot and the estimated size of the next one.
     async fn snapshot_sizes(&self) -> io::Result<(u64, u64)> {
         let (wal, snapshots) = (self.wal.clone(), self.snapshots.clone());
         let (last, state_bytes) = (self.snapshot_index(), self.state_bytes());
-        // The new file holds no more than the old one and the log behind it do.
+        // The new file holds at most the old one plus the entries since.
         let estimate = move || {
             let added = match snapshots.compresses()? {
                 true => estimate_compressed_bytes(&wal, last)?,
@@ -202,7 +201,8 @@ impl Node {
         crate::base::blocking::spawn(estimate).await.map_err(io::Error::other)?
     }
 
-    /// Whether a snapshot is clearly shorter than the one before and the `behind` bytes of log that go for it.
+    /// Returns true if a new snapshot would be clearly smaller than the old one plus the
+    /// `wal_bytes` that it allows to be purged.
     async fn snapshot_frees_space(&self, retention: &mut RetentionState, wal_bytes: u64) -> bool {
         let state_bytes = self.state_bytes();
         let is_unchanged = |(previous_wal, previous_state): (u64, u64)| {
@@ -212,14 +212,14 @@ impl Node {
         if retention.no_gain_at.is_some_and(is_unchanged) {
             return false;
         }
-        // Where that is not known, it is tried.
+        // If the estimate fails, try the snapshot.
         let is_smaller = |(stored, expected)| expected + wal_bytes / NET_GAIN_DIVISOR <= stored + wal_bytes;
         let snapshot_frees_space = self.snapshot_sizes().await.map_or(true, is_smaller);
         retention.no_gain_at = (!snapshot_frees_space).then_some((wal_bytes, state_bytes));
         snapshot_frees_space
     }
 
-    /// One look at the log: writes a snapshot if one is asked for or due, and purges what is worth nothing behind it.
+    /// Runs one poll: writes a snapshot if one is forced or due, and then purges the WAL.
     pub(crate) async fn enforce_retention(&self, retention: &mut RetentionState, is_forced: bool) {
         let clock = &self.meter().clock;
         let may_try = if retention.was_disk_full {
@@ -250,7 +250,7 @@ impl Node {
                         ..RetentionState::default()
                     };
                 }
-                // The member ends, which is no failure.
+                // Shutdown is not a failure.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {
                     tracing::debug!(%error, "snapshot cancelled");
                 }
@@ -264,15 +264,15 @@ impl Node {
                 }
             }
         } else if may_try && retention.failures > 0 {
-            // What was due for want of room is not, now that there is some.
+            // A snapshot that was due only because space was low is no longer needed.
             self.snapshots.clear_last_error();
             (retention.failures, retention.was_disk_full) = (0, false);
         }
         self.purge(retention).await;
     }
 
-    /// Log bytes behind a snapshot that are worth another one: as many as it would have itself, and not too few, unless the
-    /// operator says otherwise.
+    /// Returns the WAL growth that justifies a snapshot: the state size, subject to a minimum,
+    /// unless `--snapshot-log-bytes` overrides it.
     fn snapshot_threshold_bytes(&self) -> u64 {
         let min_bytes = SNAPSHOT_LOG_BYTES_MIN
             .min(self.disk_space.total_bytes().map_or(u64::MAX, |total| total / DISK_CAPACITY_DIVISOR));
@@ -282,13 +282,13 @@ impl Node {
         }
     }
 
-    /// Bytes of the records that a snapshot would hold.
+    /// Returns the size of the records that a snapshot would hold.
     fn state_bytes(&self) -> u64 {
         let sizes = self.store().sizes();
         sizes.live_bytes + sizes.history_bytes
     }
 
-    /// Index of the last entry in the newest snapshot that is there; 0 when there is none.
+    /// Returns the last index of the newest finished snapshot, or 0 if there is none.
     pub(crate) fn snapshot_index(&self) -> u64 {
         self.snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id).map_or(0, |id| id.index)
     }
@@ -313,22 +313,25 @@ impl Node {
         if self.disk_space.is_low() && (wal_bytes >= threshold / 4 || self.has_shrunk(retention).await) {
             return true;
         }
-        // While there still is room for one. That of a store which only grows would take the last room, and make none.
+        // Take a snapshot while one still fits, but only if it frees space. For a store that only
+        // grows, it would just use up the rest.
         if wal_bytes >= threshold / 4 && !self.snapshots.has_space(2 * self.state_bytes() + threshold) {
             return self.snapshot_frees_space(retention, wal_bytes).await;
         }
-        // All members hold the same log. Those that begin at the same place, for want of a snapshot of their own, take
-        // theirs apart from each other and go on so.
+        // All members have the same log and would snapshot at the same time. Offsetting each one's
+        // first snapshot keeps them staggered from then on.
         let threshold =
             if retention.written_index == Some(last) { threshold } else { threshold + self.stagger_offset(threshold) };
-        // Few large batches are many bytes, so that their number alone must not hold a snapshot back.
+        // A few large batches can hold many bytes, so a low entry count alone must not delay a
+        // snapshot.
         wal_bytes >= 2 * threshold
             || applied - last >= self.options.snapshot_count
                 && (wal_bytes >= threshold || self.is_snapshot_cheap(wal_bytes))
     }
 
-    /// Returns whether compaction has freed a quarter of the state since the newest snapshot. Only a
-    /// new snapshot frees that space, and the WAL cannot grow to trigger one while writes are rejected.
+    /// Returns true if compaction has freed a quarter of the state since the newest snapshot. Only
+    /// a new snapshot frees that space, and the WAL cannot grow to trigger one while writes are
+    /// rejected.
     async fn has_shrunk(&self, retention: &RetentionState) -> bool {
         let before = match retention.written_state_bytes {
             Some(bytes) => bytes,
@@ -337,8 +340,8 @@ impl Node {
         before.saturating_sub(self.state_bytes()) >= FREED_BYTES_MIN.max(before / FREED_DIVISOR)
     }
 
-    /// Whether a snapshot costs so little that it need not wait for a long log. Not while a member is being sent one: the log
-    /// behind that has to be there when it arrives.
+    /// Returns true if a snapshot is cheap enough to ignore the size threshold. Always false while
+    /// a snapshot is being sent, because the receiver needs the entries after it.
     fn is_snapshot_cheap(&self, wal_bytes: u64) -> bool {
         let bytes = self.state_bytes();
         self.options.snapshot_log_bytes == 0
@@ -347,7 +350,7 @@ impl Node {
             && !self.peers.is_sending_snapshot()
     }
 
-    /// This member's part of `whole`, from nothing for the first one to nearly all for the last.
+    /// Returns this member's offset in `0..span`. Members are spread evenly in ID order.
     fn stagger_offset(&self, span: u64) -> u64 {
         let cluster = self.applier.cluster_members();
         let (mut members, mut rank) = (0, 0);
@@ -358,7 +361,7 @@ impl Node {
         span / members.max(1) * rank
     }
 
-    /// Writes a snapshot of the state as it is now and shows it to Raft; returns the index of its last entry.
+    /// Writes a snapshot of the current state and hands it to Raft. Returns its last index.
     async fn write_snapshot(&self) -> io::Result<u64> {
         if planted(Mutant::SnapshotErrorFatal) {
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
@@ -370,7 +373,8 @@ impl Node {
             let started = applier.meter.clock.now();
             let saved = snapshots.save_throttled(&StateView::capture(&applier), bytes, &applier.meter.clock);
             let snapshot = saved.inspect_err(|error| {
-                // Either the new file was damaged at once, or the records of which it is made.
+                // The corruption is either in the new file or in the blob files that it was written
+                // from.
                 let is_corrupt = error.kind() == io::ErrorKind::InvalidData;
                 if is_corrupt && checkpoint.live_blob_files().iter().any(|file| file.verify().is_err()) {
                     applier.meter.metrics.disk.scrub_corruptions.inc();
@@ -390,8 +394,10 @@ impl Node {
         Ok(snapshot.meta.last_log_id.map_or(0, |id| id.index))
     }
 
-    /// Up to which entry the log is worth nothing behind a snapshot: what is beyond `--snapshot-catchup-entries`, or would
-    /// cost a slow follower more than the snapshot; all of it where room is short.
+    /// Returns the index up to which the WAL is no longer useful, at most `snapshot`.
+    ///
+    /// Entries are not worth keeping beyond `--snapshot-catchup-entries`, or if sending them would
+    /// cost more than sending the snapshot. When space is low, none are kept.
     fn purge_target(&self, first: u64, snapshot: u64) -> u64 {
         if self.disk_space.is_low() {
             return snapshot;
@@ -401,7 +407,7 @@ impl Node {
             true => 0,
             false => snapshot.saturating_sub(self.options.snapshot_catchup_entries),
         };
-        // A purge is a write, so that a little more is no reason for one.
+        // A purge costs a write, so allow some slack.
         let is_over_threshold = self.wal.bytes_after(first.saturating_sub(1)) > threshold + threshold / 8;
         let by_bytes = if is_over_threshold { self.wal.purge_index_retaining(threshold) } else { 0 };
         let corrupt_index = self.corrupt_index.load(Ordering::Acquire);
@@ -409,7 +415,7 @@ impl Node {
         by_entries.max(by_bytes).max(by_corruption).max(self.rotation_purge_index(snapshot)).min(snapshot)
     }
 
-    /// Purges what is worth nothing, as far as it is safe elsewhere.
+    /// Purges the unneeded entries, as far as other durable copies cover them.
     pub(crate) async fn purge(&self, retention: &mut RetentionState) {
         let (snapshot, first) = (self.snapshot_index(), self.wal.state().first_index);
         if retention.requested_purge > 0 && retention.requested_purge >= first {
@@ -439,8 +445,9 @@ impl Node {
         }
     }
 
-    /// Has members sent a snapshot that keep the log from being purged up to an entry and are far behind. openraft purges nothing that a
-    /// member is still to be sent, so that one that takes entries more slowly than they come would have all of them kept.
+    /// Switches followers to a snapshot if they are far behind and block a purge up to
+    /// `purge_index`. openraft does not purge entries that it still has to replicate, so a
+    /// persistently slow follower would make the WAL grow without bound.
     fn snapshot_lagging_followers(&self, purge_index: u64) {
         if !self.is_leader() {
             return;

@@ -1,9 +1,12 @@
-//! Reads again what lies on the disk and is seldom read, log, checkpoint and snapshot, so that damage is found while there
-//! is still another copy of everything: the state in memory. Slowly, and without end.
+//! The background scrubber. It slowly and continuously rereads the WAL, blob files, checkpoint and
+//! snapshot, to find corruption while the in-memory state can still replace the data.
 //!
-//! What is found mends itself. A damaged snapshot is written anew, a damaged checkpoint is rebuilt, and of a log with a
-//! damaged entry the part up to the end of its file is purged behind a new snapshot. Only where the state itself is
-//! damaged, which reads much from files, does the member end: everything else would be made of it.
+//! | Corruption in | Repair |
+//! |---|---|
+//! | the snapshot | A new snapshot is written. |
+//! | the checkpoint | The checkpoint is rebuilt. |
+//! | a WAL entry | A snapshot is written, and the WAL is purged through the end of that segment. |
+//! | a blob file | The member exits, because blob files back the state that all repairs use. |
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -15,21 +18,23 @@ use crate::raft::Node;
 use crate::storage::etcd_snapshot::{self, HashCheck};
 use crate::storage::{backend, wal};
 
-/// From a start to the first pass, and between two.
+/// Delay before the first pass. Later passes are `INTERVAL` apart.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_secs(600);
-/// So long records that were found right are read without another comparison, while all fit into the memory.
+/// Time for which a verified record can be read without another checksum check, as long as all blob
+/// files fit in memory.
 const VERIFICATION_TTL: Duration = Duration::from_secs(10);
-/// Bytes read at a time, and in a second.
+/// Size of one read. `BYTES_PER_SECOND` limits the rate.
 const SLICE_BYTES: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// Reads for as long as there is a node.
+/// Runs the scrubber until the node is dropped.
 pub(crate) async fn run(node: Weak<Node>) {
     futures_util::future::join(expire_verifications(&node), scrub_loop(&node)).await;
 }
 
-/// Lets whoever reads a record compare it again. Not on the checkpoint's thread, which may be busy for minutes.
+/// Periodically expires cached checksum results, so that readers verify records again. This does
+/// not run on the checkpoint thread, which can be busy for minutes.
 async fn expire_verifications(node: &Weak<Node>) {
     while let Some(delay) = node.upgrade().map(|node| node.meter().clock.until_next(VERIFICATION_TTL)) {
         tokio::time::sleep(delay).await;
@@ -49,7 +54,7 @@ async fn scrub_loop(node: &Weak<Node>) {
 }
 
 impl Node {
-    /// One pass over everything.
+    /// Runs one pass over all files.
     pub(crate) async fn scrub(&self) {
         self.scrub_wal().await;
         self.scrub_blob_files().await;
@@ -71,14 +76,16 @@ impl Node {
                     self.throttle_scrub(entries.iter().map(|entry| entry.payload.len() as u64).sum()).await;
                 }
                 Ok(Err(wal::Error::Purged { first })) => next = first,
-                // Which entry it is, is seen when they are read one by one.
+                // Read one entry at a time to find the corrupt one.
                 Ok(Err(wal::Error::Damaged { .. })) if slice_bytes > 1 => slice_bytes = 1,
                 Ok(Err(error @ wal::Error::Damaged { .. })) => {
                     self.report_scrub_corruption(&format!("WAL entry {next}: {error}"));
-                    // A start reads what is purged, too, as long as its file is there.
+                    // The whole segment must go, because recovery also scans purged entries while
+                    // their file exists.
                     self.corrupt_index.fetch_max(self.wal.last_index_in_same_segment(next), Ordering::AcqRel);
                     (next, slice_bytes) = (next + 1, SLICE_BYTES);
-                    // A bad sector may hold many entries, and a snapshot rids the log of them meanwhile.
+                    // A bad sector may span many entries. Slow down, so that a snapshot can purge
+                    // them in the meantime.
                     self.throttle_scrub(SLICE_BYTES as u64).await;
                 }
                 Ok(Err(error)) => return tracing::debug!(%error, "WAL scrub aborted"),
@@ -102,7 +109,7 @@ impl Node {
         }
     }
 
-    /// At its own pace, on its own thread.
+    /// Verifies the checkpoint, which uses its own thread and rate limit.
     async fn scrub_checkpoint(&self) {
         match self.checkpoint.verify().await {
             Ok(bytes) => self.meter().metrics.disk.scrubbed_bytes.inc_by(bytes),
@@ -116,7 +123,7 @@ impl Node {
         let mut in_progress = None;
         loop {
             let (file, check) = (snapshot.snapshot.clone(), in_progress.take());
-            // What is damaged is set aside there, too.
+            // Quarantining does I/O, so it also runs on the blocking pool.
             let read = crate::base::blocking::spawn(move || {
                 let step = || {
                     let mut check: HashCheck = check.map_or_else(|| file.begin_verify(), Ok)?;

@@ -1,4 +1,5 @@
-//! The three checks, and the alarm.
+//! The initial, periodic and compaction corruption checks, and the CORRUPT alarm. Started by the
+//! server.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,12 +10,14 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
 use crate::state::Command;
 
-/// Compares a member that starts with its peers; it must have applied all that was committed. One that is behind,
-/// compacted otherwise or cannot be reached is passed over, as in etcd, but for a log line: the cluster must be able to
-/// start.
+/// Compares a starting member with its peers. The member must have applied all committed entries.
+///
+/// As in etcd, a peer that is behind, unreachable or at another compact revision is skipped with a
+/// warning, so that the cluster can start.
 ///
 /// # Errors
-/// [`Error::Inconsistent`]: the member must not serve; [`Error::Hash`].
+/// Returns [`Error::Inconsistent`] if the member must not serve, or [`Error::Hash`] if the local
+/// hash is unavailable.
 pub async fn initial_check(node: &Node) -> Result<(), Error> {
     tracing::info!("starting initial corruption check");
     let report = collect_hashes(node, |_| 0).await?;
@@ -30,8 +33,8 @@ pub async fn initial_check(node: &Node) -> Result<(), Error> {
     Err(Error::Inconsistent { me: report.local_id, differing, revision, compact_revision })
 }
 
-/// `--corrupt-check-time`: while this member leads, compares everything that is kept, for ever; dropping the future ends
-/// it.
+/// Implements `--corrupt-check-time`: compares all retained history while this member is the
+/// leader. Runs until the future is dropped.
 pub async fn run_periodic(node: &Node, interval: Duration) -> Infallible {
     loop {
         tokio::time::sleep(interval).await;
@@ -44,7 +47,7 @@ pub async fn run_periodic(node: &Node, interval: Duration) -> Infallible {
     }
 }
 
-/// Only the leader asks, and only when there is somebody to ask.
+/// Returns true if this member is the leader and has peers.
 fn should_check(node: &Node) -> bool {
     node.is_leader() && node.members().len() > 1
 }
@@ -53,16 +56,19 @@ async fn check_all(node: &Node) -> Result<(), Error> {
     node.read_barrier().await?;
     let report = collect_hashes(node, |_| 0).await?;
     log_skipped(&report);
-    // By now whatever the others had committed is here.
+    // After this barrier, the local store has everything that was committed when the peers
+    // responded.
     node.read_barrier().await?;
     let verdict = report.verdict(node.store().revision(), node.store().compact_revision());
     raise_alarm(node, &report, verdict.alarm_targets()).await;
     Ok(())
 }
 
-/// `--compact-hash-check-time`: while this member leads, compares what each compaction has left at its revision, for
-/// ever; dropping the future ends it. Every member can compute that hash for as long as it has not compacted further, so
-/// that none need be kept; a compaction that is overtaken by the next before everybody was heard is covered by that one.
+/// Implements `--compact-hash-check-time`: compares the state at each compact revision while this
+/// member is the leader. Runs until the future is dropped.
+///
+/// No hashes need to be stored, because each member can compute this one until it compacts again.
+/// If a newer compaction arrives before all peers have responded, its check covers the older one.
 pub async fn run_compaction(node: &Node, interval: Duration) -> Infallible {
     let mut checked = 0;
     loop {
@@ -74,7 +80,7 @@ pub async fn run_compaction(node: &Node, interval: Duration) -> Infallible {
         let is_new = node.store().compact_revision() != checked;
         if is_new {
             match check_compaction(node).await {
-                // Whoever was not heard is asked again.
+                // An inconclusive check is repeated.
                 Ok(revision) => checked = revision.unwrap_or(checked),
                 Err(error) => tracing::warn!(%error, "cannot run the compaction hash check"),
             }
@@ -83,7 +89,8 @@ pub async fn run_compaction(node: &Node, interval: Duration) -> Infallible {
     }
 }
 
-/// The revision at which everybody was compared, or somebody found corrupt.
+/// Returns the checked revision if the check was conclusive: all peers were compared, or corruption
+/// was found.
 async fn check_compaction(node: &Node) -> Result<Option<i64>, Error> {
     let report = collect_hashes(node, |store| store.compact_revision()).await?;
     log_skipped(&report);
@@ -113,7 +120,7 @@ fn log_mismatch(report: &HashReport) {
     }
 }
 
-/// Raises the CORRUPT alarm for members, once for each.
+/// Raises the CORRUPT alarm for each of `members` that does not have it yet.
 async fn raise_alarm(node: &Node, report: &HashReport, members: Vec<u64>) {
     if members.is_empty() {
         return;
@@ -131,7 +138,7 @@ async fn raise_alarm(node: &Node, report: &HashReport, members: Vec<u64>) {
             alarm: pb::AlarmType::Corrupt.into(),
         };
         if let Err(error) = node.propose(Command::Alarm(request)).await {
-            // The next check finds the same and tries again.
+            // The next check finds the same mismatch and retries.
             tracing::warn!(member = format!("{member_id:x}"), %error, "cannot raise alarm CORRUPT");
         }
     }

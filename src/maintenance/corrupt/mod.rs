@@ -1,10 +1,12 @@
-//! The same bytes everywhere: members that applied the same log have the same hash, and where they have not, somebody's
-//! data is corrupt. etcd's rules (`etcdserver/corrupt.go`): hashes are compared at one revision and one compacted revision,
-//! a majority decides who is corrupt, and the CORRUPT alarm stops all writes.
+//! Cross-member corruption checks, following etcd's `etcdserver/corrupt.go`.
 //!
-//! There are three checks: [`before_serving`] when a member starts, [`run_periodic`] over everything that is kept, and
-//! [`run_compaction`] at compacted revisions. `survey` asks the members, this file judges what they say. `server` starts all
-//! of it.
+//! Members that applied the same log must have the same hash. Hashes are compared at the same
+//! revision and compact revision. A majority decides which member is corrupt, and the CORRUPT alarm
+//! then stops all writes.
+//!
+//! The server runs three checks: [`initial_check`] at startup, [`run_periodic`] over all retained
+//! history, and [`run_compaction`] at compact revisions. `peer_hashes` collects the hashes, and
+//! this file evaluates them.
 
 mod check;
 mod peer_hashes;
@@ -16,10 +18,10 @@ pub use check::{initial_check, run_compaction, run_periodic};
 use crate::raft;
 use crate::state::{self, HashKv};
 
-/// Why a check was not passed, or could not be made.
+/// An error from a corruption check that failed or could not run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Other members have other data: this member must not serve.
+    /// This member's data differs from its peers', so it must not serve.
     #[error(
         "member {me:x} found data inconsistency with peers: at revision {revision}, compacted at \
          {compact_revision}, its hash differs from that of {}; identify the corrupt member with `etcdctl endpoint \
@@ -28,64 +30,65 @@ pub enum Error {
         format_ids(differing)
     )]
     Inconsistent {
-        /// This member.
+        /// This member's ID.
         me: u64,
-        /// The members with another hash.
+        /// IDs of the members with a different hash.
         differing: Vec<u64>,
-        /// Where hashes were compared.
+        /// The revision at which the hashes were compared.
         revision: i64,
-        /// The compacted revision of all of them, -1 = never compacted.
+        /// The members' common compact revision, or -1 if they have never compacted.
         compact_revision: i64,
     },
-    /// The cluster could not confirm how far the data must be.
+    /// The read barrier failed, or the member is stopping.
     #[error(transparent)]
     Raft(#[from] raft::Error),
-    /// There is no own hash at the revision.
+    /// The local hash could not be computed at the revision.
     #[error("hash: {0}")]
     Hash(#[from] state::Error),
 }
 
-/// Ids as etcd prints them.
+/// Formats member IDs in hexadecimal, as etcd does.
 fn format_ids(ids: &[u64]) -> String {
     let names: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
     names.join(", ")
 }
 
-/// What a member says when it is asked for its hash at a revision.
+/// A peer's response to a hash request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PeerHash {
-    /// This, with its newest revision.
+    /// The hash and the peer's current revision.
     Hash(HashKv, i64),
-    /// It has not come so far.
+    /// The peer has not reached the revision yet.
     Behind,
-    /// It has forgotten the revision.
+    /// The peer has compacted the revision.
     Compacted,
-    /// Nothing, for this reason.
+    /// The request failed for this reason.
     Unavailable(String),
 }
 
-/// Everybody's hash at one revision, as far as they could tell.
+/// The hashes of all members at one revision, as far as they are available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HashReport {
     local_id: u64,
     local: HashKv,
-    /// All other members.
+    /// The response of each peer, by member ID.
     peers: Vec<(u64, PeerHash)>,
 }
 
-/// Who is corrupt.
+/// The outcome of comparing the hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Nobody that was heard.
+    /// All comparable hashes match.
     Consistent,
-    /// These, for a majority of all members agrees against them.
+    /// These members disagree with a majority of the cluster.
     Corrupt(Vec<u64>),
-    /// Somebody, and no majority says who.
+    /// The hashes differ, but none has a majority.
     Undecided,
 }
 
 impl Verdict {
-    /// Whom the alarm is raised for; as with etcd 0 when nobody knows.
+    /// Returns the member IDs to raise the alarm for. As in etcd, ID 0 means that the corrupt
+    /// member is unknown.
     fn alarm_targets(self) -> Vec<u64> {
         match self {
             Self::Consistent => Vec::new(),
@@ -96,8 +99,8 @@ impl Verdict {
 }
 
 impl HashReport {
-    /// The hash of a member that can be compared with this one's: only at the same revision and compacted revision does
-    /// another hash mean other data.
+    /// Returns the peer's hash if it is comparable. A different hash implies different data only at
+    /// the same revision and compact revision.
     fn comparable(&self, response: &PeerHash) -> Option<u32> {
         match response {
             PeerHash::Hash(hash, _) if (hash.revision, hash.compact_revision) == self.revisions() => Some(hash.hash),
@@ -109,18 +112,18 @@ impl HashReport {
         (self.local.revision, self.local.compact_revision)
     }
 
-    /// Whether everybody could be compared.
+    /// Returns true if every peer's hash is comparable.
     fn is_complete(&self) -> bool {
         self.peers.iter().all(|(_, response)| self.comparable(response).is_some())
     }
 
-    /// The members whose data is not this one's.
+    /// Returns the peers whose hash differs from the local one.
     fn differing(&self) -> Vec<u64> {
         let differs = |response: &PeerHash| self.comparable(response).is_some_and(|hash| hash != self.local.hash);
         self.peers.iter().filter(|(_, response)| differs(response)).map(|(id, _)| *id).collect()
     }
 
-    /// The members that could not be compared, and why.
+    /// Returns the peers that could not be compared, with the reason.
     fn skipped(&self) -> impl Iterator<Item = (u64, String)> {
         self.peers.iter().filter(|(_, response)| self.comparable(response).is_none()).map(|(id, response)| {
             let reason = match response {
@@ -135,7 +138,7 @@ impl HashReport {
         })
     }
 
-    /// The members by their hash.
+    /// Groups the members by hash.
     fn by_hash(&self) -> BTreeMap<u32, Vec<u64>> {
         let mut by_hash = BTreeMap::from([(self.local.hash, vec![self.local_id])]);
         for (id, response) in &self.peers {
@@ -146,13 +149,13 @@ impl HashReport {
         by_hash
     }
 
-    /// A majority, counted over all members whether they answered or not.
+    /// Returns the size of a majority of all members, including unreachable ones.
     fn quorum(&self) -> usize {
         let members = self.peers.len() + 1;
         members / 2 + 1
     }
 
-    /// Who is corrupt by the hashes.
+    /// Returns the verdict based on the hashes alone.
     fn hash_verdict(&self) -> Verdict {
         let by_hash = self.by_hash();
         if by_hash.len() == 1 {
@@ -168,9 +171,11 @@ impl HashReport {
         )
     }
 
-    /// Who is corrupt, given how far this member was after it heard the others and had then applied all that was
-    /// committed: whoever was further had applied what nobody committed. When most were, it is this one that has not
-    /// applied what it should have.
+    /// Returns the verdict based on hashes and revisions.
+    ///
+    /// The arguments are the local revisions after a read barrier that followed the responses. A
+    /// peer that was ahead of them has applied uncommitted changes. If a majority was ahead, this
+    /// member is missing committed changes instead.
     fn verdict(&self, revision: i64, compact_revision: i64) -> Verdict {
         let is_ahead = |response: &PeerHash| match response {
             PeerHash::Hash(hash, newest) => *newest > revision || hash.compact_revision > compact_revision,
@@ -205,7 +210,8 @@ mod tests {
         PeerHash::Hash(hash(number, 5), 10)
     }
 
-    /// Member 1 has hash 7 at revision 10, compacted at 5; the others are 2, 3, ….
+    /// Builds a report in which member 1 has hash 7 at revision 10, compacted at 5. Peer IDs start
+    /// at 2.
     fn report(responses: &[PeerHash]) -> HashReport {
         HashReport { local_id: 1, local: hash(7, 5), peers: (2..).zip(responses.iter().cloned()).collect() }
     }

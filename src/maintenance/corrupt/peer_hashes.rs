@@ -1,5 +1,7 @@
-//! Asking everybody for a hash at one revision. Hashes of large states take long, here and at the others: they are
-//! computed on threads of their own, and there is a limit to everything.
+//! Collects the hashes of all members at one revision, for the corruption checks.
+//!
+//! Hashing a large store is slow, so it runs on the blocking pool, and all requests and retries are
+//! bounded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,27 +15,29 @@ use crate::raft::transport::{CallError, Peer};
 use crate::raft::{self, Node};
 use crate::state::{self, HashKv, Store};
 
-/// How long a member may take for one hash.
+/// Timeout for one hash request.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a member that is behind is asked again, for it hears of the last commit only with the next message; and
-/// the pause before.
+/// Number of attempts for a peer that is behind. A follower learns of the latest commit only with
+/// the leader's next message.
 const BEHIND_ATTEMPTS: u32 = 5;
 const BEHIND_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How often everybody is asked: once more when a compaction came in between, and once more where the last is.
+/// Maximum number of rounds: the first, one after a concurrent compaction, and one at the slowest
+/// member's revision.
 const ROUNDS_MAX: u32 = 3;
 
-/// Asks at the revision that `at` chooses, 0 = the newest, and again, where it can, until everybody is comparable. What
-/// this gives is the last round, whoever was comparable in it.
+/// Collects the hashes at the revision chosen by `pick_revision`, where 0 means the latest. Retries
+/// to make all peers comparable, and returns the last round even if some are not.
 ///
 /// # Errors
-/// [`Error::Hash`]: there is no own hash at the revision.
+/// Returns [`Error::Hash`] if the local hash is unavailable at that revision.
 pub async fn collect_hashes(node: &Node, pick_revision: impl Fn(&Store) -> i64) -> Result<HashReport, Error> {
     let mut last: Option<HashReport> = None;
     let mut lowest = None;
     for _ in 0..ROUNDS_MAX {
         let local = match local_hash(node, lowest.take().unwrap_or_else(|| pick_revision(node.store()))).await {
             Ok(local) => local,
-            // Compacted meanwhile: what was heard before counts, or what there is now.
+            // A concurrent compaction removed the revision. Use the previous round if there is one,
+            // and retry otherwise.
             Err(Error::Hash(state::Error::Compacted)) if last.is_some() => break,
             Err(Error::Hash(state::Error::Compacted)) => continue,
             Err(error) => return Err(error),
@@ -54,7 +58,8 @@ pub async fn collect_hashes(node: &Node, pick_revision: impl Fn(&Store) -> i64) 
     last.ok_or(Error::Hash(state::Error::Compacted))
 }
 
-/// The newest revision of whoever lags most, when somebody does: there they can all be compared.
+/// Returns the current revision of the slowest lagging peer, at which all members can be compared.
+/// Returns `None` if no peer lags.
 async fn lowest_lagging_revision(node: &Node, round: &HashReport) -> Option<i64> {
     let lagging = round.peers.iter().filter(|(_, response)| *response == PeerHash::Behind);
     let responses = join_all(lagging.map(|(id, _)| fetch_with_retry(node, *id, 0))).await;
@@ -71,7 +76,7 @@ async fn local_hash(node: &Node, revision: i64) -> Result<HashKv, Error> {
     let hash = match crate::base::blocking::spawn(move || store.hash_kv(revision)).await {
         Ok(hash) => hash?,
         Err(failed) if failed.is_panic() => std::panic::resume_unwind(failed.into_panic()),
-        // The runtime is going down.
+        // The runtime is shutting down.
         Err(_) => return Err(raft::Error::Stopped.into()),
     };
     meter.metrics.mvcc.hash_rev_seconds.observe(meter.since(started).as_secs_f64());
@@ -107,7 +112,7 @@ async fn fetch_hash(peer: &Peer, revision: i64) -> PeerHash {
             };
             PeerHash::Hash(hash, newest)
         }
-        // The two refusals of a hash, in the words of `rpc::status`.
+        // `api::grpc::errors` uses this code for both a future and a compacted revision.
         Err(CallError::Unknown(status)) if status.code() == Code::OutOfRange => {
             if status.message().ends_with("future revision") { PeerHash::Behind } else { PeerHash::Compacted }
         }

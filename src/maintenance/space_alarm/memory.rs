@@ -1,5 +1,6 @@
-//! The memory guard: compares the memory in use with its limits, so that `reserve` can stop writes
-//! in time. A process that exceeds its cgroup's limit is killed, and again when it reloads its data.
+//! The memory guard: compares memory use with its limits, so that `space_alarm` can stop writes in
+//! time. A process that exceeds its cgroup's limit is killed, and killed again when it reloads its
+//! data.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -82,7 +83,7 @@ pub struct Shortage {
 }
 
 impl Shortage {
-    /// Returns whether deleting files would relieve the shortage.
+    /// Returns true if deleting files would relieve the shortage.
     pub fn includes_tmpfs(&self) -> bool {
         self.tmpfs_bytes > 0
     }

@@ -1,10 +1,12 @@
-//! Ends the clients' writes while disk and memory still have a reserve: raises the alarm NOSPACE, which every member obeys, when
-//! a file system of this member has less left than `--disk-reserve-bytes`, or its process comes near `--memory-limit`, and
-//! lowers it when there is room again.
+//! Stops client writes before the disk or memory runs out. Runs as a background task of the server.
 //!
-//! The alarm is the same as the quota's (`rpc::quota`), and an operator's `alarm disarm` does not tell them apart. So that
-//! this member lowers only what it raised itself, also after a restart, it leaves a marker file in the data directory meanwhile.
-//! The leader lowers what removed members have left behind.
+//! The task raises the cluster-wide NOSPACE alarm when one of this member's file systems has less
+//! than `--disk-reserve-bytes` free, or the process nears `--memory-limit`. It clears the alarm
+//! when the shortage ends.
+//!
+//! The backend quota (`api::grpc::limits::quota`) uses the same alarm, and `alarm disarm` does not
+//! distinguish them. A marker file in the data directory ensures that this task clears only its own
+//! alarm, even after a restart. The leader clears the alarms of removed members.
 
 pub mod memory;
 mod system_limit;
@@ -24,12 +26,12 @@ use crate::storage::fs::{Disk, OpenMode, parent_of};
 use crate::storage::write_gate::WriteGate;
 use pb::alarm_request::AlarmAction;
 
-/// How often disk and memory are looked at: often enough for a disk that fills as fast as it writes.
+/// Poll interval. Short enough for a disk that is being filled at full speed.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Pause after a proposal that failed.
+/// Delay after a failed proposal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The marker file that says who raised the alarm.
+/// A file whose presence records that this task raised the alarm.
 #[derive(Clone)]
 pub struct AlarmMarker {
     disk: Arc<dyn Disk>,
@@ -38,7 +40,7 @@ pub struct AlarmMarker {
 }
 
 impl AlarmMarker {
-    /// At `path`, among the files of that workplace.
+    /// Creates a handle for the marker at `path`. Changes go through `write_gate`.
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf, write_gate: Arc<WriteGate>) -> Self {
         Self { disk, path, write_gate }
     }
@@ -47,7 +49,8 @@ impl AlarmMarker {
         self.disk.exists(&self.path).unwrap_or(false)
     }
 
-    /// On a helper thread, for the disk may be busy, or full; it is done on return.
+    /// Creates or removes the marker and waits for the result. Uses the blocking pool, because the
+    /// disk may be busy or full.
     async fn set(&self, present: bool) {
         let marker = self.clone();
         let result = crate::base::blocking::spawn(move || marker.set_blocking(present)).await;
@@ -56,7 +59,8 @@ impl AlarmMarker {
         }
     }
 
-    /// An empty file takes no room but for its name, which a power cut must not take: nobody else lowers the alarm.
+    /// The marker is empty, so it needs only a directory entry. That entry must survive a power
+    /// failure, or the alarm would never be cleared.
     fn set_blocking(&self, present: bool) -> io::Result<()> {
         let _guard = self.write_gate.enter()?;
         match present {
@@ -67,7 +71,7 @@ impl AlarmMarker {
     }
 }
 
-/// Looks after the reserve for ever.
+/// Monitors disk space and memory until the future is dropped.
 pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
     let mut owns_alarm = marker.exists();
     loop {
@@ -84,7 +88,8 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
                 tracing::warn!(%shortage, "raising alarm NOSPACE: writes are rejected until space is freed");
                 Some((member_id, AlarmAction::Activate))
             }
-            // Also one that is not raised yet: this member may have proposed it and ended, or have had no answer.
+            // Clear the alarm even if it is not active yet. An earlier proposal may still commit
+            // after a timeout or a restart.
             None if owns_alarm => {
                 tracing::info!("space is available again; clearing alarm NOSPACE");
                 Some((member_id, AlarmAction::Deactivate))
@@ -110,8 +115,8 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
     }
 }
 
-/// The alarm of a member that was removed meanwhile, as one with a full disk often is, and will not lower it any more: writes
-/// would be refused for ever.
+/// On the leader, finds a NOSPACE alarm of a removed member. Operators often remove a member with a
+/// full disk, and its alarm would then block writes forever.
 fn orphaned_alarm(node: &Node) -> Option<(u64, AlarmAction)> {
     if !node.is_leader() {
         return None;
@@ -133,7 +138,7 @@ mod tests {
     use super::*;
     use crate::storage::fs::SimDisk;
 
-    /// The alarm stayed up, and writes were refused until somebody disarmed it.
+    /// Without the marker, writes would be rejected until an operator disarms the alarm.
     #[tokio::test]
     async fn marker_survives_a_power_cut() {
         let disk = SimDisk::new();
