@@ -1,4 +1,5 @@
-//! The page of all metrics, rendered by a helper thread, once for all who asked before it began. Called by `http`.
+//! Renders `/metrics` and `/debug/memory` for `api::http` on a blocking thread. Requests that
+//! arrive before a rendering starts share its result (single flight).
 
 use std::io::Write;
 use std::sync::Arc;
@@ -11,20 +12,20 @@ use super::Metrics;
 use crate::base::blocking::{Pool, SingleFlight};
 use crate::base::clock::Clock;
 
-/// Renderings, one at a time.
+/// Runs one rendering at a time.
 pub struct Renderer {
     pool: Pool,
-    /// Without and with key names.
+    /// Indexed by `has_key_names`.
     plain: [SingleFlight<Bytes>; 2],
-    /// The same for those who take them compressed, as Prometheus does.
+    /// Like `plain`, but gzipped, which Prometheus requests.
     compressed: [SingleFlight<Bytes>; 2],
-    /// What memory is used for.
+    /// The memory report.
     memory: SingleFlight<Bytes>,
 }
 
 impl Default for Renderer {
     fn default() -> Self {
-        // One is under way and one waits, and perhaps some that nobody waits for any more.
+        // Allows for one running job, one waiting job and some abandoned ones.
         Self {
             pool: Pool::new(1, 16),
             plain: Default::default(),
@@ -35,26 +36,28 @@ impl Default for Renderer {
 }
 
 impl Metrics {
-    /// Everything in Prometheus' text format, as it is after this was called; nothing when the member stops.
+    /// Renders the metrics as of this call or later. The result is empty if the member is shutting
+    /// down.
     pub fn scrape(self: &Arc<Self>, has_key_names: bool) -> impl Future<Output = Bytes> + Send + use<> {
         self.render_shared(&self.renderer.plain[usize::from(has_key_names)], move |metrics| {
             metrics.render_with(has_key_names).into()
         })
     }
 
-    /// As [`Metrics::page`], compressed by gzip.
+    /// Like [`Metrics::scrape`], but gzipped.
     pub fn scrape_gzip(self: &Arc<Self>, has_key_names: bool) -> impl Future<Output = Bytes> + Send + use<> {
         self.render_shared(&self.renderer.compressed[usize::from(has_key_names)], move |metrics| {
             compress(metrics.render_with(has_key_names).as_bytes()).expect("writing to a Vec cannot fail")
         })
     }
 
-    /// What takes how much memory, as JSON; nothing when the member stops.
+    /// Renders the memory breakdown as JSON. The result is empty if the member is shutting down.
     pub fn memory_report(self: &Arc<Self>) -> impl Future<Output = Bytes> + Send + use<> {
         self.render_shared(&self.renderer.memory, Self::render_memory)
     }
 
-    /// Adds a sample to the history, if there is one; by the same thread, for it may have to wait for a page.
+    /// Adds a sample to the history, if that is enabled. Runs on the rendering thread, because it
+    /// may have to wait for the render lock.
     pub async fn sample(self: &Arc<Self>, clock: &Clock) {
         let (metrics, clock) = (self.clone(), clock.clone());
         let sample = move || {
@@ -85,7 +88,7 @@ impl Metrics {
     }
 }
 
-/// Quickly rather than small.
+/// Gzips `text`, favoring speed over size.
 fn compress(text: &[u8]) -> std::io::Result<Bytes> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(text.len() / 8), Compression::fast());
     encoder.write_all(text)?;

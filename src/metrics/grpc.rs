@@ -1,10 +1,11 @@
-//! Calls by method and code, as go-grpc-prometheus counts them for etcd.
+//! Per-method gRPC metrics, compatible with those that etcd gets from go-grpc-prometheus.
 //!
-//! Every method of `proto/` and of gRPC's health service stands at zero for every code from the start: a rate cannot
-//! see an error that makes its own series. A method's counters are looked up once, when its service is built.
+//! Every method in `proto/` and in the health service is exported at zero for every code from the
+//! start, because `rate()` misses an increment that creates its series. Each method's counters are
+//! created once, so counting needs no label lookup.
 //!
-//! These are more than half of all series, and most never move, so that they are written here and not by way of the registry,
-//! which copies, sorts and escapes all labels for every page.
+//! These are more than half of all series, and most never change. They are formatted here because
+//! the registry would copy, sort and escape all their labels on every scrape.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -17,7 +18,7 @@ use tonic::Code;
 
 use super::Registrar;
 
-/// gRPC's codes by number, as Go names them.
+/// grpc-go's names for the status codes, indexed by number.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -38,48 +39,49 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// A code as Go names it.
+/// Returns grpc-go's name for `code`.
 pub fn code_name(code: Code) -> &'static str {
     CODES[code as usize]
 }
 
-/// gRPC's health service, which is not in `proto/`: (method, answers with a stream).
+/// Methods of the health service, which is not in `proto/`, as (name, is server streaming).
 const HEALTH: [(&str, bool); 3] = [("Check", false), ("List", false), ("Watch", true)];
 const HEALTH_SERVICE: &str = "grpc.health.v1.Health";
 
-/// How the label `grpc_type` calls methods to which a client sends one message, by what they answer.
+/// Values of the `grpc_type` label for methods that take a single request.
 const UNARY: &str = "unary";
 const SERVER_STREAM: &str = "server_stream";
 
 /// Counters of all methods.
 pub struct Grpc {
-    /// By path, `/etcdserverpb.KV/Put`.
+    /// Keyed by method path.
     methods: BTreeMap<String, Arc<GrpcMethod>>,
 }
 
-/// Counters of one method. Counting is one atomic addition each.
+/// Counters of one method. Each update is one atomic addition.
 pub struct GrpcMethod {
-    /// `/etcdserverpb.KV/Put`.
+    /// The method path, such as `/etcdserverpb.KV/Put`.
     pub path: String,
-    /// Calls that began.
+    /// Calls started.
     pub started: IntCounter,
-    /// Messages that came in. Whoever serves a stream counts its own; a unary call's is counted at the end.
+    /// Messages received. Streams count them as they arrive; a unary call's is counted when it
+    /// ends.
     pub received: IntCounter,
-    /// Messages that went out, likewise.
+    /// Messages sent, counted like `received`.
     pub sent: IntCounter,
     is_unary: bool,
-    /// Whether a client sends as many messages as it likes.
+    /// True for client-streaming and bidirectional methods.
     client_streams: bool,
     handled: [IntCounter; CODES.len()],
-    /// As they stand in the text of all of its series.
+    /// The preformatted labels shared by all of the method's series.
     labels: String,
-    /// How long calls take, with `--metrics=extensive`.
+    /// Call latency, if `--metrics=extensive` is set.
     seconds: Option<Histogram>,
 }
 
 impl GrpcMethod {
-    /// Counts a call that ended with `code` after `duration`. Where clients send a stream, etcd waits for one more message than comes, and
-    /// counts that, too.
+    /// Records a finished call. For a client stream, etcd also counts the final receive that yields
+    /// no message.
     pub fn record_handled(&self, code: Code, duration: Duration) {
         if self.client_streams {
             self.received.inc();
@@ -87,13 +89,13 @@ impl GrpcMethod {
         self.record_end(code, duration);
     }
 
-    /// Counts a call that was refused before anybody served it.
+    /// Records a call that was rejected before it reached its service.
     pub fn record_rejected(&self, code: Code) {
         self.record_end(code, Duration::ZERO);
     }
 
     fn record_end(&self, code: Code, duration: Duration) {
-        // An error is a message as well.
+        // An error counts as a message too.
         if self.is_unary {
             self.received.inc();
             self.sent.inc();
@@ -106,7 +108,7 @@ impl GrpcMethod {
 }
 
 impl Grpc {
-    /// Makes the counters of every method; `timed` also measures how long calls take.
+    /// Creates the counters for every method. `timed` adds latency histograms.
     pub(super) fn new(registrar: &Registrar, timed: bool) -> Self {
         const LABELS: [&str; 3] = ["grpc_method", "grpc_service", "grpc_type"];
         let seconds = timed.then(|| {
@@ -136,7 +138,7 @@ impl Grpc {
         Self { methods }
     }
 
-    /// Writes all of them in Prometheus' text format.
+    /// Writes all counters in the Prometheus text format.
     pub(super) fn write(&self, out: &mut String) -> std::fmt::Result {
         let family = |out: &mut String, name, help| writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter");
         family(out, "grpc_server_handled_total", "gRPC calls completed, by status code.")?;
@@ -156,13 +158,13 @@ impl Grpc {
         write_family("grpc_server_started_total", "gRPC calls started.", |method| &method.started)
     }
 
-    /// The counters of the method at `path`, such as `/etcdserverpb.KV/Put`; `None` for a method that is not served.
+    /// Returns the counters for a method path, or `None` if the method is not served.
     pub fn method(&self, path: &str) -> Option<&Arc<GrpcMethod>> {
         self.methods.get(path)
     }
 }
 
-/// All methods as (service, method, type).
+/// Lists all methods as (service, method, `grpc_type`).
 fn methods() -> Vec<(String, String, &'static str)> {
     let files =
         prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).expect("the embedded descriptors are valid");

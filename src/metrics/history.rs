@@ -1,5 +1,7 @@
-//! What a member did in the last hour, for the status page: a sample every ten seconds, at first of the counters only, from
-//! whose differences the rates come. Kept where the page is on; `server` owns the timer.
+//! The last hour of selected metrics, for the status page's charts.
+//!
+//! With `--enable-ui`, `api::probe` takes a sample every ten seconds. Rates and latency quantiles
+//! come from the difference between consecutive readings, so the first reading is only a baseline.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,15 +13,15 @@ use prometheus::core::Metric;
 use super::{Metrics, Op};
 use crate::base::clock::Clock;
 
-/// Between two samples.
+/// Time between samples.
 pub const INTERVAL: Duration = Duration::from_secs(10);
-/// An hour of them, in about 35 kB.
+/// One hour of samples, which takes about 35 kB.
 const SAMPLES_MAX: usize = 360;
 
-/// A figure as the metrics have it.
+/// Reads the current value of one metric.
 type ReadFn = fn(&Metrics) -> f64;
 
-/// Counters, shown by the second.
+/// Counters, reported as rates per second.
 const RATES: [(&str, ReadFn); 11] = [
     ("puts_per_second", |metrics| metrics.mvcc.put.get() as f64),
     ("deletes_per_second", |metrics| metrics.mvcc.delete.get() as f64),
@@ -34,7 +36,7 @@ const RATES: [(&str, ReadFn); 11] = [
     ("cpu_cores", |metrics| metrics.process.cpu_seconds()),
 ];
 
-/// Gauges, shown as they are.
+/// Gauges, reported unchanged.
 const GAUGES: [(&str, ReadFn); 7] = [
     ("keys", |metrics| metrics.mvcc.keys.get() as f64),
     ("watchers", |metrics| metrics.mvcc.watchers.get() as f64),
@@ -45,10 +47,10 @@ const GAUGES: [(&str, ReadFn); 7] = [
     ("memory_bytes", |metrics| metrics.process.resident_bytes()),
 ];
 
-/// Names of a median and of the 99th percentile, and what they are of.
+/// The names of a p50 and a p99 series, and the histogram that they summarize.
 type Latency = ([&'static str; 2], fn(&Metrics) -> BucketCounts);
 
-/// How long something took since the sample before: half of all were as quick, and 99 of 100.
+/// Latency quantiles over each sampling interval.
 const LATENCIES: [Latency; 3] = [
     (["fsync_p50_seconds", "fsync_p99_seconds"], |metrics| BucketCounts::merge([&metrics.disk.wal_fsync_seconds])),
     (["apply_p50_seconds", "apply_p99_seconds"], |metrics| {
@@ -63,16 +65,16 @@ const QUANTILES: [f64; 2] = [0.5, 0.99];
 
 const SERIES_COUNT: usize = RATES.len() + GAUGES.len() + LATENCIES.len() * QUANTILES.len();
 
-/// The last hour.
+/// A ring buffer of the last hour's samples.
 #[derive(Default)]
 pub struct History {
-    // Guards samples against a reader; held for a copy, or for the text of an answer.
+    // Locked to add a sample or to render a response.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// What the next sample is compared with.
+    /// The baseline for the next sample.
     previous: Option<Reading>,
     samples: VecDeque<Sample>,
 }
@@ -85,7 +87,7 @@ struct Reading {
 
 struct Sample {
     unix_seconds: u64,
-    /// In the order of [`names`]; NaN where there was nothing to time.
+    /// In the order of [`series_names`]. A latency is NaN if the interval had no observations.
     values: [f32; SERIES_COUNT],
 }
 
@@ -125,7 +127,7 @@ impl History {
         state.previous = Some(now);
     }
 
-    /// The samples after a time as JSON, a list for each figure.
+    /// Renders the samples newer than `unix_seconds` as JSON, with one array per series.
     pub fn json_after(&self, unix_seconds: u64) -> String {
         let state = self.state.lock();
         let samples = || state.samples.iter().filter(move |sample| sample.unix_seconds > unix_seconds);
@@ -143,12 +145,12 @@ impl History {
     }
 }
 
-/// How many took at most so many seconds, for each of a histogram's bounds; the last is infinite.
+/// Cumulative histogram buckets as (upper bound in seconds, count). The last bound is infinite.
 #[derive(Clone, Debug, Default)]
 pub struct BucketCounts(Vec<(f64, u64)>);
 
 impl BucketCounts {
-    /// The sum of histograms with the same bounds.
+    /// Sums histograms that have the same bounds.
     fn merge<'a>(histograms: impl IntoIterator<Item = &'a Histogram>) -> Self {
         let mut sum = Self::default();
         for histogram in histograms {
@@ -160,7 +162,7 @@ impl BucketCounts {
         sum
     }
 
-    /// Adds how many took at most `bound` seconds.
+    /// Adds `count` to the bucket with the upper bound `bound`.
     pub fn add(&mut self, bound: f64, count: u64) {
         match self.0.binary_search_by(|(existing, _)| existing.total_cmp(&bound)) {
             Ok(index) => self.0[index].1 += count,
@@ -168,13 +170,13 @@ impl BucketCounts {
         }
     }
 
-    /// How many there are in all.
+    /// Returns the total number of observations.
     pub fn count(&self) -> u64 {
         self.0.last().map_or(0, |(_, count)| *count)
     }
 
-    /// What a share of those since `before` did not exceed, evenly spread within a bucket as Prometheus has it; `None` if
-    /// there were none.
+    /// Estimates a quantile of the observations made since `previous`, or returns `None` if there
+    /// are none. Interpolates linearly within a bucket, as Prometheus does.
     pub fn quantile_since(&self, previous: &Self, quantile: f64) -> Option<f64> {
         let earlier = |index: usize| previous.0.get(index).map_or(0, |(_, count)| *count);
         let counts: Vec<(f64, f64)> = self

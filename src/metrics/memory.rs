@@ -1,8 +1,8 @@
-//! What the process's memory is used for, as `/metrics` and `/debug/memory` show it.
+//! Breakdown of the process's memory, for `/metrics` and `/debug/memory`.
 //!
-//! Whoever knows the parts says how much each takes; the kernel says how much there is, and the allocator how much of it is used.
-//! What nobody knows of is shown, too: as `allocator` what is free between what is used, with the stacks of threads and the program's
-//! own data, and as `other` whatever was forgotten.
+//! The server estimates each component's size, the kernel reports the resident set, and the
+//! allocator reports the bytes in use. The remainder is split in two: `allocator` is fragmentation,
+//! thread stacks and static data, and `other` is allocated memory that no component accounts for.
 
 use std::fs;
 use std::sync::OnceLock;
@@ -15,43 +15,43 @@ use serde_json::json;
 use super::{Metrics, Registrar};
 use crate::base::clock::Clock;
 
-/// Looking takes a millisecond or so for a million keys, so that pages of metrics share what one has found.
+/// Scrapes reuse a measurement for this long. Measuring takes about 1 ms per million keys.
 const CACHE_TTL_MS: u64 = 60_000;
 
-/// Says how much the process has allocated. It has one allocator, however many members.
+/// Returns the bytes allocated. Global because all members in a process share one allocator.
 static ALLOCATED: OnceLock<fn() -> usize> = OnceLock::new();
 
-/// Says what each part takes, in bytes.
+/// Returns the size of each component.
 type MeasureFn = Box<dyn Fn() -> Vec<MemoryPart> + Send + Sync>;
 
-/// A part of the memory.
+/// The memory used by one component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryPart {
-    /// What it is for, in a word.
+    /// Value of the `part` label.
     pub name: &'static str,
-    /// About what it takes.
+    /// Estimated size.
     pub bytes: u64,
 }
 
-/// The figures of memory.
+/// The `kelson_memory_bytes` gauges.
 pub(super) struct Memory {
     parts: IntGaugeVec,
     measure: OnceLock<(Clock, MeasureFn)>,
-    /// Milliseconds of the clock; 0 is never.
+    /// Clock time of the last measurement, or 0 if there has been none.
     measured_at_ms: AtomicU64,
 }
 
-/// What the kernel says is in memory.
+/// Resident set size, as reported by the kernel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Rss {
-    /// The process's own.
+    /// Anonymous memory.
     anon_bytes: u64,
-    /// The program, and records in files: the system takes it back when it needs it.
+    /// File-backed memory, such as the binary and mapped records, which the kernel can reclaim.
     file_bytes: u64,
 }
 
-/// Gives the function that says how much the process has allocated, in bytes. The first one stays; without one, what is free counts
-/// as what was forgotten.
+/// Sets the function that returns the bytes allocated by the process. Only the first call has an
+/// effect. Without it, the allocator's free memory is reported as `other`.
 pub fn set_allocated(bytes: fn() -> usize) {
     ALLOCATED.get_or_init(|| bytes);
 }
@@ -67,7 +67,7 @@ impl Memory {
         }
     }
 
-    /// Looks anew, if the last look is old enough.
+    /// Updates the gauges if the last measurement has expired.
     pub(super) fn refresh(&self) {
         let Some((clock, _)) = self.measure.get() else { return };
         let now = clock.now().as_millis() as u64 + 1;
@@ -78,7 +78,8 @@ impl Memory {
         }
     }
 
-    /// What the kernel says, and what the parts take; together that may be a little more, for some are estimates.
+    /// Measures and updates the gauges. Some parts are estimates, so their sum may slightly exceed
+    /// the RSS.
     fn collect(&self) -> (Rss, Vec<MemoryPart>) {
         let mut parts = self.measure.get().map(|(_, measure)| measure()).unwrap_or_default();
         let resident = fs::read_to_string("/proc/self/status").ok().as_deref().map(parse_status).unwrap_or_default();
@@ -96,12 +97,12 @@ impl Memory {
 }
 
 impl Metrics {
-    /// Gives the function that says what takes how much memory. The first one stays.
+    /// Sets the callback that measures the components. Only the first call has an effect.
     pub fn set_measure(&self, clock: Clock, measure: impl Fn() -> Vec<MemoryPart> + Send + Sync + 'static) {
         self.memory.measure.get_or_init(|| (clock, Box::new(measure)));
     }
 
-    /// What takes how much memory now, as JSON, the largest part first.
+    /// Renders a fresh breakdown as JSON, largest part first.
     pub(super) fn render_memory(&self) -> Bytes {
         let (Rss { anon_bytes, file_bytes }, mut parts) = self.memory.collect();
         parts.sort_by_key(|part| std::cmp::Reverse(part.bytes));
@@ -111,10 +112,10 @@ impl Metrics {
 }
 
 impl Rss {
-    /// Of the process's own, where so much is known and so much allocated: what else is used, and what is not.
+    /// Splits the anonymous memory that no component accounts for into `(in use, free)`.
     fn split_unaccounted(self, accounted: u64, allocated: Option<u64>) -> (u64, u64) {
         let remainder = self.anon_bytes.saturating_sub(accounted);
-        // What was allocated and never written to is not there.
+        // Allocated pages that were never touched are not resident.
         let other = allocated.map_or(remainder, |allocated| allocated.saturating_sub(accounted).min(remainder));
         (other, remainder - other)
     }

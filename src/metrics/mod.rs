@@ -1,9 +1,12 @@
-//! What a member counts, under the names, labels and buckets of etcd 3.7, so that its dashboards and alerts keep
-//! working.
+//! Prometheus metrics, with the names, labels and buckets of etcd 3.7, so that existing dashboards
+//! and alerts keep working.
 //!
-//! One [`Metrics`] belongs to one server; there is no global registry, so several servers may share a process. Whoever
-//! does the work counts it; figures that mirror other state are filled in by the server's refresh when somebody reads
-//! them. Metrics of Go's runtime are left out; others that nothing here would move stand at zero and say why (`unmoved`).
+//! Each server owns a [`Metrics`]. There is no global registry, so several servers can share a
+//! process. Counters are updated where the work happens; gauges that reflect other state are
+//! refreshed by callbacks on each scrape.
+//!
+//! Go runtime metrics are omitted. Other etcd metrics that do not apply are exported as zero (see
+//! `placeholders`).
 
 mod exposition;
 mod grpc;
@@ -42,9 +45,9 @@ pub struct Metrics {
     pub server: Server,
     /// Keys, revisions and watches.
     pub mvcc: Mvcc,
-    /// The same by prefix.
+    /// Keys, bytes, writes and watchers by key prefix.
     pub prefixes: Prefixes,
-    /// The log, the checkpoint and snapshots.
+    /// The WAL, the checkpoint and snapshots.
     pub disk: Disk,
     /// Backups.
     pub backup: Backup,
@@ -52,26 +55,27 @@ pub struct Metrics {
     pub lease: Lease,
     /// Bytes to and from clients.
     pub network: Network,
-    /// What goes to and comes from other members.
+    /// Traffic to and from other members.
     pub peers: Peers,
-    /// Health pages.
+    /// Health checks.
     pub health: Health,
-    /// Pages of metrics.
+    /// Requests for `/metrics`.
     pub scrapes: Scrapes,
     /// Calls by method and code.
     pub grpc: Grpc,
-    /// The last hour, with `--enable-ui`.
+    /// The last hour of samples, if `--enable-ui` is set.
     pub history: Option<History>,
     process: Process,
     memory: Memory,
     refresh: OnceLock<RefreshFn>,
     refresh_prefixes: OnceLock<RefreshFn>,
-    // Guards the figures that mirror other state against a second reader, who would add a difference twice.
+    // Serializes refreshes. Some counters are advanced by a computed delta, which concurrent
+    // scrapes would add twice.
     render_lock: Mutex<()>,
     renderer: exposition::Renderer,
 }
 
-/// About what a page takes.
+/// Approximate size of the text exposition.
 const EXPOSITION_BYTES: usize = 256 << 10;
 
 type RefreshFn = Box<dyn Fn(&Metrics) + Send + Sync>;
@@ -85,7 +89,7 @@ pub struct Server {
     pub leader_changes_seen: IntCounter,
     pub heartbeat_send_failures: IntCounter,
     pub learner_promote_successes: IntCounter,
-    /// By `Reason`, etcd's text of the refusal.
+    /// By `Reason`, which is etcd's error message.
     pub learner_promote_failures: IntCounterVec,
     pub proposals_committed: IntGauge,
     pub proposals_applied: IntGauge,
@@ -100,7 +104,7 @@ pub struct Server {
     /// By `server_id` and `alarm_type`; see [`Server::set_alarm`].
     pub alarms: IntGaugeVec,
     cluster_version: IntGaugeVec,
-    /// The release in it that is not at zero; locked for a moment.
+    /// The version whose `cluster_version` series is 1.
     current_cluster_version: Mutex<String>,
     /// By `op`, `success` and `version` (`v3`).
     pub apply_duration_seconds: OpLatencies,
@@ -142,13 +146,13 @@ pub struct Mvcc {
     pub slow_watchers: IntGauge,
 }
 
-/// The log, the checkpoint and snapshots.
+/// The WAL, the checkpoint and snapshots.
 #[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Disk {
     pub wal_fsync_seconds: Histogram,
     pub wal_write_seconds: Histogram,
     pub wal_write_bytes: IntGauge,
-    /// The checkpoint's flush has the place of bbolt's commit.
+    /// Times checkpoint flushes, which correspond to bbolt commits.
     pub backend_commit_seconds: Histogram,
     pub backend_snapshot_seconds: Histogram,
     pub backend_defrag_seconds: Histogram,
@@ -197,18 +201,18 @@ pub struct Network {
     pub client_sent_bytes: IntCounter,
 }
 
-/// Health pages.
+/// Health checks.
 #[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Health {
     pub success: IntCounter,
     pub failures: IntCounter,
-    /// By `name` and `type` (`livez` or `readyz`); 1 is well.
+    /// By `name` and `type` (`livez` or `readyz`); 1 means healthy.
     pub check: GaugeVec,
     /// By `name`, `status` (`success` or `error`) and `type`.
     pub checks: IntCounterVec,
 }
 
-/// Pages of metrics, as Go's `promhttp` counts them.
+/// Requests for `/metrics`, as Go's `promhttp` counts them.
 #[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Scrapes {
     pub in_flight: IntGauge,
@@ -216,7 +220,7 @@ pub struct Scrapes {
 }
 
 impl Metrics {
-    /// Metrics of a member with these choices, all at zero.
+    /// Creates and registers all metrics of a member.
     pub fn new(config: &Config) -> Self {
         let registrar = Registrar(Registry::new());
         let metrics = Self {
@@ -247,24 +251,26 @@ impl Metrics {
         metrics
     }
 
-    /// Gives the function that fills in what mirrors other state, before each rendering. The first one stays.
+    /// Sets the callback that refreshes gauges before each scrape or sample. Only the first call
+    /// has an effect.
     pub fn set_refresh(&self, refresh: impl Fn(&Self) + Send + Sync + 'static) {
         self.refresh.get_or_init(|| Box::new(refresh));
     }
 
-    /// As [`Metrics::set_refresh`], for what takes milliseconds to find out: the figures by prefix.
+    /// Like [`Metrics::set_refresh`], for the per-prefix metrics, which take milliseconds to
+    /// compute.
     pub fn set_refresh_prefixes(&self, refresh: impl Fn(&Self) + Send + Sync + 'static) {
         self.refresh_prefixes.get_or_init(|| Box::new(refresh));
     }
 
-    /// Names the member, once its id is known.
+    /// Publishes the member ID once it is known.
     pub fn set_member_id(&self, id: u64) {
         self.server.id.reset();
         self.server.id.with_label_values(&[&format!("{id:x}")]).set(1);
         self.peers.register_local(id);
     }
 
-    /// Everything in Prometheus' text format.
+    /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         self.render_with(true)
     }
@@ -279,7 +285,7 @@ impl Metrics {
         self.encode(has_key_names).expect("gathered metrics are valid, and writing to a String cannot fail")
     }
 
-    /// Fills in what mirrors other state, but for what takes long. Only for who holds `rendering`.
+    /// Runs the cheap refreshes. The caller must hold `render_lock`.
     fn refresh(&self) {
         if let Some(refresh) = self.refresh.get() {
             refresh(self);
@@ -287,7 +293,7 @@ impl Metrics {
         self.process.refresh();
     }
 
-    /// All families by name, as Go's library has them.
+    /// Encodes all families, sorted by name as in the Go client.
     fn encode(&self, has_key_names: bool) -> Result<String, Box<dyn std::error::Error>> {
         let mut families = self.registry.gather();
         families.retain(|family| has_key_names || !family.name().starts_with(Prefixes::FAMILY));
@@ -299,7 +305,7 @@ impl Metrics {
         Ok(out)
     }
 
-    /// Facts that do not change: versions and gates.
+    /// Registers the constant metrics: versions and feature gates.
     fn register_info(&self, registrar: &Registrar, config: &Config) {
         let version = registrar.gauge_vec(
             "etcd_server_version",
@@ -382,7 +388,7 @@ impl Server {
 }
 
 impl Server {
-    /// Says as which release of etcd the cluster acts; those of before stay, at zero.
+    /// Publishes the cluster version. The series of earlier versions remain, at 0.
     pub fn set_cluster_version(&self, version: &str) {
         let mut current_cluster_version = self.current_cluster_version.lock();
         if *current_cluster_version == version {
@@ -395,7 +401,7 @@ impl Server {
         version.clone_into(&mut current_cluster_version);
     }
 
-    /// Says whether an alarm is raised.
+    /// Publishes the state of an alarm.
     pub fn set_alarm(&self, alarm: &pb::AlarmMember, is_raised: bool) {
         let labels = [&format!("{:x}", alarm.member_id), alarm.alarm().as_str_name()];
         self.alarms.with_label_values(&labels).set(i64::from(is_raised));
@@ -558,7 +564,7 @@ impl Backup {
         }
     }
 
-    /// Says nothing, as a member that does not lead.
+    /// Zeroes the gauges, which only the leader reports.
     pub fn reset(&self) {
         for gauge in [&self.snapshot_time, &self.backed_up_time, &self.backed_up_revision] {
             gauge.set(0);
@@ -620,7 +626,7 @@ impl Scrapes {
             "Scrapes of /metrics, by HTTP status code.",
             &["code"],
         );
-        // What is never answered stands at zero, as with Go.
+        // As in Go, the error codes are exported at zero.
         let [successes, ..] = ["200", "500", "503"].map(|code| by_code.with_label_values(&[code]));
         let in_flight = registrar.gauge("promhttp_metric_handler_requests_in_flight", "Scrapes of /metrics in flight.");
         Self { in_flight, successes }
@@ -640,7 +646,8 @@ impl Buckets {
     }
 }
 
-/// Makes metrics and registers them. Names are literals of this module, so each is valid and registered once.
+/// Creates and registers metrics. All names are literals in this module, so an invalid or duplicate
+/// name is a bug.
 struct Registrar(Registry);
 
 impl Registrar {

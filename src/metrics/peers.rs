@@ -1,13 +1,14 @@
-//! What members count of each other, under the names and labels of etcd's `rafthttp`. Ids are in hexadecimal.
+//! Per-peer transport metrics, with the names and labels of etcd's `rafthttp`. Member IDs are in
+//! hexadecimal.
 //!
-//! A peer's series are looked up once, when it becomes known, and stand at zero from then on: a rate cannot see a failure
-//! that makes its own series.
+//! A peer's series are created at zero as soon as it becomes known, because `rate()` misses an
+//! increment that creates its series.
 
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{Buckets, Registrar};
 
-/// All families by peer.
+/// The metric families that are labelled by peer.
 pub struct Peers {
     known: IntGaugeVec,
     active: IntGaugeVec,
@@ -23,38 +24,38 @@ pub struct Peers {
 
 /// The series of one peer.
 pub struct PeerMetrics {
-    /// 1 while it is a member.
+    /// 1 while the peer is a member.
     pub known: IntGauge,
-    /// 1 while there is a connection to it.
+    /// 1 while there is a connection to the peer.
     pub active: IntGauge,
-    /// How often the last connection to it went.
+    /// Number of times that the last connection to the peer closed.
     pub disconnected: IntCounter,
-    /// Bytes written to it.
+    /// Bytes sent to the peer.
     pub sent_bytes: IntCounter,
-    /// Bytes read from it.
+    /// Bytes received from the peer.
     pub received_bytes: IntCounter,
-    /// Messages to it that did not arrive or were not answered.
+    /// Outgoing messages that were lost or got no response.
     pub sent_failures: IntCounter,
-    /// Messages from it that broke off, or were not for this member.
+    /// Incoming messages that were truncated or rejected.
     pub received_failures: IntCounter,
-    /// How long it takes to answer what needs no disk.
+    /// Round-trip time of requests that involve no disk I/O.
     pub round_trip_seconds: Histogram,
-    /// Snapshots to it.
+    /// Snapshots sent to the peer.
     pub snapshots_sent: TransferMetrics,
-    /// Snapshots from it.
+    /// Snapshots received from the peer.
     pub snapshots_received: TransferMetrics,
 }
 
-/// Snapshots in one direction.
+/// Snapshot transfers in one direction.
 #[derive(Clone)]
 pub struct TransferMetrics {
-    /// Those that went well.
+    /// Completed transfers.
     pub successes: IntCounter,
-    /// Those that did not.
+    /// Failed transfers.
     pub failures: IntCounter,
-    /// Those under way.
+    /// Transfers in flight.
     pub inflight: IntGauge,
-    /// How long those that went well took.
+    /// Duration of completed transfers.
     pub seconds: Histogram,
 }
 
@@ -154,17 +155,17 @@ impl Peers {
         }
     }
 
-    /// Counts the member itself among those known, as etcd does.
+    /// Lists the local member as a known peer, as etcd does.
     pub(super) fn register_local(&self, id: u64) {
         let id = format!("{id:x}");
         self.known.with_label_values(&[&*id, &*id]).set(1);
     }
 
-    /// Lets go of the series of one that is no member.
+    /// Deletes the series of a peer that is no longer a member.
     pub fn remove(&self, local: u64, remote: u64) {
         let (local, remote) = (format!("{local:x}"), format!("{remote:x}"));
         let (pair_labels, remote_label) = (&[&*local, &*remote], &[&*remote]);
-        // Another thread may have let go of them.
+        // Errors are harmless: another thread may have removed the series already.
         let removed = [
             self.known.remove_label_values(pair_labels),
             self.active.remove_label_values(pair_labels),
@@ -181,7 +182,7 @@ impl Peers {
             .for_each(|transfers| transfers.remove(remote_label));
     }
 
-    /// The series of `remote`, at member `local`.
+    /// Returns the series for the peer `remote`, creating them if needed.
     pub fn peer(&self, local: u64, remote: u64) -> PeerMetrics {
         let (local, remote) = (format!("{local:x}"), format!("{remote:x}"));
         let (pair_labels, remote_label) = (&[&*local, &*remote], &[&*remote]);
@@ -222,21 +223,22 @@ impl TransferFamilies {
 }
 
 impl TransferMetrics {
-    /// Counts one that begins; it has failed unless [`Transfer::succeeded`] is called.
+    /// Records the start of a transfer. It counts as failed unless [`TransferGuard::succeeded`] is
+    /// called.
     pub fn begin(&self) -> TransferGuard {
         self.inflight.inc();
         TransferGuard { metrics: self.clone(), elapsed_seconds: None }
     }
 }
 
-/// A snapshot under way.
+/// A snapshot transfer in flight. Records its outcome on drop.
 pub struct TransferGuard {
     metrics: TransferMetrics,
     elapsed_seconds: Option<f64>,
 }
 
 impl TransferGuard {
-    /// It went well, in so many seconds.
+    /// Records that the transfer completed in `seconds`.
     pub fn succeeded(mut self, seconds: f64) {
         self.elapsed_seconds = Some(seconds);
     }

@@ -1,5 +1,6 @@
-//! Metrics that etcd has and nothing moves here. They are shown all the same, at zero, for those who read all of etcd's
-//! names; their help says why they stand still. Those of Go's runtime are left out: whoever reads them wants to know of Go.
+//! etcd metrics that do not apply to kelson. They are exported at zero for tools that expect all of
+//! etcd's names, and their help text gives the reason. Go runtime metrics are omitted, because they
+//! are meaningless outside Go.
 
 use super::{Buckets, Registrar};
 
@@ -32,7 +33,7 @@ const GAUGES: [(&str, &str); 5] = [
     ("etcd_grpc_proxy_watchers_coalescing_total", NO_PROXY),
 ];
 
-/// Registers all of them.
+/// Registers the placeholder metrics.
 pub(super) fn register(registrar: &Registrar) {
     for (name, help) in HISTOGRAMS {
         registrar.histogram(name, help, Buckets::LATENCY);

@@ -1,5 +1,5 @@
-//! What the store is used for, by the beginning of its keys' names. Which there are changes with the keys, so that all of them
-//! are set together.
+//! Usage metrics by key prefix. The set of prefixes changes with the data, so `api::probe` replaces
+//! all series on each scrape.
 
 use prometheus::{IntCounterVec, IntGaugeVec};
 

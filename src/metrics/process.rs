@@ -1,5 +1,5 @@
-//! What the kernel knows of the process, read from `/proc` when somebody asks. Where there is no `/proc`, the figures
-//! stay at zero.
+//! The standard `process_*` metrics, read from `/proc` on each scrape. They stay at zero if `/proc`
+//! is unavailable.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use prometheus::{Counter, Gauge, IntCounter, IntGauge};
 
 use super::Registrar;
 
-/// Figures of the process.
+/// Resource usage of this process.
 pub(super) struct Process {
     cpu_seconds: Counter,
     resident_bytes: IntGauge,
@@ -19,7 +19,7 @@ pub(super) struct Process {
     start_time_seconds: Gauge,
     network_received_bytes: IntCounter,
     network_sent_bytes: IntCounter,
-    /// etcd's own names for the two figures about files.
+    /// etcd's aliases for `open_fds` and `max_fds`.
     os_fd_used: IntGauge,
     os_fd_limit: IntGauge,
 }
@@ -49,17 +49,17 @@ impl Process {
         }
     }
 
-    /// CPU time spent, as it was read last.
+    /// Returns the CPU time as of the last refresh.
     pub(super) fn cpu_seconds(&self) -> f64 {
         self.cpu_seconds.get()
     }
 
-    /// Resident memory, as it was read last.
+    /// Returns the resident memory as of the last refresh.
     pub(super) fn resident_bytes(&self) -> f64 {
         self.resident_bytes.get() as f64
     }
 
-    /// Reads everything anew. What cannot be read keeps its value.
+    /// Updates the metrics. Any that cannot be read keep their previous value.
     pub(super) fn refresh(&self) {
         if let Some(stat) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(parse_stat) {
             let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
@@ -73,7 +73,7 @@ impl Process {
             }
         }
         if let Ok(entries) = fs::read_dir("/proc/self/fd") {
-            // One of them reads the directory.
+            // Exclude the descriptor used to read the directory.
             let count = entries.count().saturating_sub(1) as i64;
             self.open_fds.set(count);
             self.os_fd_used.set(count);
@@ -92,7 +92,7 @@ impl Process {
     }
 }
 
-/// The fields of `/proc/self/stat` that are shown.
+/// The exported fields of `/proc/self/stat`.
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     cpu_ticks: u64,
@@ -102,11 +102,12 @@ struct Stat {
     resident_pages: i64,
 }
 
-/// The program's name stands in brackets and may hold anything, so fields are counted after the last one.
+/// Parses `/proc/self/stat`. The command name may contain any character, so fields are counted from
+/// the last `)`.
 fn parse_stat(text: &str) -> Option<Stat> {
     let (_, after_name) = text.rsplit_once(')')?;
     let fields: Vec<_> = after_name.split_whitespace().collect();
-    // The kernel counts from 1 and the first field here is its third.
+    // proc(5) numbers fields from 1, and `fields` starts at field 3.
     let field = |number: usize| fields.get(number - 3);
     let ticks = |number| field(number)?.parse::<u64>().ok();
     Some(Stat {
@@ -118,7 +119,8 @@ fn parse_stat(text: &str) -> Option<Stat> {
     })
 }
 
-/// `InOctets` and `OutOctets` of the part `IpExt`: a line of names and one of values.
+/// Parses `InOctets` and `OutOctets` from the `IpExt` section, which has a line of names and a line
+/// of values.
 fn parse_netstat(text: &str) -> Option<(u64, u64)> {
     let mut parts = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, values) = (parts.next()?, parts.next()?);

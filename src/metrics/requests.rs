@@ -1,7 +1,7 @@
-//! Requests by what they are: how long each kind takes, and which API versions clients speak.
+//! Request metrics: latency by operation, and call counts by client API version.
 //!
-//! A series appears with its first request, as etcd's do, and is looked up once: from then on counting is a few atomic
-//! additions.
+//! As in etcd, a series appears with its first request. Its handle is then cached, so an update
+//! costs only a few atomic additions.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,13 +11,14 @@ use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 
 use super::{Buckets, Registrar};
 
-/// Versions that get series of their own; more are counted as [`OTHER`], for clients choose the text.
+/// Limit on distinct version labels, whose values clients control. Further versions count as
+/// [`OTHER`].
 const VERSIONS_MAX: usize = 16;
-/// Bytes of such a version; a longer one is counted as [`OTHER`].
+/// Longer version strings count as [`OTHER`].
 const VERSION_BYTES_MAX: usize = 32;
 const OTHER: &str = "other";
 
-/// What is asked for, under the names of etcd's labels.
+/// A request type, named as in etcd's labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants are named after etcd's requests")]
 pub enum Op {
@@ -48,10 +49,10 @@ pub enum Op {
 }
 
 impl Op {
-    /// Number of kinds.
+    /// Number of variants.
     const COUNT: usize = Self::DowngradeInfoSet as usize + 1;
 
-    /// As etcd's labels have it.
+    /// Returns the label value.
     pub fn name(self) -> &'static str {
         match self {
             Self::Range => "Range",
@@ -80,12 +81,12 @@ impl Op {
     }
 }
 
-/// How long something takes, by operation and whether it went well.
+/// Latency histograms by operation and outcome.
 pub struct OpLatencies {
     family: HistogramVec,
-    /// The values of the family's labels.
+    /// Builds the label values from an operation and its `success` label.
     labels: fn(Op, &'static str) -> Vec<&'static str>,
-    /// By operation; first failures, then successes.
+    /// Indexed by operation, then by success.
     series: [[OnceLock<Histogram>; 2]; Op::COUNT],
 }
 
@@ -94,7 +95,7 @@ impl OpLatencies {
         Self { family, labels, series: Default::default() }
     }
 
-    /// Of applying commands.
+    /// Creates the histograms for applying commands.
     pub(super) fn applies(registrar: &Registrar) -> Self {
         let family = registrar.histogram_vec(
             "etcd_server_apply_duration_seconds",
@@ -105,7 +106,7 @@ impl OpLatencies {
         Self::new(family, |op, success| vec!["v3", op.name(), success])
     }
 
-    /// Of requests: from the proposal to its result, and of a range as a whole.
+    /// Creates the histograms for whole requests. Writes are timed from proposal to result.
     pub(super) fn requests(registrar: &Registrar) -> Self {
         let family = registrar.histogram_vec(
             "etcd_server_request_duration_seconds",
@@ -116,7 +117,7 @@ impl OpLatencies {
         Self::new(family, |op, success| vec![op.name(), success])
     }
 
-    /// Of reading ranges from the state, whatever the operation.
+    /// Creates the histograms for reading a range from the store. They have no operation label.
     pub(super) fn ranges(registrar: &Registrar) -> Self {
         let family = registrar.histogram_vec(
             "etcd_server_range_duration_seconds",
@@ -127,17 +128,17 @@ impl OpLatencies {
         Self::new(family, |_, success| vec![success])
     }
 
-    /// All histograms that there are.
+    /// Returns all histograms created so far.
     pub(super) fn all(&self) -> impl Iterator<Item = &Histogram> {
         self.series.iter().flatten().filter_map(OnceLock::get)
     }
 
-    /// Those of one operation.
+    /// Returns the histograms of one operation.
     pub(super) fn for_op(&self, op: Op) -> impl Iterator<Item = &Histogram> {
         self.series[op as usize].iter().filter_map(OnceLock::get)
     }
 
-    /// Counts one that took so long.
+    /// Records the duration of one operation.
     pub fn observe(&self, op: Op, is_success: bool, elapsed: Duration) {
         let create = || {
             let success = if is_success { "true" } else { "false" };
@@ -147,10 +148,10 @@ impl OpLatencies {
     }
 }
 
-/// Calls by the API version that the client names.
+/// Call counts by the client's `client-api-version`.
 pub struct ClientRequests {
     family: IntCounterVec,
-    // Written only when a version is met for the first time.
+    // Cached counters. The write lock is taken only for a version that is not in the list.
     known: RwLock<Vec<VersionCounters>>,
 }
 
@@ -176,7 +177,7 @@ impl ClientRequests {
         Self { family, known: RwLock::default() }
     }
 
-    /// Counts a call of a client that speaks `version`; `streams` says whether the method streams.
+    /// Counts a call from a client that reports `version`.
     pub fn count(&self, version: &str, is_streaming: bool) {
         if let Some(known) = self.known.read().iter().find(|known| *known.name == *version) {
             return known.count(is_streaming);
@@ -184,7 +185,7 @@ impl ClientRequests {
         let mut known = self.known.write();
         let is_full = known.len() >= VERSIONS_MAX;
         let name = if is_full || version.len() > VERSION_BYTES_MAX { OTHER } else { version };
-        // Another thread may have been first.
+        // Another thread may have added the version in the meantime.
         if let Some(known) = known.iter().find(|known| *known.name == *name) {
             return known.count(is_streaming);
         }

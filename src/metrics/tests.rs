@@ -1,10 +1,11 @@
-//! The text that Prometheus reads, checked against what etcd 3.7.3 shows.
+//! Tests of the Prometheus exposition against that of etcd 3.7.3. Also generates the metrics
+//! reference page.
 
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What etcd's mixin and kube-prometheus read of an only member.
+/// Series that the etcd mixin and kube-prometheus query on a single member.
 const REQUIRED_SERIES: [&str; 23] = [
     "etcd_server_has_leader 0",
     "etcd_server_is_leader 0",
@@ -101,7 +102,7 @@ fn refresh_callback_affects_only_its_own_server() {
     assert!(other.render().contains("etcd_debugging_mvcc_current_revision 0\n"));
 }
 
-/// The shape of a scrape: `type name{labels} buckets`, a line for each family.
+/// Summarizes a scrape as one `type name{labels} buckets` line per family.
 fn shape(text: &str) -> BTreeSet<String> {
     let mut families = BTreeMap::<&str, (&str, BTreeSet<&str>, Vec<String>)>::new();
     for line in text.lines() {
@@ -132,7 +133,7 @@ fn shape(text: &str) -> BTreeSet<String> {
     families.into_iter().map(line).collect()
 }
 
-/// A bound without the last digits of its binary form.
+/// Rounds a bucket bound to six significant digits, to hide floating-point noise.
 fn to_six_digits(bound: f64) -> String {
     format!("{bound:.5e}").parse::<f64>().unwrap().to_string()
 }
@@ -151,7 +152,7 @@ fn types_labels_and_buckets_match_etcd() {
     assert_eq!(missing, Vec::<&str>::new());
 }
 
-/// The recorded line with its bounds written as `shape` writes them.
+/// Formats the bounds in a recorded line as `shape` does.
 fn normalize_bounds(line: &str) -> String {
     let plain = |word: &str| word.parse::<f64>().ok().filter(|bound| bound.is_finite()).map(to_six_digits);
     line.split(' ').map(|word| plain(word).unwrap_or_else(|| word.to_owned())).collect::<Vec<_>>().join(" ")
@@ -187,7 +188,8 @@ const REFERENCE_INTRO: &str = "# Metrics\n\nThis page is generated from the outp
      start with `kelson_prefix_` contain key names.\nSee [Monitoring](../run/monitoring.md#metrics) for the most \
      important ones.\n";
 
-/// Titles of the page, and how the names below them begin. The first one that fits counts.
+/// Section titles of the reference page, with the name prefixes that they cover. The first match
+/// wins.
 const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
     ("Kelson extensions", &["kelson_"]),
     (
@@ -206,7 +208,7 @@ const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
 #[test]
 fn metrics_reference_is_up_to_date() {
     let metrics = Metrics::new(&Config { metrics: MetricsLevel::Extensive, ..Config::for_test() });
-    // Some families are shown with their first series.
+    // Some families are exported only once they have a series.
     metrics.set_member_id(1);
     metrics.server.set_cluster_version("3.7.0");
     metrics.server.set_alarm(&pb::AlarmMember { member_id: 1, alarm: pb::AlarmType::Nospace.into() }, true);
