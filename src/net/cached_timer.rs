@@ -1,7 +1,7 @@
-//! The time as HTTP/2 asks for it: as it was when the connection's turn began.
+//! A `hyper` timer that reads the clock once per poll of a connection.
 //!
-//! The `hyper` crate notes with each frame when it came, to know when a client was last heard of. That is for the
-//! connection's own pings, which are hours or at least seconds apart, and cost a get five readings of the clock.
+//! `hyper` timestamps every frame for its keepalive pings, which costs five clock reads per Range
+//! call. The pings are seconds to hours apart, so a cached time is precise enough.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 use hyper::rt::{Sleep, Timer};
 use hyper_util::rt::TokioTimer;
 
-/// The runtime's timer, for one connection. Clones are the same.
+/// A tokio timer with a cached `now`, for one connection. Clones share the cache.
 #[derive(Clone, Debug)]
 pub struct CachedTimer {
     timer: TokioTimer,
     created_at: Instant,
-    /// When the turn began, since then.
+    /// Time from `created_at` to the last refresh.
     elapsed_nanos: Arc<AtomicU64>,
 }
 
 impl CachedTimer {
-    /// For a connection that is open now.
+    /// Creates a timer for a new connection.
     pub fn new() -> Self {
         let timer = TokioTimer::new();
         Self { created_at: timer.now(), timer, elapsed_nanos: Arc::default() }
     }
 
-    /// Looks at the clock: a turn begins.
+    /// Updates the cached time. Called before each poll of the connection.
     pub fn refresh(&self) {
         let elapsed = self.timer.now().saturating_duration_since(self.created_at);
         self.elapsed_nanos.store(elapsed.as_nanos() as u64, Ordering::Relaxed);

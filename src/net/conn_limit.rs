@@ -1,10 +1,12 @@
-//! How many connections a member takes at once, so that it can always open the next file: a log that cannot ends the
-//! member, and no client may bring that about.
+//! Connection limits, which `listener` applies on accept. They reserve file descriptors for
+//! storage: a member exits if it cannot open the next WAL segment, and clients must not be able to
+//! cause that.
 //!
-//! Whoever comes when all places are taken is turned away at once, rather than left waiting, for there may be other members
-//! that have room. Peers and probes have places of their own, and nobody else to turn to: there whoever has most makes room for
-//! others. Else a stranger who connects as often as he can, and says nothing, would keep a member's peers out. Where a member has spoken,
-//! nobody makes room any more.
+//! A client over the limit is disconnected immediately instead of queued, so that it can try
+//! another member. Peers and probes have no such alternative and get separate limits. When one of
+//! those is reached, a new connection evicts one from the address that holds the most. Otherwise
+//! idle connections from one host could lock out the peers. A connection authenticated as a member
+//! is never evicted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,53 +19,54 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::api::grpc::peer::PeerAuthFlag;
 use crate::base::mutants::{Mutant, planted};
 
-/// Files that a member may have open besides connections: some twenty, and 70 for a checkpoint, of which there are two
-/// while one is made anew.
+/// Descriptors reserved for files: about 20, plus 70 per checkpoint. Two checkpoints are open
+/// during a rebuild.
 const RESERVED_FILES: usize = 168;
-/// Connections on the ports of peers, who have three each and three from us; and on those of probes.
+/// Minimum limits for the peer and probe ports. Each peer has three inbound and three outbound
+/// connections.
 const PEERS_MIN: usize = 48;
 const PROBES_MIN: usize = 16;
-/// Where the system allows plenty of files. Strangers may take all that members leave, and each has his turn before a member that is new.
+/// Maximum limits, used when descriptors are plentiful. The peer limit stays low, because
+/// unauthenticated connections can fill every free slot and are each scheduled before a new member.
 const PEERS_MAX: usize = 128;
 const PROBES_MAX: usize = 256;
-/// However few files there may be, somebody must be served.
+/// Minimum client limit, however low the descriptor limit is.
 const CLIENTS_MIN: usize = 8;
 
-/// Places for connections on some ports.
+/// A limit on concurrent connections, shared by one or more listeners.
 #[derive(Clone)]
 pub struct ConnLimit {
     free: Arc<Semaphore>,
-    /// How many there are, taken or not.
+    /// The maximum number of connections.
     pub capacity: usize,
-    /// Who has them, where he may have to make room.
+    /// The current connections, tracked only if eviction is enabled.
     registry: Option<Arc<Mutex<Registry>>>,
 }
 
-/// Those who may have to make room, in the order in which they came.
+/// The connections that hold a permit, in order of arrival.
 #[derive(Default)]
 struct Registry {
     holders: BTreeMap<u64, Holder>,
-    /// The number of the next one.
     next_id: u64,
 }
 
 struct Holder {
-    /// `None` is by a Unix socket.
+    /// `None` for a Unix socket.
     ip: Option<IpAddr>,
     auth: PeerAuthFlag,
     permit: OwnedSemaphorePermit,
-    /// Goes with the place.
+    /// Dropping the sender tells the connection that it was evicted.
     _evict_on_drop: oneshot::Sender<()>,
 }
 
-/// Holds a place until it is dropped.
+/// Counts one connection against a [`ConnLimit`] until it is dropped.
 pub struct ConnPermit {
-    /// Ends when somebody else gets the place; `None` where that never happens.
+    /// Completes when the connection is evicted. `None` if eviction is disabled.
     pub evicted: Option<oneshot::Receiver<()>>,
-    /// By which it becomes known that a member has it, who keeps it.
+    /// Set once a member authenticates on the connection, which exempts it from eviction.
     pub auth: PeerAuthFlag,
     _permit: Option<OwnedSemaphorePermit>,
-    /// Among whom its holder is, and as which.
+    /// The registry that holds the semaphore permit, and this connection's ID in it.
     registration: Option<(Arc<Mutex<Registry>>, u64)>,
 }
 
@@ -76,23 +79,23 @@ impl Drop for ConnPermit {
 }
 
 impl ConnLimit {
-    /// So many, for who comes first.
+    /// Creates a first-come, first-served limit.
     pub fn new(capacity: usize) -> Self {
         let capacity = capacity.min(Semaphore::MAX_PERMITS);
         Self { free: Arc::new(Semaphore::new(capacity)), capacity, registry: None }
     }
 
-    /// So many, of which no address has more than others need, nor gives up its last.
+    /// Creates a limit that is shared fairly between addresses by evicting connections.
     pub fn with_eviction(capacity: usize) -> Self {
         Self { registry: Some(Arc::default()), ..Self::new(capacity) }
     }
 
-    /// How many are taken.
+    /// Returns the number of open connections.
     pub fn in_use(&self) -> usize {
         self.capacity.saturating_sub(self.free.available_permits())
     }
 
-    /// One of them for a connection from this address, if one is free or somebody makes room.
+    /// Acquires a permit for a connection from `ip`, if one is free or can be freed by eviction.
     pub fn try_acquire(&self, ip: Option<IpAddr>) -> Option<ConnPermit> {
         let (permit, auth) = (self.free.clone().try_acquire_owned().ok(), PeerAuthFlag::default());
         let Some(registry) = &self.registry else {
@@ -109,15 +112,15 @@ impl ConnLimit {
 }
 
 impl Registry {
-    /// Takes the place of the last who came from where most come from, for somebody from elsewhere. Nobody makes room for one who
-    /// would have more than himself then.
+    /// Evicts the newest unauthenticated connection of the address that has the most, and returns
+    /// its permit. Returns `None` if `ip` would then have more connections than the victim.
     fn evict_for(&mut self, ip: Option<IpAddr>) -> Option<OwnedSemaphorePermit> {
         let unauthenticated = || self.holders.iter().filter(|(_, holder)| !holder.auth.is_member());
         let addresses = || unauthenticated().map(|(_, holder)| holder.ip);
         let (network, top_count) = most_frequent(addresses().map(network_of))?;
         let own_count = addresses().filter(|other| network_of(*other) == network_of(ip)).count();
         let evicts_other_network = top_count > 1 + own_count;
-        // Within one network the same holds for its addresses.
+        // Apply the same rule to the addresses within the chosen network.
         let victim_network = if evicts_other_network { network } else { network_of(ip) };
         let (address, top_count) = most_frequent(addresses().filter(|other| network_of(*other) == victim_network))?;
         if !evicts_other_network && top_count <= 1 + addresses().filter(|other| *other == ip).count() {
@@ -128,14 +131,14 @@ impl Registry {
     }
 }
 
-/// What comes most often, and how often.
+/// Returns the most frequent item and its count.
 fn most_frequent<T: Ord>(items: impl Iterator<Item = T>) -> Option<(T, usize)> {
     let mut counts = BTreeMap::new();
     items.for_each(|item| *counts.entry(item).or_insert(0) += 1);
     counts.into_iter().max_by_key(|(_, count)| *count)
 }
 
-/// Of IPv6 one machine may have as many addresses as it likes, which then begin alike.
+/// Maps an IPv6 address to its /64 prefix, because one host can use any address in that range.
 fn network_of(address: Option<IpAddr>) -> Option<IpAddr> {
     match address {
         Some(IpAddr::V6(address)) => Some(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into()),
@@ -143,7 +146,7 @@ fn network_of(address: Option<IpAddr>) -> Option<IpAddr> {
     }
 }
 
-/// The places of one member.
+/// The connection limits of one member.
 pub struct ConnLimits {
     pub clients: ConnLimit,
     pub peers: ConnLimit,
@@ -151,7 +154,8 @@ pub struct ConnLimits {
 }
 
 impl ConnLimits {
-    /// For a process that may open as many files as this one. `connections_max` is `--max-connections`.
+    /// Derives the limits from the process's open-file limit. `connections_max` is
+    /// `--max-connections`.
     pub fn new(connections_max: usize) -> Self {
         let files_max = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
         let files_max = if planted(Mutant::FilesNotKept) { usize::MAX } else { files_max };
@@ -164,7 +168,7 @@ impl ConnLimits {
     }
 }
 
-/// Places for clients, peers and probes.
+/// Returns the limits for clients, peers and probes.
 fn split_descriptors(files_max: usize, connections_max: usize) -> [usize; 3] {
     let peers = (files_max / 16).clamp(PEERS_MIN, PEERS_MAX);
     let probes = (files_max / 64).clamp(PROBES_MIN, PROBES_MAX);
@@ -213,7 +217,7 @@ mod tests {
         assert_eq!(limit.in_use(), 0);
     }
 
-    /// Whoever had as many addresses as there are places left each machine with members three connections.
+    /// A host with many addresses must not displace authenticated members.
     #[test]
     fn authenticated_connections_are_never_evicted() {
         let limit = ConnLimit::with_eviction(6);
@@ -228,7 +232,8 @@ mod tests {
         assert_eq!(limit.in_use(), 0);
     }
 
-    /// Whoever is a stranger has a small part of the thread that runs Raft.
+    /// A peer connection that stayed unauthenticated would get only a small share of the Raft
+    /// thread.
     #[tokio::test]
     async fn peer_connections_become_authenticated() {
         let cluster = Cluster::start(3).await.unwrap();
@@ -252,7 +257,7 @@ mod tests {
         assert_eq!(unauthenticated.iter().flatten().count(), 6);
         let members: Vec<Option<ConnPermit>> = (0..9).map(|_| acquire("2001:db8:1::1".to_owned())).collect();
         assert_eq!(members.iter().flatten().count(), 3);
-        // Of those who are as near as he is, one has more than the others.
+        // Within this network, one address has more connections than the new one.
         assert!(acquire("2001:db8:1::2".to_owned()).is_some());
     }
 }

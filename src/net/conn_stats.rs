@@ -1,8 +1,8 @@
-//! Who loads a member now: what the connections of its clients ask for and carry. For the status page, and only where that is
-//! on.
+//! Per-connection request and byte counters, which show the busiest clients on the status page.
+//! Collected only with `--enable-ui`.
 //!
-//! Each connection counts for itself, where nobody else writes. Whoever wants to know who does most compares all of them with
-//! what they had when somebody last looked.
+//! Each connection writes only its own counters. A reader computes rates from the change since the
+//! previous sample.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -16,17 +16,17 @@ use parking_lot::Mutex;
 use crate::api::grpc::authn::Credentials;
 use crate::base::clock::Clock;
 
-/// Clients that are told of.
+/// Maximum number of clients reported.
 const CLIENTS_MAX: usize = 10;
-/// Whoever looks again so soon is told the same.
+/// A sample is reused for this long.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// So many bytes weigh as much as a request.
+/// For ranking, this many bytes count as one request.
 const BYTES_PER_REQUEST: f64 = 4096.0;
 
-/// The open connections of a member's clients.
+/// Statistics of a member's open client connections.
 pub struct ConnStats {
     clock: Clock,
-    // Guards the connections; held when one begins or ends, and while somebody looks.
+    // Locked when a connection opens or closes, and while sampling.
     registry: Mutex<Registry>,
 }
 
@@ -34,68 +34,68 @@ pub struct ConnStats {
 struct Registry {
     last_id: u64,
     connections: BTreeMap<u64, TrackedConnection>,
-    /// When, and what there was to see.
+    /// The time and result of the last sample.
     last_sample: Option<(Duration, Arc<[ClientRates]>)>,
 }
 
 struct TrackedConnection {
     counts: Arc<ConnCounters>,
-    /// What it had, and when.
+    /// The time and counter values of the previous sample.
     baseline: (Duration, [u64; 3]),
 }
 
-/// What a connection has done. Only its own task writes to it.
+/// The counters of one connection. Only the connection's task writes them.
 pub struct ConnCounters {
     address: Option<SocketAddr>,
     requests: AtomicU64,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    // Written ever more seldom, read when somebody looks.
+    // Updated at exponentially growing intervals; read when sampling.
     client_key: Mutex<ClientKey>,
 }
 
-/// What tells one client from another at the same address.
+/// Distinguishes clients that share an IP address.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 struct ClientKey {
     user_agent: Option<HeaderValue>,
     credentials: Credentials,
 }
 
-/// A connection that is counted, until this is dropped.
+/// Keeps a connection in the statistics until it is dropped.
 pub struct Registration {
     stats: Arc<ConnStats>,
     id: u64,
     counts: Arc<ConnCounters>,
 }
 
-/// What a client does by the second, on all of its connections.
+/// A client's per-second rates, summed over its connections.
 #[derive(Clone, Debug, Default)]
 pub struct ClientRates {
-    /// Of the connection that does most; `None` is at a Unix socket.
+    /// Address of the busiest connection; `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// How many there are.
+    /// Number of open connections.
     pub connections: usize,
-    /// What it calls itself, such as `grpc-go/1.71.0`.
+    /// The `User-Agent` header, such as `grpc-go/1.71.0`.
     pub user_agent: Option<HeaderValue>,
-    /// By which its user can be found.
+    /// The credentials, used to look up the user name.
     pub credentials: Credentials,
-    /// Requests that began.
+    /// Requests started per second.
     pub requests: f64,
-    /// Bytes that came from it.
+    /// Bytes received from the client per second.
     pub received_bytes: f64,
-    /// Bytes that went to it.
+    /// Bytes sent to the client per second.
     pub sent_bytes: f64,
-    /// How much of `weight` is the connection's at `from`.
+    /// The weight of the connection at `address`.
     busiest_weight: f64,
 }
 
 impl ConnStats {
-    /// Nobody is connected.
+    /// Creates empty statistics.
     pub fn new(clock: Clock) -> Self {
         Self { clock, registry: Mutex::default() }
     }
 
-    /// A new connection.
+    /// Starts tracking a new connection.
     pub fn register(self: &Arc<Self>, address: Option<SocketAddr>) -> Registration {
         let counts = Arc::new(ConnCounters {
             address,
@@ -113,7 +113,8 @@ impl ConnStats {
         Registration { stats: self.clone(), id, counts }
     }
 
-    /// Those who do most, since somebody last looked. Takes as long as there are connections.
+    /// Returns the busiest clients since the previous sample. Takes time linear in the number of
+    /// connections.
     pub fn top_clients(&self) -> Arc<[ClientRates]> {
         let now = self.clock.now();
         let mut registry = self.registry.lock();
@@ -144,7 +145,7 @@ impl ConnStats {
                 ..client
             })
             .collect();
-        // Of those who do nothing the ones with the most connections.
+        // Break ties, such as between idle clients, by connection count.
         clients.sort_by(|a, b| b.weight().total_cmp(&a.weight()).then(b.connections.cmp(&a.connections)));
         clients.truncate(CLIENTS_MAX);
         let clients: Arc<[ClientRates]> = clients.into();
@@ -164,7 +165,7 @@ impl ClientRates {
 }
 
 impl TrackedConnection {
-    /// What it did by the second since this was last asked.
+    /// Returns the per-second rates since the previous call.
     fn sample_rates(&mut self, now: Duration) -> [f64; 3] {
         let ConnCounters { requests, received_bytes, sent_bytes, .. } = &*self.counts;
         let counts = [requests, received_bytes, sent_bytes].map(|count| count.load(Relaxed));
@@ -175,7 +176,7 @@ impl TrackedConnection {
 }
 
 impl Registration {
-    /// Where the connection counts.
+    /// Returns the connection's counters.
     pub fn counts(&self) -> Arc<ConnCounters> {
         self.counts.clone()
     }
@@ -187,7 +188,7 @@ impl Drop for Registration {
     }
 }
 
-/// Cheaper than an addition that others may do at the same time.
+/// Adds to a single-writer counter, which is cheaper than `fetch_add`.
 fn add(count: &AtomicU64, delta: u64) -> u64 {
     let sum = count.load(Relaxed) + delta;
     count.store(sum, Relaxed);
@@ -197,7 +198,7 @@ fn add(count: &AtomicU64, delta: u64) -> u64 {
 impl ConnCounters {
     /// Counts a request.
     pub fn record_request<B>(&self, request: &Request<B>) {
-        // The first one may be a login, and nobody changes often.
+        // The first request may be a login without a token, and credentials rarely change later.
         if add(&self.requests, 1).is_power_of_two() {
             let user_agent = request.headers().get(header::USER_AGENT).cloned();
             *self.client_key.lock() = ClientKey {
@@ -207,12 +208,12 @@ impl ConnCounters {
         }
     }
 
-    /// Counts bytes that came.
+    /// Counts bytes received from the client.
     pub fn record_received(&self, bytes: usize) {
         add(&self.received_bytes, bytes as u64);
     }
 
-    /// Counts bytes that went.
+    /// Counts bytes sent to the client.
     pub fn record_sent(&self, bytes: usize) {
         add(&self.sent_bytes, bytes as u64);
     }

@@ -1,8 +1,8 @@
-//! How long a client may take for the head of a request by HTTP/1.
+//! A timeout for reading HTTP/1 request headers, installed by `listener`.
 //!
-//! The `hyper` crate has one limit for that and for the time between two requests, which is long: whoever keeps a connection for later is not to
-//! find it closed. So this stands in for its timer. As long as nothing comes, the limit is the long one, and a short one from when a request has
-//! begun.
+//! `hyper` uses one timeout for both the headers and the idle time between requests. The idle
+//! timeout must be long, so that pooled connections stay open. This timer applies it until the
+//! first byte of a request arrives, and then switches to a short timeout.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use hyper::rt::{Sleep, Timer};
 
 use super::cached_timer::CachedTimer;
 
-/// The timer of one connection, for nothing but heads.
+/// The header timer of one connection.
 #[derive(Debug)]
 pub struct HeaderTimer {
     timer: CachedTimer,
     timeout: Duration,
-    /// Turns true whenever something comes.
+    /// Set whenever bytes arrive.
     has_input: Arc<AtomicBool>,
-    /// The first request has begun when HTTP/1 is told from HTTP/2 by it.
+    /// True for the first request, which has already started when the protocol is detected.
     is_first: AtomicBool,
 }
 
 impl HeaderTimer {
-    /// Whoever has begun a request has so long to come to the end of its head.
+    /// `timeout` runs from the first byte of a request to the end of its headers.
     pub fn new(timer: CachedTimer, timeout: Duration, has_input: Arc<AtomicBool>) -> Self {
         Self { timer, timeout, has_input, is_first: AtomicBool::new(true) }
     }
@@ -54,7 +54,7 @@ impl Timer for HeaderTimer {
     }
 }
 
-/// Until a head is too late.
+/// Completes when the idle timeout or the header timeout expires.
 struct HeaderSleep {
     timer: CachedTimer,
     timeout: Duration,

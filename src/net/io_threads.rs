@@ -1,9 +1,11 @@
-//! The threads that serve connections: one single-threaded runtime each, connections handed out in turn.
+//! The threads that serve connections. Each runs a single-threaded runtime, and `listener` assigns
+//! connections round-robin.
 //!
-//! A work-stealing runtime costs 1.3 to 2 times the CPU per call, nearly all of it wake-ups across threads.
+//! A work-stealing runtime uses 1.3 to 2 times as much CPU per call, mostly for cross-thread
+//! wakeups.
 //!
-//! Other members are served by the thread that runs Raft, and wait for nobody there. Whoever connects to their port is a stranger until a
-//! member has spoken on that connection, and strangers take [turns](super::turns).
+//! Peer connections run directly on the Raft thread. Until a member authenticates on one, it is
+//! throttled by the [scheduler](super::scheduler).
 
 use std::future::Future;
 use std::io;
@@ -22,30 +24,31 @@ use crate::base::clock::Clock;
 
 /// The runtimes that serve connections.
 pub struct IoThreads {
-    /// Threads of their own; none when connections are served by the thread that runs Raft.
+    /// Empty if connections are served on the Raft thread.
     dedicated: Vec<RuntimeThread>,
     handles: Vec<Handle>,
-    /// Serves clients that are heavy.
+    /// The low-priority thread for heavy client connections.
     offload: Option<RuntimeThread>,
-    /// The turns on each thread, of clients or of strangers.
+    /// One scheduler for each entry of `handles`.
     schedulers: Vec<Scheduler>,
-    /// They are those of strangers.
+    /// True if the connections come from the peer port.
     serves_peers: bool,
     next: AtomicUsize,
     open_count: channel::Sender<usize>,
 }
 
-/// Where a connection runs, and all its streams.
+/// Spawns the tasks of one connection and its streams.
 #[derive(Clone)]
 pub enum ConnExecutor {
-    /// Where connections take turns: a client's.
+    /// A client connection, which always goes through the fair scheduler.
     Client(ConnQueue),
-    /// Among the tasks of the runtime that runs Raft: another member's. As long as it is not known to be one, where strangers take turns.
+    /// A peer connection. Its tasks use `queue` until a member authenticates, and then run directly
+    /// on the Raft runtime.
     Peer { runtime: Handle, queue: ConnQueue, auth: PeerAuthFlag },
 }
 
 impl ConnExecutor {
-    /// By which it becomes known that a member is there, while that is not known.
+    /// Returns the authentication flag of a peer connection that is not authenticated yet.
     pub fn pending_auth(&self) -> Option<&PeerAuthFlag> {
         match self {
             Self::Client(_) => None,
@@ -66,7 +69,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnExecutor {
     }
 }
 
-/// Runs a task here until a member is known to be at its connection, and from then on among the others of the runtime.
+/// Polls `future` until its connection is authenticated, then moves it to `runtime`.
 async fn run_until_authenticated(
     future: impl Future<Output = ()> + Send + 'static,
     runtime: Handle,
@@ -83,7 +86,7 @@ async fn run_until_authenticated(
     }
 }
 
-/// A connection that is open until this is dropped.
+/// Counts a connection as open until it is dropped.
 pub struct ConnGuard(channel::Sender<usize>);
 
 impl Drop for ConnGuard {
@@ -92,7 +95,7 @@ impl Drop for ConnGuard {
     }
 }
 
-/// One runtime and its thread; dropping it ends both.
+/// A single-threaded runtime on its own thread. Dropping it stops both.
 pub struct RuntimeThread {
     handle: Handle,
     stop: Option<oneshot::Sender<()>>,
@@ -100,34 +103,34 @@ pub struct RuntimeThread {
 }
 
 impl RuntimeThread {
-    /// Starts a thread named `name` that runs what is spawned on its handle.
+    /// Starts a runtime on a new thread called `name`.
     ///
     /// # Errors
-    /// When the system gives no thread or no event queue.
+    /// Fails if the thread or the event queue cannot be created.
     pub fn start(name: &str) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().on_thread_start(init_blocking_thread).build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             runtime.block_on(async {
-                // Either way it is time to go: told so, or whoever could tell has gone.
+                // Stop on the signal, or when the sender is dropped.
                 drop(stopped.await);
             });
-            // Tasks that block in another thread are not waited for.
+            // Do not wait for blocking tasks.
             runtime.shutdown_background();
         })?;
         Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Where to spawn on this worker.
+    /// Returns the handle for spawning on this thread.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Runs a future on the worker and gives its result to the caller's runtime.
+    /// Runs a future on this thread and returns its output.
     ///
     /// # Errors
-    /// When the worker ended or the future panicked.
+    /// Fails if the runtime has stopped or the future panicked.
     pub async fn run<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
         self.handle.spawn(future).await.map_err(io::Error::other)
     }
@@ -156,11 +159,11 @@ impl Drop for IoThreads {
 }
 
 impl IoThreads {
-    /// Starts `count` workers for clients; with one, they are served on `raft`, and no command changes threads before the
-    /// log's.
+    /// Starts `count` threads for clients. If `count` is 1, clients are served on `raft` instead,
+    /// so that a command does not change threads until it reaches the WAL.
     ///
     /// # Errors
-    /// As [`Worker::start`].
+    /// See [`RuntimeThread::start`].
     pub fn start(count: usize, raft: &Handle, clock: &Clock) -> io::Result<Self> {
         let dedicated = if count > 1 { count } else { 0 };
         let dedicated: Vec<_> =
@@ -176,25 +179,25 @@ impl IoThreads {
         Ok(Self { dedicated, handles, offload: Some(offload), schedulers, serves_peers: false, next, open_count })
     }
 
-    /// Serves other members on `raft`, and strangers who speak at their port.
+    /// Serves the peer port's connections on the `raft` runtime.
     pub fn for_peers(raft: &Handle, clock: &Clock) -> Self {
         let (handles, schedulers) = (vec![raft.clone()], vec![Scheduler::start_throttled(raft, clock)]);
         let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);
         Self { dedicated: Vec::new(), handles, offload: None, schedulers, serves_peers: true, next, open_count }
     }
 
-    /// Where to spawn on each thread that these have for themselves.
+    /// Returns the handles of all owned threads, which excludes the Raft thread.
     pub fn dedicated_handles(&self) -> Vec<Handle> {
         self.dedicated.iter().chain(&self.offload).map(|thread| thread.handle().clone()).collect()
     }
 
-    /// Counts a connection.
+    /// Counts a connection as open until the guard is dropped.
     pub fn track_connection(&self) -> ConnGuard {
         self.open_count.send_modify(|open_count| *open_count += 1);
         ConnGuard(self.open_count.clone())
     }
 
-    /// Returns when no connection is open.
+    /// Waits until all connections are closed.
     pub async fn wait_idle(&self) {
         let mut open_count = self.open_count.subscribe();
         if open_count.wait_for(|&open_count| open_count == 0).await.is_err() {
@@ -202,17 +205,17 @@ impl IoThreads {
         }
     }
 
-    /// The worker whose turn it is, for what is no connection.
+    /// Returns the next runtime in round-robin order, for tasks that are not connections.
     pub fn next_handle(&self) -> &Handle {
         &self.handles[self.next_index()]
     }
 
-    /// For what must not run on the thread that runs Raft, and is not urgent.
+    /// Returns the runtime for low-priority work that must stay off the Raft thread.
     pub fn offload_handle(&self) -> &Handle {
         self.offload.as_ref().map_or_else(|| self.next_handle(), RuntimeThread::handle)
     }
 
-    /// Where a new connection runs, on which `known` tells whether a member speaks.
+    /// Assigns a new connection to a thread. `auth` is its peer authentication flag.
     pub fn new_executor(&self, auth: &PeerAuthFlag) -> ConnExecutor {
         let index = self.next_index();
         let queue = self.schedulers[index].new_queue();
@@ -236,7 +239,8 @@ mod tests {
         let io_threads = IoThreads::for_peers(&Handle::current(), &Clock::system());
         let auth = PeerAuthFlag::default();
         let executor = io_threads.new_executor(&auth);
-        // All strangers are one task of the runtime.
+        // All unauthenticated connections share one tokio task, so the task ID shows where a future
+        // runs.
         let run = async |executor: &ConnExecutor, gate: oneshot::Receiver<()>| {
             let (done, tasks) = oneshot::channel();
             executor.execute(async move {

@@ -1,7 +1,8 @@
-//! Clients that ping too often are sent away, by the rule of Go's gRPC (`--grpc-keepalive-min-time`): they keep to a longer
-//! interval then, while one that pings for nothing costs every member that it is connected to.
+//! grpc-go's keepalive enforcement policy (`--grpc-keepalive-min-time`).
 //!
-//! `authority`, which looks at all frames, says when a ping comes; `listen` ends the connection.
+//! A client that pings too often puts needless load on every member that it connects to. It is
+//! disconnected with a GOAWAY frame, which makes it increase its ping interval. `authority_filter`
+//! reports each ping, and `listener` closes the connection.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,16 +18,17 @@ use super::send_limit::SendLimit;
 use super::write_coalesce::CoalescingSocket;
 use crate::base::clock::Clock;
 
-/// Pings that may come too early, until the client has had an answer.
+/// Number of early pings tolerated between responses.
 const STRIKES_MAX: u32 = 2;
-/// Least time between two pings of a client who waits for nothing.
+/// Minimum ping interval for a client without active calls.
 const IDLE_MIN_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
-/// How long a client has to read why he is sent away.
+/// Time allowed for the client to read the GOAWAY frame.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// HTTP/2's GOAWAY: any stream may have been served, ENHANCE_YOUR_CALM, and the word for which gRPC clients look.
+/// A GOAWAY frame with the maximum stream ID, ENHANCE_YOUR_CALM, and the debug data that gRPC
+/// clients check.
 const GOAWAY: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
 
-/// The pings of one connection.
+/// The ping policy state of one connection.
 pub struct PingPolicy {
     /// `--grpc-keepalive-min-time`.
     min_interval: Duration,
@@ -38,7 +40,8 @@ pub struct PingPolicy {
 }
 
 impl PingPolicy {
-    /// Of a new connection; the flag turns true when it is to end.
+    /// Returns the policy for a new connection, and a flag that is set when the connection must be
+    /// closed.
     pub fn new(min_interval: Duration, clock: Clock, send_limit: SendLimit) -> (Self, Arc<AtomicBool>) {
         let is_violated = Arc::<AtomicBool>::default();
         (
@@ -47,7 +50,7 @@ impl PingPolicy {
         )
     }
 
-    /// Notes that one has come.
+    /// Records a ping from the client.
     pub fn on_ping(&mut self) {
         let now = self.clock.now();
         let last_ping = self.last_ping.replace(now);
@@ -63,7 +66,8 @@ impl PingPolicy {
     }
 }
 
-/// Ends a connection with word of why. Nothing is being written then, or the client would have had an answer.
+/// Sends GOAWAY and closes the connection. No other frame is half written, because a response would
+/// have reset the strikes.
 pub async fn send_goaway<S: AsyncRead + AsyncWrite + Unpin>(mut socket: CoalescingSocket<S>) {
     let close = async {
         let mut rest = GOAWAY;
@@ -75,7 +79,8 @@ pub async fn send_goaway<S: AsyncRead + AsyncWrite + Unpin>(mut socket: Coalesci
             rest = &rest[written.await?..];
         }
         poll_fn(|cx| Pin::new(&mut socket).poll_shutdown(cx)).await?;
-        // What still comes must be read: if anything is left, the kernel tells the client of a reset and nothing else.
+        // Read until EOF. Closing with unread input makes the kernel send a reset, which hides the
+        // GOAWAY.
         let mut bytes = [0; 1024];
         loop {
             let mut buffer = ReadBuf::new(&mut bytes);
@@ -89,7 +94,7 @@ pub async fn send_goaway<S: AsyncRead + AsyncWrite + Unpin>(mut socket: Coalesci
             }
         }
     };
-    // Whether he has read it or not, he is gone.
+    // Close even if the client has not read the frame.
     drop(tokio::time::timeout(GOAWAY_TIMEOUT, close).await);
 }
 

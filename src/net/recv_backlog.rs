@@ -1,11 +1,12 @@
-//! What clients have said on streams where nobody has asked for it yet.
+//! Accounts for request data that has arrived on bidirectional streams but has not been read.
 //!
-//! Requests for watches, and renewals of leases, are read while the client takes the answers. The rest lies with HTTP/2, up to a megabyte
-//! of each stream and 64 of a connection, and says nothing of itself. So whenever much has come on a connection that ended no request, what
-//! lies on such streams is taken over here. It counts among the requests that are not whole ([`Intake`]), and when that is too much,
-//! it is the connection that ends.
+//! Watch and keepalive requests are read only while the client consumes the responses. The rest
+//! stays inside `h2`, up to 1 MiB per stream and 64 MiB per connection, and `h2` does not report
+//! how much. After enough data has arrived, this module therefore moves it into its own buffers and
+//! charges it to the request budget. If the budget rejects the charge, the connection is closed.
 //!
-//! `authority`, which looks at all frames, says what comes; `listen` looks after each turn of the connection.
+//! `authority_filter` reports incoming DATA frames, and `listener` polls the backlog after each
+//! turn.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -23,89 +24,91 @@ use tonic::codegen::StdError;
 use crate::api::grpc::limits::request_budget::{RequestBudget, Reservation};
 use crate::api::middleware::message_count::MessageCounter;
 
-/// The calls on which a client may say something again and again.
+/// The bidirectional streaming methods.
 pub const BIDI_METHODS: [&str; 3] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 ];
 
-/// Bytes that come from one look at the streams to the next. Less than this of a connection is not counted, either.
+/// Bytes received between scans of the streams. A smaller backlog is not charged.
 const SCAN_BYTES: usize = 64 << 10;
-/// So many for each stream, where that is more: a look goes through all of them, and a connection may have ten thousand watches. Each
-/// takes more by itself.
+/// Bytes received between scans per open stream, if that totals more than [`SCAN_BYTES`]. A scan
+/// visits every stream, and a connection may have ten thousand. Each stream already uses more
+/// memory than this.
 const SCAN_BYTES_PER_STREAM: usize = 1 << 10;
-/// More is not taken over of a stream before some of it is asked for. HTTP/2 may hold as much behind it, and takes no more.
+/// Maximum bytes buffered per stream. `h2` may hold as much again before flow control stops the
+/// client.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
-/// Short frames are put together up to so much, for each takes some room of its own.
+/// Small frames are merged into chunks of up to this size, to limit the per-frame overhead.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// What a connection's client has said on all of its streams.
+/// The unread request data of one connection.
 pub struct RecvBacklog {
     streams: StreamSet,
     budget: RequestBudget,
-    /// There while it is much.
+    /// Held while the backlog is at least [`SCAN_BYTES`].
     reservation: Option<Reservation>,
 }
 
-/// The streams of one connection, which are added as they begin. Clones are the same connection's.
+/// The tracked streams of one connection. Clones share the same set.
 #[derive(Clone, Default)]
 pub struct StreamSet(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Came since the last look. Only the connection's task writes to it.
+    /// Bytes received since the last scan. Written only by the connection's task.
     received_bytes: AtomicUsize,
-    /// Taken over, or part of a message that is not whole.
+    /// Bytes that are buffered or belong to an incomplete message.
     held_bytes: AtomicUsize,
-    // Guards the requests of the streams that are open. Locked when one begins or ends, and for a look at all.
+    // One buffer per open stream. Locked when a stream opens or closes, and for a scan.
     buffers: Mutex<Slab<Arc<dyn BufferUnread>>>,
 }
 
-/// Requests that may not be asked for, whatever bodies they come in.
+/// A [`StreamBuffer`] with its body type erased.
 trait BufferUnread: Send + Sync {
-    /// Takes over what has come.
+    /// Moves the available data out of `h2` and updates `held_bytes`.
     fn buffer_unread(&self, held_bytes: &AtomicUsize);
 }
 
 type NextFrame = Option<Result<Frame<Bytes>, StdError>>;
 
-/// The requests on a stream, until they are asked for.
+/// Buffers a stream's requests until the service reads them.
 struct StreamBuffer<B> {
     body: B,
-    /// What was taken over, in pieces that are given away one by one, and its length.
+    /// Data moved out of `h2`, returned one chunk at a time.
     chunks: VecDeque<BytesMut>,
     buffered_bytes: usize,
-    /// What came behind that, and is no data.
+    /// The trailers, error or EOF that follows the buffered data.
     end: Option<NextFrame>,
-    /// Of whoever asked last, and waits.
+    /// The waker of the last pending read.
     waker: Waker,
-    /// Of what was given away.
+    /// Tracks message boundaries in the data returned so far.
     messages: MessageCounter,
-    /// Of these here, all that is in [`Open::held_bytes`].
+    /// This stream's contribution to [`Shared::held_bytes`].
     held_bytes: usize,
 }
 
-/// A request's body, as its service reads it.
+/// The request body that the service reads.
 struct TrackedBody<B> {
-    // Guards the requests between the service and the connection, which are on one thread.
+    // Shared by the service and the connection, which run on the same thread.
     buffer: Arc<Mutex<StreamBuffer<B>>>,
     key: usize,
     streams: StreamSet,
 }
 
 impl RecvBacklog {
-    /// Of a new connection.
+    /// Creates the backlog of a new connection.
     pub fn new(budget: RequestBudget) -> Self {
         Self { streams: StreamSet::default(), budget, reservation: None }
     }
 
-    /// Where its streams are added.
+    /// Returns the handle for registering streams.
     pub fn streams(&self) -> StreamSet {
         self.streams.clone()
     }
 
-    /// Looks at what there is; ready when the connection is to end for it.
+    /// Updates the charge. Returns `Ready` if the connection must be closed.
     pub fn poll_over_budget(&mut self, cx: &Context<'_>) -> Poll<()> {
         let shared = &*self.streams.0;
         if shared.received_bytes.load(Relaxed) >= SCAN_BYTES {
@@ -123,7 +126,7 @@ impl RecvBacklog {
 }
 
 impl Shared {
-    /// Takes over what lies on the streams, if enough has come for a look at so many.
+    /// Buffers the unread data of all streams, if enough has arrived to justify a scan.
     fn scan(&self) {
         let streams = self.buffers.lock();
         if self.received_bytes.load(Relaxed) >= streams.len() * SCAN_BYTES_PER_STREAM {
@@ -134,13 +137,13 @@ impl Shared {
 }
 
 impl StreamSet {
-    /// Notes that so many bytes have come which do not end a request.
+    /// Records the size of a DATA frame that does not end its stream.
     pub fn record_received(&self, bytes: usize) {
         let received_bytes = &self.0.received_bytes;
         received_bytes.store(received_bytes.load(Relaxed) + bytes, Relaxed);
     }
 
-    /// Adds a stream: the same body, of which nothing is left with HTTP/2.
+    /// Registers a stream and returns an equivalent body whose unread data is accounted for.
     pub fn track<B>(self, body: B) -> Body
     where
         B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
@@ -183,7 +186,8 @@ where
         Poll::Ready(next)
     }
 
-    /// Takes what there is, and has whoever waits woken for what comes next, as if he had asked himself.
+    /// Buffers the available frames. Polls with the reader's waker, so that the next frame still
+    /// wakes the reader.
     fn fill(&mut self) {
         let waker = self.waker.clone();
         let mut cx = Context::from_waker(&waker);
@@ -210,12 +214,12 @@ impl<B> StreamBuffer<B> {
         }
     }
 
-    /// Says what is held by now.
+    /// Updates this stream's contribution to `total`.
     fn update_total(&mut self, total: &AtomicUsize) {
         let h2_bytes = if self.buffered_bytes < BUFFERED_BYTES_MAX { 0 } else { BUFFERED_BYTES_MAX };
         let held_bytes = self.buffered_bytes + h2_bytes + self.messages.partial_bytes();
         if held_bytes != self.held_bytes {
-            // Where it is less than before, the sum goes around to that.
+            // If the contribution shrank, the addition wraps around to a subtraction.
             total.fetch_add(held_bytes.wrapping_sub(self.held_bytes), Relaxed);
             self.held_bytes = held_bytes;
         }
@@ -277,14 +281,14 @@ mod tests {
         RecvBacklog::new(RequestBudget::new(bytes_max, ResponseBudget::new(0)))
     }
 
-    /// A stream, and where its client speaks.
+    /// Returns the client's sender and the tracked body of a new stream.
     fn stream(backlog: &RecvBacklog) -> (mpsc::Sender<Bytes>, Body) {
         let (sender, receiver) = mpsc::channel(8);
         let frames = ReceiverStream::new(receiver).map(|data| Ok::<_, StdError>(Frame::data(data)));
         (sender, backlog.streams().track(StreamBody::new(frames)))
     }
 
-    /// Looks as it does when much has come.
+    /// Polls the backlog as if [`SCAN_BYTES`] had arrived.
     fn scan(backlog: &mut RecvBacklog) -> Poll<()> {
         backlog.streams.record_received(SCAN_BYTES);
         backlog.poll_over_budget(&Context::from_waker(Waker::noop()))
@@ -307,7 +311,7 @@ mod tests {
         assert_eq!((backlog.budget.bytes(), backlog.streams.0.buffers.lock().len()), (0, 0));
     }
 
-    /// Each large value that was written over a connection with many watches cost a look at all of them.
+    /// Otherwise every large put on a connection with many watches would scan all streams.
     #[tokio::test]
     async fn scan_interval_grows_with_stream_count() {
         let mut backlog = backlog(usize::MAX);

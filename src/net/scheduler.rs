@@ -1,23 +1,34 @@
-//! Who runs when on a thread that serves clients: their connections take turns, and all of them together leave the
-//! thread to others again and again.
+//! A fair scheduler for the connections on one thread. It shares time equally between connections
+//! and regularly yields the thread to other work. `io_threads` starts one per runtime.
 //!
-//! On small machines one thread serves clients and runs Raft. The runtime runs tasks in the order in which they woke, so
-//! that a thousand busy streams of one client would stand before every heartbeat. Here all tasks of clients are one task
-//! of the runtime. It polls them for at most [`ROUND_MAX`], then waits until everything else on the thread that could run
-//! has run, and sockets and timers have been looked at. Within a round each connection gets [`TURN_MAX`] before the next
-//! one's turn, whatever it has to do: who opens many streams has no more of the thread than who opens one.
+//! # Why not plain tokio tasks
 //!
-//! How long one poll takes is not in the power of this file: `gather` ends a connection's, `rpc` sends long reads away. A
-//! connection whose polls *overrun* whole turns all the same, as those of a watch do that reads history, waits behind all others, and a round ends
-//! with one turn of such. So whoever else asks waits for one long poll at a time, however many there are.
+//! On small machines one thread serves clients and runs Raft. tokio has no task priorities or
+//! groups, and runs tasks in wake order. A thousand busy streams of one client would therefore run
+//! before every heartbeat and before every other client.
 //!
-//! **Heavy connections go aside.** A thread that always has something to do waits for the processor like every other
-//! busy one, and so does whatever is on it. So while clients keep it busy, a connection with many long polls is served by a second
-//! thread, of a lower priority, until it has become light again. Calls that are short stay together, however many there are, and so does
-//! a client that is nearly alone: a command that changes threads costs a third more.
+//! # Rounds and turns
 //!
-//! **Strangers at the peers' port** take turns, too, on the thread that runs Raft and apart from clients. Anybody can come there in any number,
-//! and nobody has to be served: all together they have one [`STRANGERS_ONE_IN`]th of the thread, whatever they do.
+//! All client tasks run inside a single tokio task. It polls them for a *round* of at most
+//! [`ROUND_MAX`], then yields until the other tasks, sockets and timers have been serviced. Within
+//! a round each connection gets a *turn* of at most [`TURN_MAX`], however many streams it has.
+//!
+//! The scheduler cannot preempt a poll. `write_coalesce` bounds the polls of a connection, and
+//! `api::grpc` offloads long reads. A connection whose polls still *overrun* whole turns, such as a
+//! watch that reads history, is penalized: it waits in a second queue, which gets one turn at the
+//! end of each round. Other connections thus wait for at most one long poll at a time.
+//!
+//! # Offloading
+//!
+//! An always-busy thread competes for the CPU with every other busy thread, which delays all its
+//! tasks. While clients keep the thread busy, a connection with many long polls therefore moves to
+//! a lower-priority thread until its load drops. Connections with short calls stay, and so does a
+//! client on a mostly idle thread, because a command that changes threads costs a third more.
+//!
+//! # Unauthenticated peer connections
+//!
+//! Any host can open connections to the peer port. Until they authenticate, they use a separate
+//! scheduler on the Raft thread, and together get 1/[`THROTTLE_FACTOR`] of its time.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -35,51 +46,55 @@ use tokio::runtime::Handle;
 
 use crate::base::clock::Clock;
 
-/// How long clients have the thread before all else that waits for it: a small part of a heartbeat's interval.
+/// Time that clients run before the thread is yielded. A small fraction of the heartbeat interval.
 const ROUND_MAX: Duration = Duration::from_millis(2);
-/// How long a connection has it before the next one.
+/// Time that one connection runs before the next.
 const TURN_MAX: Duration = Duration::from_micros(500);
-/// A turn whose polls take longer than this on average is a long one.
+/// A turn counts as long if its polls take more than this on average.
 const SHORT_POLL_MAX: Duration = Duration::from_micros(50);
-/// A connection goes aside when it has long turns for [`LONG_TIME_MAX`] within this time, and comes back when most of them
-/// are short.
+/// A connection is offloaded if its long turns add up to [`LONG_TIME_MAX`] within this window. It
+/// moves back when most of its turns are short.
 const WINDOW: Duration = Duration::from_millis(200);
 const LONG_TIME_MAX: Duration = Duration::from_millis(5);
-/// Clients keep a thread busy that have had it for so long in the present [`WINDOW`], and half of what they had in those before.
+/// A thread is busy if clients have used this much of its time. Earlier use is halved every
+/// [`WINDOW`].
 const BUSY_TIME_MIN: Duration = Duration::from_millis(100);
-/// An overrun counts no more than this for how busy the thread is, which may have had to wait for the processor meanwhile.
+/// Cap on the busy time charged for one overrun, because the thread may have been descheduled.
 const OVERRUN_MAX: Duration = Duration::from_millis(20);
-/// What an overrun adds to a connection's debt, of which every other turn takes one away; with the most it goes aside.
+/// Penalty added per overrun. Every other turn subtracts one. At [`PENALTY_MAX`] the connection is
+/// offloaded.
 const OVERRUN_PENALTY: u32 = 2;
 const PENALTY_MAX: u32 = 8;
-/// Tasks that run between two looks at the clock: a turn may last so many polls longer than [`TURN_MAX`].
+/// Polls between clock reads. A turn can exceed [`TURN_MAX`] by this many polls.
 const POLLS_PER_CLOCK_READ: u32 = 4;
 
-/// Of the time of Raft's thread strangers have this part …
+/// Unauthenticated connections get one part in this many of the Raft thread's time.
 const THROTTLE_FACTOR: u32 = 10;
-/// … and the one that is theirs in so long at once, when there were none before: members that start are strangers for a moment.
+/// After an idle period, unauthenticated connections may use their share of this interval in one
+/// burst. A starting member is briefly unauthenticated too.
 const THROTTLE_BURST: Duration = Duration::from_secs(1);
-/// A round of theirs counts no more than this, for the thread may have had to wait for the processor meanwhile.
+/// Cap on the time charged for one throttled round, because the thread may have been descheduled.
 const THROTTLED_ROUND_MAX: Duration = Duration::from_millis(20);
 
-/// The clients of one thread, or the strangers there.
+/// Schedules the connections of one thread.
 #[derive(Clone)]
 pub struct Scheduler {
     primary: Arc<ThreadState>,
-    /// Of the thread that serves those of them that are heavy.
+    /// The low-priority thread that runs heavy connections.
     offload: Arc<ThreadState>,
 }
 
 struct ThreadState {
     clock: Clock,
     busy_time: BusyTime,
-    // Guards who waits for a turn. Locked by whoever wakes a task, from any thread, for a push or a pop.
+    // Locked briefly for a push or pop. Wakers may lock it from any thread.
     run_queue: Mutex<RunQueue>,
-    // Guards the tasks there are, so that they can be dropped with the runtime. Never locked while one is polled.
+    // All live tasks, so that they can be dropped with the runtime. Never locked during a poll.
     tasks: Mutex<TaskSet>,
 }
 
-/// How long clients have had a thread of late, in microseconds. Only that thread writes it.
+/// The time that clients have recently used on a thread, in microseconds. Written only by that
+/// thread.
 #[derive(Default)]
 struct BusyTime {
     window_start: AtomicU64,
@@ -88,11 +103,11 @@ struct BusyTime {
 
 #[derive(Default)]
 struct RunQueue {
-    /// Connections with something to do, each once.
+    /// Runnable connections, each listed once.
     connections: VecDeque<Arc<Connection>>,
-    /// The same for those that are in debt.
+    /// Runnable connections that have a penalty.
     penalized: VecDeque<Arc<Connection>>,
-    /// Wakes the thread's task; there while that has nothing to do.
+    /// Wakes the scheduler's tokio task. Set while that task is idle.
     idle_waker: Option<Waker>,
 }
 
@@ -102,76 +117,80 @@ struct TaskSet {
     is_shut_down: bool,
 }
 
-/// Where the tasks of a connection are spawned. Clones are the same connection.
+/// The handle for spawning a connection's tasks. Clones refer to the same connection.
 #[derive(Clone)]
 pub struct ConnQueue(Arc<Connection>);
 
 struct Connection {
     scheduler: Scheduler,
-    /// Changes only while the connection has its turn.
+    /// Changes only during the connection's turn.
     is_offloaded: AtomicBool,
-    /// For turns that it has overrun of late, up to [`DEBT_MAX`]; changes as seldom.
+    /// The penalty for recent overruns, up to [`PENALTY_MAX`]. Changes only during the connection's
+    /// turn.
     penalty: AtomicU32,
-    // Guards what of the connection can run. Locked alone, or before `Thread::waiting`.
+    // Lock order: before `ThreadState::run_queue`.
     ready: Mutex<ReadyTasks>,
 }
 
 #[derive(Default)]
 struct ReadyTasks {
-    /// In the order in which they woke.
+    /// Runnable tasks in wake order.
     tasks: VecDeque<Arc<Task>>,
-    /// The connection is among those that wait for a turn, or has one.
+    /// True while the connection is in a run queue or running.
     is_scheduled: bool,
     stats: TurnStats,
 }
 
-/// What a connection's turns were like since a while ago. One counts no more than [`TURN_MAX`], for the thread may have
-/// had to wait for the processor meanwhile.
+/// Time spent in long and short turns in the current window. Each turn counts at most [`TURN_MAX`],
+/// because the thread may have been descheduled.
 #[derive(Default)]
 struct TurnStats {
     window_start: Duration,
     long: Duration,
-    /// Only counted aside.
+    /// Counted only while the connection is offloaded.
     short: Duration,
 }
 
 struct Task {
     connection: Arc<Connection>,
-    /// Its place in [`Tasks::all`].
+    /// The task's key in [`TaskSet::all`].
     key: usize,
-    /// It is among its connection's ready tasks.
+    /// True while the task is in its connection's ready queue.
     is_ready: AtomicBool,
-    // Guards the future, `None` once it has ended. Only the connection's thread polls it; the end of a runtime may wait.
+    // `None` once the task has finished. Only the connection's thread polls the future, so only
+    // shutdown can contend for the lock.
     future: Mutex<Option<Pin<Box<dyn Future<Output = ()> + Send>>>>,
 }
 
 impl Scheduler {
-    /// Gives turns on a single-threaded runtime until that ends, and to heavy connections on another one.
+    /// Starts a scheduler on a single-threaded `runtime`. Heavy connections run on `offload`.
     pub fn start(runtime: &Handle, offload: &Handle, clock: &Clock) -> Self {
         let [primary, offload] = [runtime, offload].map(|runtime| ThreadState::start(runtime, clock.clone()));
         Self { primary, offload }
     }
 
-    /// Gives turns on the runtime that runs Raft to those who may be strangers, and a small part of its time.
+    /// Starts a scheduler for unauthenticated peer connections, limited to a small share of the
+    /// Raft runtime.
     pub fn start_throttled(runtime: &Handle, clock: &Clock) -> Self {
         let thread = Arc::new(ThreadState::new(clock.clone()));
         drop(runtime.spawn(tokio::task::coop::unconstrained(run_throttled(ShutdownGuard(thread.clone())))));
         Self { primary: thread.clone(), offload: thread }
     }
 
-    /// Drops all tasks. What was aside has timers of that thread's runtime, which must not end before them.
+    /// Drops all tasks. Call this before the offload runtime stops, because tasks may hold its
+    /// timers.
     pub fn shutdown(&self) {
         self.primary.shutdown();
     }
 
-    /// For a new connection.
+    /// Creates the task queue of a new connection.
     pub fn new_queue(&self) -> ConnQueue {
         let (is_offloaded, penalty, ready) = Default::default();
         ConnQueue(Arc::new(Connection { scheduler: self.clone(), is_offloaded, penalty, ready }))
     }
 }
 
-/// Drops the tasks of a thread when its runtime ends.
+/// Drops a thread's tasks when its runtime shuts down.
 struct ShutdownGuard(Arc<ThreadState>);
 
 impl Drop for ShutdownGuard {
@@ -190,11 +209,11 @@ impl ThreadState {
         for (_, task) in tasks {
             let future = task.future.lock().take();
             drop(future);
-            // What is ready holds its connection, and that holds what is ready.
+            // Break the reference cycle between a connection and its ready tasks.
             let ready = std::mem::take(&mut task.connection.ready.lock().tasks);
             drop(ready);
         }
-        // As does who waits.
+        // Queued connections form a cycle with this thread state too.
         let run_queue = std::mem::take(&mut *self.run_queue.lock());
         drop(run_queue);
     }
@@ -206,18 +225,19 @@ impl ThreadState {
     fn start(runtime: &Handle, clock: Clock) -> Arc<Self> {
         let thread = Arc::new(Self::new(clock));
         let guard = ShutdownGuard(thread.clone());
-        // The runtime's own budget for a task would be one for all clients together.
+        // Disable tokio's cooperative budget, which all clients would otherwise share.
         drop(runtime.spawn(tokio::task::coop::unconstrained(async move {
             loop {
                 std::future::poll_fn(|cx| guard.0.poll_round(cx)).await;
-                // The runtime comes back only when it has nothing else to do and has looked at sockets and timers.
+                // tokio resumes this task only after it has run the other tasks and polled sockets
+                // and timers.
                 tokio::task::yield_now().await;
             }
         })));
         thread
     }
 
-    /// Ready when the round is over and there is more to do; pending when there is nothing to do.
+    /// Runs one round. Returns `Ready` if work may remain, or `Pending` if the queues are empty.
     fn poll_round(&self, cx: &Context<'_>) -> Poll<()> {
         let started = self.clock.now();
         let mut now = started;
@@ -253,7 +273,7 @@ impl ThreadState {
     }
 }
 
-/// Gives strangers their turns until the runtime ends.
+/// Runs throttled rounds until the runtime shuts down.
 async fn run_throttled(guard: ShutdownGuard) {
     let (thread, mut throttle) = (&guard.0, Throttle::default());
     loop {
@@ -272,25 +292,25 @@ async fn run_throttled(guard: ShutdownGuard) {
     }
 }
 
-/// What strangers may have of a thread's time.
+/// Limits the share of a thread's time that unauthenticated connections use.
 #[derive(Default)]
 struct Throttle {
-    /// When all that they had will be theirs by right.
+    /// The time at which all use so far is within the allowed share.
     paid_off_at: Duration,
 }
 
 impl Throttle {
-    /// Notes a round, and says for how long they are to rest.
+    /// Charges a round and returns the delay before the next one.
     fn charge(&mut self, started: Duration, now: Duration) -> Duration {
         let elapsed = now.saturating_sub(started).min(THROTTLED_ROUND_MAX);
         self.paid_off_at = self.paid_off_at.max(started) + elapsed * THROTTLE_FACTOR;
-        // No longer than that round was worth, should the clock have gone back.
+        // Cap the delay at the cost of one round, in case the clock went backwards.
         self.paid_off_at.saturating_sub(now + THROTTLE_BURST).min(THROTTLED_ROUND_MAX * THROTTLE_FACTOR)
     }
 }
 
 impl BusyTime {
-    /// Notes a turn that has ended, and says whether clients keep the thread busy.
+    /// Records a finished turn. Returns true if clients are keeping the thread busy.
     fn record(&self, elapsed: Duration, now: Duration) -> bool {
         let (now, window) = (now.as_micros() as u64, WINDOW.as_micros() as u64);
         let mut used = self.used.load(Ordering::Relaxed);
@@ -306,7 +326,7 @@ impl BusyTime {
 }
 
 impl Connection {
-    /// Polls tasks until none can run or the turn is over; returns the time.
+    /// Polls tasks until none is ready or the turn is used up. Returns the current time.
     fn run_turn(self: Arc<Self>, started: Duration) -> Duration {
         let clock = &self.scheduler.primary.clock;
         let (mut polls, is_penalized) = (0, self.is_penalized());
@@ -345,7 +365,7 @@ impl Connection {
         thread.enqueue(self);
     }
 
-    /// At the end of a turn with so many polls: decides where the next one is.
+    /// Records a turn of `polls` polls, and decides which thread runs the next one.
     fn record_turn(&self, stats: &mut TurnStats, started: Duration, now: Duration, polls: u32) {
         let elapsed = now.saturating_sub(started);
         let is_long = elapsed > SHORT_POLL_MAX * polls;
@@ -355,7 +375,7 @@ impl Connection {
         let before = self.penalty.load(Ordering::Relaxed);
         let penalty = if is_overrun { PENALTY_MAX.min(before + OVERRUN_PENALTY) } else { before.saturating_sub(1) };
         self.penalty.store(penalty, Ordering::Relaxed);
-        // A single one may have been a wait for the processor.
+        // Charge less for an isolated overrun, because the thread may have been descheduled.
         let charge_max = if is_overrun && before > 0 { OVERRUN_MAX } else { TURN_MAX * 10 };
         let is_busy = thread.busy_time.record(elapsed.min(charge_max), now);
         if !is_long && !is_offloaded {
@@ -375,7 +395,7 @@ impl Connection {
 }
 
 impl ConnQueue {
-    /// Starts a task, which is dropped when the thread's runtime ends.
+    /// Spawns a task. It is dropped when the runtime shuts down.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let task = {
             let mut tasks = self.0.scheduler.primary.tasks.lock();
@@ -404,17 +424,17 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnQueue {
 
 impl Task {
     fn run(self: Arc<Self>) {
-        // From here on whoever wakes it has it polled again.
+        // Clear the flag first, so that a wakeup during the poll schedules the task again.
         self.is_ready.store(false, Ordering::SeqCst);
         let waker = Waker::from(self.clone());
         let mut slot = self.future.lock();
         let Some(future) = slot.as_mut() else { return };
-        // A task that panics ends alone, as the runtime's do; the panic hook has said why.
+        // As in tokio, a panic ends only this task. The panic hook has already logged it.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
         if !matches!(polled, Ok(Poll::Pending)) {
             let finished = slot.take();
             drop(slot);
-            // What it held may panic, too.
+            // Dropping the future can panic too.
             if catch_unwind(AssertUnwindSafe(|| drop(finished))).is_err() {
                 tracing::debug!("a task panicked while being dropped");
             }
@@ -461,7 +481,7 @@ mod tests {
         Scheduler::start(&Handle::current(), &Handle::current(), clock)
     }
 
-    /// Busy for ever, a little at a time.
+    /// Spins forever in short polls.
     async fn hog(clock: Clock, polls: Arc<AtomicUsize>) {
         std::future::poll_fn::<(), _>(|cx| {
             let started = clock.now();
@@ -481,7 +501,8 @@ mod tests {
         let queue = scheduler.new_queue();
         (0..1000).for_each(|_| queue.spawn(hog(clock.clone(), polls.clone())));
         tokio::task::yield_now().await;
-        // As many hops as a heartbeat takes from the socket and back, each behind at most one round.
+        // A heartbeat takes about five task hops from socket to socket. Each waits for at most one
+        // round.
         let before = polls.load(Ordering::Relaxed);
         for _ in 0..5 {
             tokio::spawn(async {}).await.unwrap();
@@ -504,7 +525,8 @@ mod tests {
         assert!(polls < 1000, "waited for {polls} polls of the other connection");
     }
 
-    /// Whoever else asked waited for four polls of each such connection, at every step of his call.
+    /// Without the penalty queue, each step of a call would wait for four polls of every
+    /// overrunning connection.
     #[tokio::test]
     async fn connection_waits_for_at_most_one_overrun() {
         const OVERRUNNING: usize = 10;
@@ -519,7 +541,7 @@ mod tests {
                 Poll::Pending
             }));
         }
-        // Nobody knows them before their first turn.
+        // A connection is penalized only after its first turn.
         while polls.load(Ordering::Relaxed) < 2 * OVERRUNNING * POLLS_PER_CLOCK_READ as usize {
             tokio::task::yield_now().await;
         }
@@ -529,7 +551,7 @@ mod tests {
         assert!(waited <= 1, "waited for {waited} polls");
     }
 
-    /// Each counted as half a millisecond, so that the longer they were, the less busy the thread seemed to be.
+    /// If every turn counted as `TURN_MAX`, longer turns would make the thread look less busy.
     #[test]
     fn connection_with_few_very_long_turns_is_offloaded() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -557,7 +579,7 @@ mod tests {
         assert!(scheduler.primary.tasks.lock().all.is_empty(), "finished tasks are removed");
     }
 
-    /// Polls that take this long, until this one finds itself on that thread.
+    /// Spins in polls of length `poll` until it runs on `thread`.
     async fn busy_until_on(thread: ThreadId, poll: Duration, clock: Clock) {
         std::future::poll_fn(|cx| {
             if std::thread::current().id() == thread {
@@ -608,7 +630,7 @@ mod tests {
         assert!(!should_offload(1000, Duration::ZERO, 100), "many small calls");
     }
 
-    /// A flood of calls at the peers' port had all of the thread that answers heartbeats.
+    /// A flood of calls on the peer port must not monopolize the thread that handles heartbeats.
     #[test]
     fn throttle_bounds_share_and_burst() {
         let (mut throttle, start) = (Throttle::default(), Duration::from_secs(100));
@@ -644,7 +666,8 @@ mod tests {
         }
     }
 
-    /// One that came back from aside, and waited for a timer of that thread, panicked when it had ended.
+    /// A task that moved back may still hold a timer of the offload runtime, and would panic if
+    /// that runtime stopped first.
     #[tokio::test]
     async fn tasks_are_dropped_before_offload_thread_stops() {
         let (clock, offload) = (Clock::system(), RuntimeThread::start("aside").unwrap());

@@ -1,12 +1,17 @@
-//! How much of its answers a connection may hold that the network has not taken: while that is much, each stream makes its
-//! next frame only when its last one is gone.
+//! Backpressure on responses: limits the encoded bytes that a connection holds before the socket
+//! accepts them. `listener` wraps every response body here.
 //!
-//! HTTP/2 gives every stream a buffer of its own, and a client may open any number of streams and read none. So what all
-//! streams of a connection have encoded is counted, from when it is made until it is written or dropped; and over all
-//! connections in [`Untaken`]. No stream waits for another one, for a client may read them in any order, unless their connection
-//! holds much and others need the room: there may be any number of streams with a frame each, and a watch's has hundreds of kilobytes.
+//! `h2` buffers per stream, and a client can open many streams and read none. Frames are therefore
+//! counted from when they are produced until they are written or dropped: per stream, per
+//! connection and in the member-wide response budget. There are two limits:
 //!
-//! Since all frames pass here, this is also where `gather` finds the long ones again, so that it need not copy them ([`Lookout::part`]).
+//! - Above the soft limit, a stream produces a frame only after its previous one is gone. Streams
+//!   do not wait for each other, because a client may read them in any order.
+//! - Above the hard limit, all streams wait while the response budget is exhausted. One frame per
+//!   stream is not a bound, because a watch frame can be hundreds of kilobytes.
+//!
+//! Large frames are also indexed by address, so that `write_coalesce` can queue them without a copy
+//! ([`SendMonitor::find_slice`]).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,76 +30,81 @@ use tonic::body::Body;
 
 use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
 
-/// A stream that holds so much makes no more until all of it is gone. That is two frames of a long answer: they are in the processor's
-/// cache still when they are written, and the next two take their memory before the allocator has given it back to the system.
+/// A stream that holds this much waits until all of it is written. That is two frames of a large
+/// response. They are still in the CPU cache when they are written, and the next two reuse their
+/// memory before the allocator returns it to the system.
 const STREAM_BYTES_MAX: usize = 96 << 10;
-/// Bytes that a connection may hold before its streams have one frame each.
+/// Bytes that a connection may hold before each stream is limited to one frame.
 const SOFT_LIMIT_BYTES: usize = 1 << 20;
-/// … and before they have none while all connections hold too much.
+/// Bytes that a connection may hold before all its streams wait, if the response budget is
+/// exhausted.
 const HARD_LIMIT_BYTES: usize = 4 * SOFT_LIMIT_BYTES;
-/// A smaller frame costs less than counting it. So it counts with the next of its stream, which leaves behind it, when they are so
-/// much together: a watch may have thousands of small ones.
+/// Tracking a smaller frame costs more than the frame. Small frames accumulate and are charged to
+/// the frame that reaches this size, which is written after them. They cannot be ignored, because a
+/// watch may queue thousands.
 const TRACKED_BYTES_MIN: usize = 4 << 10;
-/// What HTTP/2 keeps of a frame besides its bytes, about.
+/// Approximate overhead of a frame queued in `h2`.
 const FRAME_OVERHEAD_BYTES: usize = 256;
-/// Frames that a stream makes before others have their turn.
+/// Frames that a stream may produce before it yields.
 const YIELD_AFTER_FRAMES: u32 = 8;
-/// So they have behind a single one of this length: the events of a watch take milliseconds to be made.
+/// A stream also yields after a single frame of this size, because encoding that many watch events
+/// takes milliseconds.
 const YIELD_FRAME_BYTES: usize = 128 << 10;
 
-/// A frame of this length can be found by its bytes, and so be written without a copy …
+/// Minimum size of a frame that is indexed for zero-copy writes.
 const INDEXED_BYTES_MIN: usize = 16 << 10;
-/// … in parts of this length: shorter ones are copied sooner than found.
+/// Minimum size of a zero-copy slice. Copying a shorter one is faster than looking it up.
 const SLICE_BYTES_MIN: usize = 4 << 10;
 
-/// What a connection holds. Clones are the same connection.
+/// Tracks the unsent response bytes of one connection. Clones share the same state.
 #[derive(Clone)]
 pub struct SendLimit(Arc<Connection>);
 
 struct Connection {
     budget: ResponseBudget,
     bytes: AtomicUsize,
-    /// Of what it held, all that is gone.
+    /// Total bytes written or dropped so far.
     released_bytes: AtomicUsize,
-    /// Something of an answer was made since somebody asked.
+    /// True if response data was produced since the flag was last taken.
     has_responded: AtomicBool,
-    /// Told when it holds less than at its end.
+    /// Notified when `bytes` drops below [`HARD_LIMIT_BYTES`].
     below_hard_limit: Notify,
-    // Guards the long frames that it holds, by the address of their first byte. Locked for one look, by the connection's tasks.
+    // The live large frames, by start address. Locked briefly, and only by the connection's tasks.
     large_frames: Mutex<BTreeMap<usize, Weak<TrackedFrame>>>,
 }
 
-/// What a stream holds of it.
+/// The unsent bytes of one stream.
 #[derive(Default)]
 struct Stream {
     bytes: AtomicUsize,
-    // Guards who waits until that is nothing.
+    // Woken when `bytes` drops to zero.
     waker: Mutex<Option<Waker>>,
 }
 
 impl SendLimit {
-    /// Of a new connection.
+    /// Creates the limit for a new connection.
     pub fn new(budget: ResponseBudget) -> Self {
         let (bytes, released_bytes, has_responded, below_hard_limit, large_frames) = Default::default();
         Self(Arc::new(Connection { budget, bytes, released_bytes, has_responded, below_hard_limit, large_frames }))
     }
 
-    /// For whoever writes to the connection, or ends it.
+    /// Returns a weak handle for the code that writes to or closes the connection.
     pub fn monitor(&self) -> SendMonitor {
         SendMonitor(Arc::downgrade(&self.0))
     }
 
-    /// Whether something of an answer was made since the last time that this was asked, or is on its way.
+    /// Returns true if response data was produced since the previous call, or is still unsent.
     pub fn take_has_responded(&self) -> bool {
         self.0.has_responded.swap(false, Ordering::Relaxed) || self.0.bytes.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether a call is being served: each holds the connection, as do the two who serve it and count its pings.
+    /// Returns true if a call is in flight. Each call holds a reference, in addition to those of
+    /// the service and the ping policy.
     pub fn has_calls(&self) -> bool {
         Arc::strong_count(&self.0) > 2
     }
 
-    /// The same body, at the pace of the connection.
+    /// Applies the connection's limits to a response body.
     pub fn wrap(&self, body: Body) -> LimitedBody {
         self.0.has_responded.store(true, Ordering::Relaxed);
         LimitedBody { body, connection: self.0.clone(), stream: None, frames: 0, untracked_bytes: 0, unblocked: None }
@@ -102,12 +112,12 @@ impl SendLimit {
 }
 
 impl Connection {
-    /// Whether none of its streams gets a frame, though it had none before.
+    /// Returns true if the hard limit blocks all streams, even those without unsent frames.
     fn is_blocked(&self) -> bool {
         self.bytes.load(Ordering::Acquire) >= HARD_LIMIT_BYTES && self.budget.is_full()
     }
 
-    /// Returns when that is over: its client has read, or others have left room.
+    /// Waits until the client has read enough or the response budget has capacity again.
     async fn wait_unblocked(self: Arc<Self>) {
         loop {
             let notified = self.below_hard_limit.notified();
@@ -124,7 +134,8 @@ impl Connection {
     }
 }
 
-/// Looks after what a connection holds. Weak, for references to that count its calls.
+/// Observes a connection's unsent frames. The reference is weak, because strong references count as
+/// calls.
 #[derive(Clone, Default)]
 pub struct SendMonitor(Weak<Connection>);
 
@@ -136,21 +147,24 @@ impl SendMonitor {
         Some((held, released, connection.budget.is_full()))
     }
 
-    /// The same bytes, to keep, if they are many and lie in a frame that the connection holds.
+    /// Returns an owned reference to `bytes` if the slice is large enough and lies within an
+    /// indexed frame.
     pub fn find_slice(&self, bytes: &[u8]) -> Option<FrameSlice> {
         if bytes.len() < SLICE_BYTES_MIN {
             return None;
         }
         let (connection, address) = (self.0.upgrade()?, bytes.as_ptr().addr());
         let frame = connection.large_frames.lock().range(..=address).next_back()?.1.upgrade()?;
-        // Both are alive and neither changes: what lies within the frame is the frame's.
+        // Both are live and immutable, so a slice within the frame's address range belongs to the
+        // frame.
         let start = address - frame.bytes.as_ptr().addr();
         let range = start..start + bytes.len();
         (range.end <= frame.bytes.len()).then_some(FrameSlice { frame, range })
     }
 
-    /// Returns when the client has not taken in `patience` what it held, though others wait for the room. A frame that HTTP/2
-    /// has is nobody's to take back.
+    /// Completes if the client fails to read its pending bytes within `timeout` while the response
+    /// budget is exhausted. The caller then closes the connection, because frames queued in `h2`
+    /// cannot be reclaimed otherwise.
     pub async fn wait_stalled(self, timeout: Duration) {
         while let Some((held, released, was_full)) = self.sample() {
             tokio::time::sleep(timeout).await;
@@ -164,24 +178,24 @@ impl SendMonitor {
     }
 }
 
-/// Bytes on their way to the network.
+/// An unsent frame, charged to its stream, its connection and the budget until it is dropped.
 struct TrackedFrame {
     bytes: Bytes,
-    /// With those of the small frames before it.
+    /// The charge, including the untracked small frames before this one.
     held_bytes: usize,
     connection: Arc<Connection>,
     stream: Arc<Stream>,
     _charge: Charge,
 }
 
-/// Some bytes of a frame, all of which counts as held until the last such is dropped.
+/// A slice of a frame. The whole frame stays charged until its last slice is dropped.
 pub struct FrameSlice {
     frame: Arc<TrackedFrame>,
     range: Range<usize>,
 }
 
 impl FrameSlice {
-    /// Leaves out so many of its first bytes, or all; says how many.
+    /// Skips up to `count` bytes and returns the number skipped.
     pub fn advance(&mut self, count: usize) -> usize {
         let count = count.min(self.range.len());
         self.range.start += count;
@@ -199,7 +213,8 @@ impl Drop for TrackedFrame {
     fn drop(&mut self) {
         if self.bytes.len() >= INDEXED_BYTES_MIN {
             let (mut frames, address) = (self.connection.large_frames.lock(), self.bytes.as_ptr().addr());
-            // Several streams may send one record, or one event.
+            // Several streams may send the same buffer, so the entry may belong to another live
+            // frame.
             if frames.get(&address).is_some_and(|frame| frame.strong_count() == 0) {
                 frames.remove(&address);
             }
@@ -219,17 +234,17 @@ impl Drop for TrackedFrame {
     }
 }
 
-/// The body of an answer on a connection.
+/// A response body that is subject to a [`SendLimit`].
 pub struct LimitedBody {
     body: Body,
     connection: Arc<Connection>,
-    /// There from the first frame that is counted.
+    /// Allocated for the first tracked frame.
     stream: Option<Arc<Stream>>,
-    /// Made since it last had nothing to say.
+    /// Frames produced since the body last returned `Pending`.
     frames: u32,
-    /// Of frames that are not counted yet.
+    /// Size of the small frames that are not charged yet.
     untracked_bytes: usize,
-    /// There while the connection is at its end.
+    /// Set while the hard limit blocks this stream.
     unblocked: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -266,7 +281,7 @@ impl http_body::Body for LimitedBody {
 }
 
 impl LimitedBody {
-    /// Ready unless the connection is at its end.
+    /// Returns `Pending` while the hard limit blocks the connection.
     fn poll_hard_limit(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.unblocked.is_none() && !self.connection.is_blocked() {
             return Poll::Ready(());
@@ -287,7 +302,7 @@ impl LimitedBody {
             return Poll::Ready(());
         }
         *stream.waker.lock() = Some(cx.waker().clone());
-        // What it waits for may have happened just before.
+        // Check again, in case the last frame was released before the waker was stored.
         if stream.bytes.load(Ordering::Acquire) == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 
@@ -318,7 +333,7 @@ mod tests {
 
     use super::*;
 
-    /// A body of frames of this size.
+    /// A body that yields the given frames.
     struct Frames(VecDeque<Bytes>);
 
     impl http_body::Body for Frames {
@@ -335,7 +350,7 @@ mod tests {
     }
 
     fn next(body: &mut LimitedBody) -> Option<Bytes> {
-        // The first time it may only let others have their turn.
+        // The first poll may only yield.
         let frame = body.frame().now_or_never().or_else(|| body.frame().now_or_never())?;
         Some(frame.unwrap().unwrap().into_data().unwrap())
     }
@@ -349,7 +364,7 @@ mod tests {
         assert!(next(&mut second).is_some(), "other streams are not blocked");
         let waiting = tokio::spawn(async move { first.frame().await.is_some() });
         tokio::task::yield_now().await;
-        // A part of it keeps all of it alive.
+        // A slice keeps the whole frame charged.
         let slice = frame.slice(..1);
         drop(frame);
         tokio::task::yield_now().await;
@@ -419,7 +434,7 @@ mod tests {
         assert!(next(&mut body).is_none());
     }
 
-    /// A client had a megabyte of the past encoded for each of as many watches as he liked, and read none.
+    /// Otherwise a client could pin a megabyte of history for each of any number of unread watches.
     #[tokio::test]
     async fn hard_limit_blocks_connection_when_budget_is_exhausted() {
         let budget = ResponseBudget::new(2 * HARD_LIMIT_BYTES);

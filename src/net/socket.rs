@@ -1,4 +1,5 @@
-//! Sockets that are listened on, of either kind, and the connections that come in by them.
+//! Binds TCP and Unix sockets and accepts connections on them, with the same socket options as Go.
+//! Used by `ports` and `listener`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,24 +13,23 @@ use tokio::net::{TcpListener, UnixListener};
 
 use crate::config::Address;
 
-/// Connections waiting to be accepted, as Go's default.
+/// The listen backlog, matching Go's default.
 const BACKLOG: i32 = 4096;
-/// Silence after which the system asks whether a client's machine is still there, how often, and how many times: one that is
-/// gone is noticed after a minute.
+/// TCP keepalive settings. Together they detect a dead client host after one minute.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_RETRIES: u32 = 3;
 
-/// A bound socket, not yet of any runtime.
+/// A bound socket that is not yet registered with a runtime.
 #[derive(Debug)]
 pub enum BoundSocket {
-    /// For TCP, with the address that was asked for.
+    /// A TCP socket and the requested IP address.
     Tcp(std::net::TcpListener, IpAddr),
-    /// For Unix sockets.
+    /// A Unix socket and its file.
     Unix(unix::UnixListener, SocketFile),
 }
 
-/// The file of a Unix socket, which goes with this.
+/// Removes a Unix socket's file on drop.
 #[derive(Debug)]
 pub struct SocketFile(PathBuf);
 
@@ -41,10 +41,10 @@ impl Drop for SocketFile {
     }
 }
 
-/// Binds a listener. A Unix socket that somebody has left behind makes room.
+/// Binds a listening socket. An existing Unix socket file is replaced.
 ///
 /// # Errors
-/// The system's, with the address.
+/// Returns the OS error, annotated with the address.
 pub fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
     match address {
         Address::Tcp(address) => {
@@ -68,7 +68,7 @@ pub fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
     }
 }
 
-/// 0.0.0.0 is every address, those of IPv6 too where the machine has them, as in Go.
+/// As in Go, 0.0.0.0 binds all addresses, including IPv6 ones where available.
 fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
         match bind_exact(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port()), reuse_port) {
@@ -83,8 +83,8 @@ fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpLi
 
 fn bind_exact(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // As Go does for every listener, whatever --socket-reuse-address says: a restart need not wait for the old
-    // connections to time out.
+    // Go always sets this, regardless of --socket-reuse-address. It lets a restarted member bind
+    // without waiting for old connections to time out.
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
@@ -92,7 +92,7 @@ fn bind_exact(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::Tcp
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // Every accepted connection takes this over.
+    // Accepted connections inherit these settings.
     let keepalive =
         TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_RETRIES);
     socket.set_tcp_keepalive(&keepalive)?;
@@ -102,7 +102,7 @@ fn bind_exact(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::Tcp
     Ok(socket.into())
 }
 
-/// Removes a socket's file, if there is one; any other file is left alone, and in the way.
+/// Removes `path` if it is a socket. Any other file is kept, and makes the bind fail.
 fn remove_socket_file(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Ok(file) if file.file_type().is_socket() => std::fs::remove_file(path),
@@ -113,10 +113,10 @@ fn remove_socket_file(path: &Path) -> io::Result<()> {
 }
 
 impl BoundSocket {
-    /// The address, with the port that the system chose for port 0; a Unix socket's path.
+    /// Returns the bound address with the actual port, or the path of a Unix socket.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the OS error.
     pub fn address(&self) -> io::Result<String> {
         match self {
             Self::Tcp(listener, ip) => Ok(SocketAddr::new(*ip, listener.local_addr()?.port()).to_string()),
@@ -124,10 +124,10 @@ impl BoundSocket {
         }
     }
 
-    /// To accept with, on the runtime that this is called in.
+    /// Registers the socket with the current runtime.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the OS error.
     pub fn listen(self) -> io::Result<Listener> {
         Ok(match self {
             Self::Tcp(listener, _) => Listener::Tcp(TcpListener::from_std(listener)?),
@@ -136,24 +136,24 @@ impl BoundSocket {
     }
 }
 
-/// A socket that connections are accepted on.
+/// A listening socket that is registered with a runtime.
 pub enum Listener {
-    /// For TCP.
+    /// A TCP listener.
     Tcp(TcpListener),
-    /// For Unix sockets, and what goes with it.
+    /// A Unix listener and its file.
     Unix(UnixListener, SocketFile),
 }
 
-/// A connection, not yet of any runtime.
+/// An accepted connection that is not yet registered with a runtime.
 pub enum AcceptedSocket {
-    /// By TCP, and from where.
+    /// A TCP connection and its remote address.
     Tcp(std::net::TcpStream, SocketAddr),
-    /// By a Unix socket.
+    /// A Unix socket connection.
     Unix(unix::UnixStream),
 }
 
 impl AcceptedSocket {
-    /// The other end's address, if it has one.
+    /// Returns the remote address, or `None` for a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(_, address) => Some(*address),
@@ -163,15 +163,15 @@ impl AcceptedSocket {
 }
 
 impl Listener {
-    /// The next connection.
+    /// Accepts the next connection.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the OS error.
     pub async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
             Self::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
-                // One of IPv4 that came to a socket of IPv6 is called as everybody knows it.
+                // Report an IPv4-mapped IPv6 address as plain IPv4.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok(AcceptedSocket::Tcp(stream.into_std()?, address))
             }

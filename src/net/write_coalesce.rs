@@ -1,18 +1,21 @@
-//! A socket whose writes are gathered: what HTTP/2 writes in one turn of a connection goes to the kernel at once.
+//! A socket wrapper that coalesces the writes of one turn (one poll of the connection) into one
+//! system call.
 //!
-//! h2 writes each DATA frame of 256 bytes or more by itself, and a system call costs more than the frame: with many
-//! streams on a connection, gathering halves what an event costs. Bytes are never stranded, because [`Gathered::drain`]
-//! is called after every turn of the connection, whatever the turn did, and a turn is taken again when the socket can
-//! take more; closing writes everything out first. Over TLS what was gathered is encrypted at once, too, and draining
-//! lasts until the kernel has taken what came out of that.
+//! `h2` writes each DATA frame of 256 bytes or more separately, and the system call costs more than
+//! the frame. With many streams on a connection, coalescing halves the cost of a watch event. No
+//! bytes are stranded: `listener` calls [`CoalescingSocket::drain`] after every turn, a writable
+//! socket triggers another turn, and shutdown flushes first. With TLS the batch is also encrypted
+//! in one step, and draining lasts until the kernel has accepted the ciphertext.
 //!
-//! What is short is copied together. Long frames are held, and go to the kernel, or to TLS, from where they lie (`waiting`): HTTP/2 only
-//! lends their bytes, but `pace` has seen each on its way there, and knows it by its address.
+//! Small writes are copied into a buffer, and large frames are queued by reference (see
+//! `write_queue`). `h2` passes only borrowed slices, but `send_limit` can find the owning frame by
+//! its address.
 //!
-//! The socket also ends a connection's turn, for HTTP/2 goes on as long as there is something to read or room to write:
-//! after [`TURN_MAX`] there is nothing to read, after [`WRITTEN_BYTES_MAX`] no room, until the next turn. A client whose
-//! bytes cost much (a change of settings costs a walk over all open streams) is read in small pieces. Of one that does not
-//! take what is written little more is read until it does, so that its requests do not pile up as answers.
+//! The wrapper also bounds a turn, because `h2` keeps running while the socket is ready. Reads
+//! return `Pending` after [`TURN_MAX`], and writes after [`WRITTEN_BYTES_MAX`]. Input that is
+//! expensive to process is read in small chunks; a SETTINGS frame, for example, visits every open
+//! stream. Reading stops soon after the client stops accepting writes, so that responses do not
+//! pile up.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -34,20 +37,20 @@ use super::write_queue::WriteQueue;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 
-/// How long a connection may read in one turn; what it has read by then it still handles.
+/// Time for which a connection may read in one turn. Data already read is still processed.
 const TURN_MAX: Duration = Duration::from_micros(500);
-/// Bytes it may write in one, and that may wait for the socket.
+/// Maximum bytes written per turn, and maximum bytes queued for the socket.
 const WRITTEN_BYTES_MAX: usize = 512 << 10;
-/// Bytes that take longer than this to handle were too many: half of them are read next time, but no less than a few
+/// If processing one read takes longer than this, the next read is half the size, down to a few
 /// frames.
 const READ_COST_MAX: Duration = Duration::from_micros(500);
 const CHUNK_BYTES_MIN: usize = 64;
 const CHUNK_BYTES_MAX: usize = 8 << 10;
 
-/// Bytes that are read while the other end takes nothing: resets and pings still get through.
+/// Bytes that are still read while writes are blocked, so that resets and pings get through.
 const BLOCKED_READ_BYTES_MAX: usize = 64 << 10;
 
-/// The socket as HTTP sees it, plain or encrypted. Clones are the same socket.
+/// The plaintext or TLS socket that `hyper` uses. Clones share the same socket.
 pub struct CoalescingSocket<S>(Arc<Mutex<Inner<S>>>);
 
 impl<S> Clone for CoalescingSocket<S> {
@@ -56,35 +59,35 @@ impl<S> Clone for CoalescingSocket<S> {
     }
 }
 
-// The lock is never waited for: a connection and all that it does are one task.
+// The lock is never contended, because only the connection's task uses it.
 struct Inner<S> {
     socket: TokioIo<CountingSocket<S>>,
     queue: WriteQueue,
-    /// Knows the long frames.
+    /// Finds large frames for zero-copy writes.
     monitor: SendMonitor,
     clock: Clock,
     turn: Turn,
-    /// Bytes that are read at once, while that is less than HTTP has room for.
+    /// Maximum size of the next read, set while input is expensive to process.
     read_limit: Option<usize>,
-    /// Bytes read since the other end does not take what is written; `None` while it does.
+    /// Bytes read since writes became blocked; `None` while they are not blocked.
     blocked_read_bytes: Option<usize>,
-    /// The other end has closed its side.
+    /// True once the remote end has closed its write side.
     is_eof: bool,
     rest: Option<Rest<S>>,
 }
 
-/// What a connection did since its turn began.
+/// A connection's I/O in the current turn.
 #[derive(Clone, Copy, Default)]
 struct Turn {
-    /// When it first read.
+    /// Time of the first read.
     started: Option<Duration>,
-    /// When it last got something to handle, and how many bytes.
+    /// Time and size of the most recent read.
     last_read: Option<(Duration, usize)>,
     written_bytes: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingSocket<S> {
-    /// Over a connected socket; what passes is counted in `traffic`, before it is encrypted.
+    /// Wraps a connected socket. `traffic` counts plaintext bytes.
     pub fn new(socket: S, traffic: Option<TrafficCounters>, monitor: SendMonitor, clock: Clock) -> Self {
         let socket = TokioIo::new(CountingSocket { socket, traffic, read_bytes: 0 });
         Self(Arc::new(Mutex::new(Inner {
@@ -106,12 +109,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingSocket<S> {
         self
     }
 
-    /// Whether the other end has closed its side.
+    /// Returns true once the remote end has closed its write side.
     pub fn is_eof(&self) -> bool {
         self.0.lock().is_eof
     }
 
-    /// Ends the connection's turn: writes out what was gathered. When the socket is full the task is woken once it is not.
+    /// Ends the turn and writes the queued data. If the socket is full, the task is woken when it
+    /// becomes writable.
     pub fn drain(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
         inner.turn = Turn::default();
@@ -119,21 +123,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingSocket<S> {
         if drained.is_pending() {
             inner.blocked_read_bytes.get_or_insert(0);
         } else if inner.blocked_read_bytes.take().is_some_and(|bytes| bytes >= BLOCKED_READ_BYTES_MAX) {
-            // What came meanwhile was not read.
+            // Reading was suspended, so input may be waiting.
             cx.waker().wake_by_ref();
         }
         drained
     }
 }
 
-/// Counters of the bytes on sockets, with all that HTTP puts around messages.
+/// Counters of socket bytes, including HTTP framing.
 #[derive(Clone)]
 pub struct TrafficCounters {
     /// Bytes read.
     pub received: IntCounter,
     /// Bytes written.
     pub sent: IntCounter,
-    /// Where the connection counts for itself, if it does.
+    /// The connection's own counters, if statistics are enabled.
     pub per_connection: Option<Arc<ConnCounters>>,
 }
 
@@ -141,7 +145,7 @@ pub struct TrafficCounters {
 struct CountingSocket<S> {
     socket: S,
     traffic: Option<TrafficCounters>,
-    /// By the last read.
+    /// Size of the most recent read.
     read_bytes: usize,
 }
 
@@ -207,13 +211,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Inner<S> {
                 written => self.queue.advance(written),
             }
         }
-        // TLS keeps what the kernel did not take; for a plain socket there is nothing to do.
+        // TLS buffers what the kernel did not accept. For a plain socket this does nothing.
         Pin::new(&mut self.socket).poll_flush(cx)
     }
 }
 
 impl<S: AsyncRead + Unpin> Inner<S> {
-    /// Notes how long what was read last took; returns whether the turn is over.
+    /// Adapts the read limit to the processing time of the last read. Returns true if the turn is
+    /// used up.
     fn record_read_cost(&mut self, now: Duration) -> bool {
         if planted(Mutant::EndlessTurns) {
             return false;
@@ -236,7 +241,7 @@ impl<S: AsyncRead + Unpin> Read for CoalescingSocket<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, mut buf: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.0.lock();
         if inner.blocked_read_bytes.is_some_and(|bytes| bytes >= BLOCKED_READ_BYTES_MAX) {
-            // `drain` wakes the task when there is room.
+            // `drain` wakes the task once the queue is written.
             return Poll::Pending;
         }
         let now = inner.clock.now();
@@ -310,7 +315,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for CoalescingSocket<S> {
         true
     }
 
-    /// Says that all is written, for it will be at the end of this turn.
+    /// Does nothing, because `drain` flushes at the end of the turn.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -335,7 +340,7 @@ mod tests {
     use crate::net::send_limit::SendLimit;
     use crate::net::write_queue::COPIED_BYTES_MAX;
 
-    /// Bytes that our socket takes before its client reads. A socket of the kernel's takes as many as the kernel likes.
+    /// Capacity of the in-memory socket. A kernel socket's capacity would be unpredictable.
     const SOCKET_BYTES: usize = 4 << 10;
 
     fn pair() -> (CoalescingSocket<DuplexStream>, DuplexStream) {
@@ -407,7 +412,7 @@ mod tests {
         client.shutdown().await.unwrap();
     }
 
-    /// A frame as HTTP/2 gets it.
+    /// Returns a tracked frame, as `h2` would receive it.
     async fn frame(send_limit: &SendLimit, len: usize) -> Bytes {
         let bytes: Bytes = (0..len).map(|n| (n % 251) as u8).collect();
         let mut body = send_limit.wrap(tonic::body::Body::new(Full::new(bytes)));
@@ -416,7 +421,8 @@ mod tests {
 
     #[tokio::test]
     async fn large_frames_are_not_copied_and_stay_charged_until_written() {
-        // The socket is full within what was copied, within a part, and where they meet.
+        // These sizes split a write inside copied data, inside a frame slice, and at their
+        // boundary.
         for socket_bytes in [1, 3, 4096, 5000, 5004, 1 << 20] {
             let (budget, (server, mut client)) = (ResponseBudget::new(usize::MAX), duplex(socket_bytes));
             let send_limit = SendLimit::new(budget.clone());
@@ -469,14 +475,14 @@ mod tests {
         client.write_all(&[7; SOCKET_BYTES]).await.unwrap();
         assert_eq!(read(&mut server, CHUNK_BYTES_MAX).await, Some(SOCKET_BYTES));
         client.write_all(&[7; SOCKET_BYTES]).await.unwrap();
-        // It took so long to handle these.
+        // Simulate slow processing of the first read.
         clock.skew(1_000_000_000);
         assert_eq!(read(&mut server, CHUNK_BYTES_MAX).await, None);
         poll_fn(|cx| server.drain(cx)).await.unwrap();
         assert_eq!(read(&mut server, CHUNK_BYTES_MAX).await, Some(SOCKET_BYTES / 2));
     }
 
-    /// HTTP/1 reads half a megabyte at once, if there is as much.
+    /// HTTP/1 can read up to half a megabyte at once.
     #[tokio::test]
     async fn read_after_large_expensive_read_is_capped() {
         let (server, mut client) = duplex(CHUNK_BYTES_MAX * 8);

@@ -1,5 +1,5 @@
-//! What a connection has written and its socket has not taken, for `gather`: copies of what is short, and between them the parts of long
-//! frames, which stay where they lie.
+//! The queue of unsent bytes in `write_coalesce`. Small writes are copied into one buffer, and
+//! slices of large frames are interleaved by reference.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -7,37 +7,39 @@ use std::io::IoSlice;
 
 use super::send_limit::FrameSlice;
 
-/// Bytes that may be copied.
+/// Capacity limit of the copy buffer.
 pub const COPIED_BYTES_MAX: usize = 64 << 10;
 
 thread_local! {
-    /// Where the connections of this thread gather, one after the other: making a buffer anew each turn costs as much as filling
-    /// it, and one of its own is most of what a connection takes that once had a long answer. Only one whose socket is full keeps it.
+    /// A copy buffer that the connections of this thread reuse. Allocating one per turn costs as
+    /// much as filling it, and one per connection would dominate a connection's memory. A
+    /// connection keeps the buffer only while its socket is full.
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Bytes in the order in which they were written. Has room only while something waits.
+/// Unsent bytes in write order. An empty queue holds no allocation.
 #[derive(Default)]
 pub struct WriteQueue {
     copied: Vec<u8>,
-    /// Each with the place in `copied` before which it stands; these do not descend. None is empty.
+    /// Non-empty frame slices, each with the offset in `copied` that it precedes. The offsets never
+    /// decrease.
     parts: VecDeque<(usize, FrameSlice)>,
-    /// Of both together.
+    /// Total length of `copied` and `parts`.
     bytes: usize,
 }
 
 impl WriteQueue {
-    /// How many bytes wait.
+    /// Returns the number of queued bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether nothing more can be copied.
+    /// Returns true if the copy buffer is full.
     pub fn is_full(&self) -> bool {
         self.copied.len() >= COPIED_BYTES_MAX
     }
 
-    /// Adds as many of these bytes as there is room for, and says how many.
+    /// Copies as much of `bytes` as fits, and returns that length.
     pub fn push_copy(&mut self, bytes: &[u8]) -> usize {
         if self.copied.capacity() == 0 && !bytes.is_empty() {
             self.copied = SPARE_BUFFER.take();
@@ -48,7 +50,7 @@ impl WriteQueue {
         count
     }
 
-    /// Adds a part that is not empty, and says how many bytes it has.
+    /// Queues a non-empty frame slice without copying it, and returns its length.
     pub fn push_slice(&mut self, part: FrameSlice) -> usize {
         let count = part.as_ref().len();
         self.parts.push_back((self.copied.len(), part));
@@ -56,12 +58,12 @@ impl WriteQueue {
         count
     }
 
-    /// All of it, if it lies in one place.
+    /// Returns the queued bytes if they are all in the copy buffer.
     pub fn as_contiguous(&self) -> Option<&[u8]> {
         self.parts.is_empty().then_some(&self.copied)
     }
 
-    /// All of it; no slice is empty.
+    /// Returns the queued bytes as non-empty slices for a vectored write.
     pub fn slices(&self) -> Vec<IoSlice<'_>> {
         let (mut slices, mut start) = (Vec::with_capacity(2 * self.parts.len() + 1), 0);
         for (offset, part) in &self.parts {
@@ -73,10 +75,10 @@ impl WriteQueue {
         slices
     }
 
-    /// Lets go of the first bytes, `count <= self.bytes()`.
+    /// Removes the first `count` bytes. Requires `count <= self.bytes()`.
     pub fn advance(&mut self, mut count: usize) {
         self.bytes -= count;
-        // From here on `count` is without the bytes of the parts that are gone.
+        // Subtract the consumed frame slices, so that `count` ends up as an offset in `copied`.
         while let Some((offset, part)) = self.parts.front_mut()
             && count > *offset
         {
@@ -95,7 +97,7 @@ impl WriteQueue {
         }
     }
 
-    /// Bytes for which there is room.
+    /// Returns the allocated capacity.
     #[cfg(test)]
     pub fn capacity(&self) -> usize {
         self.copied.capacity() + self.parts.capacity()

@@ -1,22 +1,26 @@
-//! As much of HPACK (RFC 7541) as it takes to leave one header out: what a client's compressed headers refer to, and the
-//! same headers without references. Values stay as they are encoded; only sizes, and the authority itself, are decoded.
+//! The subset of HPACK (RFC 7541) that the authority filter needs to drop one header.
+//!
+//! It mirrors the client's dynamic table and re-encodes header blocks without references to it.
+//! Values keep their original encoding. They are decoded only to compute entry sizes and to check
+//! the authority.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::base::mutants::{Mutant, planted};
 
-/// The dynamic table's size unless the server asks for another, which ours does not.
+/// The default size of the dynamic table, which the server never changes.
 const TABLE_BYTES_MAX: usize = 4096;
-/// What an entry takes beside its name and value.
+/// Per-entry overhead in the table size (RFC 7541, section 4.1).
 const ENTRY_OVERHEAD_BYTES: usize = 32;
-/// Of headers that are written anew, no more follow after so many bytes, as HTTP/2 counts them. It takes fewer, and refuses the
-/// request. A client needs one byte for a header of [`TABLE_BYTES_MAX`].
+/// Rewriting drops further headers once the header list exceeds this size. `h2` has a lower limit
+/// and rejects such a request. This bounds amplification: one input byte can reference a header of
+/// [`TABLE_BYTES_MAX`].
 const LIST_BYTES_MAX: usize = 128 << 10;
-/// The place of `:authority` in the static table.
+/// Index of `:authority` in the static table.
 const AUTHORITY_INDEX: usize = 1;
 
-/// The names of the static table, from place 1 on.
+/// Header names of the static table, starting at index 1.
 const STATIC_NAMES: [&str; 61] = [
     ":authority",
     ":method",
@@ -81,49 +85,53 @@ const STATIC_NAMES: [&str; 61] = [
     "www-authenticate",
 ];
 
-/// How many symbols of HPACK's Huffman code have so many bits. The code is canonical: sorted by length, then by symbol.
+/// Number of Huffman codes of each bit length. The code is canonical: sorted by length, then by
+/// symbol.
 const HUFFMAN_COUNTS: [u32; 31] =
     [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29, 0, 4];
-/// The symbols of up to 15 bits, in order; all others are control characters, backslashes and what is not ASCII.
+/// The symbols with codes of up to 15 bits, in code order. The rest are control characters, the
+/// backslash and non-ASCII bytes.
 const HUFFMAN_SYMBOLS: &[u8; 95] =
     b"012aceiost %-./3456789=A_bdfghlmnpru:BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz&*,;XZ!\"()?'+|#>\0$@[]~^}<`{";
-/// Stands for any of those others.
+/// Replaces any symbol that is not in [`HUFFMAN_SYMBOLS`].
 const PLACEHOLDER: u8 = 0xff;
-/// The last symbol, which no string may hold.
+/// The end-of-string symbol, which is invalid inside a string.
 const EOS: u32 = 256;
 
-/// What no HTTP/2 server could read.
+/// The header block is not valid HPACK.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DecodeError;
 
-/// The headers of one connection.
+/// The HPACK state of one connection.
 #[derive(Default)]
 pub struct HeaderRewriter {
-    /// The client's dynamic table, the newest first.
+    /// The client's dynamic table, newest entry first.
     table: VecDeque<Entry>,
     table_bytes: usize,
-    /// Less than [`TABLE_BYTES_MAX`] when the client wants less; by how much.
+    /// Bytes by which the client has shrunk its table below [`TABLE_BYTES_MAX`].
     table_reduction_bytes: usize,
     is_rewriting: bool,
 }
 
-/// A client that says a deadline with each call has a table of nearly a hundred.
+/// A dynamic table entry. Kept small, because a client that sends a deadline with each call fills
+/// the table with nearly a hundred entries.
 struct Entry {
     name: EntryName,
-    /// As it is encoded.
+    /// The value in its wire encoding.
     value: Box<[u8]>,
-    /// Of the name, decoded.
+    /// Decoded length of the name.
     name_len: u32,
     value_len: u32,
     is_authority: bool,
 }
 
-/// Headers may share a name: a client needs two bytes for another one with the same.
+/// A header name. Names are shared, because a client needs only two bytes to add another entry with
+/// the same name.
 #[derive(Clone)]
 enum EntryName {
-    /// At this place of the static table.
+    /// An index into the static table.
     Static(usize),
-    /// As it is encoded.
+    /// A literal name in its wire encoding.
     Text(Arc<[u8]>),
 }
 
@@ -133,16 +141,17 @@ impl Entry {
     }
 }
 
-/// Headers without references to the dynamic table.
+/// A header block without references to the dynamic table.
 #[derive(Default)]
 struct RewrittenBlock {
     block: Vec<u8>,
-    /// Of the headers that were spelt out.
+    /// Header list size of the literals written so far.
     list_bytes: usize,
 }
 
 impl RewrittenBlock {
-    /// Adds a header as a literal that is not to be remembered, unless it is what must not be seen.
+    /// Appends a literal without indexing. Skips `:authority` and headers beyond
+    /// [`LIST_BYTES_MAX`].
     fn push_literal(&mut self, entry: &Entry) {
         if entry.is_authority || self.list_bytes > LIST_BYTES_MAX {
             return;
@@ -159,13 +168,13 @@ impl RewrittenBlock {
     }
 }
 
-/// One step of a header block.
+/// One field representation in a header block (RFC 7541, section 6).
 enum Field<'a> {
-    /// A header that is in a table.
+    /// A reference to the static or dynamic table.
     Indexed(usize),
-    /// A header with its value, which may enter the dynamic table.
+    /// A literal value, which may be added to the dynamic table.
     Literal { name: Name<'a>, value: &'a [u8], adds_to_table: bool },
-    /// The client's table has another size from now on.
+    /// A dynamic table size update.
     SizeUpdate(usize),
 }
 
@@ -175,12 +184,14 @@ enum Name<'a> {
 }
 
 impl HeaderRewriter {
-    /// Whether headers have been changed, so that HTTP/2 knows another table than the client.
+    /// Returns true once headers have been rewritten, so that `h2`'s table differs from the
+    /// client's.
     pub fn is_rewriting(&self) -> bool {
         self.is_rewriting
     }
 
-    /// Reads the headers of a request; gives them anew when they may not pass as they are.
+    /// Updates the table from a header block. Returns the rewritten block, or `None` if the
+    /// original can pass unchanged.
     pub fn process(&mut self, block: &[u8]) -> Result<Option<Vec<u8>>, DecodeError> {
         self.is_rewriting = self.is_rewriting || (has_invalid_authority(block)? && !planted(Mutant::AuthorityRefused));
         let mut rewritten = self.is_rewriting.then(RewrittenBlock::default);
@@ -218,7 +229,7 @@ impl HeaderRewriter {
         self.table.get(index - STATIC_NAMES.len() - 1).ok_or(DecodeError)
     }
 
-    /// A header without a reference to the dynamic table.
+    /// Builds a self-contained entry, resolving any reference to the dynamic table.
     fn resolve(&self, name: &Name<'_>, value: &[u8]) -> Result<Entry, DecodeError> {
         let (name, name_len, is_authority) = match *name {
             Name::Indexed(index) if index <= STATIC_NAMES.len() => {
@@ -238,7 +249,8 @@ impl HeaderRewriter {
         Ok(Entry { name, value: value.into(), name_len: name_len?, value_len: value_len?, is_authority })
     }
 
-    /// Enters a header into the dynamic table, or empties the table if it is too large for it.
+    /// Adds an entry to the dynamic table. An oversized entry empties the table (RFC 7541, section
+    /// 4.4).
     fn insert(&mut self, entry: Entry) {
         self.evict(entry.bytes());
         if entry.bytes() <= TABLE_BYTES_MAX - self.table_reduction_bytes {
@@ -247,7 +259,7 @@ impl HeaderRewriter {
         }
     }
 
-    /// Lets the oldest entries go until there is room.
+    /// Evicts the oldest entries until `needed_bytes` are free.
     fn evict(&mut self, needed_bytes: usize) {
         while self.table_bytes + needed_bytes > TABLE_BYTES_MAX - self.table_reduction_bytes {
             let Some(oldest) = self.table.pop_back() else { return };
@@ -256,8 +268,10 @@ impl HeaderRewriter {
     }
 }
 
-/// Whether a block brings an authority that HTTP/2 would not take. One that refers to an earlier request's was looked at
-/// then; and no encoder looks for the name in the dynamic table, as it is the first of the static one.
+/// Returns true if the block has an authority that `h2` would reject.
+///
+/// References to the dynamic table need no check. A referenced authority was checked when it was
+/// added, and encoders take the name from the static table, where it is the first entry.
 fn has_invalid_authority(block: &[u8]) -> Result<bool, DecodeError> {
     let mut rest = block;
     while let Some(field) = next_field(&mut rest)? {
@@ -272,7 +286,7 @@ fn has_invalid_authority(block: &[u8]) -> Result<bool, DecodeError> {
     Ok(false)
 }
 
-/// The next step of a block; `None` at its end.
+/// Parses the next field. Returns `None` at the end of the block.
 fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<Field<'a>>, DecodeError> {
     let Some(&first) = rest.first() else { return Ok(None) };
     if first & 0x80 != 0 {
@@ -290,14 +304,14 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<Field<'a>>, DecodeError>
     Ok(Some(Field::Literal { name, value: take_string(rest)?, adds_to_table }))
 }
 
-/// A number whose first byte has so many bits for it.
+/// Decodes an integer with a prefix of `bits` bits (RFC 7541, section 5.1).
 fn decode_int(rest: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
     let mask = (1 << bits) - 1;
     let mut number = usize::from(*rest.split_off_first().ok_or(DecodeError)?) & mask;
     if number < mask {
         return Ok(number);
     }
-    // More than three bytes are a number that nothing here can be.
+    // No valid index or length needs more than three continuation bytes.
     for index in 0..3 {
         let byte = usize::from(*rest.split_off_first().ok_or(DecodeError)?);
         number += (byte & 0x7f) << (7 * index);
@@ -322,7 +336,7 @@ fn encode_int(out: &mut Vec<u8>, number: usize, bits: u32) {
     out.push(rest as u8);
 }
 
-/// A string as it is encoded, with its length.
+/// Splits off an encoded string, including its length prefix.
 fn take_string<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let start = *rest;
     let len = decode_int(rest, 7)?;
@@ -330,7 +344,8 @@ fn take_string<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     Ok(&start[..start.len() - rest.len()])
 }
 
-/// What an encoded string says, with [`OTHER`] for characters that no name and no authority has.
+/// Decodes a string. Huffman symbols that cannot occur in a name or authority become
+/// [`PLACEHOLDER`].
 fn decode_string(string: &[u8]) -> Result<std::borrow::Cow<'_, [u8]>, DecodeError> {
     let is_huffman = string.first().is_some_and(|first| first & 0x80 != 0);
     let mut text = string;
@@ -340,7 +355,7 @@ fn decode_string(string: &[u8]) -> Result<std::borrow::Cow<'_, [u8]>, DecodeErro
 
 fn decode_huffman(bytes: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
-    // The bits of a symbol so far, the first code of that length, and the symbols that are shorter.
+    // The bits read so far, the first code of that length, and the number of shorter codes.
     let (mut code, mut first, mut shorter, mut len) = (0, 0, 0, 0);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
         (code, first, len) = (code << 1 | bit, first << 1, len + 1);
@@ -357,7 +372,7 @@ fn decode_huffman(bytes: &[u8]) -> Result<Vec<u8>, DecodeError> {
             shorter += count;
         }
     }
-    // The last byte is filled with ones.
+    // The last byte must be padded with ones.
     if len < 8 && code == (1 << len) - 1 { Ok(text) } else { Err(DecodeError) }
 }
 
@@ -365,7 +380,7 @@ fn decode_huffman(bytes: &[u8]) -> Result<Vec<u8>, DecodeError> {
 mod tests {
     use super::*;
 
-    /// A string as the RFC's examples have it.
+    /// Decodes a hex string from the RFC's examples.
     fn from_hex(hex: &str) -> Vec<u8> {
         let digits: Vec<u8> = hex.bytes().map(|digit| (digit as char).to_digit(16).unwrap() as u8).collect();
         digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()
@@ -399,7 +414,7 @@ mod tests {
         assert_eq!(decode_int(&mut &[0xff; 9][..], 7), Err(DecodeError));
     }
 
-    /// The requests of RFC 7541, C.4: with Huffman codes, and references to the requests before.
+    /// Uses the requests of RFC 7541, appendix C.4, which have Huffman codes and table references.
     #[test]
     fn dynamic_table_mirrors_the_client() {
         let mut headers = HeaderRewriter::default();
@@ -412,7 +427,8 @@ mod tests {
             assert_eq!(headers.process(&from_hex(request)), Ok(None));
             assert_eq!(headers.table_bytes, table_bytes);
         }
-        // `:authority` is empty now: all is spelt out, and the old authority left out where it is referred to.
+        // An empty `:authority` starts rewriting. References are expanded, and the earlier
+        // authority is dropped.
         assert_eq!(headers.process(&from_hex("82868481")), Ok(Some(from_hex("828684"))));
         let rewritten = headers.process(&from_hex("828785c0be")).unwrap().unwrap();
         assert_eq!(rewritten, from_hex("828785008825a849e95ba97d7f8925a849e95bb8e8b4bf"));
@@ -421,10 +437,10 @@ mod tests {
         assert_eq!(headers.table_bytes, 0, "the client set the table size to 0");
     }
 
-    /// It took three hundred megabytes.
+    /// Without the limit, this block would expand to 300 MB.
     #[test]
     fn expansion_of_repeated_references_is_bounded() {
-        // An empty authority, and a header that is remembered: `x`, with a long value.
+        // An empty authority, then a long header `x` that is added to the table.
         let mut first = vec![0x81, 0x40, 1, b'x'];
         encode_int(&mut first, 3000, 7);
         first.extend([b'y'; 3000]);

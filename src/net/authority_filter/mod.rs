@@ -1,17 +1,27 @@
-//! Lets clients call their server whatever they like: a request whose `:authority` is no host and port reaches HTTP/2
-//! without one.
+//! A filter between the socket and `h2` that strips `:authority` headers that are not a valid host
+//! and port. `listener` wraps every connection in it.
 //!
-//! gRPC clients put there what they were told to connect to: clientv3 3.5.0 says `#initially=[http://h:2379]`, older ones
-//! `http://h:2379`, others a socket's path or nothing. Go's servers do not look at it, and neither do we, but the `h2`
-//! crate resets such a stream while it makes an `http::Uri` of it, before anybody can say otherwise. A patched `h2` would
-//! not reach programs that embed this library, for cargo heeds `[patch]` in the topmost workspace only. So this stands
-//! between the socket and HTTP/2. It needs no care when `h2` is updated: what it gives on is plain HTTP/2, and should `h2`
-//! accept any authority one day, this file and its line in `listen` can go.
+//! # Why this exists
 //!
-//! Bytes pass as they came, and frames are only counted off, until an odd authority comes. From then on the headers of
-//! that connection are written anew, without it and without references to earlier headers: HPACK compresses against a table that
-//! both ends keep, and with one header gone `h2` would count other positions in it than the client does. For the same
-//! reason the table is kept here from the first request on, which costs a look at each byte of a request's headers.
+//! The `h2` crate rejects authorities that real etcd clients send. gRPC clients put their dial
+//! target there: clientv3 3.5.0 sends `#initially=[http://h:2379]`, older versions send
+//! `http://h:2379`, and others send a socket path or nothing. Go's server ignores the value. `h2`
+//! parses it into an `http::Uri` and resets the stream before the application sees it.
+//!
+//! Patching `h2` would not help programs that embed kelson, because cargo honours `[patch]` only in
+//! the top-level workspace. The filter emits standard HTTP/2, so it is independent of the `h2`
+//! version. The rewriting can be removed if `h2` ever accepts any authority.
+//!
+//! # How it works
+//!
+//! Bytes pass through unchanged until an invalid authority arrives. From then on, every header
+//! block of the connection is re-encoded without the authority and without references to HPACK's
+//! dynamic table, because dropping a header makes `h2`'s table differ from the client's. The filter
+//! must therefore track the client's table from the first request, at the cost of one pass over
+//! each header block.
+//!
+//! Because it sees every frame, the filter also reports pings to `ping_policy` and DATA frames to
+//! `recv_backlog`.
 
 mod hpack;
 
@@ -28,10 +38,10 @@ use super::ping_policy::PingPolicy;
 use super::recv_backlog::StreamSet;
 use hpack::HeaderRewriter;
 
-/// What HTTP/2 begins with.
+/// The HTTP/2 client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Before each frame: length, type, flags, stream.
+/// Size of a frame header: length, type, flags and stream ID.
 const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -44,25 +54,25 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 32;
 
-/// The largest frame that HTTP/2 allows unless asked for more, which we never do.
+/// HTTP/2's default maximum frame size, which the server never raises.
 const FRAME_BYTES_MAX: usize = 1 << 14;
-/// Frames and bytes that one request's headers may take while they are held here; HTTP/2 itself allows less.
+/// Limits on the frames and bytes buffered for one header block. `h2` enforces lower limits.
 const HEADER_FRAMES_MAX: usize = 64;
 const HEADER_BYTES_MAX: usize = 128 << 10;
 
-/// A socket on which any `:authority` is good.
+/// A socket wrapper that makes `h2` accept any `:authority`.
 pub struct AuthorityFilter<S> {
     socket: S,
     parser: FrameParser,
-    /// A frame of which not all has come.
+    /// Buffered input that does not yet form a complete frame or header block.
     partial: BytesMut,
-    /// To be read before anything else.
+    /// Filtered output to return before reading the socket again.
     ready: BytesMut,
 }
 
 impl<S> AuthorityFilter<S> {
-    /// Over a connected socket. `greeted` turns true when the client has shown that it speaks HTTP: by its first request,
-    /// or by agreeing to our settings.
+    /// Wraps a connected socket. `is_established` is set once the client sends its first request or
+    /// acknowledges the server's SETTINGS.
     pub fn new(socket: S, is_established: Arc<AtomicBool>) -> Self {
         let (stage, headers) = (Stage::Preface, HeaderRewriter::default());
         let parser = FrameParser {
@@ -77,26 +87,28 @@ impl<S> AuthorityFilter<S> {
         Self { socket, parser, partial: BytesMut::new(), ready: BytesMut::new() }
     }
 
-    /// The same, with those who count the client's pings, and what comes on streams that go on.
+    /// Reports PING frames to `pings`, and DATA frames that do not end their stream to `streams`.
     pub(super) fn with_observers(mut self, pings: Option<PingPolicy>, streams: Option<StreamSet>) -> Self {
         (self.parser.pings, self.parser.streams) = (pings, streams);
         self
     }
 
-    /// The same; `heard` turns true whenever something comes by HTTP/1.
+    /// Sets `http1_activity` whenever HTTP/1 bytes arrive.
     pub(super) fn with_http1_activity(mut self, http1_activity: Arc<AtomicBool>) -> Self {
         self.parser.http1_activity = Some(http1_activity);
         self
     }
 
-    /// Whether any frame may be read next: the client has greeted by HTTP/2, and neither a frame nor a request's headers are read in part.
+    /// Returns true if an established HTTP/2 connection is at a frame boundary outside a header
+    /// block.
     pub(super) fn is_between_frames(&self) -> bool {
         let FrameParser { stage, remaining_bytes, is_established, .. } = &self.parser;
         let is_drained = *remaining_bytes == 0 && self.partial.is_empty() && self.ready.is_empty();
         *stage == Stage::Frames && is_drained && is_established.load(Ordering::Relaxed)
     }
 
-    /// Sorts what has come: gives how many bytes from the start on may be read as they are; all others are kept.
+    /// Filters received bytes. Returns the length of the prefix that passes unchanged, and buffers
+    /// the rest.
     fn filter(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (mut offset, mut unchanged) = (0, 0);
         while offset < bytes.len() {
@@ -140,7 +152,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
                 if this.partial.is_empty() {
                     break;
                 }
-                // It ends within a frame, which is for HTTP/2 to judge.
+                // EOF in the middle of a frame. Pass the bytes on and let `h2` report it.
                 this.ready = std::mem::take(&mut this.partial);
             } else if this.partial.is_empty() {
                 let unchanged = this.filter(received)?;
@@ -150,7 +162,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
                 combined.extend_from_slice(received);
                 buffer.set_filled(before);
                 let unchanged = this.filter(&combined)?;
-                // Before what `sort` has put there.
+                // The unchanged prefix goes before the output that `filter` queued.
                 let queued = std::mem::take(&mut this.ready);
                 combined.truncate(unchanged);
                 combined.unsplit(queued);
@@ -183,30 +195,30 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityFilter<S> {
     }
 }
 
-/// What is to be done with the next bytes.
+/// The parser's decision about the next input bytes.
 enum Action {
-    /// So many may pass as they are.
+    /// Pass this many bytes through unchanged.
     Pass(usize),
-    /// In place of so many there are these.
+    /// Replace this many bytes with the given frames.
     Replace(usize, Vec<u8>),
-    /// More must come before anything can be said.
+    /// More input is needed.
     NeedMore,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Nothing is known yet.
+    /// The protocol is not known yet.
     Preface,
-    /// It speaks HTTP/2.
+    /// The client uses HTTP/2.
     Frames,
-    /// It speaks anything else, or what HTTP/2 will refuse: all passes.
+    /// The input is another protocol or malformed HTTP/2. All bytes pass unchanged.
     Passthrough,
 }
 
-/// Where in its frames a connection is.
+/// Tracks the frame boundaries of a connection.
 struct FrameParser {
     stage: Stage,
-    /// Bytes of a frame that are still to pass.
+    /// Bytes of the current frame that have yet to pass through.
     remaining_bytes: usize,
     headers: HeaderRewriter,
     is_established: Arc<AtomicBool>,
@@ -226,7 +238,7 @@ impl FrameParser {
             Stage::Preface => {
                 let prefix_len = bytes.len().min(PREFACE.len());
                 if bytes[..prefix_len] != PREFACE[..prefix_len] {
-                    // HTTP/1, which has limits of its own for slow clients.
+                    // HTTP/1, which has its own timeouts for slow clients.
                     return Ok(self.start_passthrough(bytes));
                 }
                 if prefix_len < PREFACE.len() {
@@ -263,7 +275,7 @@ impl FrameParser {
             {
                 pings.on_ping();
             }
-            // What is whole is asked for at once.
+            // A finished request is read immediately, so it adds no backlog.
             if header.kind == DATA
                 && header.flags & END_STREAM == 0
                 && let Some(streams) = &self.streams
@@ -289,7 +301,8 @@ impl FrameParser {
         }
     }
 
-    /// Headers that nobody can read. HTTP/2 will say so, unless it has not been told the same as we.
+    /// Passes a malformed header block on for `h2` to reject. Once headers are being rewritten,
+    /// `h2`'s table differs from the client's, so the connection fails here instead.
     fn on_malformed_headers(&mut self, bytes: &[u8]) -> io::Result<Action> {
         if self.headers.is_rewriting() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed HTTP/2 headers"));
@@ -298,7 +311,7 @@ impl FrameParser {
     }
 }
 
-/// The head of a frame.
+/// An HTTP/2 frame header.
 struct FrameHeader {
     len: usize,
     kind: u8,
@@ -319,16 +332,17 @@ impl FrameHeader {
     }
 }
 
-/// The headers of a request, still compressed.
+/// The HPACK-encoded headers of a request.
 enum HeaderBlock<'a> {
-    /// All of them, and how many bytes their frames take.
+    /// The total size of the frames, and the block that they carry.
     Complete(usize, std::borrow::Cow<'a, [u8]>),
-    /// Frames are missing.
+    /// More frames are needed.
     Incomplete,
 }
 
 impl<'a> HeaderBlock<'a> {
-    /// Of a HEADERS frame and those that continue it; `None` for what is no HTTP/2.
+    /// Parses a HEADERS frame and its CONTINUATION frames. Returns `None` if they are malformed or
+    /// too large.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut block = std::borrow::Cow::Borrowed(&[][..]);
         let mut offset = 0;
@@ -355,7 +369,7 @@ impl<'a> HeaderBlock<'a> {
     }
 }
 
-/// The headers in the payload of a HEADERS frame.
+/// Strips the padding and priority fields from the payload of a HEADERS frame.
 fn without_padding(mut payload: &[u8], flags: u8) -> Option<&[u8]> {
     let mut padding = 0;
     if flags & PADDED != 0 {
@@ -367,7 +381,7 @@ fn without_padding(mut payload: &[u8], flags: u8) -> Option<&[u8]> {
     payload.get(..payload.len().checked_sub(padding)?)
 }
 
-/// Frames with other headers in place of those that `first` begins.
+/// Encodes `block` as HEADERS and CONTINUATION frames, with the stream ID and flags of `first`.
 fn encode_header_frames(first: &FrameHeader, block: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(FRAME_HEADER_BYTES + block.len());
     let count = block.len().div_ceil(FRAME_BYTES_MAX).max(1);

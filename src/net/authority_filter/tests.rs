@@ -1,4 +1,4 @@
-//! Requests with all kinds of authorities, as HTTP/2 gets to see them.
+//! Tests of what `h2` receives through the filter, for valid and invalid authorities.
 
 use futures_util::FutureExt;
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 
-/// A literal string, not compressed.
+/// Encodes a string literal without Huffman coding.
 fn string(text: &[u8]) -> Vec<u8> {
     let len = u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("the length fits in one byte");
     [&[len], text].concat()
@@ -23,19 +23,21 @@ fn preface_and_settings() -> Vec<u8> {
     [&PREFACE[..], &frame(SETTINGS, 0, 0, &[])].concat()
 }
 
-/// The usual headers in the order of gRPC's C library, whose authority is not the last: all are remembered.
+/// Typical headers in the order of gRPC's C library, where the authority is not last. All literals
+/// are added to the table.
 fn first_headers(authority: &[u8]) -> Vec<u8> {
     let authority_field = [&[0x40][..], &string(b":authority"), &string(authority)].concat();
     [&[0x44][..], &string(b"/first"), &authority_field, &[0x83, 0x86, 0x40], &string(b"te"), &string(b"trailers")]
         .concat()
 }
 
-/// Another path; what else the first request said is referred to.
+/// Headers with a new path that reference the first request for everything else.
 fn later_headers() -> Vec<u8> {
     [&[0x04][..], &string(b"/later"), &[0xbf, 0x83, 0x86, 0xbe]].concat()
 }
 
-/// What HTTP/2 makes of the bytes when they come in such pieces: path, authority and `te` of each request.
+/// Feeds `bytes` to `h2` in chunks. Returns the path, the authority and the presence of `te` for
+/// each request.
 async fn decode_requests(bytes: Vec<u8>, chunk_len: usize) -> Result<Vec<(String, Option<String>, bool)>, h2::Error> {
     let (mut client, server) = tokio::io::duplex(1 << 20);
     let writer = tokio::spawn(async move {
@@ -86,7 +88,7 @@ async fn request_is_served_with_any_authority() {
     }
 }
 
-/// All that can be read, by a reader that takes so much at once.
+/// Reads `bytes` through the filter with a buffer of `chunk_len` bytes.
 fn read(bytes: &[u8], chunk_len: usize) -> io::Result<Vec<u8>> {
     let mut socket = AuthorityFilter::new(bytes, Arc::default());
     let (mut all, mut buffer) = (Vec::new(), vec![0; chunk_len]);

@@ -1,5 +1,8 @@
-//! Listening sockets and the connections on them: HTTP/2 for gRPC and HTTP/1.1 for pages, told apart by their first
-//! bytes, on one port, in clear or over TLS.
+//! Accepts and serves connections. One port carries HTTP/2 for gRPC and HTTP/1.1 for the HTTP
+//! endpoints, in plaintext or over TLS. The protocol is detected from the first bytes.
+//!
+//! `ports` starts an [`accept`] loop for each socket, and [`serve`] wires up the per-connection
+//! limits of this directory.
 
 use std::convert::Infallible;
 use std::io;
@@ -44,33 +47,37 @@ use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
 use crate::tls::{self, ClientIdentity, Encrypted, HandshakeInfo, SniffedStream, TlsStream};
 
-/// Flow-control windows: a stream may have this much under way, a connection so much in all. Large enough that a page
-/// or a snapshot does not wait for the client's window at every 64 KiB.
+/// HTTP/2 flow-control window per stream. Large enough that a big transfer, such as a snapshot,
+/// does not stall every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The library ends a connection when small messages wait to be read that come to half of this, each counted as 256 bytes, or nearly. So a
-/// stream's window full of renewals, of 15 bytes each, has to fit.
+/// Flow-control window per connection. `h2` counts each small unread message as about 256 bytes,
+/// and closes the connection when they add up to half of this window. A stream window full of
+/// 15-byte lease keepalives must fit.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Bytes of answers that HTTP/2 may buffer for one stream beyond its window.
+/// Response bytes that `h2` may buffer per stream beyond its window.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
-/// Bytes of a request's headers. By HTTP/1 a connection keeps as much of them while the rest does not come.
+/// Maximum size of a request's headers. An HTTP/1 connection buffers up to this much of an
+/// incomplete request.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// Calls that a client has given up before anybody looked at them. More than a connection reads in a turn, which is the real limit: the
-/// library's own, 20, ends the connection of whoever gives up many calls at once, and his watches with it.
+/// Maximum streams that a client may reset before they are accepted. This is more than a connection
+/// reads per turn, which is the effective limit. `h2`'s default of 20 would disconnect a client
+/// that cancels many calls at once, and end its watches.
 const PENDING_RESETS_MAX: usize = 1 << 14;
-/// Headers of a request by HTTP/1, where Go counts bytes only.
+/// Maximum number of HTTP/1 headers. Go limits only their size.
 const HEADERS_MAX: usize = 1024;
-/// [`Options::greeting_timeout`] for everybody.
+/// The [`Options::preface_timeout`] of all listeners.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
-/// [`Options::head_timeout`] for everybody.
+/// The [`Options::header_timeout`] of all listeners.
 pub const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a connection by HTTP/1 may wait for its next request. Go's server waits for ever, and pools keep theirs for minutes.
+/// Idle timeout between HTTP/1 requests. Go's server has none, and client pools keep connections
+/// for minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-/// Pause after an accept that failed for want of file descriptors.
+/// Delay after a failed accept, typically caused by running out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Handles one request; cloned per connection.
+/// A request handler, cloned for each connection.
 pub trait Handler: Clone + Send + Sync + 'static {
-    /// Answers somebody at this address; `None` is by a Unix socket.
+    /// Handles a request. `remote_addr` is `None` for a Unix socket.
     fn call(
         &self,
         request: Request<Incoming>,
@@ -78,42 +85,43 @@ pub trait Handler: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Response<Body>> + Send + use<Self>;
 }
 
-/// How connections are served.
+/// Settings of a listener and its connections.
 #[derive(Clone)]
 pub struct Options {
     /// `--max-concurrent-streams`.
     pub max_concurrent_streams: u32,
-    /// `--grpc-keepalive-interval`; zero is never.
+    /// `--grpc-keepalive-interval`; zero disables keepalive pings.
     pub keepalive_interval: Duration,
     /// `--grpc-keepalive-timeout`.
     pub keepalive_timeout: Duration,
-    /// `--grpc-keepalive-min-time`, where pings are counted.
+    /// `--grpc-keepalive-min-time`; `None` disables the ping policy.
     pub ping_min_interval: Option<Duration>,
-    /// How long a client may take to show that it speaks HTTP, over TLS from the end of the handshake on.
+    /// Time allowed for a client to start an HTTP exchange, counted from the end of any TLS
+    /// handshake.
     pub preface_timeout: Duration,
-    /// How long a request by HTTP/1 may take from its first byte to the end of its head.
+    /// Time allowed from the first byte of an HTTP/1 request to the end of its headers.
     pub header_timeout: Duration,
-    /// Counts the bytes of the connections.
+    /// Counters for the bytes sent and received.
     pub traffic: Option<TrafficCounters>,
-    /// Where it is seen which of them do most.
+    /// Per-connection statistics for the status page.
     pub conn_stats: Option<Arc<ConnStats>>,
-    /// Speaks TLS with whoever connects; `None` is in clear.
+    /// The TLS acceptor; `None` for a plaintext listener.
     pub tls: Option<Arc<tls::Acceptor>>,
-    /// Serves those, too, who come without TLS where others speak it.
+    /// Also accepts plaintext connections on a TLS listener.
     pub allows_plaintext: bool,
-    /// Who connects: clients or peers.
+    /// Distinguishes client listeners from peer listeners.
     pub side: Side,
-    /// How many may be connected at once, on all listeners that share these.
+    /// The connection limit, which several listeners may share.
     pub conn_limit: ConnLimit,
-    /// By which a connection's turns are measured.
+    /// The clock that times a connection's turns.
     pub clock: Clock,
-    /// What requests and answers hold of the memory.
+    /// The memory budget for requests and responses.
     pub request_budget: RequestBudget,
 }
 
-/// What a connection is served with.
+/// Everything needed to serve one connection.
 struct ConnContext<H> {
-    /// Of the other end; `None` is at a Unix socket.
+    /// The remote address; `None` for a Unix socket.
     address: Option<SocketAddr>,
     executor: ConnExecutor,
     handler: H,
@@ -121,13 +129,14 @@ struct ConnContext<H> {
     draining: channel::Receiver<bool>,
 }
 
-/// A connection, until it ends. Each part is a future of its own on the heap, so that a connection takes no more than what it is at.
+/// Drives a connection until it closes. Each phase is boxed separately, so a connection holds only
+/// the memory of its current phase.
 type ConnFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Accepts connections until `draining` turns true, and serves each on the worker whose turn it is.
+/// Accepts connections until `draining` becomes true, and distributes them over `io_threads`.
 ///
 /// # Errors
-/// When the listener cannot be given to the runtime.
+/// Fails if the socket cannot be registered with the runtime.
 pub async fn accept<H: Handler>(
     bound: BoundSocket,
     io_threads: Arc<IoThreads>,
@@ -174,7 +183,7 @@ pub async fn accept<H: Handler>(
     }
 }
 
-/// Serves a connection on the runtime that this is called in.
+/// Registers an accepted socket with the current runtime and serves it.
 fn serve_accepted<H: Handler>(accepted: AcceptedSocket, context: ConnContext<H>) -> io::Result<ConnFuture> {
     Ok(match accepted {
         AcceptedSocket::Tcp(stream, _) => {
@@ -203,7 +212,8 @@ where
     }
 }
 
-/// Shakes hands at a port where TLS is spoken; `None` is somebody who is not let in.
+/// Performs the TLS handshake, or detects an allowed plaintext connection. Returns `None` if the
+/// connection is rejected.
 async fn handshake<S, H>(stream: S, acceptor: Arc<tls::Acceptor>, mut context: ConnContext<H>) -> Option<ConnFuture>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -243,13 +253,13 @@ where
     }
 }
 
-/// A connection to a port where some speak TLS.
+/// The transport that a client chose on a TLS listener.
 enum Transport<S> {
     Encrypted(Box<TlsStream<SniffedStream<S>>>),
     Plain(SniffedStream<S>),
 }
 
-/// Says in etcd's words who was not let in.
+/// Logs a failed handshake with etcd's messages.
 fn log_rejected_connection(error: &tls::Error, client_info: &HandshakeInfo, side: Side) {
     let (address, name) = (format_remote_addr(client_info.address), &*client_info.server_name);
     match side {
@@ -269,19 +279,19 @@ fn log_rejected_connection(error: &tls::Error, client_info: &HandshakeInfo, side
     }
 }
 
-/// The other end of a connection as Go prints it, where that of a Unix socket has no name.
+/// Formats a remote address as Go does, with `@` for a Unix socket.
 pub fn format_remote_addr(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
-/// Whether Go's server refuses a request for its missing `Host`.
+/// Returns true if Go's server would reject the request for its missing `Host` header.
 fn lacks_host_header<B>(request: &Request<B>) -> bool {
     request.version() == Version::HTTP_11
         && !request.headers().contains_key(header::HOST)
         && request.method() != Method::CONNECT
 }
 
-/// As it does so: the reason stands in the first line, too.
+/// Builds Go's response to a missing `Host` header, which repeats the reason in the status line.
 fn missing_host_response() -> Response<Body> {
     const REASON: &str = "Bad Request: missing required Host header";
     let mut response = Response::new(Body::new(Full::from(format!("400 {REASON}"))));
@@ -293,9 +303,11 @@ fn missing_host_response() -> Response<Body> {
     response
 }
 
-/// Serves a connection; `encrypted` is given over TLS, with who is at the other end if that was asked.
+/// Serves HTTP on a connection. `encrypted` is `Some` for TLS, and holds the identity from the
+/// client certificate, if any.
 ///
-/// No `async fn`, whose future would have room for all that is made on the way, and twice for much of it.
+/// This is not an `async fn`, because that future would reserve space for every setup temporary,
+/// often twice.
 fn serve<S, H>(stream: S, encrypted: Option<Option<ClientIdentity>>, context: ConnContext<H>) -> ConnFuture
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -313,12 +325,13 @@ where
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        // What still comes of calls that were refused is an error to the library, which ends the connection after 1,024 of them in all its
-        // time. That is there to bound the resets that nobody reads, as `gather` does.
+        // `h2` treats late frames of rejected calls as errors, and closes a connection after 1,024
+        // of them over its lifetime. That limit exists to bound unread resets, which
+        // `write_coalesce` already does.
         .max_local_error_reset_streams(None::<usize>)
-        // gRPC's answers have none, in Go either; `dispatch` gives the pages theirs.
+        // As in Go, gRPC responses have no `Date` header. `api::router` adds it to HTTP responses.
         .auto_date_header(false);
-    // Without one of them nobody is asked whether he is there.
+    // A zero interval or timeout disables keepalive pings.
     if !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
         builder.http2().keep_alive_interval(options.keepalive_interval).keep_alive_timeout(options.keepalive_timeout);
     }
@@ -336,7 +349,7 @@ where
         .ping_min_interval
         .map(|min_interval| PingPolicy::new(min_interval, options.clock.clone(), send_limit.clone()));
     let (pings, too_many_pings) = pings.unzip();
-    // Nobody holds up other members.
+    // Peer connections are exempt from the backlog limit.
     let mut backlog = (options.side == Side::Client).then(|| RecvBacklog::new(options.request_budget.clone()));
     let streams = backlog.as_ref().map(RecvBacklog::streams);
     let (caller, upgrade_slot) = (concurrency::ConnectionGuard::new(address), UpgradeSlot::default());
@@ -354,7 +367,7 @@ where
         if let Some(counts) = &counts {
             counts.record_request(&request);
         }
-        // Nobody else asks for it, and it would cost each call.
+        // Only `/v3` paths need these extensions, so other calls skip the cost.
         if request.uri().path().starts_with("/v3") {
             request.extensions_mut().insert(caller.handle());
             request.extensions_mut().insert(upgrade_slot.clone());
@@ -385,7 +398,7 @@ where
     );
     let socket = socket.resting(Rest::new(AuthorityFilter::is_between_frames));
     let mut connection = Box::pin(builder.serve_connection_with_upgrades(socket.clone(), service).into_owned());
-    // Each is there until it has come, or cannot come any more.
+    // Each future is dropped once it has fired or no longer applies.
     let mut drain = Some(Box::pin(async move { draining.wait_for(|&draining| draining).await.is_ok() }));
     let mut preface_deadline = Some(Box::pin(tokio::time::sleep(options.preface_timeout)));
     let too_many_pings = move || too_many_pings.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
@@ -404,12 +417,14 @@ where
         {
             return Poll::Ready(Err("timed out waiting for the client to start HTTP".into()));
         }
-        // The end of the turn: what it wrote goes to the kernel. A full socket wakes this task when it is not.
+        // End of the turn: flush the coalesced writes. A full socket wakes this task when it is
+        // writable.
         let drained = socket.drain(cx);
         if too_many_pings() {
             return Poll::Ready(Err("the client pings too often".into()));
         }
-        // Whoever fills the room has his turn then, and is looked at every minute from then on.
+        // A connection is polled when it exhausts the response budget. From then on, check its
+        // progress every minute.
         if (slow_client.is_some() || response_budget.is_full())
             && slow_client
                 .get_or_insert_with(|| Box::pin(monitor.clone().wait_stalled(SLOW_CLIENT_TIMEOUT)))
@@ -424,7 +439,8 @@ where
         }
         match drained {
             Poll::Ready(Err(error)) if polled.is_pending() => Poll::Ready(Err(error.into())),
-            // HTTP/1 looks no more once a request has broken off, and would serve it for ever.
+            // `hyper` stops reading after a truncated HTTP/1 request, and would keep the connection
+            // forever.
             Poll::Ready(Ok(())) if polled.is_pending() && socket.is_eof() => {
                 Poll::Ready(Err("the client closed the connection".into()))
             }
@@ -444,7 +460,7 @@ where
     })
 }
 
-/// Serves a connection that has left HTTP for another protocol.
+/// Drives a connection that was upgraded from HTTP to another protocol.
 async fn serve_upgraded<S: AsyncRead + AsyncWrite + Unpin>(mut upgraded: ConnFuture, socket: CoalescingSocket<S>) {
     std::future::poll_fn(|cx| {
         let polled = upgraded.as_mut().poll(cx);

@@ -1,4 +1,4 @@
-//! What a handler learns about the connection that a request came over, and who has one when there are too many.
+//! Tests of the listener: TLS client identity, connection limits and timeouts.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -12,7 +12,7 @@ use crate::net::socket::bind;
 use crate::raft::transport::connect_from;
 use crate::tls::tests::authority::Authority;
 
-/// Answers with what it knows of the client.
+/// Responds with the TLS state and certificate name of the connection.
 #[derive(Clone)]
 struct EchoIdentity;
 
@@ -114,10 +114,10 @@ async fn request_carries_client_certificate_name() {
     io_threads.wait_idle().await;
 }
 
-/// Whoever opened so many connections to the port for peers, and said nothing, kept all members out.
+/// Idle connections from one host must not lock members out of the peer port.
 #[tokio::test]
 async fn full_listener_evicts_for_another_address() {
-    // All of 127.0.0.0/8 is the machine itself on Linux, and nowhere else.
+    // Only Linux treats all of 127.0.0.0/8 as loopback.
     if !cfg!(target_os = "linux") {
         return;
     }
@@ -143,7 +143,7 @@ async fn full_listener_evicts_for_another_address() {
     io_threads.wait_idle().await;
 }
 
-/// Each takes a file that the log may need.
+/// Each silent connection holds a descriptor that the WAL may need.
 #[tokio::test]
 async fn preface_timeout_closes_only_silent_connections() {
     let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
@@ -171,7 +171,7 @@ async fn preface_timeout_closes_only_silent_connections() {
     io_threads.wait_idle().await;
 }
 
-/// One byte a minute kept a connection for an hour.
+/// Without the header timeout, one byte a minute would hold a connection for an hour.
 #[tokio::test]
 async fn header_timeout_closes_stalled_requests_but_not_idle_connections() {
     const TIMEOUT: Duration = Duration::from_millis(100);
@@ -203,7 +203,7 @@ async fn header_timeout_closes_stalled_requests_but_not_idle_connections() {
     io_threads.wait_idle().await;
 }
 
-/// It had room for all that it was made of, and for a farewell: four kilobytes.
+/// Inlining the setup state and the GOAWAY path would make the future 4 KB.
 #[tokio::test]
 async fn connection_future_is_small() {
     let io_threads = IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap();
