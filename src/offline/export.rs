@@ -1,9 +1,9 @@
-//! The way back to etcd: makes a data directory on which etcd starts, from a snapshot file or from the data of a member of ours
-//! that does not run. The program's `export etcd-data-dir` calls it.
+//! Creates an etcd data directory from a snapshot file or a stopped kelson member, for migrating
+//! back to etcd. Called by `kelson export etcd-data-dir`.
 //!
-//! It is what `etcdutl snapshot restore` would make of a snapshot: etcd's database, and a log that says who is in the cluster.
-//! What etcd has no place for is left out: the tokens of users that are logged in, how much of a lease's time had passed, and
-//! the members of the cluster that was.
+//! The result matches that of `etcdutl snapshot restore`: etcd's database, and a WAL that holds the
+//! membership. Auth tokens, the elapsed time of leases and the members of the old cluster are not
+//! exported.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,32 +24,35 @@ use crate::storage::etcd_wal::{self, ConfChange, ConfState, Entry, HardState, Sn
 use crate::storage::fs::progress::{self, ProgressCallback};
 use crate::storage::fs::{self, Disk, Kind, OpenMode, RealDisk};
 
-/// Bytes behind the image in a snapshot file; a database has none.
+/// Length of the hash at the end of a snapshot file. A database file has no hash.
 const HASH_BYTES: u64 = 32;
-/// The term of a new cluster's first entries, before anybody was elected.
+/// The term of a new cluster's entries before the first election.
 const FIRST_TERM: u64 = 1;
 
-/// What was made.
+/// Summary of a completed export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportSummary {
-    /// The directory.
+    /// The new etcd data directory.
     pub data_dir: PathBuf,
-    /// Newest revision.
+    /// The latest revision.
     pub revision: i64,
-    /// Keys that exist.
+    /// Number of live keys.
     pub keys: i64,
-    /// Leases, whose time begins anew.
+    /// Number of leases. Their TTLs restart.
     pub leases: usize,
-    /// Users.
+    /// Number of users.
     pub users: usize,
 }
 
-/// Makes `config.data_dir` for the etcd member that `config` describes from `from`, a snapshot file or the data directory of a
-/// stopped member, whose log may be in `from_wal_dir`; blocks. Everything is durable on return. `note` hears how much of
-/// etcd's database is written, of about how much.
+/// Creates `config.data_dir` for the etcd member that `config` describes. Blocks until everything
+/// is durable.
+///
+/// `source` is a snapshot file or the data directory of a stopped member, whose WAL may be in
+/// `source_wal_dir`. `on_progress` receives the bytes written to etcd's database and an estimated
+/// total.
 ///
 /// # Errors
-/// What is wrong, and with which file. A directory that could not be finished is named.
+/// The message names the affected file, or the directory if it was left incomplete.
 pub fn export(
     config: &Config,
     source: &Source,
@@ -72,7 +75,7 @@ pub fn export(
     let summary = ExportSummary {
         data_dir: data_dir.clone(),
         revision: store.revision(),
-        // From the first key that has a byte: the record that marks a raised revision is no key of anybody.
+        // Start after the empty key, which only marks a revision bump.
         keys: store.view().count(&[0], &[0]),
         leases: store.leases().len(),
         users: store.auth().load().users().count(),
@@ -144,12 +147,12 @@ fn write_data_dir(
         .set_len(written.bytes - HASH_BYTES)
         .and_then(|()| db_file.sync_all())
         .map_err(|error| to_message(&error))?;
-    // The log comes last: without one, etcd takes nothing here for a member's.
+    // Write the WAL last, because etcd treats a directory without one as uninitialized.
     let wal_bytes = encode_wal(config, members);
     fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &wal_bytes).map_err(|error| to_message(&error))
 }
 
-/// As if the cluster had just been made by these members.
+/// Encodes the WAL of a cluster that `members` have just bootstrapped.
 fn encode_wal(config: &Config, members: &[Member]) -> Vec<u8> {
     let entries: Vec<Entry> = (1..)
         .zip(members)

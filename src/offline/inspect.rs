@@ -1,4 +1,4 @@
-//! What is in a data directory, ours or an etcd member's, while no member runs on it. The program's `inspect` prints it.
+//! Summarizes the data directory of a stopped kelson or etcd member. Called by `kelson inspect`.
 //!
 //! Nothing is written to the directory.
 
@@ -14,43 +14,43 @@ use crate::state::{Store, View};
 use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
 
-/// Keys read at a time.
+/// Maximum number of keys read per page.
 const PAGE_KEYS_MAX: usize = 10_000;
 const PAGE_BYTES_MAX: usize = 8 << 20;
 
-/// What was found.
+/// The contents of a data directory.
 pub struct Inspection {
-    /// Whether it is an etcd member's, and none of ours.
+    /// True if the directory belongs to an etcd member.
     pub is_etcd: bool,
-    /// Ids of the member and its cluster, where the directory says them.
+    /// The member ID and cluster ID, if stored.
     pub ids: Option<(u64, u64)>,
-    /// Places in the Raft log, by what ends there.
+    /// Labelled Raft log indexes, such as the last entry of the snapshot.
     pub positions: Vec<(&'static str, u64)>,
     /// The term of the last entry applied.
     pub term: u64,
-    /// Bytes of the entries in the log.
+    /// Total size of the entries in the WAL.
     pub wal_bytes: u64,
-    /// Who is in the cluster, and does not vote if it is a learner.
+    /// The cluster's voters and learners.
     pub members: Vec<pb::Member>,
-    /// Everything else, up to the log's end.
+    /// The state after replaying the WAL.
     pub store: Arc<Store>,
 }
 
-/// Keys that begin alike.
+/// Space used by the keys under one prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixUsage {
-    /// With what they begin.
+    /// The shared prefix.
     pub prefix: Vec<u8>,
-    /// How many there are.
+    /// Number of keys.
     pub keys: u64,
-    /// Bytes of their newest records.
+    /// Total size of the keys' latest records.
     pub bytes: u64,
 }
 
-/// Looks into a directory; blocks. The log may be in a directory of its own, and everything encrypted.
+/// Reads a data directory, which may be encrypted and have a separate WAL directory. Blocks.
 ///
 /// # Errors
-/// What is wrong, and with which file.
+/// The message names the affected file.
 pub fn inspect(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Inspection, String> {
     if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
         etcd_import::expect_etcd(dir)?;
@@ -91,8 +91,9 @@ fn members(applied_state: &AppliedState, store: &Store) -> Vec<pb::Member> {
     members.collect()
 }
 
-/// The keys that begin with `prefix`, put together by what they have up to the `depth`-th slash behind it, or up to their last one
-/// if they have fewer; those with most bytes first.
+/// Groups the keys under `prefix` and returns the groups in descending order of size.
+///
+/// A key's group ends at the `depth`-th slash after `prefix`, or at its last slash if it has fewer.
 pub fn usage_by_prefix(view: &View, prefix: &[u8], depth: usize) -> Vec<PrefixUsage> {
     let mut usages: Vec<PrefixUsage> = Vec::new();
     let mut range =
@@ -100,11 +101,11 @@ pub fn usage_by_prefix(view: &View, prefix: &[u8], depth: usize) -> Vec<PrefixUs
     if prefix.is_empty() {
         range.key = vec![0].into();
     }
-    // Nothing is compacted in a view.
+    // A view is immutable, so compaction cannot make a page fail.
     while let Ok(page) = view.page(&range, PAGE_KEYS_MAX, PAGE_BYTES_MAX, None) {
         for record in &page.records {
             let group = group_prefix(record.key(), prefix.len(), depth);
-            // Keys come in their order, so that those that begin alike mostly follow each other.
+            // Keys are sorted, so the keys of a group are usually adjacent.
             if usages.last().is_none_or(|last| last.prefix != group) {
                 usages.push(PrefixUsage { prefix: group.to_vec(), ..PrefixUsage::default() });
             }
@@ -129,14 +130,14 @@ pub fn usage_by_prefix(view: &View, prefix: &[u8], depth: usize) -> Vec<PrefixUs
     usages
 }
 
-/// A slash at the beginning ends nothing.
+/// Returns `key` up to the `depth`-th slash after offset `from`. A leading slash does not count.
 fn group_prefix(key: &[u8], from: usize, depth: usize) -> &[u8] {
     let slashes =
         key.iter().enumerate().skip(from.max(1)).filter(|(_, byte)| **byte == b'/').map(|(index, _)| index + 1);
     &key[..slashes.take(depth).last().unwrap_or(from.min(key.len()))]
 }
 
-/// The first key that does not begin so.
+/// Returns the exclusive end of the range of keys that start with `prefix`.
 fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

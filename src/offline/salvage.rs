@@ -1,8 +1,9 @@
-//! The last resort: what can still be read of a damaged member that has nobody else, as a new member of a new cluster. The
-//! program's `recover` calls it.
+//! Last-resort recovery: creates a member of a new cluster from the readable data of a corrupt
+//! member that has no peers left. Called by `kelson recover`.
 //!
-//! The newest state that is whole, index image, checkpoint or snapshot, is taken, and from the log what leads on from there without a gap. What
-//! comes behind a gap is worth nothing without what was in it: a put there has another revision, a transaction another outcome.
+//! It loads the newest intact state (index image, checkpoint or snapshot) and replays the WAL up to
+//! the first gap. Entries after a gap are discarded, because a put would get a different revision
+//! and a transaction could have a different outcome.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,28 +24,28 @@ use crate::storage::temp_dir::ScratchDir;
 use crate::storage::wal::salvage::{SalvageResult, last_synced, salvage};
 use crate::storage::wal::{self, Wal};
 
-/// What was made, and what could not be.
+/// Summary of the recovered and lost data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvageReport {
-    /// The new directory.
+    /// The new data directory.
     pub data_dir: PathBuf,
-    /// Newest revision in it: every later one is lost, if `lost` says that there were any.
+    /// The latest recovered revision. If `lost` is set, any later revisions are lost.
     pub revision: i64,
-    /// Keys that exist.
+    /// Number of live keys.
     pub keys: i64,
-    /// The last entry of the log that it has.
+    /// Index of the last recovered entry.
     pub index: u64,
-    /// First and last entry behind that of which there is a trace.
+    /// First and last index of the entries that are known to be lost.
     pub lost: Option<(u64, u64)>,
-    /// What could not be read.
+    /// A description of each unreadable file or region.
     pub corruptions: Vec<String>,
 }
 
-/// Makes `config.data_dir` for the member that `config` describes out of what is whole in the data directory `from`, to which
-/// nothing is written, and whose log may be elsewhere; blocks. Everything is durable on return.
+/// Creates `config.data_dir` from the intact data in `source_dir` and `source_wal_dir`, which are
+/// not modified. Blocks until everything is durable.
 ///
 /// # Errors
-/// Nothing is whole that something could be made of; the disk's.
+/// Fails if no usable state remains, or on an I/O error.
 pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>) -> Result<SalvageReport, String> {
     let to_message = |error: data_dir::Error| error.to_string();
     restore::check(config).map_err(|error| error.to_string())?;
@@ -73,7 +74,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
     Ok(report)
 }
 
-/// What is whole in a directory, for one that is to be filled with it and has room for more until then.
+/// Reads the intact data in `dir`. Temporary files go to the target, `data_dir`.
 fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateView, SalvageReport), String> {
     let to_message = |error: &dyn std::fmt::Display| error.to_string();
     let temp_dir = ScratchDir::create_in(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
@@ -82,7 +83,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let (loaded, mut corruptions) = newest_state(&member)?;
     let (store, mut applied_state) = match loaded {
         Some(LoadedState { store, applied_state }) => (store, applied_state),
-        // Then the log must begin at the beginning.
+        // Without a stored state, the WAL must start at the first entry.
         None => (Store::new(), AppliedState::default()),
     };
     let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
@@ -105,7 +106,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let last = entries.keys().chain(&sealed).chain(&synced).copied().max().filter(|&last| last >= first);
     let lost = last.map(|last| (first, last));
     let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));
-    // They were about another cluster.
+    // Alarms and members belong to the old cluster.
     let meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
     let membership = restore::membership(config, applied).map_err(|error| to_message(&error))?;
     let applied_state = AppliedState { log_id: Some(applied), membership, ..AppliedState::default() };
@@ -114,7 +115,8 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     Ok((StateView { applied_state, meta, view: store.view() }, report))
 }
 
-/// What is whole, and cannot be read for want of a key, must not be taken for damaged: an older state would take its place.
+/// Fails if the key of an encrypted snapshot is missing. Otherwise the snapshot would count as
+/// corrupt, and an older state would be recovered.
 fn check_encryption_keys(dir: &DataDir) -> Result<(), String> {
     for name in dir.disk().read_dir(&dir.snapshot_dir()).unwrap_or_default() {
         let path = dir.snapshot_dir().join(&name);
@@ -126,7 +128,7 @@ fn check_encryption_keys(dir: &DataDir) -> Result<(), String> {
     Ok(())
 }
 
-/// What a start finds wrong with a WAL whose remaining records are all readable.
+/// Returns the error that startup would report for a WAL whose remaining records are all readable.
 fn wal_scan_error(member: &StoppedMember) -> Option<String> {
     match Wal::scan(member.dir.disk().clone(), member.dir.wal_dir(), member.wal_options(None)).err()? {
         wal::Error::Damaged { file, reason, .. } => Some(format!("{}: {reason}", file.display())),
@@ -134,7 +136,8 @@ fn wal_scan_error(member: &StoppedMember) -> Option<String> {
     }
 }
 
-/// The intact state that has applied the most, and what is wrong with the others.
+/// Returns the intact state with the highest applied index, and the errors of the unreadable
+/// states.
 fn newest_state(member: &StoppedMember) -> Result<(Option<LoadedState>, Vec<String>), String> {
     let (mut newest, mut corruptions) = (None::<LoadedState>, Vec::new());
     member.for_each_state(|name, loaded| match loaded {

@@ -1,10 +1,10 @@
-//! A data directory that follows another cluster, which goes on serving meanwhile: first its snapshot, then what it writes,
-//! revision by revision. A member starts there only after [`Standby::finish`]. The program's `migrate` calls this, and does
-//! the talking.
+//! A standby data directory that replicates a live source cluster: first a snapshot, then every
+//! later revision. `kelson migrate` drives it and handles the network side. A member can start on
+//! the directory only after [`Standby::finish`].
 //!
-//! No revision is forced upon the state. The same changes in the same order give the same revisions and versions, and each
-//! revision is compared as it comes. What lies on the disk is what every member has, a snapshot and a log behind it, so that
-//! whoever is killed here goes on where its log ends.
+//! Revisions are never set explicitly. Applying the same changes in the same order yields the same
+//! revisions and versions, and each revision is checked against the source. The directory holds an
+//! ordinary snapshot and WAL, so after a crash replication resumes at the end of the WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,31 +32,33 @@ use crate::storage::fs::{self, Disk, OpenMode, RealDisk};
 use crate::storage::wal::{Wal, WalOptions};
 use pb::request_op::Request;
 
-/// Says which cluster is followed.
+/// Stores the ID of the source cluster.
 const SOURCE_FILE: &str = "follows";
-/// Says how far, as Prometheus reads it. What is lost with the source is seen from it, too.
+/// Stores replication progress in Prometheus text format. It also shows how much data is missing if
+/// the source is lost.
 const PROGRESS_FILE: &str = "standby.prom";
 const REVISION_METRIC: &str = "kelson_standby_revision";
 const SOURCE_REVISION_METRIC: &str = "kelson_standby_source_revision";
 const LAST_CONTACT_METRIC: &str = "kelson_standby_heard_timestamp_seconds";
-/// A log of more bytes than this, and than the state has, ends with a new snapshot.
+/// A snapshot is taken when the WAL exceeds both this size and the size of the state.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// An entry of the log ends behind the revision with which it has as many. Members that join are sent it as one message, which may not
-/// be of any length, and a watch that is behind tells of a thousand revisions at once.
+/// A log entry is closed after the revision that brings it to this size. A joining member receives
+/// each entry in one size-limited message, and an unsynced watch delivers a thousand revisions at
+/// once.
 const ENTRY_TARGET_BYTES: usize = 4 << 20;
-/// Keys looked at under one lock when history is dropped.
+/// Keys visited per lock acquisition during compaction.
 const COMPACTION_BATCH_KEYS: usize = 10_000;
 
-/// How far the source was when it was last heard from.
+/// The last known position of the source cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceProgress {
-    /// Its newest revision.
+    /// The source's latest revision.
     pub revision: i64,
-    /// When it said so, in seconds since 1970.
+    /// The time of that report, in seconds since the Unix epoch.
     pub unix_seconds: u64,
 }
 
-/// The directory, held for as long as this lives.
+/// A standby data directory, locked until this value is dropped.
 pub struct Standby {
     config: Config,
     dir: DataDir,
@@ -70,17 +72,18 @@ struct State {
     applied_state: AppliedState,
     wal: Wal,
     snapshots: Snapshots,
-    /// Applied, and not in the log yet.
+    /// Commands that are applied but not yet in the WAL.
     pending: Option<BytesMut>,
-    /// Writes a snapshot up to an entry; what the log holds up to there may go then.
+    /// The thread that is writing a snapshot, and the entry up to which the WAL can then be purged.
     snapshot_task: Option<(LogId, JoinHandle<io::Result<()>>)>,
 }
 
 impl Standby {
-    /// Opens the directory of the member that `config` describes, as it was left, or makes it; blocks.
+    /// Opens or creates the standby directory of the member that `config` describes. Blocks.
     ///
     /// # Errors
-    /// [`restore::Error::NotEmpty`] where something else is; what is wrong, and with which file.
+    /// Fails if the directory holds other data ([`restore::Error::NotEmpty`]) or a file cannot be
+    /// read.
     pub fn open(config: &Config) -> Result<Self, Error> {
         let Some(data_dir) = &config.data_dir else {
             return Err(recovery_error("no directory to migrate into; set --data-dir"));
@@ -96,7 +99,8 @@ impl Standby {
         let dir = DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
         let state = if dir.is_new() { None } else { Some(State::open(&dir)?) };
         let mut standby = Self { config: config.clone(), dir, state };
-        // Whoever was killed while a new snapshot took the place of everything has that: the source may be gone by now.
+        // Resume an interrupted snapshot installation from the local file, because the source may
+        // be gone.
         if standby.state.is_none()
             && standby.dir.disk().exists(&standby.snapshot_path())?
             && let Some(source) = read_source_id(&standby.dir)?
@@ -106,22 +110,23 @@ impl Standby {
         Ok(standby)
     }
 
-    /// Where to put the snapshot for [`Standby::begin`].
+    /// Returns the path at which [`Standby::install_snapshot`] expects the snapshot.
     pub fn snapshot_path(&self) -> PathBuf {
         self.dir.root().join("image.db")
     }
 
-    /// Through which it is written, so that it is encrypted if the rest is.
+    /// Returns the disk for writing the snapshot. It encrypts if the directory is encrypted.
     pub fn snapshot_disk(&self) -> Arc<dyn Disk> {
         encrypted::wrap(self.dir.disk().clone(), self.dir.cipher())
     }
 
-    /// Takes the snapshot of a cluster in place of everything that is there, and removes its file; blocks.
+    /// Replaces all data with the snapshot of cluster `source`, then deletes the snapshot file.
+    /// Blocks.
     ///
     /// # Errors
-    /// What is wrong with the file; the disk's.
+    /// Fails if the file is invalid, or on an I/O error.
     pub fn install_snapshot(&mut self, source: u64) -> Result<(), Error> {
-        // The log's thread ends before its files go.
+        // Stop the WAL thread before its files are deleted.
         self.state = None;
         let path = self.snapshot_path();
         let from = Source { file: path.clone(), ..Source::default() };
@@ -129,7 +134,7 @@ impl Standby {
         fs::replace(&**self.dir.disk(), &self.dir.root().join(SOURCE_FILE), format!("{source:x}\n").as_bytes())?;
         self.dir.clear()?;
         for active in store.alarms() {
-            // They are about disks of members that have no part in this cluster, and would refuse what is to follow.
+            // The alarms concern the source's members and would reject the replicated writes.
             let action = pb::alarm_request::AlarmAction::Deactivate.into();
             let deactivate = pb::AlarmRequest { action, member_id: active.member_id, alarm: active.alarm };
             store.apply_with_mode(&Command::Alarm(deactivate), ResponseMode::StatusOnly);
@@ -150,21 +155,21 @@ impl Standby {
         Ok(())
     }
 
-    /// What is there so far, if a snapshot is.
+    /// Returns the replicated state, or `None` before the first snapshot.
     pub fn state(&self) -> Option<&Store> {
         self.state.as_ref().map(|state| &state.store)
     }
 
-    /// The cluster that is followed.
+    /// Returns the ID of the source cluster.
     pub fn source(&self) -> Option<u64> {
         self.state.as_ref().map(|state| state.source)
     }
 
-    /// Notes how far the source is, for whoever watches this one, and for the day on which the source is lost. The file is always
-    /// whole, but may be an older one after a power cut.
+    /// Records the source's progress, for monitoring and in case the source is lost. The file is
+    /// replaced atomically, but may be stale after a power cut.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn save_progress(&self, progress: SourceProgress) -> io::Result<()> {
         let local_revision = self.state().map_or(0, Store::revision);
         let text = format!(
@@ -175,12 +180,12 @@ impl Standby {
         let temp_path = path.with_extension("new");
         let file = disk.open(&temp_path, OpenMode::Create)?;
         file.write_at(0, text.as_bytes())?;
-        // Else it may have its name after a power cut, and nothing in it.
+        // Without the sync, a power cut could leave an empty file under the final name.
         file.sync_data()?;
         disk.rename(&temp_path, &path)
     }
 
-    /// What was noted last.
+    /// Returns the most recently saved progress.
     pub fn load_progress(&self) -> Option<SourceProgress> {
         let bytes = fs::read(&**self.dir.disk(), &self.progress_path()).ok()?;
         let text = std::str::from_utf8(&bytes).ok()?;
@@ -191,21 +196,24 @@ impl Standby {
         })
     }
 
-    /// Where [`Standby::note`] writes to.
+    /// Returns the path that [`Standby::save_progress`] writes.
     pub fn progress_path(&self) -> PathBuf {
         self.dir.root().join(PROGRESS_FILE)
     }
 
-    /// Leases of these events that are not there yet, and must be before [`Standby::write`].
+    /// Returns the leases that must be granted before `events` are passed to
+    /// [`Standby::apply_events`].
     pub fn missing_leases(&self, events: &[mvccpb::Event]) -> BTreeSet<i64> {
         let leases = events.iter().filter_map(|event| event.kv.as_ref()).map(Record::lease);
         leases.filter(|&id| id != 0 && self.state().is_some_and(|store| store.lease_ttl(id).is_none())).collect()
     }
 
-    /// Does what the events tell of, whole revisions in their order; all of it is durable after [`Standby::commit`].
+    /// Applies `events`, which must be complete revisions in order. They are durable after
+    /// [`Standby::commit`].
     ///
     /// # Errors
-    /// When a revision is missing, or comes out otherwise: nothing here is worth anything then.
+    /// Fails if a revision is missing or differs from the source. The standby data is then
+    /// unusable.
     pub fn apply_events(&mut self, events: Vec<mvccpb::Event>) -> Result<(), Error> {
         let mut events = events.into_iter().peekable();
         while let Some(revision) = events.peek().map(revision_of) {
@@ -230,17 +238,19 @@ impl Standby {
     /// Grants a lease.
     ///
     /// # Errors
-    /// As [`Standby::write`].
+    /// See [`Standby::apply_events`].
     pub fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
         self.apply(Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).map(|_| ())
     }
 
-    /// Lets leases last as long as the source has granted them, by id, and grants those that are not here. One that was revoked there and
-    /// granted anew may last another time. Here neither can be done with its keys, so that everything is written once more then;
-    /// blocks.
+    /// Grants missing leases and matches all TTLs to the source. `ttls` maps lease IDs to TTLs.
+    /// Blocks.
+    ///
+    /// A lease that the source revoked and granted again may have a new TTL. Revoking it here would
+    /// delete its keys, so in that case the whole state is rewritten.
     ///
     /// # Errors
-    /// As [`Standby::write`].
+    /// See [`Standby::apply_events`].
     pub fn sync_lease_ttls(&mut self, ttls: &BTreeMap<i64, i64>) -> Result<(), Error> {
         let mut changed_ttls = BTreeMap::new();
         for (&id, &ttl) in ttls {
@@ -269,10 +279,11 @@ impl Standby {
         self.install_snapshot(source)
     }
 
-    /// Revokes the leases without keys that are not among these; whoever has keys goes with the revision that removes them.
+    /// Revokes every lease that has no keys and is not in `live_ids`. A lease with keys stays until
+    /// a replicated revision deletes them.
     ///
     /// # Errors
-    /// As [`Standby::write`].
+    /// See [`Standby::apply_events`].
     pub fn retain_leases(&mut self, live_ids: &BTreeSet<i64>) -> Result<(), Error> {
         let Some(store) = self.state() else { return Ok(()) };
         let is_obsolete = |id: &i64| !live_ids.contains(id) && store.lease_key_count(*id) == 0;
@@ -282,10 +293,10 @@ impl Standby {
             .try_for_each(|id| self.apply(Command::LeaseRevoke(pb::LeaseRevokeRequest { id })).map(|_| ()))
     }
 
-    /// Compacts as the source has, and hashes what was there at `revision`.
+    /// Compacts to the source's `compact_revision` and returns the KV hash at `revision`.
     ///
     /// # Errors
-    /// As [`Standby::write`].
+    /// See [`Standby::apply_events`].
     pub fn compact_and_hash(&mut self, compact_revision: i64, revision: i64) -> Result<HashKv, Error> {
         if self.state().is_some_and(|store| store.compact_revision() < compact_revision) {
             self.apply(Command::Compact(pb::CompactionRequest { revision: compact_revision, physical: false }))?;
@@ -297,7 +308,7 @@ impl Standby {
 
     fn apply(&mut self, command: Command) -> Result<i64, Error> {
         let state = self.state.as_mut().ok_or_else(|| recovery_error("there is no snapshot yet"))?;
-        // Whoever did it there was permitted to.
+        // The source has already authorized the change.
         let command = Command::WithCaller(Box::new((Caller::Cluster, command)));
         let (applied, _) = state.store.apply_with_mode(&command, ResponseMode::StatusOnly);
         applied.response.map_err(|error| {
@@ -313,10 +324,10 @@ impl Standby {
         Ok(applied.revision)
     }
 
-    /// Writes down what was done since the last time; durable on return.
+    /// Durably appends the pending commands to the WAL.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn commit(&mut self) -> Result<(), Error> {
         let member_id = self.config.member_id();
         let Some(state) = &mut self.state else { return Ok(()) };
@@ -332,15 +343,16 @@ impl Standby {
         state.maybe_compact_wal(member_id)
     }
 
-    /// Lets a member start here, with everything that was committed; blocks. Gives the newest revision.
+    /// Commits, marks the directory as ready for a member and returns the latest revision. Blocks.
     ///
     /// # Errors
-    /// The disk's; when there is no snapshot.
+    /// Fails if no snapshot was installed, or on an I/O error.
     pub fn finish(mut self) -> Result<i64, Error> {
         self.commit()?;
         let revision = self.state.take().ok_or_else(|| recovery_error("there is no snapshot yet"))?.store.revision();
         self.dir.finish_restore()?;
-        // They say nothing to a member; a snapshot is left where its taking over was cut off at the very end.
+        // A member does not need these files. The snapshot remains only if its installation was
+        // interrupted at the last step.
         for leftover in [self.dir.root().join(SOURCE_FILE), self.progress_path(), self.snapshot_path()] {
             if self.dir.disk().exists(&leftover)? {
                 self.dir.disk().remove(&leftover)?;
@@ -351,7 +363,8 @@ impl Standby {
 }
 
 impl State {
-    /// Lets a snapshot take the place of a log that has grown long. It takes a while, in which the source must not wait.
+    /// Snapshots the state and purges the WAL once it has grown large. The snapshot is written in
+    /// the background, so that replication does not stall.
     fn maybe_compact_wal(&mut self, member_id: u64) -> Result<(), Error> {
         if let Some((saved, snapshot_task)) =
             self.snapshot_task.take_if(|(_, snapshot_task)| snapshot_task.is_finished())
@@ -379,12 +392,13 @@ impl State {
 
     fn open(dir: &DataDir) -> Result<Self, Error> {
         let disk = dir.disk();
-        // Without it: a restore that was killed at its very end.
+        // Without a source file, this is an ordinary restore that was interrupted at its last step.
         let source = read_source_id(dir)?.ok_or_else(|| data_dir::Error::Restoring(dir.root().to_owned()))?;
         let cipher = dir.cipher().cloned();
         let options = WalOptions { must_exist: true, cipher, ..WalOptions::new(Clock::system()) };
         let (wal, _) = Wal::open(disk.clone(), dir.wal_dir(), options)?;
-        // Whoever follows says why it ends, and goes on when it is started again.
+        // Fail on a full disk instead of waiting. The caller reports the error, and the next run
+        // resumes.
         wal.stop_waiting_for_space();
         let snapshots = Snapshots::open_encrypted(disk.clone(), dir.snapshot_dir(), dir.cipher())?;
         let Some(LoadedState { store, mut applied_state }) = snapshots.load()? else {
@@ -398,7 +412,7 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Whoever empties the directory then must be alone there.
+        // Join the snapshot thread, because the caller may clear the directory next.
         if let Some((_, snapshot_task)) = self.snapshot_task.take()
             && let Ok(Err(error)) = snapshot_task.join()
         {
@@ -407,7 +421,7 @@ impl Drop for State {
     }
 }
 
-/// The cluster whose data a directory holds, or is about to.
+/// Reads the ID of the cluster whose data the directory holds or is about to hold.
 fn read_source_id(dir: &DataDir) -> Result<Option<u64>, Error> {
     let path = dir.root().join(SOURCE_FILE);
     if !dir.disk().exists(&path)? {
@@ -426,7 +440,7 @@ fn revision_of(event: &mvccpb::Event) -> i64 {
     event.kv.as_ref().map_or(0, Record::mod_revision)
 }
 
-/// What makes an event happen.
+/// Returns the request that reproduces `event`.
 fn request_for(event: &mvccpb::Event) -> Request {
     let Some(record) = &event.kv else { return Request::RequestDeleteRange(pb::DeleteRangeRequest::default()) };
     let key = record.key().to_vec().into();
@@ -448,7 +462,7 @@ mod tests {
     use super::*;
     use crate::proto::Put;
 
-    /// Members could not join one that had followed with a longer entry, until it wrote its next snapshot.
+    /// An oversized entry would keep members from joining until the next snapshot.
     #[test]
     fn large_event_batch_is_split_into_entries() {
         let dir = tempfile::tempdir().unwrap();

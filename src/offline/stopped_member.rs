@@ -1,8 +1,8 @@
 //! Read-only access to the data directory of a stopped member, for `inspect`, `verify`, `export`
 //! and `recover`. Nothing is written there, so the directory may be on a read-only mount.
 //!
-//! The checkpoint's backend cannot be opened without writing. It is copied to a scratch directory,
-//! which also takes the blob files that loading a large state needs.
+//! The checkpoint's backend cannot be opened without writing. It is copied to a temporary
+//! directory, which also holds the blob files needed to load a large state.
 
 use std::io;
 use std::path::Path;
@@ -27,7 +27,7 @@ use crate::storage::fs::{Disk, ReadOnlyDisk, RealDisk};
 use crate::storage::temp_dir::ScratchDir;
 use crate::storage::wal::{self, Wal, WalOptions};
 
-/// The machine's disk, on which every change fails.
+/// Returns a view of the real disk that rejects all writes.
 pub(super) fn read_only_disk() -> Arc<dyn Disk> {
     Arc::new(ReadOnlyDisk(Arc::new(RealDisk)))
 }
@@ -49,7 +49,7 @@ pub(super) struct ReplayedState {
 }
 
 impl StoppedMember {
-    /// Opens a data directory, with the scratch directory among the system's temporary files.
+    /// Opens a data directory. Temporary files go to the system's temporary directory.
     pub fn open(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Self, String> {
         let dir = DataDir::open_read_only(read_only_disk(), dir, wal_dir);
         let dir = dir.and_then(|dir| dir.unlock(&encryption.for_reading())).map_err(|error| error.to_string())?;
@@ -64,7 +64,8 @@ impl StoppedMember {
         Self { dir, temp_dir }
     }
 
-    /// The options with which the WAL is scanned. With `long_bytes` it is read as a start reads it.
+    /// Returns the options for scanning the WAL. With `long_bytes`, the scan matches that of
+    /// startup.
     pub fn wal_options(&self, long_bytes: Option<u64>) -> WalOptions {
         WalOptions {
             must_exist: true,
@@ -75,7 +76,7 @@ impl StoppedMember {
         }
     }
 
-    /// Applies the checks of a start.
+    /// Runs the read-only checks of startup recovery.
     pub fn survey(&self, purpose: Purpose) -> Result<Survey, Error> {
         let probe =
             Probe { checkpoint: recover::backend_options(&self.dir), temp_dir: self.temp_dir.path().join("probe") };
@@ -97,7 +98,8 @@ impl StoppedMember {
 
     fn load_without_image(&self, survey: &Survey) -> Result<LoadedState, String> {
         let blobs = recover::uses_blob_files(&self.dir).then(|| self.temp_blob_store()).transpose()?;
-        // As in a start, a corrupt checkpoint is no obstacle if a snapshot and the WAL have everything.
+        // As at startup, a corrupt checkpoint is ignored if a snapshot and the WAL hold all the
+        // data.
         let checkpoint = self.load_checkpoint(blobs.clone())?.ok().flatten();
         match checkpoint.filter(|loaded| survey.can_resume_from(&loaded.applied_state)) {
             Some(loaded) => Ok(loaded),
@@ -135,7 +137,7 @@ impl StoppedMember {
     }
 
     /// Loads and verifies every stored state in turn: the snapshots, the checkpoint and the index
-    /// image. `take` gets each one's name, and the state or what is wrong with it.
+    /// image. Calls `visit` with each name and result.
     pub fn for_each_state(
         &self,
         mut visit: impl FnMut(String, Result<Option<LoadedState>, String>),
@@ -152,7 +154,7 @@ impl StoppedMember {
             visit("checkpoint".to_owned(), self.load_checkpoint(None)?);
         }
         let image = recover::open_blobs(dir).and_then(|blobs| index_image::read(&blobs, VerifyMode::All));
-        // A start ignores an image of a format that it does not know.
+        // Startup ignores an image in an unknown format.
         let is_known =
             |image: &io::Result<_>| !image.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
         if let Some(image) = image.transpose().filter(is_known) {

@@ -1,7 +1,7 @@
-//! Reads everything that a member which does not run has on its disk, ours or an etcd member's, and compares it with its
-//! checksums. The program's `verify` prints what it finds.
+//! Verifies the checksums of all data of a stopped kelson or etcd member. Called by
+//! `kelson verify`.
 //!
-//! It also applies the checks of a start, so it fails wherever a start would refuse. Nothing is
+//! It also runs the checks of startup recovery, so it fails whenever a start would. Nothing is
 //! written to the directory.
 
 use std::path::Path;
@@ -15,19 +15,19 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::fs::RealDisk;
 use crate::storage::wal::Wal;
 
-/// One thing that was read.
+/// The result of verifying one component of the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its name.
+    /// The name of the component.
     pub component: String,
-    /// What it holds, or what is wrong with it.
+    /// A summary of the contents, or the error.
     pub result: Result<String, String>,
 }
 
-/// Reads a data directory; blocks. The log may be in a directory of its own, and everything encrypted.
+/// Verifies a data directory, which may be encrypted and have a separate WAL directory. Blocks.
 ///
 /// # Errors
-/// When it is none, or somebody has it open.
+/// Fails if `dir` is not a data directory or is in use.
 pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Vec<Finding>, String> {
     if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
         etcd_import::expect_etcd(dir)?;
@@ -68,7 +68,7 @@ fn verify_identity(dir: &DataDir) -> Result<String, String> {
     }
 }
 
-/// Reads every segment of the WAL, and says what it holds.
+/// Reads every segment of the WAL and summarizes its contents.
 fn verify_wal(member: &StoppedMember) -> Result<String, String> {
     let scanned = Wal::scan(member.dir.disk().clone(), member.dir.wal_dir(), member.wal_options(None));
     let (wal, recovered, _) = scanned.map_err(|error| error.to_string())?;
@@ -82,7 +82,7 @@ fn verify_wal(member: &StoppedMember) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    /// A slip in the name was called damaged data.
+    /// A typo in the path must not look like corruption.
     #[test]
     fn non_data_directory_is_not_reported_as_corrupt() {
         let directory = tempfile::tempdir().unwrap();
@@ -91,10 +91,10 @@ mod tests {
         assert_eq!(verify_error(&absent), format!("directory {} does not exist", absent.display()));
         let empty = directory.path();
         assert_eq!(verify_error(empty), format!("{} is not a member's data directory", empty.display()));
-        // What keeps etcd from starting in a directory of ours was taken for its data.
+        // The guard that keeps etcd from starting in a kelson directory is not etcd data.
         std::fs::create_dir_all(empty.join("member/wal")).unwrap();
         assert_eq!(verify_error(empty), format!("{} is not a member's data directory", empty.display()));
-        // `kelson migrate` fills it anew, and went on from half of that when the file was there.
+        // A directory that `kelson migrate` is still filling is reported as unfinished.
         std::fs::write(empty.join("restoring"), "").unwrap();
         assert!(verify_error(empty).contains("is incomplete"), "{}", verify_error(empty));
     }
