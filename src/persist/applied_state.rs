@@ -1,5 +1,8 @@
-//! How far a member has applied its log. It is kept with the state, in the checkpoint and in snapshot files, and moves on
-//! with it, entry by entry.
+//! The Raft metadata of the state machine: the applied index, the membership and the proposer
+//! sessions.
+//!
+//! It advances with each applied entry and is stored with the key-value state in the checkpoint and
+//! in snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,46 +15,49 @@ use crate::raft::log_store::from_wal_entry;
 use crate::state::{Command, Store};
 use crate::storage::wal::{INDEX_MAX, LogEntry};
 
-/// How far the log has been applied, together with the membership it holds.
+/// The last applied entry, and the Raft metadata as of that entry.
 #[derive(Clone, Debug, Default)]
 pub struct AppliedState {
     /// Last applied entry.
     pub log_id: Option<LogId>,
     /// Newest membership among the applied entries.
     pub membership: StoredMembership,
-    /// Members that were removed; they never return.
+    /// IDs of removed members, which can never rejoin.
     pub removed: BTreeSet<u64>,
-    /// The last batch of each proposing process.
+    /// The last applied batch of each proposer session.
     pub batches: BTreeMap<u64, LastBatch>,
 }
 
-/// How far the checkpoint holds a state.
+/// The position up to which the checkpoint is durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DurablePosition {
-    /// The last entry of the log.
+    /// Index of the last entry included.
     pub index: u64,
-    /// The last revision; 0 while it holds nothing.
+    /// The last revision included, or 0 if the checkpoint is empty.
     pub revision: i64,
-    /// Up to which compaction nothing is left to be dropped, there and in memory.
+    /// The revision up to which compaction has finished, both in the backend and in memory.
     pub compacted: i64,
 }
 
-/// How far a process's batches have been applied. It proposes them one after the other, so that one which is not newer
-/// has been applied already, or was given up for a newer one: whoever has no answer may send a batch again, to whichever
-/// member leads by then, and it is applied once.
+/// The last applied batch of a proposer session, used for deduplication (Raft thesis §6.3).
+///
+/// Each process proposes its batches one at a time. A batch without a higher sequence number has
+/// therefore been applied or abandoned. A proposer that gets no response can resend a batch to any
+/// leader, and it is applied at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBatch {
-    /// Its number.
+    /// The batch's sequence number.
     pub sequence: u64,
-    /// The log entry it came with.
+    /// Index of the entry that carried the batch.
     pub index: u64,
 }
 
-/// Processes whose batches are remembered; those that were silent longest are forgotten first. Far more than there are
-/// members, and one that is forgotten would have to repeat a batch from before so many starts.
+/// Maximum number of tracked sessions. The least recently active one is evicted first. This far
+/// exceeds any cluster size: a duplicate would have to arrive this many restarts late to go
+/// undetected.
 const SESSIONS_MAX: usize = 256;
 
-/// As it is stored.
+/// The JSON form of [`AppliedState`].
 #[derive(Serialize, Deserialize)]
 struct StoredAppliedState {
     log_id: Option<LogId>,
@@ -63,7 +69,7 @@ struct StoredAppliedState {
 }
 
 impl AppliedState {
-    /// The bytes kept in the checkpoint and in snapshot files.
+    /// Encodes the state for the checkpoint and for snapshots.
     pub fn encode(&self) -> Vec<u8> {
         let stored = StoredAppliedState {
             log_id: self.log_id,
@@ -74,10 +80,10 @@ impl AppliedState {
         serde_json::to_vec(&stored).expect("the applied state serializes to JSON")
     }
 
-    /// Reads the bytes.
+    /// Decodes the output of [`AppliedState::encode`].
     ///
     /// # Errors
-    /// When they are none.
+    /// Fails if the JSON is malformed or the log ID is out of range.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
         let StoredAppliedState { log_id, membership, removed, batches } = serde_json::from_slice(bytes)?;
         if log_id.is_some_and(|id: LogId| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX) {
@@ -89,13 +95,13 @@ impl AppliedState {
         Ok(Self { log_id, membership, removed, batches })
     }
 
-    /// Who is in the cluster.
+    /// Returns the current and removed members.
     pub fn cluster_members(&self) -> ClusterMembers {
         ClusterMembers { membership: self.membership.clone(), removed: self.removed.clone() }
     }
 
-    /// Moves on by an entry. Whether its commands are to be applied: not when it has none, nor when its batch was applied
-    /// before, or given up for a newer one of the same process.
+    /// Advances past `entry`. Returns true if it has commands to apply, and false if it has none or
+    /// its batch is a duplicate or was abandoned.
     pub fn advance(&mut self, entry: &Entry) -> bool {
         self.log_id = Some(entry.log_id);
         match &entry.payload {
@@ -111,10 +117,11 @@ impl AppliedState {
         }
     }
 
-    /// As [`AppliedState::advance`], by an entry as it lies in the log; gives the commands that are to be applied.
+    /// Decodes a WAL entry and [advances](AppliedState::advance) past it. Returns the commands to
+    /// apply.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the entry cannot be decoded.
     pub fn advance_raw(&mut self, entry: LogEntry) -> io::Result<Vec<Command>> {
         let entry = from_wal_entry(entry)?;
         let is_new = self.advance(&entry);
@@ -125,7 +132,7 @@ impl AppliedState {
         }
     }
 
-    /// Notes a batch.
+    /// Records a batch. Returns false if the session has already applied this or a later batch.
     fn record_batch(&mut self, session: u64, sequence: u64, index: u64) -> bool {
         let last = self.batches.get(&session);
         if last.is_some_and(|last| sequence <= last.sequence) {
@@ -139,7 +146,7 @@ impl AppliedState {
         true
     }
 
-    /// Takes over a newer membership; whoever is not in it any more is removed.
+    /// Adopts a newer membership and marks the members that it lacks as removed.
     pub(crate) fn set_membership(&mut self, membership: StoredMembership) {
         let removed = self.membership.nodes().map(|(&id, _)| id).filter(|id| membership.get_node(id).is_none());
         self.removed.extend(removed.collect::<Vec<_>>());
@@ -147,25 +154,25 @@ impl AppliedState {
     }
 }
 
-/// Who is in the cluster, and who was.
+/// The current and former members of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMembers {
     /// The newest membership among the applied entries.
     pub membership: StoredMembership,
-    /// Members that were removed.
+    /// IDs of removed members.
     pub removed: BTreeSet<u64>,
 }
 
-/// A state that was read from a checkpoint or a snapshot.
+/// A state loaded from a checkpoint or a snapshot.
 pub struct LoadedState {
-    /// The state at that index.
+    /// The key-value store.
     pub store: Store,
-    /// How far the log was applied to it.
+    /// The Raft metadata that belongs to `store`.
     pub applied_state: AppliedState,
 }
 
 impl DurablePosition {
-    /// A checkpoint that holds all of a state.
+    /// Returns the position of a checkpoint that holds all of `loaded`.
     pub fn of(loaded: &LoadedState) -> Self {
         let index = loaded.applied_state.log_id.map_or(0, |id| id.index);
         Self { index, revision: loaded.store.revision(), compacted: 0 }

@@ -1,8 +1,12 @@
-//! Gives back the memory that looks at records in files have taken: every ten seconds, and whenever it is beyond its budget. Not on the
-//! checkpoint's thread: behind a compaction that is busy for many seconds, in which readers come to have every file in memory.
+//! A background task that evicts the mapped pages of blob files, every ten seconds and whenever
+//! they exceed a budget.
 //!
-//! A look brings 64 KiB, so that a list of 500 scattered Pods brings up to 32 MiB which nobody looks at again. What is in use shows by coming
-//! back at once, time after time, and the budget grows with that.
+//! One page fault maps up to 64 KiB, so listing 500 scattered Pods can map 32 MiB that is never
+//! read again. The real working set shows itself by being faulted back in right after each
+//! eviction, and the budget grows to match it.
+//!
+//! This does not run on the checkpoint thread, which can be busy for many seconds after a
+//! compaction. Readers could map every file in that time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,25 +15,28 @@ use crate::base::clock::Clock;
 use crate::base::{blocking, mmap};
 use crate::storage::blob_store::BlobStore;
 
-/// How often it is looked what has come, while something does, …
+/// Poll interval while the resident size is growing.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// … and otherwise.
+/// Poll interval while the resident size is stable.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// After so long everything is given back, …
+/// Maximum time between evictions.
 const EVICT_INTERVAL: Duration = Duration::from_secs(10);
-/// … and after this for the first time, for a start may read everything.
+/// Time until the first eviction. It is short because startup may read every file.
 const FIRST_EVICT_DELAY: Duration = Duration::from_secs(2);
-/// So much may always stay; to bring it again after each [`INTERVAL`] takes 500 faults a second.
+/// The minimum budget. Faulting this much back in after every [`INTERVAL`] takes 500 faults per
+/// second.
 const BUDGET_BYTES_MIN: u64 = 16 << 20;
-/// What comes back beyond that within an [`INTERVAL`] counts so many times: fast readers keep their pages for two seconds, and those that
-/// have all they read by then lose none in between.
+/// The budget grows by this multiple of the bytes above the minimum that refault within one
+/// [`INTERVAL`]. Fast readers thus keep their pages for two seconds, and a working set that is
+/// complete by then stays until the next periodic eviction.
 const REFAULT_MULTIPLIER: u64 = 4;
 
-/// Mapped files, as far as their memory goes.
+/// The mapped files that the evictor manages. A trait so that tests can simulate them.
 trait MappedFiles {
-    /// What they take together with the program; `None` where no budget applies.
+    /// Returns the resident size of all file mappings, including the binary. Returns `None` if no
+    /// budget applies.
     fn resident_bytes(&self) -> Option<u64>;
-    /// Gives their pages back, if these may be many. Blocks.
+    /// Evicts the mapped pages, if there may be enough to matter. Blocks.
     fn evict_mapped(&self);
 }
 
@@ -45,16 +52,18 @@ impl MappedFiles for BlobStore {
     }
 }
 
-/// What the looks so far have shown.
+/// The eviction policy and its measurements.
 #[derive(Clone, Copy)]
 struct Evictor {
-    /// By the member's clock, when everything is given back next.
+    /// Time of the next periodic eviction, on the member's clock.
     evict_at: Duration,
-    /// What was left when pages were last given back: the program.
+    /// Resident size right after the last eviction, which is that of the binary.
     baseline_bytes: u64,
-    /// What had come beyond that at the last look; `None` if there was none since.
+    /// Resident size above the baseline at the last poll. `None` until the first poll after an
+    /// eviction.
     faulted_bytes: Option<u64>,
-    /// What came back within an [`INTERVAL`], the last two times. The less counts, for one list may fall into either.
+    /// Bytes refaulted within one [`INTERVAL`] of each of the last two evictions. The smaller value
+    /// is used, because a single range request can inflate either.
     refaulted_bytes: [u64; 2],
 }
 
@@ -68,7 +77,7 @@ impl Evictor {
         BUDGET_BYTES_MIN + REFAULT_MULTIPLIER * older.min(newer).saturating_sub(BUDGET_BYTES_MIN)
     }
 
-    /// Gives back what is due; returns the interval to the next look.
+    /// Evicts pages if that is due. Returns the time until the next poll.
     fn poll(&mut self, files: &impl MappedFiles, now: Duration) -> Duration {
         let faulted = files.resident_bytes().map_or(0, |bytes| bytes.saturating_sub(self.baseline_bytes));
         let previous = self.faulted_bytes.replace(faulted);
@@ -79,7 +88,8 @@ impl Evictor {
             return if faulted > previous.unwrap_or(0) { INTERVAL } else { IDLE_INTERVAL };
         }
         files.evict_mapped();
-        // A look comes a moment after its time, and the one that is meant may do so less.
+        // Subtract half an interval, so that timer jitter does not make the intended poll miss the
+        // deadline.
         self.evict_at = now + EVICT_INTERVAL - INTERVAL / 2;
         let baseline = files.resident_bytes();
         (self.baseline_bytes, self.faulted_bytes) = (baseline.unwrap_or(0), None);
@@ -87,9 +97,9 @@ impl Evictor {
     }
 }
 
-/// Goes on until it is aborted, where there are files.
+/// Runs the evictor until the task is aborted. Returns immediately without a blob store.
 pub(crate) async fn run(blob_store: Option<Arc<BlobStore>>, clock: Clock) {
-    // The files of a simulation are on the heap.
+    // Simulated files are on the heap.
     let Some(blob_store) = blob_store.filter(|_| !cfg!(feature = "simulation")) else { return };
     let (mut evictor, mut interval) = (Evictor::new(clock.now()), IDLE_INTERVAL);
     loop {
@@ -100,7 +110,7 @@ pub(crate) async fn run(blob_store: Option<Arc<BlobStore>>, clock: Clock) {
         }
         let (blob_store, now) = (blob_store.clone(), clock.now());
         let poll = move || {
-            // For what has come without a look at a record, or with one that nobody has heard of.
+            // Enforce the memory limit for pages that were mapped without a tracked record access.
             mmap::trim(usize::MAX);
             let interval = evictor.poll(&*blob_store, now);
             (evictor, interval)
@@ -119,13 +129,13 @@ mod tests {
     use super::*;
 
     const PROGRAM_MB: u64 = 15;
-    /// Half seconds in a minute.
+    /// Number of half-second ticks in a minute.
     const TICKS: u32 = 120;
 
-    /// A member and its files, in megabytes.
+    /// A simulated member. Sizes are in MiB.
     #[derive(Default)]
     struct Member {
-        /// Of what is read all the time, and of what is read once.
+        /// Resident size of the working set. `scattered` counts the pages that are read only once.
         hot: Cell<u64>,
         scattered: Cell<u64>,
         is_overcommitted: bool,
@@ -149,7 +159,8 @@ mod tests {
     }
 
     impl Member {
-        /// A minute in which `hot` is read again and again, and each tick brings something `scattered`. The most that files took.
+        /// Simulates a minute in which `hot` is read continuously and each tick maps `scattered`
+        /// more. Returns the peak resident size.
         fn run_minute(&mut self, hot: u64, scattered: impl Fn(u32) -> u64) -> u64 {
             (self.evictions, self.polls) = Default::default();
             let mut evictor = self.evictor.unwrap_or(Evictor::new(self.now));
@@ -169,7 +180,8 @@ mod tests {
         }
     }
 
-    /// A list that came in the second after pages were given back was taken for what is in use, and ten seconds brought 100 MB.
+    /// A range request that arrives just after an eviction must not be mistaken for the working
+    /// set.
     #[test]
     fn scattered_reads_do_not_grow_the_budget() {
         for (every, first) in (3..24).flat_map(|every| (0..every).map(move |first| (every, first))) {

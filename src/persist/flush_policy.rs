@@ -1,4 +1,5 @@
-//! Where the records of the state lie that are not on the heap: on the member's [`Shelf`], if it has a disk.
+//! The flush policy: how much history stays on the heap, and how the rest moves to the
+//! [`BlobStore`]. Used by the checkpoint thread, by state loading and by write stalls.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,38 +9,45 @@ use crate::base::{memory_budget, mmap};
 use crate::state::{BlobBuilder, BlobFile, FlushFn, Store};
 use crate::storage::blob_store::BlobStore;
 
-/// The newest history stays on the heap, where it is read most: so much of it, …
+/// Upper limit on the recent history that stays on the heap, where it is read most often.
 const HEAP_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 8 << 20 };
-/// … or this part of the memory for records.
+/// Recent history takes at most 1/N of the memory budget for records.
 const HEAP_DIVISOR: usize = 16;
-/// What is older is put away in pieces of this size, …
+/// Upper limit on the target size of a blob file.
 pub(super) const BLOB_FILE_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
-/// … or of this part of that memory, …
+/// The target size of a blob file is 1/N of the memory budget for records.
 const BLOB_FILE_DIVISOR: usize = 8;
-/// … but of no less than this.
+/// Lower limit on the target size of a blob file.
 const BLOB_FILE_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 10 };
-/// Less than this stays in memory: a file is worth its while only for much.
+/// While a state is loaded, smaller runs of records stay in memory, because they do not justify a
+/// file.
 const LOAD_FLUSH_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 9 } else { 1 << 20 };
 
-/// The part of the memory that everything else leaves which history may take before writes wait. It may become twice that, and a
-/// snapshot keeps all that was there when it began. So does the allocator, for leaves of the index come to lie between its records.
+/// Writes stall when unflushed history exceeds 1/N of the otherwise unused memory. The fraction is
+/// small because history can reach twice the limit, and a running snapshot pins all that existed
+/// when it started. Fragmentation pins it too, because index leaves are allocated between the
+/// records.
 const HISTORY_DIVISOR: u64 = 32;
-/// What it may take however little that is: twice what stays on the heap and is put away at a time.
+/// Lower bound of the write stall threshold: twice the sum of the retained history and one blob
+/// file.
 pub const HISTORY_BYTES_MIN: usize = 24 << 20;
 
-/// How much history the heap may have before writes wait: `most`, unless index, connections, answers and all else that the process holds leave
-/// less room. `heap_bytes` is what it has, and `spare_bytes` what the process may still take.
+/// Returns the size of unflushed history above which writes stall. This is `max_bytes`, or less if
+/// the index, connections and responses leave little memory.
+///
+/// `heap_bytes` is the current size of that history, and `spare_bytes` is the memory still
+/// available to the process.
 pub fn write_stall_bytes(max_bytes: usize, heap_bytes: usize, spare_bytes: u64) -> usize {
     let budget = spare_bytes.saturating_add(heap_bytes as u64) / HISTORY_DIVISOR;
     usize::try_from(budget).unwrap_or(usize::MAX).max(HISTORY_BYTES_MIN).min(max_bytes)
 }
 
-/// How much of the newest history stays on the heap.
+/// Returns the size of the recent history that stays on the heap.
 pub fn retained_heap_bytes() -> usize {
     (mmap::hot_bytes() / HEAP_DIVISOR).min(HEAP_BYTES_MAX)
 }
 
-/// How much is put away at a time.
+/// Returns the target size of a blob file.
 pub fn blob_file_bytes() -> usize {
     (mmap::hot_bytes() / BLOB_FILE_DIVISOR).clamp(BLOB_FILE_BYTES_MIN, BLOB_FILE_BYTES_MAX)
 }
@@ -78,10 +86,10 @@ fn bounded_blob_sink(blob_store: Option<Arc<BlobStore>>, has_memory: fn() -> boo
     })
 }
 
-/// Puts a volume on the shelf, or gives it back when there is no room for it.
+/// Writes the builder's records to a new blob file.
 ///
 /// # Errors
-/// The volume, when the disk refused it.
+/// Returns the builder if the write fails, for example on a full disk.
 pub fn write_blob_file(blob_store: &BlobStore, builder: BlobBuilder) -> Result<BlobFile, BlobBuilder> {
     match blob_store.put(builder.as_bytes()) {
         Ok(bytes) => Ok(builder.finish_mapped(bytes)),
@@ -92,24 +100,25 @@ pub fn write_blob_file(blob_store: &BlobStore, builder: BlobBuilder) -> Result<B
     }
 }
 
-/// Takes history from the heap while the checkpoint writes much that is older: half as much as that, so that writers, who wait for the heap,
-/// go on, and the checkpoint gains on them.
+/// Flushes new history while the checkpoint writes a large backlog. It flushes one byte for every
+/// two written, so stalled writers make progress and the checkpoint still catches up.
 pub struct BacklogFlusher<'a> {
     store: &'a Store,
     blob_store: Option<&'a BlobStore>,
-    /// How often the state had been replaced when the checkpoint began.
+    /// The store's replacement count when the commit began.
     replacements: u64,
-    /// Written by the checkpoint since the last volume.
+    /// Bytes that the checkpoint has written since the last flush.
     bytes: usize,
 }
 
 impl<'a> BacklogFlusher<'a> {
-    /// For a state whose records go to this shelf; without one they stay where they are.
+    /// Creates a flusher for `store`. Without a blob store, records stay on the heap.
     pub fn new(store: &'a Store, blob_store: Option<&'a BlobStore>, replacements: u64) -> Self {
         Self { store, blob_store, replacements, bytes: 0 }
     }
 
-    /// Notes bytes that the checkpoint has written. `waiting` has the volumes that were made of the oldest history already.
+    /// Accounts for `bytes` written by the checkpoint and flushes in proportion. `staged_files`
+    /// holds the blob files already written for the oldest history.
     pub fn advance(&mut self, bytes: usize, staged_files: &mut VecDeque<BlobFile>) {
         self.bytes += bytes;
         while let Some(remainder) = self.bytes.checked_sub(2 * blob_file_bytes()) {
@@ -119,7 +128,8 @@ impl<'a> BacklogFlusher<'a> {
         }
     }
 
-    /// The oldest history on the heap, if there is so much that writers may have to wait.
+    /// Writes the oldest heap history to a blob file, if there is enough of it to risk a write
+    /// stall.
     fn write_next_file(&self) -> Option<BlobFile> {
         let blob_store = self.blob_store?;
         write_blob_file(blob_store, self.store.prepare_flush(i64::MAX, 2 * retained_heap_bytes(), blob_file_bytes())?)
@@ -155,7 +165,7 @@ mod tests {
         assert!(is_transient(&error), "nothing is quarantined for it");
     }
 
-    /// Fast writers had 600 MB waiting whatever the index took, and were refused for want of memory long before that was full.
+    /// With a fixed limit, unflushed history could exhaust memory long before the index does.
     #[test]
     fn write_stall_threshold_shrinks_with_available_memory() {
         let megabytes = |spare: u64, heap: usize| write_stall_bytes(200 << 20, heap << 20, spare << 20) >> 20;

@@ -4,16 +4,16 @@
 //! faster than reading every record from the checkpoint. The image is a cache, like a Bitcask hint
 //! file: the checkpoint, the snapshot and the WAL hold everything without it.
 //!
-//! The checkpoint thread calls [`write()`] (`checkpoint/images` decides when). A start and the
-//! offline tools call [`read`], which changes nothing on disk.
+//! The checkpoint thread calls [`write()`] when `checkpoint::image_policy` decides to. Startup and
+//! the offline tools call [`read`], which changes nothing on disk.
 //!
 //! ```text
 //! file := compressed(part(header)  part(of StoreImage::write)*)                      format 7
 //! part := bytes:u64le  crc32:u32le (of this payload and all earlier ones)  payload
 //! ```
 //!
-//! Format 6 has neither `removals` nor the lengths of the blob files. It may be uncompressed, and a
-//! volume without a file is a part between the header and the store.
+//! Format 6 has neither `removals` nor the lengths of the blob files. It may be uncompressed, and
+//! it embeds memory-only blob files as parts between the header and the store.
 
 use std::io;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use crate::storage::fs::File;
 use crate::storage::fs::compressed;
 use crate::storage::wal::Wal;
 
-/// Raise it with every change of the bytes written here or by [`StoreImage::write`], and add a
-/// fixture. `tests/server/image.rs` fails otherwise.
+/// The format version. Increment it and add a fixture whenever the bytes written here or by
+/// [`StoreImage::write`] change. `tests/server/image.rs` fails otherwise.
 pub const FORMAT: u32 = 7;
 const OLDEST_FORMAT: u32 = 6;
 /// File names, by precedence. Format 6 had one for a graceful stop and one for periodic images.
@@ -38,7 +38,7 @@ const LENGTH_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 /// Replaying this much WAL takes no noticeable time.
 pub(super) const REPLAY_BYTES_MIN: u64 = 4 << 20;
-/// Replaying more than this fraction of the state is no faster than reading the checkpoint.
+/// Replaying a WAL larger than 1/N of the state is no faster than reading the checkpoint.
 const REPLAY_DIVISOR: u64 = 2;
 /// Every nth start in a row without a graceful stop verifies all blob files. This ends a crash loop
 /// on an unreadable page in a program that embeds a member and has no SIGBUS handler.
@@ -53,10 +53,10 @@ struct StoredHeader {
     applied_state: Vec<u8>,
     #[prost(bytes = "vec", tag = "3")]
     meta: Vec<u8>,
-    /// One for each volume.
+    /// One entry per blob file.
     #[prost(message, repeated, tag = "4")]
     blobs: Vec<StoredBlob>,
-    /// [`Backend::durable`], in three fields.
+    /// [`BackendState::durable`], in three fields.
     #[prost(uint64, tag = "5")]
     index: u64,
     #[prost(int64, tag = "6")]
@@ -67,7 +67,7 @@ struct StoredHeader {
     /// The boot during which the file was written.
     #[prost(string, optional, tag = "9")]
     boot: Option<String>,
-    /// [`Backend::dropped`]: main revisions, and twice each sub revision plus one for a tombstone.
+    /// [`BackendState::dropped`]: main revisions, and twice each sub revision plus one for a tombstone.
     #[prost(int64, repeated, tag = "10")]
     dropped_mains: Vec<i64>,
     #[prost(int64, repeated, tag = "11")]
@@ -80,7 +80,7 @@ struct StoredHeader {
 
 #[derive(Clone, Copy, PartialEq, Message)]
 struct StoredBlob {
-    /// `None` in format 6 if the volume is a part of the image.
+    /// `None` in format 6 if the blob file is embedded in the image.
     #[prost(uint64, optional, tag = "1")]
     number: Option<u64>,
     #[prost(fixed32, tag = "2")]
@@ -92,34 +92,34 @@ struct StoredBlob {
 /// The checkpoint's backend at the time of an image. It may have advanced since.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackendState {
-    /// The least that it held durably.
+    /// A lower bound on the backend's durable position.
     pub durable: DurablePosition,
     /// Versions that compaction had removed from the state but not yet from the backend, each with
     /// its tombstone flag.
     pub dropped: Vec<(Revision, bool)>,
-    /// Its removal counter. A backend with a lower one holds compacted versions that neither the
-    /// state nor `dropped` knows, so it must be rebuilt.
+    /// The backend's removal counter. A backend with a lower value holds compacted versions that
+    /// are in neither the state nor `dropped`, so it must be rebuilt.
     pub removals: u64,
     /// The end of the WAL at the last start, if the backend has not been opened since. Later entries
     /// in the backend did not come from this WAL.
     pub ahead_max: Option<u64>,
 }
 
-/// The position of an image, without its index.
+/// The metadata of an image, without the key index.
 pub struct Header {
     /// The format number.
     pub format: u32,
     /// The last applied entry and the membership.
     pub applied_state: AppliedState,
-    /// The backend at that time.
+    /// The backend's state when the image was written.
     pub backend_state: BackendState,
 }
 
-/// An image that was read.
+/// A loaded index image.
 pub struct IndexImage {
-    /// The state.
+    /// The store and its applied state.
     pub loaded: LoadedState,
-    /// The rest, for the checkpoint thread.
+    /// The metadata that the checkpoint thread needs.
     pub origin: ImageOrigin,
     name: &'static str,
     blobs: Vec<u64>,
@@ -143,24 +143,25 @@ pub struct ImagePosition {
     state_bytes: u64,
 }
 
-/// The blob files whose checksums [`read`] verifies. Every later read verifies the bytes it touches.
+/// Selects the blob files whose checksums [`read`] verifies. Every later read verifies the bytes it
+/// touches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerifyMode {
-    /// All after a reboot and in a crash loop, otherwise none.
+    /// Verifies all files after a reboot or in a crash loop, and none otherwise.
     AsNeeded,
-    /// All.
+    /// Always verifies all files.
     All,
 }
 
 impl ImagePosition {
-    /// The position of a state with these sizes.
+    /// Returns the position of a state with these sizes.
     pub fn of(applied_state: &AppliedState, sizes: Sizes) -> Self {
         let index = applied_state.log_id.map_or(0, |id| id.index);
         Self { index, state_bytes: sizes.live_bytes + sizes.history_bytes }
     }
 
-    /// The validity rule of both the writer and a start: the WAL has every entry after the image,
-    /// and replaying them is faster than reading the checkpoint.
+    /// Returns true if the WAL has every entry after the image, and replaying them is faster than
+    /// reading the checkpoint. The writer and startup share this rule.
     pub fn is_valid(&self, wal: &Wal) -> bool {
         self.index + 1 >= wal.first_index()
             && wal.bytes_after(self.index) <= REPLAY_BYTES_MIN.max(self.state_bytes / REPLAY_DIVISOR)
@@ -168,20 +169,22 @@ impl ImagePosition {
 }
 
 impl IndexImage {
-    /// Keeps this image and its blob files through [`Shelf::sweep`], until the next image is durable.
+    /// Protects this image and its blob files from the blob store's cleanup until the next image is
+    /// durable.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails on an I/O error.
     pub fn adopt(&self, blob_store: &BlobStore) -> io::Result<()> {
         blob_store.adopt_image(self.name, &self.blobs)
     }
 }
 
-/// Durably replaces the image with one of a [gathered](StoreImage::gather) store, and returns its
-/// uncompressed size in bytes. Volumes without a blob file are copied into new ones.
+/// Durably replaces the image and returns its uncompressed size in bytes. The heap records of
+/// `store` must already have been gathered into blob files. Memory-only blob files are written to
+/// disk.
 ///
 /// # Errors
-/// The file system's, or [`io::ErrorKind::Interrupted`] once `proceed` returns `false`. The
+/// Fails on an I/O error, or with [`io::ErrorKind::Interrupted`] once `proceed` returns false. The
 /// previous image stays valid.
 pub fn write(
     blob_store: &BlobStore,
@@ -322,7 +325,7 @@ impl StoredHeader {
     }
 }
 
-/// The parts of a file. Each is verified before it is returned.
+/// Reads the parts of an image file and verifies each one.
 struct PartReader {
     file: Arc<dyn File>,
     offset: u64,

@@ -1,4 +1,5 @@
-//! openraft's generics, named once. Nobody above `raft` sees them.
+//! The openraft type configuration and its aliases. Used by the `raft` and `persist` layers and
+//! hidden from the API.
 
 use std::fmt;
 
@@ -6,46 +7,47 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::impls::leader_id_std;
 use serde::{Deserialize, Serialize};
 
-/// One log entry's payload: who proposed it, and the batch of commands. Written once, by the proposer; the same bytes
-/// go to the log, to peers and to apply.
+/// The payload of a Raft entry: a proposer session and a batch of commands. The proposer encodes it
+/// once, and the same bytes are stored, replicated and applied.
 ///
 /// ```text
-/// payload := origin:u64le  sequence:u64le  batch (state::command)
+/// payload := session:u64le  sequence:u64le  batch (state::command)
 /// ```
-/// `origin` is drawn by the proposing process at its start, so that it tells its own proposals from those of its
-/// earlier lives; `sequence` counts its batches.
+///
+/// Each process picks a random `session` at startup, which distinguishes its proposals from those
+/// made before a restart. `sequence` numbers the batches of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(Bytes);
 
-/// Bytes of a proposal before the batch.
+/// Size of the session and sequence fields.
 pub const PROPOSAL_HEADER_BYTES: usize = 16;
 
 impl Proposal {
-    /// Starts a payload: `origin` and room for the sequence; commands are appended behind it.
+    /// Writes the header with a placeholder sequence number. The caller then appends commands.
     pub fn begin(session: u64, out: &mut BytesMut) {
         out.put_u64_le(session);
         out.put_u64_le(0);
     }
 
-    /// Finishes a payload begun by [`Proposal::begin`]. The log keeps the newest ones in memory, where the room behind a lone write would be
-    /// most of what they take: it goes.
+    /// Sets the sequence number of a payload started by [`Proposal::begin`]. A mostly empty buffer
+    /// is copied, because the WAL's entry cache would otherwise retain its spare capacity.
     pub fn finish(mut payload: BytesMut, sequence: u64) -> Self {
         payload[8..PROPOSAL_HEADER_BYTES].copy_from_slice(&sequence.to_le_bytes());
         let is_mostly_unused = payload.capacity() > payload.len().saturating_mul(2);
         Self(if is_mostly_unused { Bytes::copy_from_slice(&payload) } else { payload.freeze() })
     }
 
-    /// Takes bytes from the log or a peer; `None` when they are too short to be a proposal.
+    /// Wraps bytes from the WAL or a peer. Returns `None` if they are shorter than the header.
     pub fn from_bytes(payload: Bytes) -> Option<Self> {
         (payload.len() >= PROPOSAL_HEADER_BYTES).then_some(Self(payload))
     }
 
-    /// The whole payload.
+    /// Returns the encoded payload, including the header.
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Origin, sequence and the encoded commands.
+    /// Returns the session, the sequence number and the encoded commands.
     pub fn parts(&self) -> (u64, u64, Bytes) {
         let mut batch = self.0.clone();
         let session = batch.get_u64_le();
@@ -60,12 +62,14 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What the membership in the log says of a member; name and client URLs are in the replicated state instead.
+/// A member's data in the Raft membership. Its name and client URLs are in the replicated state
+/// instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
-    /// Where peers reach it.
+    /// The URLs at which peers reach the member.
     pub peer_urls: Vec<String>,
-    /// A learner that is to get a vote as soon as it has caught up; to clients it is a voter already.
+    /// True for a learner that is promoted as soon as it has caught up. Clients already see it as a
+    /// voter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub becomes_voter: bool,
 }
@@ -77,7 +81,7 @@ impl fmt::Display for MemberInfo {
 }
 
 openraft::declare_raft_types!(
-    /// Terms are plain numbers as etcd's, one leader a term.
+    /// Standard Raft as in etcd: terms are integers, and each has at most one leader.
     pub TypeConfig:
         D = Proposal,
         R = (),
@@ -91,18 +95,18 @@ openraft::declare_raft_types!(
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// A log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// What an entry holds.
+/// The payload of a log entry.
 pub type Payload = openraft::EntryPayload<Proposal, u64, MemberInfo>;
 /// A vote.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 /// The membership together with the log id that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// What openraft knows of a snapshot.
+/// A snapshot's last log ID and membership.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// The voters and learners.
 pub type Membership = openraft::Membership<u64, MemberInfo>;
 
-/// A log id from its parts.
+/// Creates a log ID from a term and an index.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)
 }

@@ -1,4 +1,5 @@
-//! One round of the checkpoint's thread: brings the engine to the state of one instant, in the order that the module above gives.
+//! One checkpoint commit: brings the backend up to a consistent point-in-time state. Called by the
+//! scheduler. The parent module explains the order of the steps.
 
 use std::sync::atomic::Ordering;
 
@@ -18,19 +19,20 @@ use crate::state::{BlobBuilder, BlobFile, SharedBatch, View};
 use crate::storage::backend::{self, Backend, PageKey, WriteBatch};
 use crate::storage::blob_store::BlobStore;
 
-/// Revisions read from the state at a time, with no more than [`CHUNK_BYTES`].
+/// Maximum number of revisions read from the store at a time. [`CHUNK_BYTES`] limits their size.
 const CHUNK_REVISIONS: usize = 4096;
-/// New revisions go to the engine when so much of them ends with a page. It is copied thrice on its way: so little stays in the processor's
-/// cache meanwhile, and takes no new memory.
+/// Buffered revisions go to the backend at the first record group boundary after this size. The
+/// data is copied three times on the way, and a small buffer stays in the CPU cache and needs no
+/// new allocations.
 const WRITE_BUFFER_BYTES: usize = if cfg!(test) { 1 << 10 } else { 128 << 10 };
-/// What is new, in long records, is worth a file of its own in the engine if it is this part of a volume.
+/// New large records get their own blob file if they fill at least 1/N of one.
 const BLOB_FILE_MIN_DIVISOR: usize = 4;
 
-/// A state of one instant that the engine is brought to.
+/// The point-in-time state that a commit writes.
 pub(super) struct CommitTarget {
     applied_state: AppliedState,
     pub(super) meta: Meta,
-    /// All of its records, when the engine is rebuilt.
+    /// A view of all records. Set only for a rebuild.
     pub(super) base: Option<View>,
 }
 
@@ -56,14 +58,15 @@ impl Writer {
                 && inner.is_sole_copy.load(Ordering::Acquire)
                 && inner.index.load(Ordering::Acquire) > 0
             {
-                // It would be emptied first. Its turn comes when there is a snapshot, which may want room.
+                // A rebuild would clear the only durable copy. Defer it until a snapshot exists,
+                // but compact now, because the snapshot may need the space.
                 self.compact_store_only(inner);
                 return Ok(());
             }
             if let Some(size) = self.write(inner, &target)? {
                 break (target, size);
             }
-            // Another state was installed meanwhile: what was written belongs to none.
+            // A snapshot was installed during the write. Start over with the new state.
         };
         if self.reopen.is_some() {
             inner.size_on_disk.store(size, Ordering::Relaxed);
@@ -80,7 +83,7 @@ impl Writer {
         self.remove_dropped(inner)
     }
 
-    /// What the state is now, and whether the engine has to be rebuilt for it.
+    /// Captures the current state and determines if the backend needs a rebuild.
     pub(super) fn capture_target(&mut self) -> CommitTarget {
         let applied_state = self.applier.applied_state.lock();
         let store = &self.applier.store;
@@ -90,13 +93,14 @@ impl Writer {
             self.staged_files.clear();
         }
         self.replacements = replacements;
-        // An engine that is rebuilt is given what compaction left of the past as well.
+        // A rebuild also writes the history that compaction has retained.
         let base = (self.needs_rebuild && self.reopen.is_some()).then(|| store.view());
         CommitTarget { applied_state: applied_state.clone(), meta: store.meta(), base }
     }
 
-    /// Brings the engine to a goal, durably; returns the bytes that its files take, or `None` when the state was
-    /// replaced before all of the goal was read from it. Then the engine has no new applied index.
+    /// Writes `target` to the backend durably and returns the backend's size on disk. Returns
+    /// `None`, and writes no new applied index, if the state is replaced before the target has been
+    /// read in full.
     pub(super) fn write(&mut self, inner: &Inner, target: &CommitTarget) -> Result<Option<u64>, backend::Error> {
         self.batch.clear();
         self.groups.clear();
@@ -116,7 +120,7 @@ impl Writer {
             (self.backend, self.batch) = (Some(backend), batch);
             rebuilt?;
             self.written_revision = target.meta.revision;
-            // These are not in the view.
+            // The view excludes the dropped versions, so the rebuild has removed them.
             self.dropped.clear();
             self.dropped_bytes = 0;
         }
@@ -147,7 +151,8 @@ impl Writer {
         backend.size_on_disk().map(Some)
     }
 
-    /// Writes the revisions that the engine lacks up to one; `false` when the state was replaced meanwhile.
+    /// Writes the missing revisions through `up_to`. Returns false if the state was replaced in the
+    /// meantime.
     fn write_backlog(&mut self, inner: &Inner, up_to: i64) -> Result<bool, backend::Error> {
         let (store, blob_store) = (self.applier.store.clone(), self.blob_store.clone());
         let blob_store = blob_store.as_deref();
@@ -155,7 +160,8 @@ impl Writer {
         while self.written_revision < up_to {
             self.maintain_image(inner);
             let backend = self.backend.as_deref_mut().ok_or(backend::Error::Failed)?;
-            // While the engine was opened, for instance: there may be gigabytes of these.
+            // The backlog may already be in blob files, for example if it was flushed while the
+            // backend was opening. It can be gigabytes.
             let is_flushed = store.has_flushed_after(self.written_revision);
             let mut batches = store.backlog(self.written_revision, CHUNK_REVISIONS, CHUNK_BYTES);
             if store.generation() != self.replacements {
@@ -183,8 +189,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Looks whether the state may be what an engine is made of: much of it is read from files, and where these were the engine's, too,
-    /// the damage for which it is made anew is in both.
+    /// Verifies the blob files before a rebuild reads from them. The store shares files with the
+    /// backend, so the corruption that caused the rebuild may affect both.
     fn verify_blob_files(&self, inner: &Inner) -> Result<(), backend::Error> {
         let checked = self
             .blob_store
@@ -197,13 +203,13 @@ impl Writer {
         })
     }
 
-    /// Writes what is new into files that the engine keeps, if that is many long records. What is left goes into the engine
-    /// itself.
+    /// Writes new revisions to blob files that the backend references, if they contain enough large
+    /// records. The remainder is later stored inline.
     fn write_blob_files(&mut self, target: &CommitTarget) -> Result<(), backend::Error> {
         let (Some(backend), Some(blob_store)) = (self.backend.as_deref_mut(), &self.blob_store) else { return Ok(()) };
         let (store, up_to) = (&self.applier.store, target.meta.revision);
         if store.has_flushed_after(self.written_revision) {
-            // These revisions are not on the heap any more, and would be passed over.
+            // These revisions have left the heap, so packing would skip them.
             return Ok(());
         }
         while needs_blob_file(&store.prepare_flush_after(
@@ -211,7 +217,8 @@ impl Writer {
             up_to,
             blob_file_bytes() / BLOB_FILE_MIN_DIVISOR,
         )) {
-            // History is put away without gaps, so that what the engine has already may come first.
+            // History is flushed without gaps, so revisions that the backend already has may need a
+            // blob file first.
             let after = self.staged_files.back().map_or(0, BlobFile::last_revision);
             let builder = store.prepare_flush_after(after, up_to, blob_file_bytes());
             if after > self.written_revision || builder.is_empty() {
@@ -234,7 +241,7 @@ impl Writer {
     }
 }
 
-/// Adds all records of some revisions to what the engine is to get.
+/// Buffers the records of `revisions` for the backend, writing them out at group boundaries.
 fn write_batches(
     backend: &mut dyn Backend,
     groups: &mut DirtyGroups,
@@ -251,13 +258,14 @@ fn write_batches(
     Ok(())
 }
 
-/// Whether these are many long records.
+/// Returns true if the records are large and numerous enough for their own blob file.
 fn needs_blob_file(builder: &BlobBuilder) -> bool {
     builder.as_bytes().len() >= blob_file_bytes() / BLOB_FILE_MIN_DIVISOR
         && builder.mean_record_bytes() > record_group::RECORD_BYTES_MAX
 }
 
-/// Writes records to a file that the engine keeps; returns its number and its bytes, unless there can be none.
+/// Writes records to a blob file owned by the backend. Returns the file number and the mapped
+/// bytes, or `None` if no file can be created.
 fn write_blob_file(
     backend: &mut dyn Backend,
     blob_store: &BlobStore,

@@ -1,4 +1,5 @@
-//! Drops what a compaction has passed: in slices from the state, and then in durable steps from the engine. Part of a round.
+//! Physical compaction, run as part of a checkpoint commit. Compacted versions are dropped from the
+//! store in slices, and then removed from the backend in durable steps.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,22 +7,30 @@ use std::time::Duration;
 use super::{COMMIT_INTERVAL, Inner, REMOVALS_KEY, Writer, memory_budget_bytes, write_buffered};
 use crate::storage::backend;
 
-/// Keys visited by one slice of compaction; bounds the time the state is locked.
+/// Keys visited per compaction slice. Bounds how long the store is locked.
 const COMPACT_SLICE_KEYS: usize = 512;
-/// Records that are taken out of the engine between two flushes. Few in tests, so that these take several.
+/// Maximum number of records removed from the backend between two flushes. Small in tests, to force
+/// several steps.
 pub(super) const REMOVAL_STEP_RECORDS: usize = if cfg!(test) { 8 } else { 1 << 14 };
-/// Fewer where they would be more than this: the engine reads them to remove them, and holds them until it is relieved.
+/// Size limit for one removal step. The backend reads records to remove them, and caches them until
+/// it releases memory.
 const REMOVAL_STEP_BYTES: u64 = 8 << 20;
-/// Bytes of their pages that are changed at a time; each is in memory several times meanwhile.
+/// Size limit for the record groups modified at a time. Each is in memory several times while it is
+/// rewritten.
 const DIRTY_GROUP_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
-/// Slices of one round: what they drop is held in memory until it is deleted from the engine.
+/// Maximum number of slices per commit. The dropped versions are tracked in memory until they are
+/// removed from the backend.
 const COMPACT_SLICES_MAX: usize = 2048;
-/// A compaction waits no longer for a hash, whose thread may get little of a busy processor.
+/// Maximum time that a compaction waits for its hash. The hashing thread can be starved on a busy
+/// machine.
 pub(super) const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Writer {
-    /// Whether a compaction is to wait for a [hash](crate::raft::compaction::Compactions::is_hashing), whose maker asks for a round
-    /// afterwards. Not at an end, nor while an alarm is raised: the quota goes by what has been dropped.
+    /// Returns true if compaction should wait for the compaction hash that is being computed. The
+    /// hashing task requests a commit when it finishes.
+    ///
+    /// Compaction does not wait during shutdown, or while an alarm is active, because only dropping
+    /// versions frees quota.
     pub(super) fn should_wait_for_hash(&mut self, inner: &Inner) -> bool {
         let (applier, now) = (&self.applier, inner.clock.now());
         applier.compactions.is_hashing()
@@ -30,8 +39,8 @@ impl Writer {
             && applier.store.alarms().is_empty()
     }
 
-    /// Compaction without the engine, whose disk may be full for want of it: memory need not keep the past for an engine
-    /// that will be brought to the state as a whole.
+    /// Compacts the store without touching the backend, whose disk may be full until the compaction
+    /// runs. The backend is marked for a rebuild, so the store need not retain history for it.
     pub(super) fn compact_store_only(&mut self, inner: &Inner) {
         let compact_revision = self.applier.store.compact_revision();
         if *inner.compacted.borrow() < compact_revision {
@@ -40,10 +49,11 @@ impl Writer {
         }
     }
 
-    /// Drops what this compacted revision has passed, which the engine knows of. If there is a later one by now, its turn comes
-    /// with the next round: what it drops, the engine's state still has.
+    /// Drops the versions made obsolete by `compact_revision`, which the backend has already
+    /// recorded. A later compaction waits for the next commit, because the backend's durable state
+    /// still includes its versions.
     pub(super) fn compact(&mut self, inner: &Inner, compact_revision: i64) {
-        // Those before the applied index are there for the last time.
+        // Update the prefix statistics before the revisions that they count are dropped.
         self.applier.writes.catch_up(&self.applier.store);
         let meter = &self.applier.meter;
         let call_start = meter.clock.now();
@@ -75,19 +85,21 @@ impl Writer {
                 return;
             }
             if meter.since(call_start) >= COMMIT_INTERVAL {
-                // What was written meanwhile has its turn, and then the compaction goes on.
+                // Let a commit write the new revisions, then resume compacting.
                 inner.requests.lock().commit_soon = true;
                 return;
             }
         }
     }
 
-    /// Takes out of the engine what compaction dropped. If the member is to end, the next start goes on with it.
+    /// Removes the dropped versions from the backend. Stops early on shutdown; the next start
+    /// resumes the work.
     pub(super) fn remove_dropped(&mut self, inner: &Inner) -> Result<(), backend::Error> {
         if self.backend.is_none() || self.dropped.is_empty() {
             return Ok(());
         }
-        // The oldest last, which go first; in order, so that neighbours are written once.
+        // Sort in descending order and remove from the end, oldest first, so that each record group
+        // is rewritten once.
         self.dropped.sort_unstable_by_key(|(revision, _)| std::cmp::Reverse(*revision));
         let mean_bytes = self.dropped_bytes / self.dropped.len() as u64;
         let step_bytes = REMOVAL_STEP_BYTES.min(memory_budget_bytes());

@@ -1,11 +1,13 @@
-//! Takes records from the heap and puts them into volumes. Part of a round, and done while the engine is opened.
+//! Flushes records from the heap to blob files and collects blob garbage. Runs as part of each
+//! checkpoint commit, and while the backend is being opened.
 
 use super::{Inner, Writer};
 use crate::persist::flush_policy::{self, blob_file_bytes, retained_heap_bytes};
 use crate::state::BlobFile;
 
 impl Writer {
-    /// Takes records from the heap that the engine holds durably, and what is left out of volumes that are mostly garbage.
+    /// Flushes the history up to revision `durable` to blob files, and rewrites the live records of
+    /// blob files that are mostly garbage.
     pub(super) fn flush_history(&mut self, inner: &Inner, durable: i64) {
         let store = self.applier.store.clone();
         let is_due = |blob_file: &mut BlobFile| {
@@ -19,7 +21,7 @@ impl Writer {
             // Garbage collection frees no disk space while the image retains the old files.
             self.maintain_image(inner);
             let replacements = store.generation();
-            // Without a disk all history stays on the heap, as small as it can be.
+            // Without a blob store, all history stays on the heap and is only repacked.
             let blob_store = self.blob_store.as_ref().filter(|_| self.staged_files.is_empty());
             let on_heap =
                 blob_store.and_then(|_| store.prepare_flush(durable, retained_heap_bytes(), blob_file_bytes()));
@@ -28,7 +30,7 @@ impl Writer {
             let blob_file = match &self.blob_store {
                 Some(blob_store) => match flush_policy::write_blob_file(blob_store, builder) {
                     Ok(blob_file) => blob_file,
-                    // The next round tries again.
+                    // The next commit retries.
                     Err(_) => break,
                 },
                 None => builder.finish_in_memory(),
@@ -45,7 +47,7 @@ impl Writer {
         }
     }
 
-    /// Takes records from the heap that are still used, while the history in which they came has been compacted.
+    /// Flushes live records that were left on the heap when their history was compacted.
     pub(super) fn flush_survivors(&mut self, durable: i64) {
         let Some(blob_store) = self.blob_store.as_ref().filter(|_| self.survivor_bytes >= blob_file_bytes() as u64)
         else {
@@ -54,12 +56,12 @@ impl Writer {
         let store = &self.applier.store;
         let replacements = store.generation();
         let before = store.compact_revision().min(durable + 1);
-        // What would take a file for little waits for more.
+        // Avoid tiny files: a small remainder waits for more records.
         for builder in store
             .prepare_survivors(before, blob_file_bytes())
             .filter(|survivors| survivors.as_bytes().len() >= blob_file_bytes() / 4)
         {
-            // The next round tries again.
+            // The next commit retries.
             let Ok(blob_file) = flush_policy::write_blob_file(blob_store, builder) else { return };
             store.install_survivors(blob_file, replacements);
         }

@@ -26,7 +26,7 @@ use crate::state::{BlobBuilder, MemoryUsage};
 use crate::storage::blob_store::BlobStore;
 use crate::storage::wal::Wal;
 
-/// A smaller state gets no image at a stop, because its checkpoint is read in no time.
+/// A smaller state gets no image at shutdown, because its checkpoint loads almost instantly.
 const STOP_STATE_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 } else { 8 << 20 };
 /// A smaller state gets no periodic image. Its checkpoint is read in a few tenths of a second.
 const STATE_BYTES_MIN: u64 = 32 << 20;
@@ -34,23 +34,24 @@ const STATE_BYTES_MIN: u64 = 32 << 20;
 /// every [`LAG_BYTES_MAX`] of WAL, as far as the budget allows.
 const LARGE_STATE_BYTES: u64 = 256 << 20;
 const LAG_BYTES_MAX: u64 = 64 << 20;
-/// Writes stall while the keys on leases are copied, about 10 ms for this many. With more, a busy
-/// member keeps to [`BUSY_INTERVAL`].
+/// Writes stall while the leased keys are copied, for about 10 ms at this count. With more keys, a
+/// busy member writes images no more often than [`BUSY_INTERVAL`].
 const ATTACHED_KEYS_MAX: usize = if cfg!(test) { 200 } else { 200_000 };
-/// This much WAL for each key is replayed in half the time that loading the index takes.
+/// Replaying this much WAL per key takes half as long as loading the index.
 const REPLAY_BYTES_PER_KEY: u64 = 4;
-/// An image may retain garbage up to this fraction of the state, or [`STATE_BYTES_MIN`].
+/// An image may retain garbage up to 1/N of the state size, or [`STATE_BYTES_MIN`] if that is more.
 const GARBAGE_DIVISOR: u64 = 4;
-/// With less free space than twice this and the garbage, an image may retain none.
+/// An image may retain no garbage if the free space is below twice the sum of this and the garbage.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Bytes of WAL that pay for one byte of an image.
+/// WAL bytes that must be written to earn one byte of image budget.
 const WAL_BYTES_PER_IMAGE_BYTE: u64 = 4;
-/// A member is idle when its WAL has grown by at most this much at each of so many polls.
+/// A member is idle once its WAL has grown by at most this much in [`IDLE_POLLS_MIN`] consecutive
+/// polls.
 const IDLE_BYTES_MAX: u64 = 64 << 10;
 const IDLE_POLLS_MIN: u32 = 2;
 /// The usual time between two images of a busy member.
 const BUSY_INTERVAL: Duration = Duration::from_secs(60);
-/// A busy member spends at most this fraction of the thread's time on images.
+/// A busy member spends at most 1/N of the thread's time on images.
 const BUSY_TIME_DIVISOR: u32 = 10;
 /// The time limit for the image at a stop. Tests get more, because their disk may be busy.
 const STOP_TIME_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 1 });
@@ -60,11 +61,11 @@ const STOP_KEYS: u64 = 2_000_000;
 const STOP_TIME_PER_MILLION: Duration = Duration::from_millis(500);
 const STOP_EXTRA_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The thread's knowledge of images. The default writes no periodic ones.
+/// The state of the image policy. The default writes no periodic images.
 #[derive(Default)]
 pub(super) struct ImagePolicy {
     pub(super) wal: Weak<Wal>,
-    /// The time of the last poll, and the last entry of the WAL then.
+    /// The time of the last poll and the last WAL index at that time.
     last_poll: Option<(Duration, u64)>,
     budget: Budget,
     current: Option<CurrentImage>,
@@ -73,9 +74,9 @@ pub(super) struct ImagePolicy {
 /// The image on disk.
 struct CurrentImage {
     position: ImagePosition,
-    /// See [`Origin::is_outdated`].
+    /// See [`ImageOrigin::is_outdated`].
     is_outdated: bool,
-    /// Bytes of the blob files that were written only for it. They are not garbage.
+    /// Size of the blob files written only for this image. They do not count as garbage.
     copied_bytes: u64,
     /// The store's count of installed snapshots.
     replacements: u64,
@@ -84,7 +85,8 @@ struct CurrentImage {
 /// Rate limit for images. Over time their uncompressed size is at most a quarter of the WAL's.
 #[derive(Default)]
 struct Budget {
-    /// Bytes of WAL that past images still have to be paid with, and the cost of the last one.
+    /// WAL bytes still to be written to pay for past images. `cost_bytes` is the cost of the last
+    /// one.
     debt_bytes: u64,
     cost_bytes: u64,
     idle_polls: u32,
@@ -99,8 +101,8 @@ impl Budget {
         self.last.get_or_insert((now, Duration::ZERO));
     }
 
-    /// An idle member may owe one image, because the end of a burst is often the last change for a
-    /// while.
+    /// Returns true if the budget allows an image now. An idle member may overdraw it by one image,
+    /// because the end of a burst is often the last change for a while.
     fn allows(&self, now: Duration, is_lagging: bool) -> bool {
         if self.idle_polls >= IDLE_POLLS_MIN {
             return self.debt_bytes <= self.cost_bytes;
@@ -109,8 +111,8 @@ impl Budget {
         self.debt_bytes == 0 && self.last.is_some_and(|(end, took)| now >= end + interval.max(BUSY_TIME_DIVISOR * took))
     }
 
-    /// Forced images do not add up to more than one beyond the budget. Snapshots and compactions
-    /// limit their rate.
+    /// Charges an image to the budget. Forced images add at most one image of extra debt, because
+    /// snapshots and compactions already limit their rate.
     fn spend(&mut self, bytes: u64, took: Duration, now: Duration) {
         self.cost_bytes = WAL_BYTES_PER_IMAGE_BYTE * bytes;
         self.debt_bytes = self.debt_bytes.min(self.cost_bytes) + self.cost_bytes;
@@ -119,7 +121,7 @@ impl Budget {
 }
 
 impl ImagePolicy {
-    /// For a member with this WAL, which started from `origin` if that is given.
+    /// Creates the policy for a member that started from the image `origin`, if any.
     pub(super) fn new(wal: Weak<Wal>, origin: Option<&ImageOrigin>) -> Self {
         let current = |&ImageOrigin { position, is_outdated, .. }: &ImageOrigin| CurrentImage {
             position,
@@ -131,20 +133,20 @@ impl ImagePolicy {
     }
 }
 
-/// The index of the last entry in the WAL, purged or not.
+/// Returns the index of the last WAL entry, even if it has been purged.
 pub(super) fn last_index(wal: &Wal) -> u64 {
     let state = wal.state();
     state.last.map_or(state.first_index.saturating_sub(1), |(index, _)| index)
 }
 
-/// The time that the stop of a member with so many keys may take beyond the usual, for its image.
+/// Returns the extra shutdown time that a member with `keys` keys gets for writing its image.
 pub fn extra_shutdown_time(keys: u64) -> Duration {
     let millions = keys.saturating_sub(STOP_KEYS) as f64 / 1e6;
     STOP_TIME_PER_MILLION.mul_f64(millions).min(STOP_EXTRA_TIME_MAX)
 }
 
 impl Writer {
-    /// Polls, unless the last poll was much less than [`INTERVAL`] ago.
+    /// Polls the policy, at most about once per [`COMMIT_INTERVAL`].
     pub(super) fn maintain_image(&mut self, inner: &Inner) {
         let is_recent = |(at, _): (Duration, u64)| inner.clock.now().abs_diff(at) < COMMIT_INTERVAL * 9 / 10;
         if !self.images.last_poll.is_some_and(is_recent) && !inner.requests.lock().close {
@@ -152,7 +154,7 @@ impl Writer {
         }
     }
 
-    /// Writes an image if one is due, and deletes the current one if it must not stay.
+    /// Writes an image if one is due, and deletes the current one if it can no longer be retained.
     pub(super) fn poll_image(&mut self, inner: &Inner) {
         let (Some(blob_store), Some(wal)) = (self.blob_store.clone(), self.images.wal.upgrade()) else { return };
         let (store, start, last) = (self.applier.store.clone(), inner.clock.now(), last_index(&wal));
@@ -191,7 +193,7 @@ impl Writer {
             let now = inner.clock.now();
             // A failed attempt has a cost, too.
             self.images.budget.spend(written.unwrap_or(REPLAY_BYTES_MIN), now.saturating_sub(start), now);
-            // A stop that interrupted the attempt makes its own.
+            // If shutdown interrupted the attempt, it writes an image itself.
             is_forced &= written.is_none() && !inner.requests.lock().close;
         }
         if is_forced {
@@ -202,7 +204,7 @@ impl Writer {
         inner.image_index.store(retained.map_or(u64::MAX, |current| current.position.index), Ordering::Release);
     }
 
-    /// Writes the image of a graceful stop, if the state is large enough. Returns whether it did.
+    /// Writes an image at graceful shutdown if the state is large enough. Returns true on success.
     pub(super) fn write_shutdown_image(&mut self, inner: &Inner) -> bool {
         let Some(blob_store) = self.blob_store.clone() else { return false };
         blob_store.reset_start_count();
@@ -254,7 +256,8 @@ impl Writer {
             (applied_state.clone(), store.image(), store.generation())
         };
         let position = ImagePosition::of(&applied_state, store.sizes());
-        // The backend and the waiting volumes belong to the state before an installed snapshot.
+        // After a snapshot install, the backend and the staged blob files still belong to the old
+        // state.
         let is_same_state = replacements == self.replacements;
         let mut flush = |builder: BlobBuilder| match proceed() {
             true => blob_store.put(builder.as_bytes()).map(|bytes| builder.finish_mapped(bytes)),
@@ -276,7 +279,8 @@ impl Writer {
         Ok((CurrentImage { position, is_outdated: false, copied_bytes, replacements }, bytes + copied_bytes))
     }
 
-    /// The backend's progress, for an image. It counts as empty if it has to be rebuilt.
+    /// Returns the backend's progress, to be recorded in an image. A backend that needs a rebuild
+    /// counts as empty.
     pub(super) fn backend_state(&self, inner: &Inner, is_same_state: bool) -> BackendState {
         let (index, revision) = (inner.index.load(Ordering::Acquire), inner.revision.load(Ordering::Acquire));
         let durable = DurablePosition { index, revision, compacted: *inner.compacted.borrow() };
@@ -291,7 +295,7 @@ mod tests {
 
     const MB: u64 = 1 << 20;
 
-    /// The polls, a second apart, that write an image of 10 MB if one is always wanted.
+    /// Polls once per second and returns the times at which the budget allows a 10 MB image.
     fn written_at(wal_bytes: impl Iterator<Item = u64>, is_lagging: bool) -> Vec<u64> {
         let mut budget = Budget::default();
         let is_written = |&(second, wal_bytes): &(u64, u64)| {

@@ -1,5 +1,8 @@
-//! Rebuilding the state from an engine. Long records stay where they are: the file that has them is mapped, and is a volume of the
-//! state as it is, unless the engine has something else for its revisions. Then they are copied, like short ones.
+//! Loads the store from the backend, at startup and in the offline tools.
+//!
+//! Large records are not copied. Their blob file is mapped and adopted by the store as it is,
+//! unless the backend holds different data for the file's revisions. In that case they are copied
+//! like small records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,15 +24,17 @@ use crate::state::{BlobFile, BlobItem, Revision, StoreBuilder};
 use crate::storage::backend::{self, Backend, BlobRef, LazyValue, PageKey, RevisionKey};
 use crate::storage::blob_store::BlobStore;
 
-/// So many bytes of entries are handed from the thread that reads them to the one that uses them at a time, and so many such parts may wait.
+/// Size of the chunks that the scanning thread sends to the loading thread. Up to
+/// `CHUNKS_IN_FLIGHT_MAX` are queued.
 const SCAN_CHUNK_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
 const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
-/// Rebuilds the state from an engine, with its records on the shelf if there is one; `None` when it is empty.
+/// Loads the state from a backend, placing its records in `blob_store` if one is given. Returns
+/// `None` if the backend is empty.
 ///
 /// # Errors
-/// When what it holds is not a state; the caller sets the engine aside and rebuilds from snapshot and log. Not so an error that
-/// [passes](crate::storage::fs::is_passing).
+/// Fails if the backend is unreadable or does not hold a valid state. Unless the error is
+/// transient, the caller quarantines the backend and recovers from the snapshot and the WAL.
 pub fn load(backend: &dyn Backend, blob_store: Option<&Arc<BlobStore>>) -> io::Result<Option<LoadedState>> {
     let Some(applied_state) = applied_state(backend)? else { return Ok(None) };
     let meta = backend
@@ -50,33 +55,34 @@ pub fn load(backend: &dyn Backend, blob_store: Option<&Arc<BlobStore>>) -> io::R
     Ok(Some(LoadedState { store: loader.restore.finish()?, applied_state }))
 }
 
-/// How far the log is applied to an engine; `None` when it is empty.
+/// Reads the backend's applied state. Returns `None` if the backend is empty.
 ///
 /// # Errors
-/// When that cannot be read or decoded.
+/// Fails if the applied state cannot be read or decoded.
 pub fn applied_state(backend: &dyn Backend) -> io::Result<Option<AppliedState>> {
     let bytes = backend.get(&backend::meta_key(APPLIED_STATE_KEY)).map_err(io::Error::other)?;
     bytes.map(|bytes| AppliedState::decode(&bytes)).transpose()
 }
 
-/// Reads the engine here, while another thread makes a state of it.
+/// Scans the backend on this thread while a second thread builds the store.
 fn scan_pipelined(backend: &dyn Backend, loader: &mut Loader<'_>) -> io::Result<()> {
     let has_blob_store = loader.blob_store.is_some();
     let (sender, receiver) = sync_channel(CHUNKS_IN_FLIGHT_MAX);
     thread::scope(|scope| {
-        // It has the name of this one, by which whoever waits for the engine sees that something is being done.
+        // The thread inherits this thread's name, which is how the hang detector sees its progress.
         let loader_thread = thread::Builder::new()
             .spawn_scoped(scope, || receiver.into_iter().try_for_each(|chunk| loader.add_chunk(chunk)))
             .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
         let scanned = scan(backend, has_blob_store, move |chunk| {
             sender.send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into())
         });
-        // If it has ended early, it says why.
+        // If the loader exited early, its error is the root cause.
         loader_thread.join().unwrap_or_else(|panic| resume_unwind(panic)).and(scanned)
     })
 }
 
-/// Hands on all entries of revisions; those in files unread, if somebody `maps` these.
+/// Passes all revision entries to `emit` in chunks. With `keep_blob_refs`, values in blob files are
+/// passed as references and are not read.
 fn scan(
     backend: &dyn Backend,
     keep_blob_refs: bool,
@@ -100,14 +106,14 @@ fn scan(
     emit(chunk)
 }
 
-/// Entries of the engine that follow each other.
+/// A run of consecutive backend entries.
 #[derive(Default)]
 struct ScanChunk {
-    /// Of each the key, and its value unless that lies in a file.
+    /// The concatenated keys and inline values.
     bytes: Vec<u8>,
-    /// How long key and value are.
+    /// Each entry's key length, value length and optional blob reference.
     entries: Vec<(usize, usize, Option<BlobRef>)>,
-    /// Where the files are that they name.
+    /// Paths of the referenced blob files.
     files: BTreeMap<u32, Option<PathBuf>>,
 }
 
@@ -130,7 +136,7 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("checkpoint: {reason}"))
 }
 
-/// A change at its place in MVCC time.
+/// A put or a deletion at one revision.
 struct Change {
     revision: Revision,
     is_tombstone: bool,
@@ -144,29 +150,29 @@ enum Value {
 
 struct Loader<'a> {
     blob_store: Option<&'a Arc<BlobStore>>,
-    /// The engine's, by their numbers.
+    /// Paths of the backend's blob files, by file number.
     files: BTreeMap<u32, Option<PathBuf>>,
-    /// The neighbouring revisions at hand, and their records so far.
+    /// The record group being read. `inline` and `external` collect its records.
     group: Option<PageKey>,
     inline: Vec<(Revision, bool, Record)>,
     external: Vec<(Revision, bool, BlobRef)>,
     restore: StoreBuilder,
     open: Option<OpenFile>,
-    /// The files that were ever open.
+    /// The blob files that have already been considered for adoption.
     opened: BTreeSet<u32>,
 }
 
-/// A file of the engine, and what that has of its revisions.
+/// A blob file that may be adopted, and the backend's changes within its revision range.
 struct OpenFile {
     number: u32,
     bytes: Bytes,
-    /// `None` if it cannot be one.
+    /// `None` if the contents do not parse as a blob file.
     blob_file: Option<BlobFile>,
     changes: Vec<Change>,
 }
 
 impl Loader<'_> {
-    /// Takes entries that follow all those before.
+    /// Adds the next chunk of entries.
     fn add_chunk(&mut self, chunk: ScanChunk) -> io::Result<()> {
         self.files.extend(chunk.files);
         let mut rest = &chunk.bytes[..];
@@ -189,11 +195,11 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Adds the records of the revisions at hand.
+    /// Adds the collected records of the current group to the store.
     fn finish_group(&mut self) -> io::Result<()> {
         let Self { inline, external, restore, .. } = self;
         if external.is_empty() && self.open.is_none() {
-            // Those with an entry of their own lie before the page of the others.
+            // Records with their own entry sort before the group entry, so restore revision order.
             inline.sort_by_key(|(revision, ..)| *revision);
             let push = |(revision, tombstone, record)| restore.push::<io::Error>(revision, tombstone, record);
             return inline.drain(..).try_for_each(push).map_err(io::Error::other);
@@ -247,7 +253,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// Gives the state the file that is open, or what the engine has of it.
+    /// Lets the store adopt the open blob file, or copies its changes if that is not possible.
     fn finish_file(&mut self) -> io::Result<()> {
         let Some(open) = self.open.take() else { return Ok(()) };
         if let Some((blob_file, items)) =
@@ -259,7 +265,7 @@ impl Loader<'_> {
         self.copy_changes(Some((open.number, open.bytes)), open.changes)
     }
 
-    /// Adds changes one by one; `recent` is a file that is mapped already.
+    /// Copies changes into the store one by one. `recent` is a file that is already mapped.
     fn copy_changes(&mut self, mut recent: Option<(u32, Bytes)>, changes: Vec<Change>) -> io::Result<()> {
         for Change { revision, is_tombstone, value } in changes {
             let record = match value {
@@ -299,7 +305,7 @@ impl Loader<'_> {
 }
 
 impl OpenFile {
-    /// The changes as they lie in the volume; `None` if one does not.
+    /// Returns the file's item for each change, or `None` if any change does not match the file.
     fn items(&self, blob_file: &BlobFile) -> Option<Vec<BlobItem>> {
         let mut file_items = blob_file.items(0);
         let find = |change: &Change| {

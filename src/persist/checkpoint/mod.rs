@@ -1,29 +1,42 @@
-//! The checkpoint behind the log: a background thread that writes every revision to the engine once, in order, and
-//! drops what compaction has passed.
+//! The checkpoint: an on-disk copy of the state that shortens WAL replay at startup.
 //!
-//! Never on a request's path. What the engine holds is the state at an *applied index* (last applied entry, revision, leases,
-//! alarms, members), written in the same atomic batch as the last revision up to it; revisions behind it
-//! may be there already and are ignored by [`load()`], for replaying the log writes the same ones again.
+//! A background thread writes each revision to the backend once, in order, and removes compacted
+//! versions. It is never on the request path. This file holds the handle and the thread's state.
+//! `scheduler` decides when to commit, and `commit` does the work.
 //!
-//! Order of a round: capture applied index and meta of one instant, write the backlog of revisions and the applied index;
-//! flush; only then drop what lies behind the compacted revision that is now durable, from memory and then from the engine.
-//! So the engine never misses a record that its own durable applied index does not know to be compacted. It is rid of them
-//! in steps that are durable by themselves: a member that never lives long would otherwise read more at each start, and get
-//! to less.
+//! # Commits
 //!
-//! An engine that holds nothing yet, or a state that the present one does not continue (a snapshot was installed), is
-//! *rebuilt*: first its applied index is taken away, then it is brought record by record to what a view holds, then it gets
-//! that view's applied index. Batches become durable in order, so after a crash in between it either has its old applied
-//! index with all of the old records, or none and counts as empty; either way the snapshot file, durable before, has what it
-//! lacks.
+//! The backend holds the state as of an *applied index*. That index and its metadata (revision,
+//! leases, alarms, members) are written in the same atomic batch as the last revision they cover.
+//! Later revisions may already be present. [`load()`] ignores them, because WAL replay reproduces
+//! them.
 //!
-//! Long records that come in numbers are written once: into files which the engine keeps, and from which the state reads them
-//! when they are put away.
+//! Each commit runs these steps:
 //!
-//! A round that fails costs nobody anything but the log, which is kept: the engine is opened anew, or an empty one in its
-//! place, while the member serves, and the next round goes on with what that holds.
+//! 1. Capture the applied index and the metadata atomically.
+//! 2. Write the outstanding revisions and the applied index, and flush the backend.
+//! 3. Drop the versions below the now durable compact revision, first from memory and then
+//!    from the backend.
 //!
-//! Here is what others ask of the thread, and what it works with. When it makes a round stands in `turns`, and the round in `round`.
+//! The backend therefore lacks a record only if its own durable metadata marks it as compacted.
+//! Removal proceeds in individually durable steps. Otherwise a member that restarts often would
+//! have more to load each time and never catch up.
+//!
+//! Runs of large records are written only once, to blob files that the backend references and the
+//! store reads after a flush.
+//!
+//! # Rebuilds
+//!
+//! The backend is *rebuilt* if it is empty or if an installed snapshot has replaced the state. A
+//! rebuild deletes the applied index, reconciles the records with a view, and then writes the
+//! view's applied index. Batches become durable in order, so a crash leaves either the complete old
+//! state or no applied index, which counts as empty. In both cases the snapshot, which is already
+//! durable, has the missing data.
+//!
+//! # Failures
+//!
+//! A failed commit only delays WAL purging. While the member keeps serving, the backend is reopened
+//! or replaced by an empty one, and the next commit continues from its contents.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,12 +63,13 @@ pub use self::image_policy::extra_shutdown_time;
 pub use self::load::{applied_state, load};
 use self::record_group::DirtyGroups;
 
-/// A round is made at least this often while there is much to write.
+/// Maximum time between commits under a heavy write load.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// An engine batch holds about this much.
+/// Target size of a backend write batch.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// No data key has this id but by a chance of 2^-64, and then nothing is worse than a line in the log.
+/// Placeholder for an unknown data key. A real key has this ID with probability 2^-64, and the only
+/// effect would be a wrong log message.
 const KEY_UNKNOWN: u64 = u64::MAX;
 
 const APPLIED_STATE_KEY: &str = "mark";
@@ -63,25 +77,25 @@ const META_KEY: &str = "state";
 /// Holds [`Writer::removals`] as u64le. A backend without the key has the counter 0.
 const REMOVALS_KEY: &str = "removals";
 
-/// Opens the engine for the first time, or again after it failed; it may come back empty. Given `true`, it does if its values
-/// are not encrypted as they should be.
+/// Opens the backend, initially or after a failure. The result may be empty. If the argument is
+/// true, a backend that does not use the current data key is replaced by an empty one.
 pub type BackendOpener = Box<dyn FnMut(bool) -> Result<Box<dyn Backend>, backend::Error> + Send>;
 
-/// An engine that was opened, and the way to open it again.
+/// The result of opening the backend, together with the opener for later reuse.
 type OpenResult = (BackendOpener, Result<Box<dyn Backend>, backend::Error>);
 
-/// The thread and what others ask of it. Clones share it.
+/// A shared handle to the checkpoint thread.
 #[derive(Clone)]
 pub struct Checkpoint(Arc<Inner>);
 
 struct Inner {
-    // Guards requests to the thread; held for a moment.
+    // Pending requests for the thread. Held only briefly.
     requests: Mutex<Requests>,
-    /// The thread waits here for requests.
+    /// Wakes the thread when a request arrives.
     wake: Notifier,
-    /// Index that the engine holds durably.
+    /// The applied index that is durable in the backend.
     index: AtomicU64,
-    /// Revision that the engine holds durably.
+    /// The revision that is durable in the backend.
     revision: AtomicI64,
     /// Revision up to which compaction has reclaimed space.
     compacted: channel::Sender<i64>,
@@ -90,21 +104,21 @@ struct Inner {
     /// The last entry in the newest snapshot. An older image is replaced.
     snapshot_index: AtomicU64,
     size_on_disk: AtomicU64,
-    /// The data key of the engine; `KEY_UNKNOWN` while there is none.
+    /// ID of the backend's data key, or `KEY_UNKNOWN` while no backend is open.
     key: AtomicU64,
-    /// Whether an outdated engine may be replaced.
+    /// True if a backend with an old data key may be replaced.
     may_rekey: AtomicBool,
-    /// Whether the engine is all that the disk has of the state, and is not to be emptied now.
+    /// True while the backend is the only durable copy of the state and must not be cleared.
     is_sole_copy: AtomicBool,
-    /// Where the thread puts records from the heap, if it does.
+    /// The blob store to which records are flushed, if there is one.
     blob_store: Option<Arc<BlobStore>>,
-    /// Whether records there are not what was applied.
+    /// True if a blob file is known to be corrupt.
     is_corrupt: AtomicBool,
-    /// What the engine holds in memory.
+    /// Memory used by the backend.
     memory_bytes: AtomicU64,
-    // Guards why the last round failed, if it did.
+    // The error of the last commit, if it failed.
     last_error: Mutex<Option<String>>,
-    /// Rounds that failed.
+    /// Number of failed commits.
     failures: AtomicU64,
     thread: Mutex<Option<WorkerLoop>>,
     /// Taken by the thread when it starts.
@@ -114,7 +128,8 @@ struct Inner {
     pauses: Option<CompactionPauses>,
 }
 
-/// The engine and the way to it; without a way this is a member in memory.
+/// The resources that the thread takes over when it starts. `reopen` is `None` for an in-memory
+/// member.
 #[derive(Default)]
 struct WriterInit {
     backend: Option<Box<dyn Backend>>,
@@ -128,16 +143,18 @@ struct WriterInit {
 struct Requests {
     commit_soon: bool,
     close: bool,
-    /// There is to be no last round.
+    /// True if the thread must exit without a final commit.
     is_abandoned: bool,
     flush_waiters: Vec<oneshot::Sender<bool>>,
-    /// Who wants to know whether the disk still has everything.
+    /// Receives the result of a requested backend verification.
     verify: Option<oneshot::Sender<Result<u64, backend::Error>>>,
 }
 
 impl Checkpoint {
-    /// A checkpoint on `engine`; `None` lets the thread open it first, so that a new member need not wait for that.
-    /// `durable` is what the engine holds, whatever the state holds already. The thread starts with [`Checkpoint::attach`].
+    /// Creates a checkpoint. Its thread starts with [`Checkpoint::attach`].
+    ///
+    /// If `backend` is `None`, the thread opens it, so that startup does not have to wait.
+    /// `durable` describes the backend's contents; the store may be ahead of it.
     pub fn new(
         backend: Option<Box<dyn Backend>>,
         reopen: BackendOpener,
@@ -150,7 +167,7 @@ impl Checkpoint {
         Self::from_init(init, durable, clock, observe_flush)
     }
 
-    /// No engine: the thread does compaction alone.
+    /// Creates a checkpoint without a backend. Its thread only runs compactions.
     pub fn memory_only(store: &Store, clock: crate::base::clock::Clock) -> Self {
         let durable = DurablePosition { revision: store.revision(), ..DurablePosition::default() };
         Self::from_init(WriterInit::default(), durable, clock, Box::new(|_| ()))
@@ -163,7 +180,7 @@ impl Checkpoint {
         observe_flush: Box<dyn Fn(Duration) + Send + Sync>,
     ) -> Self {
         let key = init.backend.as_ref().map_or(KEY_UNKNOWN, |backend| backend.key_id());
-        // Else it is known after the first round.
+        // Without an open backend, the size is unknown until the first commit.
         let size = init.backend.as_ref().and_then(|backend| backend.size_on_disk().ok()).unwrap_or(0);
         Self(Arc::new(Inner {
             key: AtomicU64::new(key),
@@ -190,18 +207,17 @@ impl Checkpoint {
         }))
     }
 
-    /// The same, with pauses in its compactions.
+    /// Sets the pauses between compaction batches.
     ///
     /// # Panics
-    /// When it is in use already.
+    /// Panics if the checkpoint has already been cloned or attached.
     #[must_use]
     pub fn with_pauses(mut self, pauses: Option<CompactionPauses>) -> Self {
         Arc::get_mut(&mut self.0).expect("the checkpoint is not shared yet").pauses = pauses;
         self
     }
 
-    /// The same, and it writes periodic index images. `origin` is the image from which the member
-    /// starts, if any.
+    /// Enables periodic index images. `origin` is the image from which the member started, if any.
     #[must_use]
     pub fn with_images(self, wal: &Arc<Wal>, origin: Option<ImageOrigin>) -> Self {
         if let Some(init) = self.0.init.lock().as_mut() {
@@ -214,7 +230,7 @@ impl Checkpoint {
         self
     }
 
-    /// Starts the thread over the state that apply writes.
+    /// Starts the thread, which checkpoints the applier's state.
     pub fn attach(&self, applier: Arc<Applier>) {
         let Some(mut writer) = self.0.take_writer(applier) else { return };
         if let Some(blob_store) = &writer.blob_store {
@@ -222,7 +238,8 @@ impl Checkpoint {
         }
         let inner = self.0.clone();
         let run = async move {
-            // What it has not written yet is in memory and in the log: nobody waits for it.
+            // A low priority is fine: unwritten revisions are in memory and in the WAL, so no
+            // request waits for this thread.
             lower_priority(BACKGROUND_NICE);
             inner.run(&mut writer).await;
         };
@@ -230,7 +247,7 @@ impl Checkpoint {
         *self.0.thread.lock() = Some(running.expect("cannot spawn the checkpoint thread"));
     }
 
-    /// Index of the last entry that the engine holds durably.
+    /// Returns the applied index that is durable in the backend.
     pub fn index(&self) -> u64 {
         self.0.index.load(Ordering::Acquire)
     }
@@ -242,69 +259,72 @@ impl Checkpoint {
         self.0.image_index.load(Ordering::Acquire)
     }
 
-    /// Bytes of the engine's files at the last round.
+    /// Returns the size of the backend's files as of the last commit, in bytes.
     pub fn size_on_disk(&self) -> u64 {
         self.0.size_on_disk.load(Ordering::Relaxed)
     }
 
-    /// Whether all that it has on the disk is encrypted with this data key, or in clear if that is 0.
+    /// Returns true if the entire backend uses data key `id`. ID 0 means unencrypted.
     pub fn uses_key(&self, id: u64) -> bool {
         self.0.key.load(Ordering::Acquire) == id
     }
 
-    /// Lets an engine whose values are not encrypted as they should be make room for a new one, or not. A snapshot has to hold
-    /// everything for as long as that takes.
+    /// Allows or forbids replacing a backend that does not use the current data key. While it is
+    /// allowed, the state must be recoverable from a snapshot.
     pub fn allow_rekey(&self, may_rekey: bool) {
         self.0.may_rekey.store(may_rekey, Ordering::Release);
     }
 
-    /// Says whether a snapshot has yet to be written that would hold what the engine does.
+    /// Marks the backend as the only durable copy of the state, because no snapshot covers it yet.
+    /// While set, the backend is not cleared.
     pub fn set_sole_copy(&self, is_sole_copy: bool) {
         self.0.is_sole_copy.store(is_sole_copy, Ordering::Release);
     }
 
-    /// Whether what is durable leaves the heap, as it does where there is a disk and nothing on it is encrypted.
+    /// Returns true if durable records are flushed from the heap to blob files. This requires an
+    /// unencrypted on-disk member.
     pub fn has_blob_store(&self) -> bool {
         self.0.blob_store.is_some()
     }
 
-    /// Where records lie that have left the heap; `None` in memory.
+    /// Returns the blob store, or `None` if records stay on the heap.
     pub fn blob_store(&self) -> Option<Arc<BlobStore>> {
         self.0.blob_store.clone()
     }
 
-    /// The files from which the state reads what has left the heap.
+    /// Returns the blob files that the store currently references.
     pub fn live_blob_files(&self) -> Vec<BlobHandle> {
         self.0.blob_store.as_ref().map_or_else(Vec::new, |blob_store| blob_store.handles())
     }
 
-    /// Lets nothing more be made of the state, for the disk has damaged such a file. The member is to end: snapshot and log have
-    /// everything for the next start.
+    /// Reports a corrupt blob file, so that nothing more is persisted from the in-memory state. The
+    /// member must exit. The next start recovers from the snapshot and the WAL.
     pub fn mark_corrupt(&self) {
         self.0.is_corrupt.store(true, Ordering::Release);
     }
 
-    /// Whether that was said, or found out here.
+    /// Returns true if a corrupt blob file has been reported or detected.
     pub fn is_corrupt(&self) -> bool {
         self.0.is_corrupt.load(Ordering::Acquire)
     }
 
-    /// About what the engine holds in memory.
+    /// Returns the approximate memory use of the backend.
     pub fn memory_bytes(&self) -> u64 {
         self.0.memory_bytes.load(Ordering::Relaxed)
     }
 
-    /// Why the last round failed, if it did.
+    /// Returns the error of the last commit, if it failed.
     pub fn last_error(&self) -> Option<String> {
         self.0.last_error.lock().clone()
     }
 
-    /// Rounds that failed since the start.
+    /// Returns the number of failed commits since startup.
     pub fn failures(&self) -> u64 {
         self.0.failures.load(Ordering::Relaxed)
     }
 
-    /// Waits for a round that began after this call; `false` when it failed, rests after a failure, or the thread has ended.
+    /// Waits for a commit that starts after this call. Returns false if the commit fails, or if the
+    /// thread is backing off after a failure or has exited.
     pub async fn flush(&self) -> bool {
         let (done, result) = oneshot::channel();
         {
@@ -318,45 +338,47 @@ impl Checkpoint {
         result.await.unwrap_or(false)
     }
 
-    /// Starts a round soon: there is something to compact.
+    /// Requests a commit soon, so that a pending compaction runs.
     pub fn request_commit(&self) {
         self.0.requests.lock().commit_soon = true;
         self.0.wake.notify();
     }
 
-    /// Returns `true` once the space behind compaction `revision` is reclaimed, `false` when the thread ended before.
+    /// Waits until the compaction at `revision` has reclaimed its space. Returns false if the
+    /// thread exits first.
     pub async fn compaction_done(&self, revision: i64) -> bool {
         let mut compacted = self.0.compacted.subscribe();
         self.request_commit();
-        // The thread says at its end that it reached the largest revision there is.
+        // The thread publishes `i64::MAX` when it exits.
         compacted.wait_for(|&reached| reached >= revision).await.is_ok_and(|reached| *reached != i64::MAX)
     }
 
-    /// Resolves when the thread has written the last that it will.
+    /// Returns a future that resolves after the thread's final write.
     pub fn writes_finished(&self) -> impl Future<Output = ()> + use<> {
         let mut compacted = self.0.compacted.subscribe();
         async move { drop(compacted.wait_for(|&reached| reached == i64::MAX).await) }
     }
 
-    /// Has the engine opened anew, by which all of it is read from the disk and counted; returns how many bytes that were.
-    /// One that is damaged is set aside, and the next round rebuilds it.
+    /// Reopens the backend, which rereads it from disk and verifies its content checksum. Returns
+    /// the number of bytes read.
     ///
     /// # Errors
-    /// The damage.
+    /// Fails if the backend is corrupt. It is then quarantined, and the next commit rebuilds it.
     pub async fn verify(&self) -> Result<u64, backend::Error> {
         let (done, result) = oneshot::channel();
         self.0.requests.lock().verify = Some(done);
         self.0.wake.notify();
-        // Without an answer the thread has ended, and nothing is to be read any more.
+        // A dropped sender means that the thread has exited, so there is nothing to verify.
         result.await.unwrap_or(Ok(0))
     }
 
-    /// Whether the thread has ended though nobody asked it to.
+    /// Returns true if the thread has exited unexpectedly.
     pub fn has_exited(&self) -> bool {
         self.0.thread.lock().as_ref().is_some_and(WorkerLoop::is_finished)
     }
 
-    /// Ends the thread without a last round, unless it was closed before: what the engine does not have is in the log. Blocks.
+    /// Stops the thread without a final commit; the WAL has everything that the backend lacks. Does
+    /// nothing if already closed. Blocks.
     pub fn abandon(&self) {
         let thread = self.0.thread.lock().take();
         if let Some(thread) = thread {
@@ -370,7 +392,7 @@ impl Checkpoint {
         }
     }
 
-    /// A last round, then the end of the thread.
+    /// Runs a final commit and stops the thread.
     pub async fn close(&self) {
         let thread = self.0.thread.lock().take();
         self.0.requests.lock().close = true;
@@ -383,62 +405,68 @@ impl Checkpoint {
     }
 }
 
-/// The thread's own: the engine and what it still has to do.
+/// The state of the checkpoint thread.
 struct Writer {
     applier: Arc<Applier>,
-    /// `None` in memory, before the first round of a new member, and after a failure.
+    /// `None` for an in-memory member, before a new member's first commit, and after a failure.
     backend: Option<Box<dyn Backend>>,
-    /// `None` in memory: there is no engine by choice, and nothing is lost by that.
+    /// `None` for an in-memory member, which never has a backend.
     reopen: Option<BackendOpener>,
-    /// Where records lie that are in the engine, so that they need no memory. `None` in memory.
+    /// The destination of checkpointed records that are flushed from the heap. `None` for an
+    /// in-memory member.
     blob_store: Option<Arc<BlobStore>>,
-    /// Last revision written to the engine, durable or not.
+    /// The last revision written to the backend. It may not be durable yet.
     written_revision: i64,
-    /// The engine must be brought to the state as a whole, for what it holds is not a beginning of it.
+    /// True if the backend must be rebuilt, because its contents are not a prefix of the store's
+    /// history.
     needs_rebuild: bool,
-    /// How often the state had been replaced when the engine last followed it.
+    /// The store's replacement count at the last commit.
     replacements: u64,
-    /// Dropped from memory by compaction, still in the engine.
+    /// Versions that compaction has dropped from memory but that are still in the backend.
     dropped: Vec<(Revision, bool)>,
-    /// What they were long, as far as this process has seen them.
+    /// Total size of the `dropped` versions, as far as this process knows it.
     dropped_bytes: u64,
-    /// Counts the durable steps that removed compacted versions from the engine, which stores the
-    /// same number. These steps do not change the applied index, so only this counter tells an
-    /// older copy of the engine from the one that an index image describes.
+    /// Counts the durable steps that removed compacted versions from the backend, which stores the
+    /// same number. These steps do not change the applied index, so only this counter distinguishes
+    /// an older copy of the backend from the one that an index image describes.
     removals: u64,
-    /// See [`Backend::ahead_max`].
+    /// See [`BackendState::ahead_max`].
     ahead_max: Option<u64>,
     images: ImagePolicy,
-    /// Volumes with what is still read from the heap, where the newest history stays; in order, and without gaps.
+    /// Blob files that are written but not installed yet, because the newest history is still read
+    /// from the heap. Contiguous and in revision order.
     staged_files: VecDeque<BlobFile>,
     batch: WriteBatch,
     groups: DirtyGroups,
-    /// Bytes of records whose history was compacted while they lay on the heap, where those that are still used are yet.
+    /// Size of the heap records whose history was compacted before a flush. Those that are still
+    /// live remain on the heap.
     survivor_bytes: u64,
-    /// The engine, where the member was to end while it was being opened.
+    /// An open that was still in flight when shutdown began.
     pending_open: Option<Receiver<OpenResult>>,
-    /// When the compaction under way began, which may take several rounds.
+    /// Start time of the running compaction, which may span several commits.
     compacting_since: Option<Duration>,
-    /// When the compaction that is due first had to wait for a hash.
+    /// The time at which the pending compaction started to wait for its hash.
     hash_awaited_since: Option<Duration>,
-    /// Intervals until memory is given back again.
+    /// Number of intervals until memory is released again.
     intervals_until_release: u32,
-    /// The compaction that an earlier process may have left half done, until that is known.
+    /// The revision of a compaction that the previous process may have left unfinished. Cleared
+    /// once that is known.
     unfinished_compaction: Option<i64>,
 }
 
-/// What the engine may hold in memory.
+/// Returns the memory budget of the backend.
 fn memory_budget_bytes() -> u64 {
     memory_budget::CHECKPOINT.bytes() as u64
 }
 
-/// The removal counter that an engine stores.
+/// Reads the removal counter from the backend.
 fn read_removals(backend: &dyn Backend) -> Result<u64, backend::Error> {
     let stored = backend.get(&backend::meta_key(REMOVALS_KEY))?;
     Ok(stored.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes))
 }
 
-/// Hands the engine what has gathered for it.
+/// Writes the buffered record groups and `batch` to the backend, and then enforces its memory
+/// budget.
 fn write_buffered(
     backend: &mut dyn Backend,
     groups: &mut DirtyGroups,

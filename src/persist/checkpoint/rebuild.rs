@@ -1,4 +1,5 @@
-//! Brings an engine that may hold anything to what a view holds, a part at a time. Called by a round.
+//! Rebuilds the backend by reconciling its contents, whatever they are, with a view of the store.
+//! Runs as part of a checkpoint commit, one key range at a time to bound memory.
 
 use std::ops::ControlFlow;
 
@@ -8,14 +9,15 @@ use crate::base::memory_budget;
 use crate::state::{RecordAccess, VersionedRecord, View};
 use crate::storage::backend::{self, Backend, PageKey, WriteBatch};
 
-/// Records that a rebuild compares with the engine at a time; their bytes are about its [share](shares::CHECKPOINT).
+/// Maximum number of records compared at a time. The checkpoint's memory budget limits their size.
 const CHUNK_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 1 << 16 };
-/// Keys that a rebuild takes out of the engine at a time.
+/// Maximum number of stale keys deleted per batch.
 const STALE_KEYS_MAX: usize = 1 << 16;
 
-/// Brings an engine that may hold anything to the records of a view, and leaves it without an applied index. What is there
-/// already is not written again: after an install most of it is. The batch is left with what is still to be written. `note` hears of
-/// the bytes of each part.
+/// Makes the backend hold exactly the records of `view`, and leaves it without an applied index.
+///
+/// Matching entries are not rewritten; after a snapshot install, most entries match. The caller
+/// must write whatever remains in `batch`. `on_progress` receives the size of each finished chunk.
 pub(super) fn rebuild(
     backend: &mut dyn Backend,
     batch: &mut WriteBatch,
@@ -30,7 +32,7 @@ pub(super) fn rebuild(
     let mut from = backend::REVISIONS_START.to_vec();
     loop {
         let (mut chunk, mut bytes) = (Vec::<VersionedRecord<'_>>::new(), 0);
-        // Pages are not parted.
+        // Never split a record group across chunks.
         while let Some(record) = records.next_if(|(revision, ..)| {
             chunk.len() < CHUNK_RECORDS_MAX && bytes < memory_budget::CHECKPOINT.bytes()
                 || chunk
@@ -50,7 +52,7 @@ pub(super) fn rebuild(
     }
 }
 
-/// Lets the engine have these records, and no others, at `from <= key < to`.
+/// Makes the key range `from..to` of the backend hold exactly `records`.
 fn rebuild_range(
     backend: &mut dyn Backend,
     batch: &mut WriteBatch,
@@ -65,7 +67,7 @@ fn rebuild_range(
         let mut last = None;
         backend.scan(&from, to, &mut |key, value| {
             match entries.binary_search_by(|entry| entry.key().cmp(key)) {
-                // What is there but different is overwritten below.
+                // An entry with a different value is overwritten below.
                 Ok(index) => {
                     expected.clear();
                     entries[index].encode_value(records, &mut expected);

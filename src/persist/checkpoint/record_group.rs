@@ -1,9 +1,12 @@
-//! How records lie in the engine: small ones of neighbouring revisions share an entry, a *page*, because an entry costs
-//! much more than its bytes. Others have an entry each.
+//! The layout of records in the backend. Used by checkpoint commits, rebuilds and loading.
+//!
+//! A backend entry has a high fixed cost, so the small records of 16 consecutive main revisions
+//! share one entry, a *record group*. Every other record has its own entry.
 //!
 //! ```text
-//! page := item*                                  of PAGE_REVISIONS main revisions, items ascending
-//! item := place:u8  bytes:u16le  record          place := tombstone:1 0:1 main modulo PAGE_REVISIONS:4 sub:2
+//! group := item*                                     in revision order
+//! item  := tag:u8  length:u16le  record
+//! tag   := tombstone:1  0:1  (main % 16):4  sub:2    widths in bits, most significant first
 //! ```
 
 use std::collections::BTreeMap;
@@ -14,9 +17,9 @@ use crate::proto::Record;
 use crate::state::{BlobBuilder, Revision, VersionedRecord};
 use crate::storage::backend::{self, Backend, BlobRef, EncodedKey, PAGE_REVISIONS, PageKey, RevisionKey, WriteBatch};
 
-/// Longest record of a page …
+/// Maximum size of a grouped record.
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 10;
-/// … and how many of one main revision it may hold, so that the largest page stays small.
+/// Maximum number of grouped records per main revision. Bounds the size of a group.
 const SUBS_MAX: i64 = 4;
 
 const TOMBSTONE: u8 = 1 << 7;
@@ -27,7 +30,7 @@ fn is_grouped(revision: Revision, record: &[u8]) -> bool {
     revision.sub < SUBS_MAX && record.len() <= RECORD_BYTES_MAX
 }
 
-/// Orders by sub within a main revision; the tombstone's bit says nothing about order.
+/// Encodes an item's tag. Without the tombstone bit, tags sort in revision order.
 fn item_tag(revision: Revision, tombstone: bool) -> u8 {
     let main = (revision.main % PAGE_REVISIONS) as u8;
     (if tombstone { TOMBSTONE } else { 0 }) | main << 2 | revision.sub as u8
@@ -47,7 +50,7 @@ fn push(group: &mut Vec<u8>, tag: u8, record: &[u8]) {
     group.extend_from_slice(record);
 }
 
-/// The items of a page; ends with `None` in place of an item that is cut short.
+/// Iterates over the items of a group. A truncated item yields `None` and ends the iteration.
 fn items(mut group: &[u8]) -> impl Iterator<Item = Option<(u8, &[u8])>> {
     std::iter::from_fn(move || {
         let (&tag, rest) = group.split_first()?;
@@ -59,7 +62,7 @@ fn items(mut group: &[u8]) -> impl Iterator<Item = Option<(u8, &[u8])>> {
     })
 }
 
-/// Reads an entry of the engine, which holds one record or a page of them.
+/// Decodes a backend entry, either a single record or a group, and appends to `records`.
 pub(super) fn read(key: &[u8], value: &[u8], records: &mut Vec<(Revision, bool, Record)>) -> io::Result<()> {
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("checkpoint: {reason}"));
     let mut decode_record = |revision, tombstone, bytes: &[u8]| {
@@ -82,14 +85,14 @@ pub(super) fn read(key: &[u8], value: &[u8], records: &mut Vec<(Revision, bool, 
     Ok(())
 }
 
-/// Pages that a batch changes, until they are put into it.
+/// Modified record groups that have not been added to a write batch yet.
 #[derive(Default)]
 pub(super) struct DirtyGroups {
     modified: BTreeMap<PageKey, RecordGroup>,
     bytes: usize,
 }
 
-/// The items of a page, and the order of the last.
+/// An encoded group and the sort key of its last item.
 #[derive(Default)]
 struct RecordGroup {
     bytes: Vec<u8>,
@@ -97,7 +100,7 @@ struct RecordGroup {
 }
 
 impl RecordGroup {
-    /// `None` when the bytes are not those of a page.
+    /// Parses a group. Returns `None` if it is truncated.
     fn read(bytes: Vec<u8>) -> Option<Self> {
         let last = items(&bytes).try_fold(None, |_, item| item.map(|(tag, _)| Some(sort_key(tag))))?;
         Some(Self { bytes, last })
@@ -107,11 +110,12 @@ impl RecordGroup {
         items(&self.bytes).flatten().any(|(existing, _)| existing == tag)
     }
 
-    /// Puts an item at its place, or leaves none there.
+    /// Inserts or replaces the item with this tag, or removes it if `record` is `None`.
     fn set(&mut self, tag: u8, record: Option<&[u8]>) {
         if let Some(record) = record.filter(|_| self.last.is_none_or(|last| last < sort_key(tag))) {
             if self.bytes.capacity() - self.bytes.len() < ITEM_HEADER_BYTES + record.len() && !self.bytes.is_empty() {
-                // Neighbours are mostly alike; but where records come by key, a page may get this one only.
+                // Neighboring records tend to have similar sizes. Reserve only from the second item
+                // on, because a group may get just one when records arrive in key order.
                 self.bytes.reserve(PAGE_REVISIONS as usize * (ITEM_HEADER_BYTES + record.len()));
             }
             push(&mut self.bytes, tag, record);
@@ -133,18 +137,18 @@ impl RecordGroup {
 }
 
 impl DirtyGroups {
-    /// Forgets what was changed.
+    /// Discards all modifications.
     pub(super) fn clear(&mut self) {
         self.modified.clear();
         self.bytes = 0;
     }
 
-    /// About how much [`DirtyPages::put_into`] will put.
+    /// Returns the approximate size that [`DirtyGroups::drain_into`] will add to a batch.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a record, in place of what the engine has there.
+    /// Adds a record, replacing any at the same revision.
     pub(super) fn add(
         &mut self,
         backend: &dyn Backend,
@@ -160,7 +164,8 @@ impl DirtyGroups {
         self.set(backend, (revision, tombstone), bytes)
     }
 
-    /// Adds the records behind main revision `after` of a packing that is file `file` of the engine.
+    /// Adds the records after main revision `after` from `builder`, whose bytes were written to the
+    /// backend's blob file `file`.
     pub(super) fn add_file(
         &mut self,
         backend: &dyn Backend,
@@ -176,7 +181,8 @@ impl DirtyGroups {
         Ok(())
     }
 
-    /// As [`DirtyPages::add`], of a record that lies in file `file` of the engine, at `at`. A small one is written once more.
+    /// Like [`DirtyGroups::add`], but stores a reference to `offset` in blob file `file`. A small
+    /// record is still copied into its group.
     fn add_blob_ref(
         &mut self,
         backend: &dyn Backend,
@@ -205,7 +211,7 @@ impl DirtyGroups {
         Ok(())
     }
 
-    /// Removes a record, wherever it lies.
+    /// Removes a record from its group, or deletes its own entry.
     pub(super) fn remove(
         &mut self,
         backend: &dyn Backend,
@@ -224,7 +230,7 @@ impl DirtyGroups {
         Ok(())
     }
 
-    /// Puts the changed pages into a batch.
+    /// Moves the modified groups into `batch`.
     pub(super) fn drain_into(&mut self, batch: &mut WriteBatch) {
         for (key, group) in &self.modified {
             match group.bytes.is_empty() {
@@ -250,19 +256,20 @@ impl DirtyGroups {
     }
 }
 
-/// An entry as the engine should have it: its key and the records, by their places in a list, that its value is made of.
+/// An entry that the backend should contain: its key, and the indexes of its records in the slice
+/// passed to [`entries`].
 pub(super) struct ExpectedEntry {
     key: EncodedKey,
     records: Vec<u32>,
 }
 
 impl ExpectedEntry {
-    /// Its key.
+    /// Returns the encoded key.
     pub(super) fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// Writes its value behind what the buffer holds.
+    /// Appends the encoded value to `value`.
     pub(super) fn encode_value(&self, records: &[VersionedRecord<'_>], value: &mut Vec<u8>) {
         let is_group = PageKey::decode(&self.key).is_some();
         for (revision, tombstone, record) in self.records.iter().map(|&index| &records[index as usize]) {
@@ -274,7 +281,7 @@ impl ExpectedEntry {
     }
 }
 
-/// The entries of records that ascend, in the order of their keys.
+/// Returns the backend entries for `records`, in key order. `records` must be sorted by revision.
 pub(super) fn entries(records: &[VersionedRecord<'_>]) -> Vec<ExpectedEntry> {
     let mut entries: Vec<ExpectedEntry> = Vec::new();
     let mut group: Option<ExpectedEntry> = None;
@@ -321,7 +328,7 @@ mod tests {
         records
     }
 
-    /// main, sub, tombstone, bytes of the value; `None` removes what is there.
+    /// Generates `(main, sub, tombstone, value size)`. A size of `None` removes the record.
     fn change() -> impl Strategy<Value = (i64, i64, bool, Option<usize>)> {
         let bytes = prop_oneof![Just(None), Just(Some(0)), Just(Some(100)), Just(Some(RECORD_BYTES_MAX))];
         (1..60i64, 0..6i64, any::<bool>(), bytes)
@@ -340,7 +347,7 @@ mod tests {
                     let revision = Revision { main, sub };
                     let existing = expected.get(&(main, sub)).map(|(tombstone, _)| *tombstone);
                     match bytes {
-                        // A revision's change is what it is for ever, so that a record only ever replaces itself.
+                        // Revisions are immutable, so a record is only ever replaced by itself.
                         Some(bytes) if existing.is_none() => {
                             let record = record(revision, bytes);
                             groups.add(&backend, &mut batch, (revision, tombstone, &record)).unwrap();

@@ -1,4 +1,5 @@
-//! How the checkpoint's thread opens its engine while the member serves: for the first time, after a failure, or to have it counted.
+//! Opens the backend from the checkpoint thread while the member is serving: on first use, after a
+//! failure, or to verify it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -13,24 +14,24 @@ use crate::persist::raft_types::LogId;
 use crate::state::Meta;
 use crate::storage::backend::{self, Backend};
 
-/// How often it is looked what there is to do while the engine is being opened.
+/// Interval at which the thread flushes records and checks for shutdown while the backend opens.
 const OPEN_POLL_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(10) } else { COMMIT_INTERVAL };
 
 impl Writer {
-    /// Whether the engine is to be replaced, for what it holds is not encrypted as it should be.
+    /// Returns true if the backend does not use the current data key and may be replaced now.
     pub(super) fn needs_rekey(&self, inner: &Inner) -> bool {
         inner.may_rekey.load(Ordering::Acquire)
             && self.backend.as_ref().is_some_and(|backend| backend.has_outdated_key())
     }
 
-    /// Opens the engine if it is not. One that could not be used has an empty one in its place, which holds nothing of
-    /// what was durable before.
+    /// Opens the backend if it is closed. An unusable backend is replaced by an empty one, which
+    /// resets the durable position.
     pub(super) fn open(&mut self, inner: &Inner) -> Result<(), backend::Error> {
         if planted(Mutant::CheckpointNotReopened) && inner.failures.load(Ordering::Relaxed) > 0 {
             return Err(backend::Error::Failed);
         }
         if self.needs_rekey(inner) {
-            // Everything in it was flushed at the end of the last round; `reopen` gives an empty one.
+            // The last commit flushed the old backend. `reopen` returns an empty one.
             drop(self.backend.take());
         }
         let Some(reopen) = self.reopen.take_if(|_| self.backend.is_none()) else { return Ok(()) };
@@ -39,7 +40,8 @@ impl Writer {
         let applied_state = applied_state.and_then(|bytes| AppliedState::decode(&bytes).ok());
         let log_id = applied_state.map(|applied_state| applied_state.log_id);
         let index = log_id.map(|id| id.map_or(0, |id| id.index));
-        // A start from an index image has not looked at the engine.
+        // The backend may be behind its expected position, because a start from an index image does
+        // not check it.
         if index.is_none_or(|index| index < inner.index.load(Ordering::Acquire)) {
             inner.index.store(0, Ordering::Release);
             inner.revision.store(0, Ordering::Release);
@@ -58,9 +60,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Continues after `log_id` if the engine is ahead of the image from which the member started.
-    /// Writing those revisions again could restore a put whose deletion has been compacted. The
-    /// engine is rebuilt if its last entry is not one that the state has applied from this WAL.
+    /// Resumes after `log_id` if the backend is ahead of the image from which the member started.
+    /// Rewriting those revisions could resurrect a put whose deletion has been compacted. The
+    /// backend is rebuilt unless the store has applied its last entry from this WAL.
     fn resume_if_ahead(&mut self, inner: &Inner, backend: &dyn Backend, log_id: LogId) -> Result<(), backend::Error> {
         let index = log_id.index;
         let is_ahead = !self.needs_rebuild && index > inner.index.load(Ordering::Acquire);
@@ -83,8 +85,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Opens the engine on a thread of its own, for all of it is read then. Meanwhile records leave the heap, for the log has them
-    /// still, and a member that is to end does not wait.
+    /// Opens the backend on a separate thread, because opening reads all of it. In the meantime
+    /// this thread keeps flushing records, which is safe because the WAL still has them, and
+    /// returns early on shutdown.
     fn open_in_background(&mut self, inner: &Inner, reopen: BackendOpener) -> Result<Box<dyn Backend>, backend::Error> {
         let may_rekey = inner.may_rekey.load(Ordering::Acquire);
         let (result_tx, result_rx) = sync_channel(1);
@@ -92,7 +95,7 @@ impl Writer {
         let open = move || {
             let Ok(mut reopen) = opener_rx.recv() else { return };
             let backend = catch_unwind(AssertUnwindSafe(|| reopen(may_rekey)));
-            // Nobody waits any more where the member ends.
+            // The receiver may be gone after shutdown.
             drop(result_tx.send((reopen, backend.unwrap_or(Err(backend::Error::Failed)))));
         };
         if let Err(source) = thread::Builder::new().name("checkpoint-open".to_owned()).spawn(open) {
@@ -115,13 +118,13 @@ impl Writer {
         }
     }
 
-    /// Closes the engine and opens it again.
+    /// Verifies the backend by closing and reopening it. Returns its size in bytes.
     pub(super) fn verify(&mut self, inner: &Inner) -> Result<u64, backend::Error> {
         if self.needs_rebuild || self.needs_rekey(inner) {
             return Ok(0);
         }
         let Some(backend) = self.backend.as_deref_mut() else { return Ok(0) };
-        // What is flushed here need not be flushed by the drop, which could not say that it failed.
+        // Flush explicitly, because a flush on drop cannot report an error.
         backend.flush()?;
         let bytes = backend.size_on_disk()?;
         drop(self.backend.take());
@@ -133,8 +136,9 @@ impl Writer {
         Ok(bytes)
     }
 
-    /// Closes the engine after a failure; the next round opens it again and goes on behind what is known to be durable
-    /// in it. Memory still has everything newer, for compaction drops nothing that is not.
+    /// Closes the backend after a failure. The next commit reopens it and resumes after revision
+    /// `durable`. The store still has all later revisions, because compaction drops only durable
+    /// ones.
     pub(super) fn close(&mut self, durable: i64) {
         drop(self.backend.take());
         self.written_revision = durable;

@@ -1,4 +1,5 @@
-//! When the checkpoint's thread makes a round, and what it does between two: it waits, rests after a failure, and gives memory back.
+//! The main loop of the checkpoint thread. It decides when to commit, backs off after failures, and
+//! releases memory between commits.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -14,27 +15,32 @@ use crate::base::blocking::trim_allocator;
 use crate::raft::applier::Applier;
 use crate::storage::backend::{self, WriteBatch};
 
-/// After so many intervals without a round its buffers go back to the system; a busy member needs them sooner.
+/// The thread returns its freed memory to the OS after this many intervals without a commit. A busy
+/// member reuses that memory sooner.
 const IDLE_TRIM_INTERVALS: u32 = 2;
 const URGENT_REVISIONS: i64 = 256;
-/// With less than that to write a round is made after so many of these, because a round writes at least a leaf of the engine.
+/// A backlog below `URGENT_REVISIONS` waits this many intervals, because even the smallest commit
+/// rewrites a backend leaf.
 const INTERVALS_MAX: u32 = 5;
-/// An engine that was not opened since the start stays closed for fewer entries, if they change no key.
+/// A backend that has not been opened since startup stays closed for fewer entries than this,
+/// unless they change a key.
 const ENTRIES_MIN: u64 = 1000;
-/// Pause after a failed round; twice as long after each further one, up to the longest.
+/// Initial backoff after a failed commit. It doubles with each failure, up to `RETRY_INTERVAL_MAX`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(80);
-/// The engine may hold its [share](crate::shares::CHECKPOINT) of what was written and read, and after a while no more than this.
+/// The backend's cache may grow to the checkpoint's memory budget, and is periodically trimmed to
+/// this size.
 const TRIMMED_CACHE_BYTES: u64 = 4 << 20;
-/// How many intervals that is, and how soon it is looked at after the start, which reads everything.
+/// Intervals between cache trims. The first trim comes sooner, because startup reads the whole
+/// backend.
 const RELEASE_INTERVALS: u32 = 10;
 const FIRST_RELEASE_INTERVALS: u32 = 2;
 
 impl Inner {
-    /// What the thread works with; `None` when it was taken before.
+    /// Creates the thread's state. Returns `None` on every call after the first.
     pub(super) fn take_writer(&self, applier: Arc<Applier>) -> Option<Writer> {
         let WriterInit { backend, reopen, blob_store, backend_state, images } = self.init.lock().take()?;
-        // An engine that fails here is opened again, and its counter is read then.
+        // If this read fails, the backend is reopened later and the counter is read then.
         let removals =
             backend.as_deref().and_then(|backend| read_removals(backend).ok()).unwrap_or(backend_state.removals);
         let written = self.revision.load(Ordering::Acquire);
@@ -64,7 +70,7 @@ impl Inner {
         })
     }
 
-    /// Lets time pass in a compaction; whether that may go on then.
+    /// Sleeps between compaction batches. Returns false if shutdown has been requested.
     pub(super) fn pause(&self, time: Duration) -> bool {
         let deadline = self.clock.now() + time;
         let mut requests = self.requests.lock();
@@ -82,13 +88,13 @@ impl Inner {
         loop {
             writer.maintain_image(self);
             let (close, waiters) = self.wait(writer).await;
-            // An image makes the last round unnecessary.
+            // An index image makes the final commit unnecessary.
             let skip_commit =
                 close && (self.requests.lock().is_abandoned || waiters.is_empty() && writer.write_shutdown_image(self));
             let succeeded = skip_commit || self.run_commit(writer, waiters);
             if close {
                 self.compacted.send_replace(i64::MAX);
-                // In this process somebody may open the directory again.
+                // Wait for an in-flight open, because this process may open the directory again.
                 if let Some(pending_open) = writer.pending_open.take() {
                     drop(pending_open.recv());
                 }
@@ -103,8 +109,8 @@ impl Inner {
         }
     }
 
-    /// Lets time pass after a failure, whoever asks for a round, unless it is to be the last one. Who waits for compaction
-    /// does not wait for that: it may be what makes room.
+    /// Waits after a failure and rejects commit requests, except for shutdown. Compactions still
+    /// run, because they may free the missing disk space.
     async fn back_off(&self, writer: &mut Writer, backoff: Duration) {
         let deadline = self.clock.now() + backoff;
         loop {
@@ -127,7 +133,7 @@ impl Inner {
         }
     }
 
-    /// What keeps the thread from resting, or a wait for it.
+    /// Takes a request that interrupts the backoff, or returns a future that waits for one.
     fn poll_interrupt(&self, remaining: Duration) -> ControlFlow<Interrupt, impl Future<Output = bool> + Send> {
         let mut requests = self.requests.lock();
         if requests.close {
@@ -140,7 +146,7 @@ impl Inner {
         }
     }
 
-    /// One round, and word of it to whoever waits; whether it succeeded.
+    /// Runs one commit and notifies the waiters. Returns true on success.
     pub(super) fn run_commit(&self, writer: &mut Writer, waiters: Vec<oneshot::Sender<bool>>) -> bool {
         let succeeded = match writer.commit(self) {
             Ok(()) => {
@@ -164,7 +170,7 @@ impl Inner {
         succeeded
     }
 
-    /// Counts the engine for whoever asked.
+    /// Verifies the backend and sends the result to `done`.
     fn verify(&self, writer: &mut Writer, done: oneshot::Sender<Result<u64, backend::Error>>) {
         let result = writer.verify(self);
         if result.is_err() {
@@ -175,7 +181,7 @@ impl Inner {
         }
     }
 
-    /// Gives memory back, once in a while, that was taken for what was read and written since.
+    /// Releases buffers and trims the backend's cache once every `RELEASE_INTERVALS` calls.
     fn release_memory(&self, writer: &mut Writer) {
         writer.intervals_until_release -= 1;
         if writer.intervals_until_release > 0 {
@@ -185,7 +191,7 @@ impl Inner {
         if let Some(blob_store) = &writer.blob_store {
             blob_store.update_read_ahead();
         }
-        // They are as large as the most that a round has had.
+        // These buffers still have the capacity of the largest commit.
         writer.batch = WriteBatch::default();
         writer.dropped.shrink_to_fit();
         if let Some(Err(error)) = writer.backend.as_mut().map(|backend| backend.trim_cache(TRIMMED_CACHE_BYTES)) {
@@ -194,14 +200,14 @@ impl Inner {
         self.memory_bytes.store(writer.memory_bytes(), Ordering::Relaxed);
     }
 
-    /// After an error of the engine: the next round opens it anew.
+    /// Records a backend error. Unless the disk was just full, the next commit reopens the backend.
     pub(super) fn fail(&self, writer: &mut Writer, error: &backend::Error) {
         tracing::error!(%error, "checkpoint commit failed; the WAL is retained until a retry succeeds");
         self.failures.fetch_add(1, Ordering::Relaxed);
         *self.last_error.lock() = Some(format!("checkpoint: {error}"));
         let durable = self.revision.load(Ordering::Acquire);
         if matches!(error, backend::Error::NoRoom { .. }) {
-            // The engine is as good as before, but it lacks what the round had taken up.
+            // The backend is intact, but the revisions of the failed commit must be written again.
             writer.written_revision = writer.written_revision.min(durable);
         } else {
             self.key.store(KEY_UNKNOWN, Ordering::Release);
@@ -209,7 +215,7 @@ impl Inner {
         }
     }
 
-    /// Whether a round is to be made after so many intervals of waiting.
+    /// Returns true if a commit is due after waiting for `intervals` intervals.
     pub(super) fn is_due(&self, writer: &Writer, intervals: u32) -> bool {
         writer.has_work(self) && (intervals >= INTERVALS_MAX || writer.has_urgent_work(self))
     }
@@ -235,7 +241,7 @@ impl Inner {
         }
     }
 
-    /// What the thread is asked for, or a wait for it.
+    /// Takes the next task, or returns a future that waits for one.
     fn poll_task(&self) -> ControlFlow<Task, impl Future<Output = bool> + Send> {
         let mut requests = self.requests.lock();
         match requests.take_task() {
@@ -245,24 +251,24 @@ impl Inner {
     }
 }
 
-/// What the thread is asked for.
+/// A unit of work for the checkpoint thread.
 enum Task {
-    /// A round, whether it is the last one, and who wants to hear of it.
+    /// Commit and notify the waiters. The flag is true for the final commit.
     Commit(bool, Vec<oneshot::Sender<bool>>),
-    /// To count the engine.
+    /// Verify the backend.
     Verify(oneshot::Sender<Result<u64, backend::Error>>),
 }
 
-/// What does not wait until a pause is over.
+/// A request that is handled even during a backoff.
 enum Interrupt {
     Close,
     Compact,
 }
 
 impl Requests {
-    /// What is asked for, if anything.
+    /// Takes the next pending task.
     fn take_task(&mut self) -> Option<Task> {
-        // Nobody waits for that at a stop.
+        // Skip verification during shutdown.
         if let Some(done) = self.verify.take().filter(|_| !self.close) {
             return Some(Task::Verify(done));
         }
@@ -273,7 +279,7 @@ impl Requests {
         Some(Task::Commit(self.close, std::mem::take(&mut self.flush_waiters)))
     }
 
-    /// Tells whoever waits for a round that there will be none soon.
+    /// Fails all pending flush requests.
     fn reject_flushes(&mut self) {
         for waiter in self.flush_waiters.drain(..) {
             if waiter.send(false).is_err() {
@@ -291,7 +297,7 @@ impl Writer {
     fn has_work(&self, inner: &Inner) -> bool {
         let applied = self.applier.applied_index.load(Ordering::Acquire);
         let entries = applied.saturating_sub(inner.index.load(Ordering::Acquire));
-        // To open it all of it is read: not for the entry with which a leader begins.
+        // Opening reads the whole backend, which a new leader's no-op entry does not justify.
         let is_open = self.backend.is_some() || self.reopen.is_none() || inner.may_rekey.load(Ordering::Acquire);
         let should_open = is_open
             || entries >= ENTRIES_MIN

@@ -1,5 +1,7 @@
-//! How openraft comes to a snapshot of this member: it hears of a file when it is finished; what goes wrong before costs
-//! nothing but the log, which is kept meanwhile.
+//! The snapshot builder for openraft.
+//!
+//! openraft treats a build error as fatal. Snapshots are therefore normally written in the
+//! background and handed over once they are finished. A failed write then only delays WAL purging.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::TypeConfig;
 use crate::raft::applier::Applier;
 
-/// Gives openraft a snapshot: the newest finished one, or, where it cannot go on without, one that is written now.
+/// Provides openraft with the newest finished snapshot, or writes one if openraft cannot proceed
+/// without it.
 pub struct SnapshotBuilder {
     applier: Arc<Applier>,
     snapshots: Snapshots,
@@ -20,7 +23,7 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// Of `finished`, or of the state as it is when the build begins.
+    /// Creates a builder that returns `finished`, or snapshots the current state if that is `None`.
     pub fn new(applier: Arc<Applier>, snapshots: Snapshots, finished: Option<Snapshot>) -> Self {
         Self { applier, snapshots, finished }
     }
@@ -29,7 +32,8 @@ impl SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
-    /// Fails only with the machine: for openraft an error here is the end of the member.
+    /// Returns a placeholder if the file cannot be written, because an error here would stop the
+    /// member.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         if let Some(finished) = self.finished.take() {
             return Ok(finished);

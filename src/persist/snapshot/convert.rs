@@ -1,5 +1,7 @@
-//! A snapshot file made of another one, etcd's or ours, record by record. A restore that makes a state of them first needs as much
-//! memory as there is data, and longer.
+//! Converts an etcd or kelson snapshot into a new kelson snapshot, record by record.
+//!
+//! Restore uses this because loading the records into a store first would be slower and need as
+//! much memory as there is data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,35 +16,38 @@ use crate::storage::etcd_snapshot::{
 };
 use crate::storage::fs::Disk;
 
-/// The records are gone through so often at most: to be checked, to measure what compaction has left of them, and to be written.
+/// Maximum number of passes over the records: validate, measure what survives compaction, and
+/// write.
 const PASSES: u64 = 3;
 
-/// Everything in the new file but the records, and where these are.
+/// A validated and measured conversion that is ready to be written.
 pub struct Conversion<'a> {
     applied_state: AppliedState,
     meta: Meta,
     records: RecordSource<'a>,
-    /// Which of them compaction has left, in their order.
+    /// For each source record, true if it survives compaction.
     keep_mask: Vec<bool>,
     layout: Layout,
     keys: usize,
 }
 
-/// The records of a file.
+/// The source of the records to convert.
 pub struct RecordSource<'a> {
-    /// The file.
+    /// The source snapshot.
     pub file: &'a SnapshotReader,
-    /// Main revision of a record without a key that comes behind them, if one does; then they are compacted there, too.
+    /// If set, a keyless marker record is appended at this main revision. The records are then also
+    /// compacted at that revision.
     pub marker_revision: Option<i64>,
-    /// Hears how far this has come, in bytes of the file, and how many these are; with each record.
+    /// Called for each record with the progress and the total, in bytes of the source file.
     pub on_progress: &'a dyn Fn(u64, u64),
 }
 
 impl<'a> Conversion<'a> {
-    /// Goes through all records once, so that nothing is written of a file in which they make no sense. Blocks.
+    /// Validates and measures all records, so that nothing is written for an invalid source.
+    /// Blocks.
     ///
     /// # Errors
-    /// What is wrong with the file.
+    /// Fails if the source is unreadable or corrupt.
     pub fn new(applied_state: AppliedState, meta: Meta, records: RecordSource<'a>) -> Result<Self, Error> {
         let (mut keys, mut keep_mask, mut last) = (LiveKeys::default(), Vec::new(), None);
         let (mut measured, mut marker_index) = (SnapshotWriter::measuring(), None);
@@ -56,7 +61,8 @@ impl<'a> Conversion<'a> {
                     marker_index = (!revision.tombstone).then_some(index);
                 }
                 keys.add(&value[record.key], revision.tombstone, revision.main <= meta.compact_revision);
-                // As `state::hash` has it: the newest there is at the compacted revision, and a removal only if it was made just there.
+                // The same rule as in `state::mvcc::hash`: keep each key's latest version at the
+                // compact revision, but a tombstone only if it is at exactly that revision.
                 keep_mask.push(!revision.tombstone || revision.main >= meta.compact_revision);
                 Some(true)
             })
@@ -64,7 +70,7 @@ impl<'a> Conversion<'a> {
         let mut layout = measured.finish_stream()?;
         let LiveKeySummary { keys, superseded: are_superseded } = keys.finish();
         keep_mask.iter_mut().zip(are_superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
-        // What has no key is nobody's: it marks a revision, and here comes a newer one.
+        // A keyless record only marks a revision, and the new marker replaces it.
         if let Some(marker_index) = marker_index.filter(|_| records.marker_revision.is_some()) {
             keep_mask[marker_index] = false;
         }
@@ -79,7 +85,7 @@ impl<'a> Conversion<'a> {
         Ok(Self { applied_state, meta, records, keep_mask, layout, keys })
     }
 
-    /// How many keys exist.
+    /// Returns the number of live keys.
     pub fn keys(&self) -> usize {
         self.keys
     }
@@ -101,8 +107,9 @@ impl SnapshotContent for Conversion<'_> {
 }
 
 impl RecordSource<'_> {
-    /// Adds them as they are; `pass` counts from 0 on. `choose` sees each before, with its place among them, and says whether it is to be
-    /// there; `None` if it is none.
+    /// Copies records unchanged as pass number `pass`, counted from 0. `filter` receives each
+    /// record's index, key and value. It returns true to keep the record, or `None` if the record
+    /// is invalid.
     fn copy(
         &self,
         to: &mut SnapshotWriter,
@@ -140,7 +147,7 @@ mod tests {
     use crate::state::{Command, Store};
     use crate::storage::fs::RealDisk;
 
-    /// What the state in a file holds, and how many records the file has.
+    /// Returns the store in a snapshot file and the file's record count.
     fn load_and_count(path: &Path) -> (Store, usize) {
         let records = SnapshotReader::open(path).unwrap().records().unwrap().count();
         (snapshot::load(&RealDisk, path, blob_sink(None)).unwrap().store, records)
@@ -161,7 +168,7 @@ mod tests {
         let applied_state = AppliedState { log_id: Some(log_id(1, 7)), ..AppliedState::default() };
         let state = StateView { applied_state: applied_state.clone(), meta: store.meta(), view: store.view() };
         state.write(&disk, &from).unwrap();
-        // Revisions 2 to 9; at 5 the key b was removed, and at 7 c.
+        // Revisions run from 2 to 9. Key b is deleted at 5 and key c at 7.
         for compact_revision in [0, 1, 4, 5, 6, 7, 8, 9] {
             let file = SnapshotReader::open(&from).unwrap();
             let meta = Meta { compact_revision, ..store.meta() };

@@ -1,8 +1,9 @@
-//! The member's snapshot files: which one is current, which are still being read, and those that a peer is sending.
+//! Manages a member's snapshot files: the current one, superseded ones that are still being read,
+//! and those being received. The [parent module](super) defines their contents.
 //!
-//! What is in a file is [`super`]'s business. A file is only ever seen under its final name when it is whole, verified
-//! and durable, and it is removed when a newer one has taken its place and nobody reads it any more. One that a disk has
-//! damaged since is set aside as `<name>.bad` as soon as that is noticed, and another is written.
+//! A file becomes the current snapshot only once it is complete, verified and durable. It is
+//! deleted when a newer one has replaced it and its last reader is gone. A file that later turns
+//! out to be corrupt is quarantined as `<name>.bad`, and a new snapshot is written.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,46 +33,48 @@ use crate::storage::fs::{self, Disk, File, Kind, OpenMode, RealDisk, parent_of};
 use crate::storage::temp_dir::ScratchDir;
 use crate::storage::write_gate::WriteGate;
 
-/// Names are `<applied index, 16 hex digits>.db`, so that they sort by age.
+/// Snapshots are named `<applied index as 16 hex digits>.db`, so they sort by age.
 const SUFFIX: &str = ".db";
-/// Begins the names of files that a peer is sending.
+/// Prefix of files being received from a peer.
 const RECEIVING_PREFIX: &str = "receiving-";
-/// Ends the names of files that are being written, see [`etcd_file::SnapshotWriter`].
+/// Suffix of files being written by [`etcd_file::SnapshotWriter`].
 const WRITING_SUFFIX: &str = ".db.tmp";
-/// Begins the names of what is written for clients.
+/// Prefix of the temporary directories for snapshots sent to clients.
 const SENDING_PREFIX: &str = "sending-";
-/// Ends the names of damaged files that were set aside.
+/// Suffix of quarantined files.
 const QUARANTINE_SUFFIX: &str = ".bad";
-/// Bytes copied at a time from a file that is not this member's.
+/// Chunk size for copying and verifying files.
 const COPY_BYTES: usize = 1 << 20;
 
-/// A hold on a snapshot file: while one of its clones lives the file keeps its name. The last one to go takes a file
-/// with it that is not, or no longer, the member's current one.
+/// A shared handle that keeps a snapshot file from being deleted. Dropping the last handle deletes
+/// the file, unless it is the current snapshot.
 #[derive(Clone)]
 pub struct SnapshotFile(Arc<Handle>);
 
 struct Handle {
     dir: Arc<SnapshotDir>,
     path: PathBuf,
-    /// Whether the file is worth nothing once nobody reads it: received and not installed, or superseded.
+    /// True if the file is superseded, or was received but not installed.
     delete_on_drop: AtomicBool,
-    /// Whether there is no file, or none that can be read: it was set aside, or is still to be written.
+    /// True if there is no readable file, because it was quarantined or has not been written yet.
     is_missing: AtomicBool,
-    // Guards the state in it, from when it is read ahead until it is installed.
+    // The preloaded state, held until it is installed.
     state: Mutex<Option<LoadedState>>,
 }
 
-/// A directory of snapshot files. Whoever holds a file holds it, so that a temporary one outlives its readers.
+/// A snapshot directory. Every file handle references it, so a temporary directory outlives its
+/// readers.
 struct SnapshotDir {
-    /// Encrypts what is written there, if there is a cipher.
+    /// The disk, with transparent encryption if a cipher is configured.
     disk: Arc<dyn Disk>,
-    /// Shows the files as they are.
+    /// The disk without the encryption layer.
     raw_disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// Whether long snapshots are compressed. Not where they are encrypted: how long one is would say something of what is in it.
+    /// True if large snapshots are compressed. Encrypted ones are not, because the size would leak
+    /// information about the contents.
     compresses: bool,
     write_gate: Arc<WriteGate>,
-    /// Of a member in memory.
+    /// Owns the directory of an in-memory member.
     _temporary: Option<ScratchDir>,
 }
 
@@ -87,24 +90,25 @@ impl SnapshotFile {
         Self(Arc::new(Handle { dir: dir.clone(), path, delete_on_drop, is_missing, state: Mutex::default() }))
     }
 
-    /// Where it is, as long as this lives and is not installed.
+    /// Returns the file's path. Installing a received file renames it and invalidates this path.
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
-    /// Opens it for sending. What goes over the wire are its bytes as they are, all `len()` of them: the image and the
-    /// SHA-256 behind it, by which the receiver knows that it has the whole file.
+    /// Opens the file for sending. All `len()` bytes are sent unchanged: the database followed by
+    /// its SHA-256, which lets the receiver verify the transfer.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn open(&self) -> io::Result<Arc<dyn File>> {
         self.0.dir.disk.open(&self.0.path, OpenMode::Read).and_then(compressed::reader)
     }
 
-    /// Reads the file and compares its hash. One that is damaged is set aside, and a new one is due. Blocks.
+    /// Verifies the file's hash. A corrupt file is quarantined, which makes a new snapshot due.
+    /// Blocks.
     ///
     /// # Errors
-    /// The damage; the disk's.
+    /// Fails on corruption or an I/O error.
     pub fn verify(&self) -> io::Result<()> {
         let check = || {
             let mut check = self.begin_verify()?;
@@ -117,11 +121,11 @@ impl SnapshotFile {
         })
     }
 
-    /// Opens the file for sending, as soon as all of it has been read and found whole: what the disk has damaged would be
-    /// refused at the other end, again and again.
+    /// Verifies the file and opens it for sending. The receiver would reject a corrupt file on
+    /// every retry.
     ///
     /// # Errors
-    /// The damage; the disk's.
+    /// Fails on corruption or an I/O error.
     pub async fn open_verified(&self) -> io::Result<Arc<dyn File>> {
         if planted(Mutant::SnapshotUnchecked) {
             return self.open();
@@ -131,15 +135,16 @@ impl SnapshotFile {
         checked.await.map_err(io::Error::other)?
     }
 
-    /// Begins to read the file, for whoever has time. What an error means is for [`SnapshotFile::condemn`].
+    /// Starts an incremental verification. Pass any resulting error to
+    /// [`SnapshotFile::quarantine_if_corrupt`].
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn begin_verify(&self) -> Result<HashCheck, etcd_snapshot::Error> {
         HashCheck::open(&*self.0.dir.disk, &self.0.path)
     }
 
-    /// Sets the file aside if an error says that it is damaged: a new one is due then.
+    /// Quarantines the file if `error` indicates corruption, which makes a new snapshot due.
     pub fn quarantine_if_corrupt(&self, error: &etcd_snapshot::Error) {
         if error.is_corruption()
             && let Ok(_guard) = self.0.dir.write_gate.enter()
@@ -149,10 +154,10 @@ impl SnapshotFile {
         }
     }
 
-    /// What Raft has to know of it, read from the file: it needs no other carrier on the wire.
+    /// Reads the Raft metadata from the file, so that it need not be sent separately.
     ///
     /// # Errors
-    /// When it cannot be read, or kelson did not write it.
+    /// Fails if the file is unreadable or kelson did not write it.
     pub fn meta(&self) -> io::Result<SnapshotMeta> {
         read_applied_state(&*self.0.dir.disk, &self.0.path).map(|applied_state| meta_of(&applied_state))
     }
@@ -160,7 +165,8 @@ impl SnapshotFile {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // What the last reader leaves behind a member that has ended, the next start removes: the name may be another file's now.
+        // After the member has stopped, the name may belong to another file. Leave the cleanup to
+        // the next start.
         if self.delete_on_drop.load(Ordering::Acquire)
             && !self.is_missing.load(Ordering::Acquire)
             && let Ok(_guard) = self.dir.write_gate.enter()
@@ -170,14 +176,15 @@ impl Drop for Handle {
     }
 }
 
-/// Removes a file that is worth nothing. If it stays, the next start or the next snapshot removes it.
+/// Deletes an obsolete file. If that fails, the next start or the next snapshot deletes it.
 fn remove(dir: &SnapshotDir, path: &Path) {
     if let Err(error) = dir.disk.remove(path) {
         tracing::warn!(path = %path.display(), %error, "cannot remove an obsolete snapshot file");
     }
 }
 
-/// Gives a damaged file a name under which nobody takes it for a snapshot; one that was there before goes.
+/// Renames a corrupt file so that it is no longer treated as a snapshot. Deletes any file
+/// quarantined earlier.
 fn quarantine(dir: &SnapshotDir, path: &Path, reason: &dyn std::fmt::Display) {
     let mut name = path.as_os_str().to_owned();
     name.push(QUARANTINE_SUFFIX);
@@ -196,7 +203,8 @@ fn remove_quarantined(dir: &SnapshotDir) {
     all.for_each(|name| remove(dir, &dir.path.join(name)));
 }
 
-/// A file that a peer is sending. Dropped before [`IncomingSnapshot::finish`] it leaves nothing.
+/// A snapshot being received from a peer. Dropping it before [`IncomingSnapshot::finish`] deletes
+/// the file.
 pub struct IncomingSnapshot {
     snapshot: SnapshotFile,
     file: Arc<dyn File>,
@@ -204,10 +212,10 @@ pub struct IncomingSnapshot {
 }
 
 impl IncomingSnapshot {
-    /// Adds what came next. Blocks, now and then until the disk has it.
+    /// Appends the next chunk and syncs periodically. Blocks.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         let _guard = self.snapshot.0.dir.write_gate.enter()?;
         fs::write_with_periodic_sync(&*self.file, self.bytes, bytes)?;
@@ -215,12 +223,14 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    /// Ends the file, durably, and reads it once to compare its hash, so that what was cut short or changed on its way
-    /// is refused here, where it can be sent again: for Raft a snapshot that cannot be installed is a broken disk. The
-    /// result goes to Raft with [`SnapshotFile::meta`]. Blocks for as long as that takes.
+    /// Syncs the file and verifies its hash. The caller passes the result to Raft with
+    /// [`SnapshotFile::meta`]. Blocks.
+    ///
+    /// A truncated or corrupt transfer must be rejected here, where it can be retried. openraft
+    /// treats a failed install as a fatal storage error.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::InvalidData`] or the file's own error when it is not what kelson sends.
+    /// Fails on an I/O error, or if the file is not a valid kelson snapshot.
     pub fn finish(self) -> io::Result<SnapshotFile> {
         self.file.sync_all()?;
         verify(&*self.snapshot.0.dir.disk, self.snapshot.path())?;
@@ -229,32 +239,33 @@ impl IncomingSnapshot {
     }
 }
 
-/// The member's snapshot files; clones share them.
+/// A shared handle to a member's snapshot files.
 #[derive(Clone)]
 pub struct Snapshots(Arc<Inner>);
 
 struct Inner {
-    // Guards the way to the directory, which a member in memory makes when it first needs one.
+    // The directory. An in-memory member creates it on first use.
     dir: Mutex<Option<Arc<SnapshotDir>>>,
-    // Guards which files there are; held for a moment.
+    // The known files. The lock is held only briefly.
     files: Mutex<FileSet>,
-    /// Numbers files that are received.
+    /// Counter for naming received files.
     received: AtomicU64,
-    /// Whether no file is to be finished any more.
+    /// True once in-flight writes must be cancelled.
     has_stopped: AtomicBool,
     write_gate: Arc<WriteGate>,
-    // Guards why the last snapshot could not be written, if so.
+    // The error of the last snapshot attempt, if it failed.
     last_error: Mutex<Option<String>>,
-    /// Where the records of a state lie that is read from a file; in memory, if there is none.
+    /// The destination for the records of loaded snapshots. If unset, they stay in memory.
     blob_store: OnceLock<Arc<BlobStore>>,
 }
 
-/// Snapshots in clear, or encrypted with an older key.
+/// A summary of the snapshots that do not use the current data key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StaleSnapshots {
-    /// Their length on the disk.
+    /// Their total size on disk.
     pub bytes: u64,
-    /// Whether the next snapshot has to come first: they go with it, and not only when somebody has read them, or there is none now.
+    /// True if a new snapshot is needed to replace them, or because the current one is missing.
+    /// False if they only wait for their last reader.
     pub needs_snapshot: bool,
 }
 
@@ -262,43 +273,44 @@ pub struct StaleSnapshots {
 struct FileSet {
     /// The newest snapshot.
     current: Option<Snapshot>,
-    /// Left by an earlier process and read by nobody, oldest first; gone when a snapshot of this one is there.
+    /// Unreferenced files from an earlier process, oldest first. Deleted once this process has its
+    /// own snapshot.
     inherited: Vec<PathBuf>,
-    /// Of these, those that cannot be read, and why.
+    /// Files from an earlier process that are unreadable, with the reason.
     corrupt: Vec<(PathBuf, String)>,
 }
 
 impl Snapshots {
-    /// Files of a member that keeps nothing: in a directory that is made when it is needed, and removed with the last
-    /// of these clones and of its files.
+    /// Creates the snapshot manager of an in-memory member. Its temporary directory is created on
+    /// demand and deleted with the last handle.
     pub fn memory_only() -> Self {
         Self::from_parts(None, Vec::new(), Arc::default())
     }
 
-    /// The files in `dir`, which is made if need be, and which is nobody else's. Half a file that a killed process left
-    /// is removed, and what it was sending to clients; nothing else is read yet.
+    /// Opens `dir`, which this member must own exclusively, and creates it if necessary. Deletes
+    /// the partial and temporary files of a killed process, but reads no snapshot yet.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails if the directory cannot be listed, created or cleaned up.
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<Self> {
         Self::open_encrypted(disk, dir, None)
     }
 
-    /// As [`Snapshots::open`], for files that are encrypted if there is a cipher.
+    /// Like [`Snapshots::open`], but encrypts the files if `cipher` is given.
     ///
     /// # Errors
-    /// The directory's.
+    /// See [`Snapshots::open`].
     pub fn open_encrypted(disk: Arc<dyn Disk>, dir: PathBuf, cipher: Option<&Cipher>) -> io::Result<Self> {
         let snapshots = Self::scan(Arc::default(), disk, dir, cipher)?;
         snapshots.prepare()?;
         Ok(snapshots)
     }
 
-    /// Lists the files in `dir`, which may be missing, and changes nothing. Writing needs
-    /// [`Snapshots::prepare`] first. `workplace` is shared with the member's other files.
+    /// Lists the files in `dir`, which may be missing, and changes nothing. Call
+    /// [`Snapshots::prepare`] before writing. `write_gate` is shared with the member's other files.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails if the directory cannot be listed.
     pub fn scan(
         write_gate: Arc<WriteGate>,
         disk: Arc<dyn Disk>,
@@ -319,7 +331,7 @@ impl Snapshots {
     /// Creates the directory if it is missing, and removes the partial files of a killed process.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails on an I/O error.
     pub fn prepare(&self) -> io::Result<()> {
         let SnapshotDir { raw_disk, path, .. } = &*self.dir()?;
         raw_disk.create_dir_all(path)?;
@@ -342,7 +354,8 @@ impl Snapshots {
         }))
     }
 
-    /// Lets the records of states that are read from now on lie on a shelf; of several the first counts.
+    /// Sets the blob store for the records of snapshots loaded from now on. Only the first call has
+    /// an effect.
     pub fn set_blob_store(&self, blob_store: Arc<BlobStore>) {
         self.0.blob_store.get_or_init(|| blob_store);
     }
@@ -371,29 +384,29 @@ impl Snapshots {
         Ok(dir.insert(Arc::new(created)).clone())
     }
 
-    /// How far the log is applied to the newest file that an earlier process left and that can be read; its records are
-    /// not.
+    /// Returns the applied state of the newest readable file from an earlier process, without
+    /// reading its records.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails on a transient I/O error.
     pub fn newest_applied_state(&self) -> io::Result<Option<AppliedState>> {
         self.newest_readable(read_and_check_name).map(|found| found.map(|(_, applied_state)| applied_state))
     }
 
-    /// As [`Snapshots::newest_applied_state`], but the file's hash is verified too.
+    /// Like [`Snapshots::newest_applied_state`], but also verifies the file's hash.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails on a transient I/O error.
     pub fn newest_verified(&self) -> io::Result<Option<AppliedState>> {
         let read = |disk: &dyn Disk, path: &Path| verify(disk, path).and_then(|_| read_and_check_name(disk, path));
         self.newest_readable(read).map(|found| found.map(|(_, applied_state)| applied_state))
     }
 
-    /// The state of the newest file that an earlier process left and that is whole, whether or not the checkpoint holds a
-    /// newer one. Whether the log leads on from there is for the caller to see.
+    /// Loads the newest intact file from an earlier process, even if the checkpoint is newer. The
+    /// caller must check that the WAL continues from it.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails on a transient I/O error.
     pub fn load(&self) -> io::Result<Option<LoadedState>> {
         let Some((path, loaded)) = self.newest_readable(|disk, path| load(disk, path, self.record_sink()))? else {
             return Ok(None);
@@ -417,15 +430,16 @@ impl Snapshots {
         }
     }
 
-    /// What is wrong with the files that could not be read.
+    /// Returns the error of each file that could not be read.
     pub fn corruption_errors(&self) -> Vec<String> {
         self.0.files.lock().corrupt.iter().map(|(_, reason)| reason.clone()).collect()
     }
 
-    /// Sets aside what could not be read, once it is known that the member has all its data without.
+    /// Quarantines the unreadable files. Call this only once the member is known to have all its
+    /// data without them.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails if the directory is unavailable.
     pub fn quarantine_corrupt(&self) -> io::Result<()> {
         let corrupt = std::mem::take(&mut self.0.files.lock().corrupt);
         for (path, reason) in corrupt {
@@ -434,18 +448,22 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Takes the newest file that an earlier process left as the current snapshot, knowing it only by its applied index; for
-    /// members whose checkpoint, at `checkpoint`, is whole. A file ahead of the checkpoint is passed over: it is for
-    /// the caller to have seen that the log holds what lies between; the next snapshot replaces the file. So is one that ends before
-    /// entry `purged`, behind which the log begins: with that nobody could go on.
+    /// Adopts the newest file from an earlier process as the current snapshot, reading only its
+    /// applied state. For a member that starts from an intact checkpoint at `checkpoint`.
     ///
-    /// Where the log was purged openraft does not start without a snapshot. For a file that is ahead it is promised one, which is
-    /// written while the member serves. Until then nothing hangs on the checkpoint alone: the file stays, and the log behind it, for
-    /// nothing is purged while a snapshot is owed. Without a file that can be read the checkpoint is all there is, and the snapshot is
+    /// The file is skipped, and later replaced by the next snapshot, in two cases:
+    ///
+    /// - It ends before `purged`, the last purged index, so the WAL does not continue from it.
+    /// - It is ahead of the checkpoint. The caller must have checked that the WAL covers the gap.
+    ///
+    /// openraft needs a snapshot to start with a purged log. If the file is ahead, openraft gets a
+    /// placeholder and the snapshot is written while the member serves. The checkpoint is not the
+    /// only copy during that time, because the file stays and nothing is purged while the snapshot
+    /// is missing. Without any readable file the checkpoint is the only copy, so a snapshot is
     /// written first.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails on a transient I/O error.
     pub fn adopt_newest(&self, checkpoint: &AppliedState, purged: u64) -> io::Result<()> {
         let Some((path, applied_state)) = self.newest_readable(read_and_check_name)? else { return Ok(()) };
         if applied_state.log_id > checkpoint.log_id {
@@ -471,21 +489,22 @@ impl Snapshots {
         Ok(())
     }
 
-    /// The newest snapshot as openraft knows it; its file stays as long as the answer lives. It may be owed.
+    /// Returns the newest snapshot, which may be a placeholder. Its file is retained while the
+    /// result is alive.
     pub fn current(&self) -> Option<Snapshot> {
         self.0.files.lock().current.clone()
     }
 
-    /// The newest snapshot whose file is there.
+    /// Returns the newest snapshot if its file exists.
     pub fn finished(&self) -> Option<Snapshot> {
         self.current().filter(|snapshot| !snapshot.snapshot.0.is_missing.load(Ordering::Acquire))
     }
 
-    /// Which files are not encrypted with data key `key`, or in clear if that is 0. Of those that were set aside they are
-    /// removed. Blocks.
+    /// Summarizes the snapshots that do not use data key `key`, where 0 means unencrypted. Deletes
+    /// quarantined files that use another key. Blocks.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails on an I/O error.
     pub fn stale_files(&self, key: u64) -> io::Result<StaleSnapshots> {
         let _guard = self.0.write_gate.enter()?;
         let (dir, mut stale) = (self.dir()?, StaleSnapshots { bytes: 0, needs_snapshot: self.is_missing() });
@@ -507,16 +526,16 @@ impl Snapshots {
         Ok(stale)
     }
 
-    /// Whether openraft has been promised a file that is not there: one is due at once.
+    /// Returns true if the current snapshot has no file. A new snapshot is then due immediately.
     pub fn is_missing(&self) -> bool {
         self.current().is_some() && self.finished().is_none()
     }
 
-    /// Promises a snapshot at an applied index, where openraft cannot go on without one. Whoever is to be sent it waits
-    /// until there is a file.
+    /// Registers a snapshot without a file, for when openraft cannot proceed without one. A
+    /// follower that needs it waits until a file has been written.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails if the directory is unavailable.
     pub fn register_placeholder(&self, applied_state: &AppliedState) -> io::Result<Snapshot> {
         let dir = self.dir()?;
         let snapshot = SnapshotFile::new(&dir, dir.path_for(applied_state), false);
@@ -526,69 +545,70 @@ impl Snapshots {
         Ok(placeholder)
     }
 
-    /// Whether there is room for a file with records of `bytes`, as far as anybody can tell.
+    /// Returns true unless the disk is known to lack space for a snapshot with `bytes` of records.
     pub fn has_space(&self, bytes: u64) -> bool {
-        // Of a member in memory there may be no directory yet, which is no reason to make one here.
+        // Do not create an in-memory member's directory just for this check.
         let dir = self.0.dir.lock().clone();
         dir.is_none_or(|dir| check_snapshot_space(&*dir.disk, &dir.path, bytes).is_ok())
     }
 
-    /// Whether long files are compressed.
+    /// Returns true if large snapshots are compressed.
     ///
     /// # Errors
-    /// The directory's.
+    /// Fails if the directory is unavailable.
     pub fn compresses(&self) -> io::Result<bool> {
         Ok(self.dir()?.compresses)
     }
 
-    /// What the newest file takes on the disk; 0 if there is none. Blocks.
+    /// Returns the on-disk size of the newest snapshot, or 0 if there is none. Blocks.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn stored_bytes(&self) -> io::Result<u64> {
         let Some(Snapshot { snapshot, .. }) = self.finished() else { return Ok(0) };
         snapshot.0.dir.raw_disk.open(snapshot.path(), OpenMode::Read)?.len()
     }
 
-    /// Why the last attempt to write a snapshot failed, if it did.
+    /// Returns the error of the last snapshot attempt, if it failed.
     pub fn last_error(&self) -> Option<String> {
         self.0.last_error.lock().clone()
     }
 
-    /// Nothing is due any more that could not be written.
+    /// Clears the last error, once the failed snapshot is no longer needed.
     pub fn clear_last_error(&self) {
         *self.0.last_error.lock() = None;
     }
 
-    /// Ends what is being written.
+    /// Cancels in-flight snapshot writes.
     pub fn stop(&self) {
         self.0.has_stopped.store(true, Ordering::Release);
     }
 
-    /// For who changes other files of the member on a helper thread.
+    /// Returns the member's write gate, for blocking tasks that change its other files.
     pub fn write_gate(&self) -> &Arc<WriteGate> {
         &self.0.write_gate
     }
 
-    /// Waits until nobody writes any more, and lets nobody begin again. Blocks.
+    /// Cancels in-flight writes, blocks until they have stopped, and rejects new ones.
     pub fn close(&self) {
         self.stop();
         self.0.write_gate.close();
     }
 
-    /// Writes and verifies a file, which becomes the current snapshot unless a newer one did meanwhile; gives back
-    /// which is. Blocks.
+    /// Writes and verifies a snapshot, and makes it current unless a newer one has appeared.
+    /// Returns the current snapshot. Blocks.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
+    /// Fails on an I/O error, or with [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
     pub fn save(&self, state: &StateView) -> io::Result<Snapshot> {
         self.save_with(state, |_| self.check_running())
     }
 
-    /// As [`Snapshots::save`] for a member that has not started yet: it reads the file, and compares it, before anything else.
+    /// Like [`Snapshots::save`], for a member that has not started yet. Skips verification, because
+    /// startup verifies the file first.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn save_initial(&self, content: &impl SnapshotContent) -> io::Result<Snapshot> {
         let (dir, applied_state) = (self.dir()?, content.applied_state());
         let path = dir.path_for(applied_state);
@@ -596,17 +616,17 @@ impl Snapshots {
         Ok(self.set_current(&dir, meta_of(applied_state), path))
     }
 
-    /// As [`Snapshots::save`] of a state with records of `bytes`, beside everything else that the member does: slowly, and
-    /// only where there is room.
+    /// Like [`Snapshots::save`], for a serving member. The write is rate-limited and requires free
+    /// space for `bytes` of records.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
+    /// Fails on an I/O error, or with [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
     pub fn save_throttled(&self, state: &StateView, bytes: u64, clock: &Clock) -> io::Result<Snapshot> {
         let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
         let has_stopped = || self.0.has_stopped.load(Ordering::Acquire);
         if !self.has_space(bytes) {
-            // A damaged file is kept for whoever wants to look, as long as there is room for it.
+            // A quarantined file is kept for inspection only while there is space for it.
             remove_quarantined(&dir);
         }
         let saved = Throttle::begin(clock, &*dir.disk, &dir.path, bytes, &has_stopped)
@@ -615,10 +635,11 @@ impl Snapshots {
         saved
     }
 
-    /// Writes a state to a file on `disk` that is not among these, as [`Snapshots::save_beside`] does it.
+    /// Writes a rate-limited snapshot to `path` on `disk`, without making it one of the member's
+    /// snapshots.
     ///
     /// # Errors
-    /// The same.
+    /// See [`Snapshots::save_throttled`].
     pub fn export_throttled(
         &self,
         state: &StateView,
@@ -631,7 +652,7 @@ impl Snapshots {
         let mut throttle = Throttle::begin(clock, &**disk, parent_of(path), bytes, &has_stopped)?;
         let mut verify_blob = blob_verifier(self.0.blob_store.get().cloned());
         let on_record = |record: &Record, bytes| verify_blob(record).and_then(|()| throttle.consume(bytes));
-        // Whoever has it may read it with etcd's tools.
+        // No compression, so that etcd's tools can read the file.
         state.write_with(disk, path, WriteOptions::default(), on_record)?;
         Ok(())
     }
@@ -650,7 +671,7 @@ impl Snapshots {
         Ok(self.set_current(&dir, meta_of(&state.applied_state), path))
     }
 
-    /// Compares a file with its hash, unless the member ends meanwhile.
+    /// Verifies a newly written file. Stops early on shutdown.
     fn verify_written(&self, dir: &SnapshotDir, path: &Path) -> io::Result<()> {
         let mut check = HashCheck::open(&*dir.disk, path)?;
         while !check.step(COPY_BYTES)? {
@@ -659,8 +680,11 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Removes a file that does not read back: it must not be the newest one at the next start. Where the state was written anew it has
-    /// taken the current one's place, and another is due; if the member merely ends, the next start has it to look at.
+    /// Deletes a file that failed verification, so that the next start does not pick it.
+    ///
+    /// If the file overwrote the current snapshot at the same index, a new snapshot becomes due.
+    /// Such a file is kept if verification was only interrupted by shutdown, and the next start
+    /// checks it.
     fn discard_unverified(&self, dir: &SnapshotDir, path: &Path, error: &io::Error) {
         let replaced = self.current().filter(|current| current.snapshot.path() == path);
         if replaced.is_none() || error.kind() != io::ErrorKind::Interrupted {
@@ -671,7 +695,7 @@ impl Snapshots {
         }
     }
 
-    /// Ends what a member that ends need not finish.
+    /// Fails with [`io::ErrorKind::Interrupted`] if the member is stopping.
     fn check_running(&self) -> io::Result<()> {
         match self.0.has_stopped.load(Ordering::Acquire) {
             true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member is stopping")),
@@ -679,26 +703,28 @@ impl Snapshots {
         }
     }
 
-    /// How large a file that a peer announces may be; `None` where nobody can tell. What is announced is written as it
-    /// comes and never held in memory. The log may be on the same file system, so that the usual reserve stays.
+    /// Returns the maximum size of a snapshot that can be received, or `None` if the free space is
+    /// unknown.
+    ///
+    /// Snapshots are streamed to disk, so memory is not a limit. The default disk reserve stays
+    /// free, because the WAL may share the file system.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn receivable_bytes(&self) -> io::Result<Option<u64>> {
         let dir = self.dir()?;
         let space = dir.disk.space(&dir.path)?;
         Ok(space.map(|space| space.free_bytes.saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))))
     }
 
-    /// A file in the snapshots' own directory for what a peer sends.
+    /// Creates a file for a snapshot from a peer.
     ///
-    /// What the sender sends are the bytes of its file as they are, image and SHA-256 ([`SnapshotFile::open`]), from
-    /// the first to the last; the receiver writes them in order and finishes. [`IncomingSnapshot::finish`] refuses anything
-    /// else, and the sender then begins again. A file that was finished goes to Raft, which installs it or drops it; a
-    /// dropped one is gone from the disk.
+    /// The caller appends the bytes of the sender's file in order (see [`SnapshotFile::open`]) and
+    /// calls [`IncomingSnapshot::finish`]. If that fails, the sender starts over. Raft either
+    /// installs a finished file or drops it, which deletes it.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails on an I/O error.
     pub fn receive(&self) -> io::Result<IncomingSnapshot> {
         let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
@@ -708,10 +734,10 @@ impl Snapshots {
         Ok(IncomingSnapshot { snapshot: SnapshotFile::new(&dir, path, true), file, bytes: 0 })
     }
 
-    /// Reads the state in a finished file, so that [`Snapshots::install`] has nothing to read. Blocks.
+    /// Loads the state of a received file, so that [`Snapshots::install`] need not read it. Blocks.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::InvalidData`] when the file is damaged.
+    /// Fails on corruption or an I/O error.
     pub fn preload(&self, received: &Snapshot) -> io::Result<()> {
         let _guard = self.0.write_gate.enter()?;
         let file = &received.snapshot.0;
@@ -720,14 +746,15 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Reads a finished file that Raft says is at `meta`, and makes it the current snapshot, durably, under its final
-    /// name. The caller then puts the state in place of the old one. Blocks.
+    /// Loads `file` and durably makes it the current snapshot. The caller then replaces the
+    /// member's state with the result. Blocks.
     ///
-    /// A file of this member that was received is renamed; one that is the current snapshot already stays; any other
-    /// is somebody else's and is copied.
+    /// A file that this member received is renamed. The current snapshot stays in place. Any other
+    /// file is copied.
     ///
     /// # Errors
-    /// The disk's; [`io::ErrorKind::InvalidData`] when the file is damaged or does not hold the state at `meta`.
+    /// Fails on corruption or an I/O error, or with [`io::ErrorKind::InvalidData`] if the file does
+    /// not match `meta`.
     pub fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<LoadedState> {
         let _guard = self.0.write_gate.enter()?;
         let read = file.0.state.lock().take();
@@ -746,7 +773,7 @@ impl Snapshots {
             let is_received = Arc::ptr_eq(&file.0.dir, &dir) && file.0.delete_on_drop.load(Ordering::Acquire);
             let file = if is_received { file.clone() } else { self.copy(file)? };
             dir.disk.rename(file.path(), &path)?;
-            // Under the name it had there is nothing left to remove.
+            // The old name no longer exists.
             file.0.delete_on_drop.store(false, Ordering::Release);
             dir.disk.sync_dir(&dir.path)?;
         }
@@ -767,8 +794,8 @@ impl Snapshots {
         }
     }
 
-    /// Makes a durable file the current snapshot unless there is a newer one: a build may end after an install that
-    /// began later. What is superseded goes when its last reader does.
+    /// Makes a durable file the current snapshot unless there is a newer one, which happens if an
+    /// install overtakes a build. The superseded file is deleted when its last reader is gone.
     fn set_current(&self, dir: &Arc<SnapshotDir>, meta: SnapshotMeta, path: PathBuf) -> Snapshot {
         let snapshot = SnapshotFile::new(dir, path, false);
         let (current, superseded, inherited) = {
@@ -788,7 +815,8 @@ impl Snapshots {
         };
         let is_current = |path: &Path| path == current.snapshot.path();
         if let Some(SnapshotFile(superseded)) = superseded {
-            // Of the same state there is a new file under the same name, which must neither be set aside nor removed for the old one.
+            // A rewrite at the same index reuses the file name. The old handle must then neither
+            // quarantine nor delete the new file.
             let is_replaced = is_current(&superseded.path);
             let flag = if is_replaced { &superseded.is_missing } else { &superseded.delete_on_drop };
             flag.store(true, Ordering::Release);
@@ -797,24 +825,26 @@ impl Snapshots {
         current
     }
 
-    /// A file for clients; its disk space is free again when the last of them is gone.
+    /// Prepares a snapshot for streaming to clients. Its spool file is freed when the last reader
+    /// is gone.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails if the spool file cannot be created.
     pub fn prepare_for_client(&self, state: StateView) -> io::Result<ClientSnapshot> {
         let (bytes, write) = state.stream(blob_verifier(self.0.blob_store.get().cloned()));
         let _guard = self.0.write_gate.enter()?;
         let dir = self.dir()?;
         let temporary = tempfile::Builder::new().prefix("sending-").tempdir_in(&dir.path)?;
-        // What is sent in clear need not lie on the disk so.
+        // The spool file is encrypted at rest, even though clients receive plaintext.
         let file = dir.disk.open(&temporary.path().join("db"), OpenMode::Create)?;
         let produce: SnapshotProducer = Box::new(move |to| Ok(write(to)?));
         Ok(ClientSnapshot { bytes, file, produce })
     }
 }
 
-/// Looks at each file on the shelf when the first of its records is written to a snapshot: what the disk has damaged there must not become
-/// what was written. The file is being read anyway, so that this costs a checksum, which is quicker than the snapshot's own.
+/// Returns a callback that verifies each blob file when its first record is written, so that
+/// corrupt data cannot end up under a valid snapshot hash. The file is being read anyway, and its
+/// checksum is cheaper than that hash.
 fn blob_verifier(blob_store: Option<Arc<BlobStore>>) -> impl FnMut(&Record) -> io::Result<()> + Send + 'static {
     let mut seen = BTreeSet::new();
     move |record: &Record| match (&blob_store, record.block()) {
@@ -835,7 +865,8 @@ fn name_of(applied_state: &AppliedState) -> String {
     format!("{:016x}{SUFFIX}", applied_state.log_id.map_or(0, |id| id.index))
 }
 
-/// The applied index in a file whose hash is not looked at; it must at least be the one that gave the file its name.
+/// Reads a file's applied state without verifying the hash, and checks that it matches the file
+/// name.
 fn read_and_check_name(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
     let applied_state = read_applied_state(disk, path)?;
     let name = name_of(&applied_state);
@@ -846,13 +877,13 @@ fn read_and_check_name(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState>
     Ok(applied_state)
 }
 
-/// Whether a name belongs to a file that was being written, received or sent.
+/// Returns true if `name` is a temporary file from writing, receiving or sending a snapshot.
 fn is_leftover(name: &str) -> bool {
     let was_sent = name.starts_with(SENDING_PREFIX) && !planted(Mutant::SendingKept);
     was_sent || name.starts_with(RECEIVING_PREFIX) || name.ends_with(WRITING_SUFFIX)
 }
 
-/// Removes a file, or a directory with files.
+/// Removes a file, or a directory and the files in it.
 fn remove_leftover(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.kind(path)? != Some(Kind::Dir) {
         return disk.remove(path);

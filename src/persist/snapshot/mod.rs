@@ -1,9 +1,13 @@
-//! Raft's snapshots: the state as one verified file in etcd's own format, behind which the log is purged.
+//! Raft snapshots (Raft thesis §5.1): the state as one verified file in etcd's format, which allows
+//! the WAL to be purged.
 //!
-//! The file is written from memory and not from the checkpoint, so that a fault in one never reaches the other. It
-//! holds what etcd's tools read, and a bucket of ours with the applied index and the state's meta. It is also what a leader sends
-//! to a member whose log ends before its own begins: the bytes of the file as they are. [`files`] keeps the files, [`build`]
-//! has them written, and [`transcript`] makes one of another file.
+//! A snapshot is written from memory rather than from the checkpoint, so that corruption in one
+//! cannot spread to the other. It holds the buckets that etcd's tools read, plus a kelson bucket
+//! with the applied state and the store metadata. The leader sends the same file, byte for byte, to
+//! a follower that needs purged entries.
+//!
+//! [`files`] manages the files, [`build`] provides them to openraft, and [`convert`] creates a
+//! snapshot from another snapshot file.
 
 pub mod build;
 pub mod convert;
@@ -30,39 +34,41 @@ use crate::storage::etcd_snapshot::{
 };
 use crate::storage::fs::{Disk, File};
 
-/// A snapshot as openraft knows it: its meta, and a hold on its file.
+/// A snapshot as openraft sees it: metadata and a handle to the file.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// Keys of our bucket.
+/// Keys in the kelson bucket.
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
-/// From this length on a file is compared with its hash while it is read, on a thread of its own.
+/// Files of at least this size are verified on a second thread while they are loaded.
 const PARALLEL_VERIFY_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 8 << 20 };
 
-/// What a snapshot file is made of.
+/// Data from which a snapshot file can be written.
 pub trait SnapshotContent {
-    /// How far the log is applied to it.
+    /// Returns the applied state that the snapshot will have.
     fn applied_state(&self) -> &AppliedState;
 
-    /// Writes the file, where the process does nothing else; it appears under its name when it is whole and durable.
+    /// Writes the file at full speed, for a process that is not serving. It appears at `path` only
+    /// once it is complete and durable.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails on an I/O error.
     fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error>;
 }
 
-/// A state of one instant, to be written to a file.
+/// A consistent point-in-time view of the state, to be written as a snapshot.
 pub struct StateView {
-    /// How far the log is applied to it.
+    /// The Raft metadata at that point.
     pub applied_state: AppliedState,
-    /// Everything that is no record.
+    /// The store's metadata, such as leases, users and alarms.
     pub meta: Meta,
     /// The records.
     pub view: View,
 }
 
 impl StateView {
-    /// Of the state as it is now; waits for an entry that is being applied, which may take long.
+    /// Captures the current state. Blocks while an entry is being applied, which can take a long
+    /// time.
     pub fn capture(applier: &Applier) -> Self {
         let applied_state = applier.applied_state.lock();
         let mut meta = applier.store.meta();
@@ -72,15 +78,17 @@ impl StateView {
         Self { applied_state: applied_state.clone(), meta, view: applier.store.view() }
     }
 
-    /// Writes the file, where the process does nothing else; it appears under its name when it is whole and durable.
+    /// Writes the file at full speed, for a process that is not serving. It appears at `path` only
+    /// once it is complete and durable.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails on an I/O error.
     pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
         self.write_with(disk, path, WriteOptions { hash_in_parallel: true, ..WriteOptions::default() }, |_, _| Ok(()))
     }
 
-    /// As [`StateView::write`], in any manner; `note` is told of each record and of its bytes, and ends it with an error.
+    /// Like [`StateView::write`], with options. `on_record` receives each record and its size, and
+    /// can abort the write by returning an error.
     fn write_with(
         &self,
         disk: &Arc<dyn Disk>,
@@ -94,7 +102,8 @@ impl StateView {
         file.finish()
     }
 
-    /// Writes everything, with the records that the view has, into a file or a stream, which may want only their sizes.
+    /// Writes all buckets to `file`. A writer that only measures the layout needs just the record
+    /// sizes.
     fn write_to(
         &self,
         file: &mut SnapshotWriter,
@@ -104,7 +113,7 @@ impl StateView {
         write_buckets(file, &self.applied_state, &self.meta, |file| {
             for (revision, tombstone, record) in self.view.iter_by_revision(access) {
                 let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone };
-                // etcd's record of a deletion is the bare key.
+                // etcd stores only the key in a tombstone.
                 let key_only = tombstone.then(|| Record::tombstone(record.key(), 0));
                 let written = key_only.as_ref().unwrap_or(&record);
                 let bytes = if access == RecordAccess::Sizes { written.unverified_bytes() } else { written.as_bytes() };
@@ -115,8 +124,8 @@ impl StateView {
         })
     }
 
-    /// How long the image of a snapshot file is, and what writes it to a stream, from its first byte to its last. `look` is shown each
-    /// record, and ends it with an error.
+    /// Returns the size of the database and a closure that streams it sequentially. `on_record`
+    /// receives each record and can abort the stream by returning an error.
     fn stream(
         self,
         mut on_record: impl FnMut(&Record) -> io::Result<()> + Send + 'static,
@@ -133,7 +142,7 @@ impl StateView {
         (layout.bytes(), write)
     }
 
-    /// What the file looks like.
+    /// Computes the file layout without writing anything.
     fn measure(&self) -> Layout {
         let mut measured = SnapshotWriter::measuring();
         let layout =
@@ -152,7 +161,7 @@ impl SnapshotContent for StateView {
     }
 }
 
-/// Writes everything into a file or a stream; `put_records` adds the records to their bucket.
+/// Writes all buckets of a snapshot. `put_records` fills the key bucket.
 fn write_buckets(
     file: &mut SnapshotWriter,
     applied_state: &AppliedState,
@@ -208,10 +217,10 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Memb
     members.collect()
 }
 
-/// Reads a snapshot file whole; the records will lie where `keep` puts them.
+/// Verifies and loads a snapshot file. `sink` decides where the records are stored.
 ///
 /// # Errors
-/// When the hash does not fit or it is no snapshot of ours.
+/// Fails if the file is unreadable, its hash does not match, or kelson did not write it.
 pub fn load(disk: &dyn Disk, path: &Path, sink: FlushFn) -> io::Result<LoadedState> {
     let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
     let read = || {
@@ -227,14 +236,14 @@ pub fn load(disk: &dyn Disk, path: &Path, sink: FlushFn) -> io::Result<LoadedSta
     loaded
 }
 
-/// Compares a file with the hash behind it.
+/// Verifies a file against its trailing hash.
 fn verify(disk: &dyn Disk, path: &Path) -> io::Result<SnapshotReader> {
     let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
     reader.verify_hash().map_err(io::Error::other)?;
     Ok(reader)
 }
 
-/// How far the log is applied to a file, whose hash and records are not looked at.
+/// Reads a snapshot's applied state without verifying the hash or reading the records.
 pub(crate) fn read_applied_state(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
     let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
     read_kelson_bucket(path, &reader).map(|(applied_state, _)| applied_state)
@@ -257,10 +266,10 @@ fn read_kelson_bucket(path: &Path, reader: &SnapshotReader) -> io::Result<(Appli
     })
 }
 
-/// Rebuilds the state of an opened snapshot.
+/// Builds a store from an open snapshot.
 ///
 /// # Errors
-/// When a record cannot be read or does not follow the one before.
+/// Fails if a record is unreadable or out of order.
 pub fn restore(reader: &SnapshotReader, meta: Meta, sink: FlushFn) -> io::Result<Store> {
     let records = reader.records().map_err(io::Error::other)?.map(|record| {
         record.map(|(key, record)| {
@@ -271,15 +280,15 @@ pub fn restore(reader: &SnapshotReader, meta: Meta, sink: FlushFn) -> io::Result
     Store::restore_with(meta, sink, records).map_err(io::Error::other)
 }
 
-/// A snapshot without a hash, for clients, and a file without a name for what they do not take at once.
+/// A snapshot to be streamed to clients, without the trailing hash.
 pub struct ClientSnapshot {
-    /// How long it will be.
+    /// Total size of the stream.
     pub bytes: u64,
-    /// Empty.
+    /// An empty, unlinked spool file for the data that slow clients have not read yet.
     pub file: Arc<dyn File>,
-    /// Writes it.
+    /// Produces the stream.
     pub produce: SnapshotProducer,
 }
 
-/// Writes an image to a stream, from its start to its end.
+/// Writes a snapshot sequentially to the given stream.
 pub type SnapshotProducer = Box<dyn FnOnce(Box<dyn Write + Send>) -> io::Result<()> + Send>;

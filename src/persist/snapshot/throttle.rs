@@ -1,4 +1,5 @@
-//! How fast snapshot files are written: slowly enough for the log to have the disk, and only where there is room.
+//! Rate limiting and free-space checks for snapshots that a serving member writes. They leave disk
+//! bandwidth and space for the WAL.
 
 use std::io;
 use std::path::Path;
@@ -8,27 +9,27 @@ use crate::base::clock::Clock;
 use crate::storage::disk_space;
 use crate::storage::fs::{BACKGROUND_SYNC_BYTES, Disk};
 
-/// A file grows no faster than this, so that the log's disk keeps room for writes.
+/// Maximum write rate of a snapshot.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// What a file adds to the records in it, at least.
+/// Minimum overhead of a snapshot file beyond its records.
 const FILE_OVERHEAD_BYTES: u64 = 1 << 20;
-/// What a snapshot leaves free for the log.
+/// Disk space that a snapshot leaves free for the WAL.
 const WAL_HEADROOM_BYTES: u64 = 4 << 20;
 
-/// Looks for the room that a file takes with records of `bytes`.
+/// Checks that `dir` has space for a snapshot with `bytes` of records.
 ///
 /// # Errors
-/// [`io::ErrorKind::StorageFull`]; the disk's.
+/// Returns [`io::ErrorKind::StorageFull`] if it does not, or any error from querying the disk.
 pub fn check_snapshot_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
     disk_space::require_free_space(disk, dir, bytes + bytes / 4 + FILE_OVERHEAD_BYTES + WAL_HEADROOM_BYTES)
 }
 
-/// Keeps the writing of a file at its pace.
+/// A rate limiter for writing one snapshot.
 pub struct Throttle<'a> {
     clock: &'a Clock,
     disk: &'a dyn Disk,
     dir: &'a Path,
-    /// Whether the member ends.
+    /// Returns true if the member is stopping.
     has_stopped: &'a dyn Fn() -> bool,
     started_at: Duration,
     bytes: u64,
@@ -36,10 +37,10 @@ pub struct Throttle<'a> {
 }
 
 impl<'a> Throttle<'a> {
-    /// Begins a file in `dir` that will hold records of `bytes`.
+    /// Starts throttling a snapshot in `dir` with `bytes` of records.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] when there is no room for it.
+    /// Returns [`io::ErrorKind::StorageFull`] if the snapshot would not fit.
     pub fn begin(
         clock: &'a Clock,
         disk: &'a dyn Disk,
@@ -51,10 +52,11 @@ impl<'a> Throttle<'a> {
         Ok(Self { clock, disk, dir, has_stopped, started_at: clock.now(), bytes: 0, checked_bytes: 0 })
     }
 
-    /// Notes bytes that were written, and waits when they came too fast.
+    /// Accounts for `bytes` written, and sleeps if the write is ahead of the rate limit.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] when others have taken the room; [`io::ErrorKind::Interrupted`] when the member ends.
+    /// Returns [`io::ErrorKind::StorageFull`] if the disk has filled up, or
+    /// [`io::ErrorKind::Interrupted`] if the member is stopping.
     pub fn consume(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
         if self.bytes < self.checked_bytes + BACKGROUND_SYNC_BYTES {
@@ -66,7 +68,7 @@ impl<'a> Throttle<'a> {
         }
         disk_space::require_free_space(self.disk, self.dir, WAL_HEADROOM_BYTES)?;
         let ahead = (self.started_at + time_for(self.bytes)).saturating_sub(self.clock.now());
-        // In a simulation nothing blocks.
+        // A simulation must never block.
         if !cfg!(feature = "simulation") && !ahead.is_zero() {
             std::thread::sleep(ahead);
         }
@@ -74,7 +76,7 @@ impl<'a> Throttle<'a> {
     }
 }
 
-/// How long so many bytes take.
+/// Returns the time that `bytes` take at the rate limit.
 fn time_for(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)
 }
@@ -83,7 +85,7 @@ fn time_for(bytes: u64) -> Duration {
 mod tests {
     use super::*;
 
-    /// In nanoseconds the count ran over at 18 GB, and what was behind that had all of the disk.
+    /// Integer arithmetic in nanoseconds would overflow at 18 GB and disable the limit.
     #[test]
     fn rate_limit_does_not_overflow_for_large_snapshots() {
         assert_eq!([1, 60, 3_600].map(|seconds| time_for(seconds * BYTES_PER_SECOND).as_secs()), [1, 60, 3_600]);

@@ -1,4 +1,4 @@
-//! Index images, and the engine after a start from one.
+//! Tests for index images, and for the backend after a start from an image.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -10,11 +10,11 @@ use crate::persist::index_image::{self, IndexImage, VerifyMode};
 use crate::storage::fs::{Disk, Faults};
 use crate::storage::wal::{LogEntry, WalOptions};
 
-/// The entry at which the image is written, and the last one.
+/// The index at which the image is written. `LAST` is the last index.
 const IMAGE_INDEX: u64 = 40;
 const LAST: u64 = 121;
 
-/// A member whose blob store and engine outlive its process.
+/// A member whose blob store and backend outlive its process.
 struct Member {
     inner: Arc<Inner>,
     writer: Writer,
@@ -61,7 +61,7 @@ impl Member {
         Self { inner, writer, wal, files, backend }
     }
 
-    /// A member that is large enough for periodic images, and has one of entry 10.
+    /// Creates a member that is large enough for periodic images and has one at index 10.
     fn large() -> Self {
         let mut member = Self::new();
         (0..24).for_each(|number| put(member.store(), &format!("long-{number}"), LARGE_VALUE_BYTES));
@@ -73,7 +73,7 @@ impl Member {
         member
     }
 
-    /// The next process after a kill, with this WAL.
+    /// Kills the member and restarts it with `wal`.
     fn restart(self, wal: Arc<Wal>) -> Self {
         drop(self.writer);
         Self::start(self.files, self.backend, wal)
@@ -109,7 +109,7 @@ impl Member {
         assert!(self.writer.write_shutdown_image(&self.inner));
     }
 
-    /// The position of the image on disk, which must be complete.
+    /// Returns the index of the image on disk, after verifying it.
     fn image_index(&self) -> Option<u64> {
         index_image::read(&blob_store(&self.files), VerifyMode::All).unwrap().map(|image| image.origin.position.index)
     }
@@ -118,7 +118,7 @@ impl Member {
         backend_matches(&self.backend, &copy(self.store()), index)
     }
 
-    /// Deletes the first `keys` long values and compacts them away.
+    /// Deletes the first `keys` large values and compacts them away.
     fn make_garbage(&mut self, keys: usize) {
         (0..keys).for_each(|number| delete(self.store(), &format!("long-{number}")));
         put(self.store(), "short", 1);
@@ -132,7 +132,8 @@ impl Member {
     }
 }
 
-/// A member that was killed at the last entry, with an image from before the compaction.
+/// Returns a member that was killed at the last entry and restarted from an image that predates the
+/// compaction.
 fn restarted_member(wal: Arc<Wal>) -> Member {
     let mut first = Member::new();
     first.apply(1..=IMAGE_INDEX, 200);
@@ -146,7 +147,7 @@ fn restarted_member(wal: Arc<Wal>) -> Member {
     next
 }
 
-/// If it were written again, a put would be there without its deletion.
+/// Rewriting the revisions would resurrect a put without its deletion.
 #[test]
 fn backend_ahead_of_the_image_is_resumed_and_survives_any_crash() {
     for calls in 0.. {
@@ -313,7 +314,8 @@ fn the_writer_replaces_an_image_that_a_start_would_reject() {
 
 #[test]
 fn the_garbage_that_an_image_retains_is_bounded() {
-    // Too much garbage forces a new image. On a full disk any garbage does, and the old one goes.
+    // Too much garbage forces a new image. On a full disk any garbage does, and the old image is
+    // deleted.
     for (keys, is_full) in [(12, false), (2, true)] {
         let mut member = Member::large();
         let busy = LogEntry { index: LAST + 1, term: 1, kind: 0, payload: vec![0; 1 << 20].into() };

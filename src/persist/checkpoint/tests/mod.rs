@@ -1,4 +1,5 @@
-//! Rounds by hand, on an engine in memory that can lose power at any call.
+//! Checkpoint tests. They drive commits directly, on an in-memory backend that can fail at any
+//! call.
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
@@ -25,15 +26,15 @@ use crate::storage::blob_store::BlobMeta;
 use crate::storage::fs::{RealDisk, SimDisk};
 use crate::watch::{self, Hub};
 
-/// So long that a few of them make a chunk.
+/// A value size at which a few records fill a write batch.
 const LARGE_VALUE_BYTES: usize = 3 << 20;
 
-/// An opened engine; what it wrote stays when it is gone.
+/// A fault-injecting backend whose data outlives the handle.
 struct FaultyBackend {
     disk: Arc<Mutex<MemoryBackend>>,
-    /// Writes and flushes that still succeed.
+    /// Number of writes and flushes that will still succeed.
     calls_left: usize,
-    /// Whether the disk is too full for more.
+    /// True if writes and flushes fail with a full disk.
     is_full: bool,
 }
 
@@ -84,7 +85,8 @@ fn applier(store: Store, applied_state: AppliedState) -> Arc<Applier> {
     Arc::new(Applier::new(1, store, Arc::new(hub), applied_state, [batcher.clone(), batcher], Box::new(|_| ()), meter))
 }
 
-/// A checkpoint over the state on what `disk` holds; `durable` as a start finds it.
+/// Creates a checkpoint on `disk`. `durable` is the applied state that startup would have found
+/// there.
 fn checkpoint(
     applier: &Arc<Applier>,
     disk: &Arc<Mutex<MemoryBackend>>,
@@ -123,13 +125,13 @@ fn compact(store: &Store, revision: i64) {
     assert!(applied.response.is_ok());
 }
 
-/// Another store with the same content, as a snapshot makes one.
+/// Copies a store the way a snapshot would.
 fn copy(store: &Store) -> Store {
     let records = store.view().records().into_iter().map(Ok::<_, io::Error>);
     Store::restore(store.meta(), records).unwrap()
 }
 
-/// A state at entry 10, and what became of it at entry 20.
+/// Returns a store at entry 10 and the same store at entry 20.
 fn two_states() -> (Store, Store) {
     let old = Store::new();
     put(&old, "stays", 1);
@@ -146,7 +148,7 @@ fn two_states() -> (Store, Store) {
     (old, new)
 }
 
-/// Whether the engine holds exactly this state, no record more.
+/// Returns true if the backend holds exactly this state and no extra records.
 fn backend_matches(disk: &Mutex<MemoryBackend>, store: &Store, index: u64) -> bool {
     let disk = disk.lock();
     let Some(loaded) = load(&*disk, None).unwrap() else { return false };
@@ -195,12 +197,13 @@ fn crash_during_rebuild_leaves_the_old_state_or_none() {
             let is_empty = load(&*crashed.lock(), None).unwrap().is_none();
             let is_complete = backend_matches(&crashed, &new, 20) && !flushed_only;
             assert!(is_empty || is_complete || backend_matches(&crashed, &old, 10), "after {calls} calls");
-            // As the start does: the snapshot file has the state, the engine counts as empty.
+            // Recover like a restart: the state comes from the snapshot and the backend counts as
+            // empty.
             let (inner, mut restarted) = checkpoint(&applier, &crashed, None);
             restarted.commit(&inner).unwrap();
             assert!(backend_matches(&crashed, &new, 20));
 
-            // As the thread does when it lives on.
+            // Recover like a thread that keeps running.
             writer.close(10);
             writer.commit(&inner).unwrap();
             assert!(backend_matches(&disk, &new, 20));
@@ -215,7 +218,7 @@ fn commit_restarts_after_a_concurrent_snapshot_install() {
     let applier = applier(copy(&old), applied_state(10));
     let (inner, mut writer) = checkpoint(&applier, &disk, None);
     writer.commit(&inner).unwrap();
-    // The old state goes on for a revision, which is to be written, but is asked for too late.
+    // The target includes a new revision, but the state is replaced before the commit reads it.
     put(&applier.store, "superseded", 2);
     let target = writer.capture_target();
     install(&applier, &new);
@@ -257,7 +260,8 @@ fn existing_checkpoint_is_resumed_without_a_rebuild() {
     assert!(writer.capture_target().base.is_none());
 }
 
-/// Each start read all that was ever compacted, and what removed it had no time to get to its end.
+/// Without durable removal steps, each start would reload all compacted versions and never finish
+/// removing them.
 #[test]
 fn removal_makes_progress_across_frequent_restarts() {
     let disk = Arc::default();
@@ -278,7 +282,7 @@ fn removal_makes_progress_across_frequent_restarts() {
         if restarted.store.compact_revision() == 0 {
             compact(&restarted.store, restarted.store.revision());
         }
-        // The round's own, and two steps.
+        // Enough calls for the commit itself and two removal steps.
         writer.backend = Some(Box::new(FaultyBackend { disk: disk.clone(), calls_left: 6, is_full: false }));
         drop(writer.commit(&inner));
     }
@@ -306,7 +310,7 @@ fn paused_compaction_resumes_after_a_restart() {
     assert_eq!((*inner.compacted.borrow(), writer.unfinished_compaction), (21, None));
 }
 
-/// Both ran at once, on both cores of a small machine, and the whole index was copied for the sake of the hash.
+/// Running both at once would occupy two cores and force a copy of the whole index.
 #[test]
 fn compaction_waits_for_its_hash_unless_urgent() {
     let nospace = pb::AlarmRequest {
@@ -338,7 +342,8 @@ fn compaction_waits_for_its_hash_unless_urgent() {
     }
 }
 
-/// Whoever deletes and compacts on a full disk must get memory and room back, though the engine cannot be written to.
+/// Deleting and compacting on a full disk must free memory and disk space, even though the backend
+/// cannot be written.
 #[test]
 fn compaction_runs_on_a_full_disk_and_the_backend_catches_up() {
     let (old, _) = two_states();
@@ -366,7 +371,8 @@ fn compaction_runs_on_a_full_disk_and_the_backend_catches_up() {
     assert!(backend_matches(&disk, &copy(&applier.store), 10));
 }
 
-/// After a power cut the log does not lead from one state to the other, and members find different hashes.
+/// Otherwise WAL replay after a power failure would not reproduce the state, and the members'
+/// hashes would differ.
 #[test]
 fn versions_stay_in_the_backend_until_it_records_their_compaction() {
     let disk = Arc::default();
@@ -406,7 +412,7 @@ fn flushed_survivors_do_not_appear_in_history() {
     for compacted in [100, 150, 250] {
         let before = history(store);
         compact(store, compacted);
-        // As if much had been compacted before it was put away.
+        // Pretend that a lot of history was compacted before it was flushed.
         writer.survivor_bytes = 1 << 40;
         writer.commit(&inner).unwrap();
         let expected: Vec<_> = before.into_iter().filter(|batch| batch.revision > compacted).collect();
@@ -457,7 +463,8 @@ fn slow_backend_open_blocks_neither_flushing_nor_shutdown() {
     drop(release);
 }
 
-/// Behind a restart of a large member nothing left the heap for minutes, and writes were refused for want of memory.
+/// After a large member restarts, writing the backlog can take minutes. Without flushing, writes
+/// would run out of memory.
 #[test]
 fn new_history_is_flushed_while_a_backlog_is_written() {
     for is_rebuilt in [false, true] {
@@ -484,7 +491,8 @@ fn new_history_is_flushed_while_a_backlog_is_written() {
     }
 }
 
-/// It was missing ever after, though the applied index said that it was there: a restart then lost it.
+/// Skipping them would advance the applied index past missing records, which a restart would then
+/// lose.
 #[test]
 fn revisions_are_rewritten_after_a_disk_full_error() {
     let (old, _) = two_states();
@@ -500,7 +508,7 @@ fn revisions_are_rewritten_after_a_disk_full_error() {
     assert!(backend_matches(&disk, &copy(&applier.store), 10));
 }
 
-/// A store that could not be used any more was refused for ever, and the log kept everything.
+/// An unusable backend must not block WAL purging forever.
 #[test]
 fn backend_that_reopens_empty_is_reset_and_rebuilt() {
     let (old, _) = two_states();
@@ -518,8 +526,8 @@ fn backend_that_reopens_empty_is_reset_and_rebuilt() {
     assert!(writer.verify(&inner).is_ok());
 }
 
-/// Files with long records are the engine's and the state's. What the disk had damaged there was found in the engine, which was then
-/// made anew, with the damage, out of the state: from then on that was what had been written.
+/// The backend and the store share blob files. Rebuilding from a corrupt one would give the bad
+/// data a valid checksum.
 #[test]
 fn backend_is_not_rebuilt_from_a_corrupt_blob_file() {
     let (old, _) = two_states();
@@ -532,13 +540,13 @@ fn backend_is_not_rebuilt_from_a_corrupt_blob_file() {
     let corrupt_file = blob_store.map_inherited(BlobMeta { crc: blob.crc ^ 1, ..blob }, false).unwrap();
     assert!(!inner.run_commit(&mut writer, Vec::new()));
     assert!(inner.is_corrupt.load(Ordering::Acquire), "the state must be marked corrupt");
-    // Not even when it does.
+    // Nothing is written during shutdown either.
     drop(corrupt_file);
     assert!(!inner.run_commit(&mut writer, Vec::new()) && !writer.write_shutdown_image(&inner));
     assert!(load(&*disk.lock(), None).unwrap().is_none());
 }
 
-/// All batches since the compacted revision.
+/// Returns all batches since the compact revision.
 fn history(store: &Store) -> Vec<SharedBatch> {
     let (mut all, mut after) = (Vec::new(), store.compact_revision().max(1) - 1);
     loop {
@@ -564,7 +572,7 @@ fn durable_records_are_flushed_and_read_back_unchanged() {
     writer.commit(&inner).unwrap();
     assert!(on_heap(store) < 100, "{} records are on the heap", on_heap(store));
     assert_eq!((store.view().records(), history(store), store.hash_kv(0)), before);
-    // What is left of the volumes that hold the past is put together.
+    // After a compaction, garbage collection merges the live records of the old blob files.
     put(store, "key-0", 1);
     compact(store, store.revision());
     writer.commit(&inner).unwrap();
@@ -575,7 +583,8 @@ fn durable_records_are_flushed_and_read_back_unchanged() {
     assert!(store.view().records()[..39].iter().eq(newest), "the other keys are unchanged");
 }
 
-/// The engine had all that a compaction dropped in memory, up to a number of records however long they were.
+/// The backend caches the records that it removes, so a step must be bounded by size as well as by
+/// count.
 #[test]
 fn large_records_are_removed_in_small_steps() {
     let (applier, disk) = (applier(Store::new(), applied_state(10)), Arc::default());
@@ -592,10 +601,11 @@ fn large_records_are_removed_in_small_steps() {
     assert_eq!(writer.dropped.len(), 4);
 }
 
-/// What they were long was forgotten when a step failed, and the next one took all that was left.
+/// The size estimate must survive a failed step, or the retry would remove all remaining records at
+/// once.
 #[test]
 fn failed_removal_resumes_in_small_steps() {
-    // Three steps, of a write and a flush each.
+    // Three steps, each with one write and one flush.
     for calls in 0..6 {
         let (applier, disk) = (applier(Store::new(), applied_state(10)), Arc::<Mutex<MemoryBackend>>::default());
         let (inner, mut writer) = checkpoint(&applier, &disk, None);
@@ -645,7 +655,8 @@ fn large_records_are_written_once_and_removed_by_compaction() {
         let values = std::fs::read_dir(dir.path().join("checkpoint/sled-1/values")).unwrap();
         values.map(|file| file.unwrap().metadata().unwrap().len()).collect::<Vec<_>>()
     };
-    // The same, whether the files are read or mapped; returns how many were mapped.
+    // Checks that loading gives the same state with and without mmap. Returns the number of mapped
+    // files.
     let check_reload = |writer: &Writer| {
         let backend = writer.backend.as_deref().unwrap();
         let blob_store = Arc::new(BlobStore::open(Arc::new(RealDisk), dir.path().join("mapped")).unwrap());
@@ -653,7 +664,7 @@ fn large_records_are_written_once_and_removed_by_compaction() {
         for blob_store in [None, Some(&blob_store)] {
             let loaded = load(backend, blob_store).unwrap().unwrap().store;
             assert!((loaded.view().records(), loaded.hash_kv(0)) == expected);
-            // The history begins with what is left of the compacted revision, or behind it.
+            // History may start at the compact revision or just after it.
             let uncompacted = |store| {
                 history(store)
                     .into_iter()
@@ -676,7 +687,7 @@ fn large_records_are_written_once_and_removed_by_compaction() {
         writer.commit(&checkpoint.0).unwrap();
         assert_eq!(check_reload(&writer), files().len(), "after round {round}");
     }
-    // What has left the heap before it was written is not passed over.
+    // Revisions that were flushed before their commit must still be written.
     (0..20).for_each(|number| put(store, &format!("long-{number}"), 3100));
     writer.flush_history(&checkpoint.0, store.revision());
     assert!(store.has_flushed_after(writer.written_revision));
