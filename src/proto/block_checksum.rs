@@ -1,30 +1,34 @@
-//! Checksums of the pieces of a block that lies in a file, and which of them were found right lately.
+//! Per-chunk checksums of a file-backed block, with a cache of recently verified chunks.
 //!
-//! The system reads a page from the disk again whenever it has needed the memory, and tells nobody. So a comparison holds for one
-//! [age](crate::paging::age) only. Called by [`Block`](super::Block) at every look.
+//! The kernel may reclaim a mapped page and reread it from disk without notice, so a verification
+//! is valid for one [epoch](crate::base::mmap::checksum_epoch) only. [`Block`](super::Block) calls
+//! this module on every read.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A piece is 2 to the power of so many bytes. None is longer than a page: a comparison brings nothing from the disk that the look would not.
+/// The allowed log2 of the chunk size. A chunk is at most one page, so verifying it causes no disk
+/// I/O beyond the read itself.
 const CHUNK_BITS: RangeInclusive<u32> = 9..=12;
-/// A piece holds about so many records: their checksum costs each a byte, and a look at one compares little else.
+/// The target number of records per chunk. Checksums then cost one byte per record, and reading a
+/// record verifies little extra data.
 const RECORDS_PER_CHUNK: usize = 4;
-/// Pieces that share a word of [`Sums::compared`].
+/// Chunks tracked by one word of [`BlockChecksums::verified`].
 const CHUNKS_PER_WORD: usize = 32;
 
-/// What a block's bytes must be.
+/// The expected checksums of a block.
 #[derive(Debug)]
 pub struct BlockChecksums {
     chunk_bits: u32,
-    /// The CRC-32 of each piece.
+    /// The CRC-32 of each chunk.
     crcs: Box<[u32]>,
-    /// In the upper half of a word an age, in the lower one a bit for each piece that was found right in it.
+    /// Each word holds an epoch in its upper half and, in its lower half, one bit per chunk
+    /// verified in that epoch.
     verified: Box<[AtomicU64]>,
 }
 
 impl BlockChecksums {
-    /// Of bytes that are as they should be, and hold records of about `record_bytes`.
+    /// Computes the checksums of known-good `bytes`, whose records average `record_bytes`.
     pub fn compute(bytes: &[u8], record_bytes: usize) -> Self {
         let chunk_bits = (RECORDS_PER_CHUNK * record_bytes).next_power_of_two().ilog2();
         let chunk_bits = chunk_bits.clamp(*CHUNK_BITS.start(), *CHUNK_BITS.end());
@@ -36,14 +40,15 @@ impl BlockChecksums {
         Self { chunk_bits, crcs, verified }
     }
 
-    /// For another process: `piece_bits:u8 crc:u32le*`.
+    /// Serializes the checksums as `chunk_bits:u8 crc:u32le*`.
     pub fn encode(&self) -> Vec<u8> {
         let mut encoded = vec![self.chunk_bits as u8];
         encoded.extend(self.crcs.iter().flat_map(|crc| crc.to_le_bytes()));
         encoded
     }
 
-    /// `None` if these are not the sums of a block of so many bytes.
+    /// Deserializes checksums. Returns `None` if they are malformed or do not fit a block of
+    /// `block_bytes`.
     pub fn decode(encoded: &[u8], block_bytes: usize) -> Option<Self> {
         let (chunk_bits, crcs) = encoded.split_first()?;
         let chunk_bits = Some(u32::from(*chunk_bits)).filter(|bits| CHUNK_BITS.contains(bits))?;
@@ -52,12 +57,13 @@ impl BlockChecksums {
         has_expected_len.then(|| Self::from_crcs(chunk_bits, crcs.iter().copied().map(u32::from_le_bytes).collect()))
     }
 
-    /// What they take on the heap.
+    /// Returns the heap memory used.
     pub fn heap_bytes(&self) -> usize {
         size_of_val(&*self.crcs) + size_of_val(&*self.verified)
     }
 
-    /// Whether a place was found right in this age. It looks at one word, and so says no of a place that goes beyond its pieces.
+    /// Returns true if `range` was verified in `epoch`. This fast path reads a single word, so it
+    /// returns false for a range that spans several.
     #[inline]
     pub(super) fn is_verified(&self, range: &Range<usize>, epoch: u32) -> bool {
         let (first, last) = (range.start >> self.chunk_bits, range.end.saturating_sub(1) >> self.chunk_bits);
@@ -66,10 +72,11 @@ impl BlockChecksums {
         first + verified_run as usize > last
     }
 
-    /// Compares the pieces of a place that were not found right in this age, and remembers them if that `lasts`.
+    /// Verifies the chunks of `range` that have not been verified in `epoch`. Marks them as
+    /// verified if `cache_result` is set.
     ///
     /// # Errors
-    /// Where the first piece begins that is not as it was written.
+    /// Returns the offset of the first corrupt chunk.
     pub(super) fn verify(
         &self,
         block: &[u8],
@@ -89,7 +96,8 @@ impl BlockChecksums {
                 return Err(start);
             }
             if cache_result {
-                // What another thread has noted meanwhile is lost, and compared once more.
+                // This may overwrite another thread's update, which only causes a repeated
+                // verification.
                 word.store(u64::from(epoch) << u32::BITS | u64::from(bits | bit), Ordering::Relaxed);
             }
         }
@@ -97,7 +105,7 @@ impl BlockChecksums {
     }
 }
 
-/// The pieces of a word that were found right in this age.
+/// Returns the bitmap of the chunks in `word` that were verified in `epoch`.
 #[inline]
 fn verified_bits(word: u64, epoch: u32) -> u32 {
     if word >> u32::BITS == u64::from(epoch) { word as u32 } else { 0 }
@@ -115,7 +123,7 @@ mod tests {
         (0..BYTES).map(|offset| (offset % 251) as u8).collect()
     }
 
-    /// As a block does it.
+    /// Performs the checks of `Block::read`.
     fn read_succeeds(
         checksums: &BlockChecksums,
         block: &[u8],

@@ -1,5 +1,5 @@
-//! How gRPC's messages become bytes and come from them, as in `tonic-prost`, whose buffers begin with 8 KiB each way. Thousands of
-//! streams are open at a time, and most say little: here a buffer is as long as what has been in it.
+//! A gRPC codec whose buffers start small and grow on demand. `tonic-prost` starts with 8 KiB per
+//! direction, which is wasteful when thousands of mostly quiet streams are open.
 
 use std::marker::PhantomData;
 
@@ -8,10 +8,10 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
-/// A buffer begins with room for a short message, and messages that wait go out together once they are so long.
+/// The initial buffer size, and the size at which buffered messages are sent.
 const BUFFER_SETTINGS: (usize, usize) = (64, 32 * 1024);
 
-/// What the generated services and clients encode and decode with.
+/// The codec of the generated services and clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 
@@ -40,7 +40,7 @@ where
     }
 }
 
-/// Encodes a message into as many bytes as it has.
+/// An encoder that reserves exactly the encoded length of each message.
 #[derive(Clone, Copy, Debug)]
 pub struct ExactSizeEncoder<T>(PhantomData<T>);
 

@@ -1,6 +1,8 @@
-//! The wire types: what `tests/generated.rs` makes of `proto/`, [`Record`], our stand-in for `mvccpb.KeyValue`, and [`txn`].
+//! Wire types: the code that `tests/generated.rs` generates from `proto/`, plus hand-written
+//! replacements for `mvccpb.KeyValue` ([`Record`]) and for transaction operations ([`txn`]).
 //!
-//! Nothing here knows what a field means; `rpc` does. Everybody above may use this module.
+//! This module only encodes and decodes; `api::grpc` interprets the fields. Any higher layer may
+//! use it.
 
 mod block_checksum;
 mod codec;
@@ -52,23 +54,23 @@ pub mod v3lockpb {
 pub mod v3electionpb {
     include!("../../proto/generated/v3electionpb.rs");
 }
-/// What members say to each other; ours.
+/// kelson's peer protocol.
 pub mod peer {
     include!("../../proto/generated/kelson_peer.rs");
 }
-/// How the keys are kept with which a member's files are encrypted; ours.
+/// kelson's storage format for the keys that encrypt a member's files.
 pub mod keys {
     include!("../../proto/generated/kelson_keys.rs");
 }
-/// What plugins for key management speak that were made for Kubernetes.
+/// The Kubernetes KMS v2 plugin API.
 pub mod kms {
     include!("../../proto/generated/v2.rs");
 }
-/// Traces as OpenTelemetry's collectors take them.
+/// The OpenTelemetry trace collector API.
 pub mod traces {
     include!("../../proto/generated/opentelemetry.proto.collector.trace.v1.rs");
 }
-/// Profiles as `go tool pprof` reads them.
+/// The profile format of `go tool pprof`.
 pub mod profile {
     include!("../../proto/generated/perftools.profiles.rs");
 }
@@ -76,39 +78,42 @@ pub mod profile {
 /// The encoded `FileDescriptorSet` of `proto/`, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/descriptors.bin");
 
-/// One encoded `mvccpb.KeyValue`, shared and immutable.
+/// An immutable, shared, encoded `mvccpb.KeyValue`.
 ///
-/// A key's state is written once, when the change is applied; index, history, watch events, range answers, checkpoint
-/// and snapshot file all use these same bytes. Cloning is a reference count.
+/// A record is encoded once, when its change is applied. The index, history, watch events, range
+/// responses, checkpoint and snapshots all use the same bytes. Cloning increments a reference
+/// count.
 ///
-/// Invariant: the bytes are a valid KeyValue in canonical form (fields in order, zero values absent), because only
-/// [`Record::put`], [`Record::tombstone`], [`Record::from_bytes`] and decoding (which re-encodes) make one, and
-/// [`Record::within`] finds one where it was put.
+/// Invariant: the bytes are a valid `KeyValue` in canonical form (fields in order, zero values
+/// omitted). Only [`Record::put`], [`Record::tombstone`], [`Record::from_bytes`] and decoding
+/// (which re-encodes) create records, and [`Record::from_block`] refers to one that was stored
+/// earlier.
 #[derive(Clone)]
 pub struct Record(RecordBuf);
 
-/// A record taken apart; `value` is a range into the record's bytes.
+/// The parsed fields of a record. `key` and `value` are ranges into the record's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fields {
-    /// Where the key lies.
+    /// The byte range of the key.
     pub key: Range<usize>,
-    /// Revision that made the key.
+    /// The revision that created the key.
     pub create_revision: i64,
-    /// Revision of the last change.
+    /// The revision of the last modification.
     pub mod_revision: i64,
-    /// 1 when created, one more with each put.
+    /// Starts at 1 and increases with each put.
     pub version: i64,
-    /// Where the value lies.
+    /// The byte range of the value.
     pub value: Range<usize>,
-    /// Lease the key is attached to; 0 = none.
+    /// The ID of the key's lease, or 0 for none.
     pub lease: i64,
-    /// Whether each field stood once, in the order of their numbers.
+    /// True if the field numbers were strictly ascending.
     ascending: bool,
 }
 
-/// Records that are asked of the disk at a time.
+/// Records prefetched per batch by [`Record::page_in`].
 const PAGE_IN_BATCH: usize = 64;
-/// A shorter value is compared with the fields around it: that is one look instead of two.
+/// [`Record::fields`] skips verifying values of at least this size. For shorter values, one check
+/// of the whole record is cheaper than two around the value.
 const SKIP_VERIFY_BYTES_MIN: usize = 512;
 
 const KEY: u32 = 1;
@@ -118,20 +123,20 @@ const VERSION: u32 = 4;
 const VALUE: u32 = 5;
 const LEASE: u32 = 6;
 
-/// The values of a record to make; see [`Record::put`].
+/// The fields of a new record; see [`Record::put`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Put<'a> {
     /// The key; may be empty only in records imported from etcd's `--bump-revision`.
     pub key: &'a [u8],
     /// The value.
     pub value: &'a [u8],
-    /// Revision that made the key.
+    /// The revision that created the key.
     pub create_revision: i64,
-    /// Revision of this change.
+    /// The revision of this change.
     pub mod_revision: i64,
-    /// 1 when created.
+    /// The key's version, starting at 1.
     pub version: i64,
-    /// 0 = none.
+    /// The ID of the key's lease, or 0 for none.
     pub lease: i64,
 }
 
@@ -171,17 +176,18 @@ impl Record {
         }))
     }
 
-    /// What a DELETE event carries: the key and the revision that deleted it.
+    /// Creates the record of a DELETE event: the key and the revision that deleted it.
     pub fn tombstone(key: &[u8], mod_revision: i64) -> Self {
         Self::put(Put { key, mod_revision, ..Put::default() })
     }
 
-    /// Takes bytes from a checkpoint, snapshot file or peer.
+    /// Copies an encoded record from a checkpoint, snapshot file or peer. Non-canonical encodings
+    /// are accepted and re-encoded.
     ///
     /// # Errors
-    /// When they are not an encoded KeyValue. Bytes in another field order are accepted and re-encoded.
+    /// Fails if `bytes` is not an encoded `KeyValue`.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
-        // What we or etcd wrote is canonical and taken as it is; canonical means that encoding it again changes nothing.
+        // kelson and etcd both write the canonical form, which re-encoding would not change.
         let fields = Fields::parse(bytes)?;
         let put = put_from_fields(bytes, &fields);
         if put.encoded_len() == bytes.len() && fields.ascending {
@@ -190,52 +196,54 @@ impl Record {
         Ok(Self::put(put))
     }
 
-    /// The record whose bytes lie at `range` of a block. There must be one: who writes a block knows where it put them.
+    /// Returns the record stored at `range` in `block`, without copying or validating it. The
+    /// caller must know that a record was written there.
     pub fn from_block(block: &Arc<Block>, range: Range<usize>) -> Self {
         RecordBuf::from_block(block, range).map_or_else(Self::default, Self)
     }
 
-    /// The block in which it lies, if it does not lie alone.
+    /// Returns the block that holds the record, or `None` for a heap record.
     pub fn block(&self) -> Option<&Arc<Block>> {
         self.0.block()
     }
 
-    /// The block with the place there.
+    /// Returns the block that holds the record and the record's byte range in it.
     pub fn block_range(&self) -> Option<(&Arc<Block>, Range<usize>)> {
         self.0.block_range()
     }
 
-    /// How many bytes it has, without looking at them.
+    /// Returns the encoded size without touching the bytes.
     #[inline]
     pub fn size(&self) -> usize {
         self.0.size()
     }
 
-    /// What it takes on the heap: nothing, if it lies in a block.
+    /// Returns the size of the record's heap allocation, or 0 if it is stored in a block.
     pub fn heap_bytes(&self) -> usize {
         if self.block().is_some() { 0 } else { size_of::<[usize; 2]>() + self.size() }
     }
 
-    /// Whether there are more records than the memory holds, so that it pays to ask which are [at hand](Record::is_at_hand), and to
-    /// [call for](Record::call_for) the others. It differs between members: it may decide how an answer is found, never which.
+    /// Returns true if the records do not all fit in memory, so that it pays to check
+    /// [residency](Record::is_resident) and to [prefetch](Record::prefetch). The result differs
+    /// between members, so it may affect how a response is computed but never its content.
     #[inline]
     pub fn may_be_paged_out() -> bool {
         mmap::is_oversubscribed()
     }
 
-    /// Whether its bytes can be read without waiting for a disk.
+    /// Returns true if the record can be read without disk I/O.
     pub fn is_resident(&self) -> bool {
         self.0.is_resident()
     }
 
-    /// Lets the system begin to read its bytes, should they be on a disk.
+    /// Starts readahead of the record if it is stored in a block.
     pub fn prefetch(&self) {
         if let Some((block, range)) = self.block_range() {
             block.prefetch(range);
         }
     }
 
-    /// Reads records that may have to come from a disk, many at the same time.
+    /// Blocks until `records` are resident, overlapping their disk reads.
     pub fn page_in(records: &[Self]) {
         for records in records.chunks(PAGE_IN_BATCH) {
             records.iter().for_each(Self::prefetch);
@@ -243,78 +251,82 @@ impl Record {
         }
     }
 
-    /// Counts its bytes as live in its block, if it has one; until [`Record::count_out`].
+    /// Adds the record's size to its block's live bytes, until [`Record::mark_dead`]. Does nothing
+    /// for a heap record.
     pub fn mark_live(&self) {
         self.0.mark_live();
     }
 
-    /// Counts its bytes as live no more.
+    /// Subtracts the record's size from its block's live bytes.
     pub fn mark_dead(&self) {
         self.0.mark_dead();
     }
 
-    /// The same record without its value, as `keys_only` answers it.
+    /// Returns the record without its value, for `keys_only` responses.
     pub fn without_value(&self) -> Self {
         let fields = self.fields();
         if fields.value.is_empty() {
             return self.clone();
         }
-        // All but the value has been compared.
+        // `fields` has verified everything but the value.
         Self::put(Put { value: &[], ..put_from_fields(self.unverified_bytes(), &fields) })
     }
 
-    /// The encoded bytes, whether they are as they were written or not: to measure them or to have them brought, never to be believed.
+    /// Returns the encoded bytes without verifying their checksum. Use them for sizing or paging
+    /// in, and never trust their content.
     #[inline]
     pub fn unverified_bytes(&self) -> &[u8] {
         self.0.unverified_bytes()
     }
 
-    /// The encoded bytes. Here as everywhere below, what comes from a file is [compared](Block::read) with its checksum.
+    /// Returns the encoded bytes. Like all field accessors, this [verifies](Block::read)
+    /// file-backed bytes against their checksum.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 
-    /// The key.
+    /// Returns the key.
     #[inline]
     pub fn key(&self) -> &[u8] {
-        // The key is the first field, and keys are short: the usual case is two bytes before it.
+        // Fast path: the key is the first field and is usually short enough for a two-byte header.
         match self.unverified_bytes() {
-            // The two are compared with the key.
+            // Verify the header together with the key.
             bytes @ [0x0a, len @ 0..0x80, ..] => &self.0.read(0..bytes.len().min(2 + usize::from(*len)))[2..],
             bytes => &bytes[self.fields().key],
         }
     }
 
-    /// The value.
+    /// Returns the value.
     pub fn value(&self) -> &[u8] {
         &self.as_bytes()[self.fields().value]
     }
 
-    /// Revision that made the key.
+    /// Returns the revision that created the key.
     pub fn create_revision(&self) -> i64 {
         self.fields().create_revision
     }
 
-    /// Revision of the last change.
+    /// Returns the revision of the last modification.
     pub fn mod_revision(&self) -> i64 {
         self.fields().mod_revision
     }
 
-    /// 1 when created, one more with each put; 0 in a tombstone.
+    /// Returns the number of puts since the key was created, or 0 for a tombstone.
     pub fn version(&self) -> i64 {
         self.fields().version
     }
 
-    /// Lease id; 0 = none.
+    /// Returns the lease ID, or 0 for none.
     pub fn lease(&self) -> i64 {
         self.fields().lease
     }
 
-    /// The record taken apart, in one pass over its few field tags.
+    /// Parses all fields in one pass.
     pub fn fields(&self) -> Fields {
         let fields = Fields::parse(self.unverified_bytes());
-        // What was looked at is compared before it is believed, and a long value, which may be on a disk, is not.
+        // Verify the parsed bytes before trusting them. Skip a large value, which was not read and
+        // may be paged out.
         match &fields {
             Ok(Fields { value, .. }) if value.len() >= SKIP_VERIFY_BYTES_MIN => {
                 self.0.read(0..value.start);
@@ -335,10 +347,10 @@ impl Record {
 }
 
 impl Fields {
-    /// Takes encoded bytes apart, where no record is to be made of them.
+    /// Parses an encoded `KeyValue` without creating a [`Record`].
     ///
     /// # Errors
-    /// When they are not an encoded KeyValue.
+    /// Fails if `bytes` is not an encoded `KeyValue`.
     pub fn parse(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut rest = bytes;
         let mut fields =
@@ -444,7 +456,7 @@ impl prost::Message for Record {
 }
 
 fn truncated_error() -> DecodeError {
-    // prost keeps the constructor of its error to itself; decoding a truncated varint makes the same kind.
+    // prost's error constructor is private, so obtain the error by decoding a truncated varint.
     decode_varint(&mut &[0x80u8][..]).expect_err("a lone continuation byte is not a varint")
 }
 
@@ -510,7 +522,7 @@ mod tests {
             proptest::prop_assert_eq!(record.lease(), lease);
             proptest::prop_assert_eq!(&Record::decode(&plain.encode_to_vec()[..]).unwrap(), &record);
             proptest::prop_assert_eq!(&Record::from_bytes(record.as_bytes()).unwrap(), &record);
-            // The same fields, the value first: not canonical, and read all the same.
+            // Putting the value first is not canonical, but must decode to the same record.
             let mut reordered = Vec::new();
             put_bytes(VALUE, &value, &mut reordered);
             reordered.extend(ProstKeyValue { value: Vec::new(), ..plain.clone() }.encode_to_vec());

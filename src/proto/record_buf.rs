@@ -1,4 +1,4 @@
-//! Where a record's bytes lie: alone on the heap, or in a [`Block`] with many others.
+//! Backing storage for a record: its own heap allocation, or a range of a shared [`Block`].
 
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -11,17 +11,18 @@ use triomphe::ThinArc;
 use super::block_checksum::BlockChecksums;
 use crate::base::mmap;
 
-/// Bytes in which many records lie, in memory or in a file that is mapped there. It goes when the last of them does.
+/// A buffer or memory-mapped file that holds many records. It is released when the last reference
+/// to any of them is dropped.
 #[derive(Debug)]
 pub struct Block {
     bytes: Bytes,
-    /// Bytes of records that their owner still counts as his.
+    /// The total size of the records that are marked live.
     live_bytes: AtomicU64,
-    /// What the bytes must be, if they come from a disk.
+    /// Set if the block is backed by a file.
     checksums: OnceLock<BlockChecksums>,
 }
 
-/// Two words, whichever it is: there is one for each version of each key.
+/// The bytes of one record. Kept to two words, because there is one per version of each key.
 #[derive(Clone)]
 pub(super) enum RecordBuf {
     Heap(ThinArc<(), u8>),
@@ -31,30 +32,30 @@ pub(super) enum RecordBuf {
 const _: () = assert!(size_of::<RecordBuf>() == 16, "a record buffer must be two words");
 
 impl Block {
-    /// A block of these bytes, none of which counts as live.
+    /// Creates a block with no live records.
     ///
     /// # Panics
-    /// When they are 4 GiB or more.
+    /// Panics if `bytes` is 4 GiB or larger.
     pub fn new(bytes: Bytes) -> Arc<Self> {
         assert!(u32::try_from(bytes.len()).is_ok(), "block too large: {} bytes", bytes.len());
         Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), checksums: OnceLock::new() })
     }
 
-    /// Has whatever is [read](Block::read) here compared with these sums from now on.
+    /// Makes all later [reads](Block::read) verify their bytes against `checksums`.
     ///
     /// # Panics
-    /// When it has some already.
+    /// Panics if checksums are already set.
     pub fn set_checksums(&self, checksums: BlockChecksums) {
         assert!(self.checksums.set(checksums).is_ok(), "block checksums are already set");
     }
 
-    /// What it is guarded with.
+    /// Returns the block's checksums, if set.
     pub fn checksums(&self) -> Option<&BlockChecksums> {
         self.checksums.get()
     }
 
-    /// The bytes of a place. If they are not as they were written the process ends: as with a file that cannot be read, there is nothing
-    /// else to answer or to apply.
+    /// Returns the verified bytes at `range`. Aborts the process on a checksum mismatch because, as
+    /// with an unreadable file, there is no correct data to serve or apply.
     #[inline]
     pub fn read(&self, range: Range<usize>) -> &[u8] {
         if let Some(checksums) = self.checksums.get()
@@ -65,17 +66,18 @@ impl Block {
         &self.bytes[range]
     }
 
-    /// All bytes, whether they are as they were written or not: to know where they lie, not to read them.
+    /// Returns all bytes without verifying them. Use this for the block's address and length, not
+    /// its content.
     pub fn unverified_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Lets the system begin to read the bytes of a place, should they be on a disk.
+    /// Starts readahead of `range`.
     pub fn prefetch(&self, range: Range<usize>) {
         mmap::prefetch(&self.bytes[range]);
     }
 
-    /// Gives back the memory that looks have taken, if this is a file; the next look brings it again.
+    /// Evicts the block's pages if it is a mapped file. The next read faults them in again.
     pub fn evict(&self) {
         mmap::evict(&self.bytes);
     }
@@ -84,7 +86,8 @@ impl Block {
     #[inline(never)]
     fn verify_or_abort(&self, checksums: &BlockChecksums, range: Range<usize>) {
         mmap::record_access(&self.bytes[range.clone()]);
-        // In this order: the age that begins with a crowd is known after the crowd.
+        // Load the epoch first. Oversubscription sets its flag before advancing the epoch, so a
+        // thread that sees the new epoch also sees the flag.
         let (epoch, cache_result) = (mmap::checksum_epoch(), !mmap::is_oversubscribed());
         if let Err(at) = checksums.verify(&self.bytes, &range, epoch, cache_result) {
             tracing::error!(
@@ -97,16 +100,17 @@ impl Block {
         }
     }
 
-    /// Bytes of records that are [kept](super::Record::count_in) and not [given up](super::Record::count_out).
+    /// Returns the total size of the records that were [marked live](super::Record::mark_live) and
+    /// not yet [marked dead](super::Record::mark_dead).
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes.load(Ordering::Relaxed)
     }
 }
 
 impl RecordBuf {
-    /// On the heap; `write` gets the bytes, all zero.
+    /// Allocates `len` zeroed bytes on the heap and lets `write` fill them.
     pub(super) fn heap(len: usize, write: impl FnOnce(&mut [u8])) -> Self {
-        // Written where it stays: a vector would be copied.
+        // Write directly into the final allocation, to avoid copying from a `Vec`.
         let mut bytes = ThinArc::from_header_and_iter((), std::iter::repeat_n(0, len));
         bytes.with_arc_mut(|bytes| {
             write(triomphe::Arc::get_mut(bytes).expect("a new allocation is not shared").slice_mut());
@@ -118,7 +122,7 @@ impl RecordBuf {
         Self::Heap(ThinArc::from_header_and_slice((), bytes))
     }
 
-    /// `None` where nothing lies.
+    /// Refers to `range` in `block`. Returns `None` if the range is empty.
     pub(super) fn from_block(block: &Arc<Block>, range: Range<usize>) -> Option<Self> {
         let len = NonZeroU32::new(block.bytes[range.clone()].len() as u32)?;
         Some(Self::Block { block: block.clone(), start: range.start as u32, len })
@@ -132,7 +136,8 @@ impl RecordBuf {
         }
     }
 
-    /// As [`Block::read`], of a part of the bytes; `part.end <= size`.
+    /// Like [`Block::read`], with `range` relative to the record. Requires
+    /// `range.end <= self.size()`.
     #[inline]
     pub(super) fn read(&self, range: Range<usize>) -> &[u8] {
         match self {
@@ -141,7 +146,7 @@ impl RecordBuf {
         }
     }
 
-    /// As [`Block::unread`].
+    /// See [`Block::unverified_bytes`].
     #[inline]
     pub(super) fn unverified_bytes(&self) -> &[u8] {
         match self {
@@ -165,7 +170,7 @@ impl RecordBuf {
         }
     }
 
-    /// Whether the bytes can be read without waiting for a disk.
+    /// Returns true if the bytes can be read without disk I/O.
     pub(super) fn is_resident(&self) -> bool {
         self.block().is_none() || mmap::is_resident(self.unverified_bytes())
     }

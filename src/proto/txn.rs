@@ -1,8 +1,9 @@
-//! What transactions are made of: operations, which may be transactions again, and their answers.
+//! Hand-written encoding for transaction operations and their responses, which can nest.
 //!
-//! prost reads fifty transactions within each other, and measures each of them once for every one that it is in. etcd takes as many
-//! as `--max-txn-ops`, 128 by default. So the operations encode and decode themselves: every transaction is measured once, and what
-//! is deeper than `LEVELS_MAX` is refused before it is read.
+//! prost's generated code decodes at most 50 nested transactions and recomputes each one's length
+//! for every enclosing level. etcd accepts as many levels as `--max-txn-ops`, 128 by default. The
+//! code here measures every transaction once, and rejects nesting beyond `DEPTH_MAX` before
+//! descending into it.
 
 use std::vec;
 
@@ -16,91 +17,95 @@ use super::etcdserverpb as pb;
 use request_op::Request;
 use response_op::Response;
 
-/// Transactions that may be within one, each in the other. That is all that `--max-txn-ops` allows by default, where the innermost has
-/// nothing to do. Every thread that reads, applies or drops one has room for them on its stack.
+/// The most transactions nested inside the outermost one. This is the deepest nesting that the
+/// default `--max-txn-ops` allows, with an empty innermost transaction. Every thread that decodes,
+/// applies or drops a transaction has enough stack for it.
 const DEPTH_MAX: u32 = 128;
-/// The number of the field in which an operation is a transaction.
+/// The field number of an operation's nested transaction.
 const TXN_FIELD: u32 = 4;
 
 /// One operation of a transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RequestOp {
-    /// What is to be done.
+    /// The operation to perform.
     pub request: Option<request_op::Request>,
 }
 
-/// The kinds of operations.
+/// Nested types of [`RequestOp`].
 pub mod request_op {
     use crate::proto::etcdserverpb as pb;
 
-    /// What is to be done.
+    /// The operation to perform.
     #[derive(Clone, PartialEq, prost::Oneof)]
     pub enum Request {
-        /// Keys are read.
+        /// Reads a range of keys.
         #[prost(message, tag = "1")]
         RequestRange(pb::RangeRequest),
-        /// A key is written.
+        /// Writes a key.
         #[prost(message, tag = "2")]
         RequestPut(pb::PutRequest),
-        /// Keys are deleted.
+        /// Deletes a range of keys.
         #[prost(message, tag = "3")]
         RequestDeleteRange(pb::DeleteRangeRequest),
-        /// Something is compared, and one of two lists of operations done.
+        /// Runs a nested transaction.
         #[prost(message, tag = "4")]
         RequestTxn(pb::TxnRequest),
     }
 }
 
-/// The answer to one operation.
+/// The response to one operation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ResponseOp {
-    /// What came of it.
+    /// The operation's result.
     pub response: Option<response_op::Response>,
 }
 
-/// The kinds of answers.
+/// Nested types of [`ResponseOp`].
 pub mod response_op {
     use crate::proto::etcdserverpb as pb;
 
-    /// What came of an operation.
+    /// The result of an operation.
     #[derive(Clone, PartialEq, prost::Oneof)]
     pub enum Response {
-        /// Of a range.
+        /// The result of a range.
         #[prost(message, tag = "1")]
         ResponseRange(pb::RangeResponse),
-        /// Of a put.
+        /// The result of a put.
         #[prost(message, tag = "2")]
         ResponsePut(pb::PutResponse),
-        /// Of a deletion.
+        /// The result of a delete.
         #[prost(message, tag = "3")]
         ResponseDeleteRange(pb::DeleteRangeResponse),
-        /// Of a transaction.
+        /// The result of a nested transaction.
         #[prost(message, tag = "4")]
         ResponseTxn(pb::TxnResponse),
     }
 }
 
-/// An operation, or the answer to one. Transactions are known by what they are made of.
+/// Abstracts over [`RequestOp`] and [`ResponseOp`], so that both share the recursive encoder and
+/// decoder.
 trait Op: Message + Default + 'static {
-    /// The transaction that it may be.
+    /// The transaction message that contains operations of this type.
     type Txn: Message + Default;
 
-    /// The operations of a transaction, each list with the number of its field.
+    /// Returns the operation lists of `txn` with their field numbers.
     fn op_lists(txn: &Self::Txn) -> [(u32, &[Self]); 2];
 
-    /// The list with this number.
+    /// Returns the operation list with the given field number.
     fn op_list_mut(txn: &mut Self::Txn, field: u32) -> Option<&mut Vec<Self>>;
 
-    /// All else that a transaction has, which stands before the lists.
+    /// Returns a copy of `txn` without its operation lists. The remaining fields are encoded before
+    /// the lists.
     fn without_ops(txn: &Self::Txn) -> Self::Txn;
 
-    /// The transaction that it is.
+    /// Returns the nested transaction, if this operation is one.
     fn txn(&self) -> Option<&Self::Txn>;
 
-    /// The same, which it becomes if it is anything else.
+    /// Returns the nested transaction, first replacing any other operation with an empty
+    /// transaction.
     fn txn_mut(&mut self) -> &mut Self::Txn;
 
-    /// Decodes a field that is no transaction.
+    /// Decodes any field other than a nested transaction.
     fn merge_other(
         &mut self,
         field: u32,
@@ -256,20 +261,20 @@ impl Message for ResponseOp {
     }
 }
 
-/// The lengths of the transactions within an answer, in the order in which they are written.
+/// Returns the encoded lengths of the transactions nested in `response`, in encoding order.
 pub fn nested_lengths(response: &pb::TxnResponse) -> vec::IntoIter<usize> {
     let mut lengths = Vec::new();
     measure::<ResponseOp>(response, &mut lengths);
     lengths.into_iter()
 }
 
-/// The length of a message together with its own head.
+/// Returns the encoded size of a `len`-byte message field, including its tag and length prefix.
 pub fn len_with_header(len: usize) -> usize {
-    // The numbers of all fields here fit the first byte.
+    // All field numbers here fit in a one-byte tag.
     1 + encoded_len_varint(len as u64) + len
 }
 
-/// Writes which field a message is, and its length.
+/// Writes the tag and length prefix of a message field.
 pub fn put_field_header(field: u32, len: usize, buf: &mut impl BufMut) {
     encode_key(field, WireType::LengthDelimited, buf);
     encode_varint(len as u64, buf);
@@ -282,7 +287,7 @@ fn encode<O: Op>(txn: &O::Txn, buf: &mut impl BufMut) {
     write::<O>(txn, &mut lengths.into_iter(), buf);
 }
 
-/// The length of a transaction; adds those of the ones within it.
+/// Returns the encoded length of `txn`, and appends those of its nested transactions to `lengths`.
 fn measure<O: Op>(txn: &O::Txn, lengths: &mut Vec<usize>) -> usize {
     let mut total = O::without_ops(txn).encoded_len();
     for op in O::op_lists(txn).into_iter().flat_map(|(_, ops)| ops) {
@@ -318,7 +323,7 @@ fn write<O: Op>(txn: &O::Txn, lengths: &mut vec::IntoIter<usize>, buf: &mut impl
     }
 }
 
-/// Decodes a field of an operation, which may have so many levels of transactions.
+/// Decodes one field of `op`, allowing `depth` more levels of nested transactions.
 fn merge<O: Op>(
     op: &mut O,
     depth: u32,
@@ -348,7 +353,8 @@ fn merge<O: Op>(
     })
 }
 
-/// prost keeps the constructor of its error to itself; groups within groups make the same one.
+/// Returns prost's recursion limit error. Its constructor is private, so this provokes the error
+/// with nested groups.
 fn recursion_limit_error() -> DecodeError {
     let groups = [0x0b_u8; 128];
     skip_field(WireType::StartGroup, 1, &mut &groups[..], DecodeContext::default())
@@ -383,7 +389,7 @@ mod tests {
         RequestOp { request: Some(Request::RequestPut(put)) }
     }
 
-    /// So many transactions, each in the other, and a put in the last one.
+    /// Builds `depth` nested transactions with a put in the innermost.
     fn nested(depth: usize) -> pb::TxnRequest {
         let innermost = pb::TxnRequest { success: vec![put("k")], ..Default::default() };
         (1..depth).fold(innermost, |inner, level| {
@@ -400,7 +406,7 @@ mod tests {
         let plain = ProstTxn::decode(&*bytes).unwrap();
         assert_eq!((plain.encode_to_vec(), txn.encoded_len()), (bytes.clone(), bytes.len()));
         assert_eq!(pb::TxnRequest::decode(&*bytes), Ok(txn));
-        // A field that nobody knows is passed over.
+        // Unknown fields are skipped.
         let op = RequestOp::decode(&[0x30, 1, 0x12, 3, 0x0a, 1, b'k'][..]).unwrap();
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         assert_eq!(op.request, Some(Request::RequestPut(put)));
@@ -412,7 +418,7 @@ mod tests {
         let deepest = 1 + DEPTH_MAX as usize;
         let txn = nested(deepest);
         assert_eq!(pb::TxnRequest::decode(&*txn.encode_to_vec()), Ok(txn));
-        // So many fit into a request, and no stack has room for them.
+        // 150,000 levels fit in one request and would overflow any stack.
         for depth in [deepest + 1, 150_000] {
             let error = pb::TxnRequest::decode(&*encode_nested_empty(depth)).unwrap_err().to_string();
             assert!(error.ends_with("recursion limit reached"), "{depth}: {error}");
@@ -420,7 +426,7 @@ mod tests {
         assert!(pb::TxnRequest::decode(&*encode_nested_empty(deepest)).is_ok());
     }
 
-    /// The bytes of so many transactions within each other, the last one empty.
+    /// Encodes `depth` nested transactions, the innermost of which is empty.
     fn encode_nested_empty(depth: usize) -> Vec<u8> {
         let mut len = 0;
         let headers = (1..depth).map(|_| {

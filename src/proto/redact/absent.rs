@@ -1,31 +1,32 @@
-//! In place of the descriptors' names where they are left out: a log says which call it was, and not what was asked.
+//! Stand-in for `redact` in the small build, which omits the protobuf descriptors. Logs then name
+//! the method but not the request's content.
 
 use serde_json::{Map, Value as Json};
 
-/// Nothing.
+/// Returns an empty string.
 pub fn to_text(_: &str, _: &[u8]) -> String {
     String::new()
 }
 
-/// Of a request: nothing.
+/// A redacted request without any fields.
 #[derive(Debug, Default)]
 pub struct RedactedRequest {
-    /// Empty.
+    /// Always empty.
     pub fields: Map<String, Json>,
-    /// Those that whoever logs has found himself.
+    /// The key ranges that the caller has extracted itself.
     pub keys: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Whether there was more of it.
+    /// True if part of the request was omitted.
     pub is_truncated: bool,
 }
 
 impl RedactedRequest {
-    /// None.
+    /// Always returns `None`.
     pub fn decode(_: &str, _: &[u8]) -> Option<Self> {
         None
     }
 }
 
-/// A key as JSON.
+/// Renders a key as a JSON string, replacing invalid UTF-8.
 pub fn key_to_json(bytes: &[u8]) -> Json {
     String::from_utf8_lossy(bytes).into()
 }

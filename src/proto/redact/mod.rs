@@ -1,5 +1,6 @@
-//! Requests as they may stand in a log: like Go prints them, or as JSON, but of values only the sizes or hashes, of passwords
-//! nothing, and no longer than a line should be.
+//! Renders requests for the server log (in Go's protobuf text format) and for the audit log (as
+//! JSON). Values are replaced by their size or hash, passwords are omitted, and the output length
+//! is bounded.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -14,19 +15,21 @@ use sha2::{Digest, Sha256};
 use super::DESCRIPTORS;
 use super::txn::put_field_header;
 
-/// A longer text ends here.
+/// The length at which text is truncated.
 const TEXT_BYTES_MAX: usize = 4 << 10;
-/// More fields of a request are left out of its JSON: a transaction may have very many.
+/// The most fields rendered as JSON. A transaction can have very many.
 const FIELDS_MAX: usize = 2000;
 
-/// Messages within messages that are looked at, where not all can be: the end is missing, or they are nested too deeply.
+/// The nesting depth examined in a message that cannot be decoded in full, because it is truncated
+/// or nested too deeply.
 const DEPTH_MAX: usize = 16;
 
-/// What the messages' fields are called; made for the first request that is logged, or comes as JSON.
+/// Message descriptors, built when the first request is logged or arrives as JSON.
 pub(crate) static DESCRIPTOR_POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the embedded descriptors are valid"));
 
-/// An encoded message of the type `name`, such as `etcdserverpb.PutRequest`: `key:"a" value_size:3`. Empty when it is none.
+/// Renders an encoded message of type `name`. An `etcdserverpb.PutRequest`, for example, becomes
+/// `key:"a" value_size:3`. Returns an empty string if decoding fails.
 pub fn to_text(name: &str, encoded: &[u8]) -> String {
     let mut text = String::new();
     if let Some(descriptor) = DESCRIPTOR_POOL.get_message_by_name(name)
@@ -37,7 +40,7 @@ pub fn to_text(name: &str, encoded: &[u8]) -> String {
     text
 }
 
-/// As [`loggable`], of a message that is not encoded.
+/// Like [`to_text`], for a decoded message.
 pub fn message_to_text(name: &str, message: &impl Message) -> String {
     to_text(name, &message.encode_to_vec())
 }
@@ -96,20 +99,23 @@ fn is_secret(field: &str) -> bool {
     field.to_ascii_lowercase().contains("password")
 }
 
-/// A request as JSON.
+/// A redacted request in JSON form.
 #[derive(Debug, Default)]
 pub struct RedactedRequest {
-    /// Its fields as the JSON gateway has them, values as length and hash.
+    /// The fields, named as in the JSON gateway. Values are replaced by their length and hash.
     pub fields: Map<String, Json>,
-    /// The keys that it is about, each with the end of its range.
+    /// The key and range end of every range that the request touches.
     pub keys: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Whether there was more of it.
+    /// True if part of the request was omitted.
     pub is_truncated: bool,
 }
 
 impl RedactedRequest {
-    /// Of what the method at `path`, such as `/etcdserverpb.KV/Put`, is asked; `None` if it is not that, or unknown. Of a message
-    /// whose end is missing it has the keys that are there, and of very deeply nested transactions those of the outer ones.
+    /// Decodes a request to the method at `path`, such as `/etcdserverpb.KV/Put`. Returns `None` if
+    /// the method is unknown or the request is malformed.
+    ///
+    /// A truncated message yields only the keys that are present. A very deeply nested transaction
+    /// yields only the keys of its outer levels.
     pub fn decode(path: &str, encoded: &[u8]) -> Option<Self> {
         let (service, method) = path.trim_start_matches('/').split_once('/')?;
         let service = DESCRIPTOR_POOL.get_service_by_name(service)?;
@@ -161,7 +167,7 @@ impl RedactedRequest {
             Value::Bool(value) => json!(value),
             Value::I32(value) => json!(value),
             Value::U32(value) => json!(value),
-            // Readers of JSON lose digits of large numbers.
+            // Use strings, because JSON parsers lose precision on large numbers.
             Value::I64(value) => json!(value.to_string()),
             Value::U64(value) => json!(value.to_string()),
             Value::F32(value) => json!(value),
@@ -171,8 +177,8 @@ impl RedactedRequest {
     }
 }
 
-/// What can be read of a message: fields that are whole, the last one as far as it goes, and nothing that is nested more deeply than
-/// `depth`.
+/// Re-encodes the decodable part of a message: all complete fields and the available part of the
+/// last one, without anything nested deeper than `depth`.
 fn decodable_prefix(message: &MessageDescriptor, mut encoded: &[u8], depth: usize) -> Vec<u8> {
     let mut fields = Vec::new();
     while let Ok((number, wire_type)) = decode_key(&mut encoded) {
@@ -202,7 +208,8 @@ fn decodable_prefix(message: &MessageDescriptor, mut encoded: &[u8], depth: usiz
     fields
 }
 
-/// A key as JSON: text where it is one, and no longer than a text should be.
+/// Renders a key as a JSON string if it is UTF-8, and as base64 otherwise. An overlong key is
+/// replaced by its length and hash.
 pub fn key_to_json(bytes: &[u8]) -> Json {
     match std::str::from_utf8(bytes) {
         Ok(text) if bytes.len() <= TEXT_BYTES_MAX => json!(text),
@@ -216,7 +223,7 @@ fn fingerprint(bytes: &[u8]) -> Json {
     json!({ "bytes": bytes.len(), "sha256": hash })
 }
 
-/// A key may be as long as a request.
+/// Bounds the length of a key, which can be as large as the whole request.
 fn truncate(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(TEXT_BYTES_MAX)]
 }
@@ -282,7 +289,7 @@ mod tests {
         assert_eq!(keys("/etcdserverpb.KV/Txn", truncate(txn.encode_to_vec(), len - 50)), ["a/long/key"; 2]);
     }
 
-    /// Otherwise the audit log would take it for a request about nothing, and leave it out.
+    /// Otherwise the audit log would skip the request as touching no keys.
     #[test]
     fn deeply_nested_txn_is_marked_truncated() {
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
