@@ -1,9 +1,12 @@
-//! The state of this member, and the one place where an entry is applied to it: its events go to the watch hub, its answers
-//! to whoever proposed. In that order, so that a client that has its answer finds the write in every read and on every
-//! watch.
+//! The applier: owns this member's state and is the only place where a running member applies log
+//! entries. Called by `state_machine`.
 //!
-//! Nothing that runs beside heartbeats and connections may wait for an entry with much work: whoever only looks takes
-//! [`Replica::roster`] and the numbers beside it, and the lock of the applied state is for threads that can wait.
+//! Events go to the watch hub before responses go to the proposer. A client that has its response
+//! therefore sees the write in every read and on every watch.
+//!
+//! An expensive entry must not block the threads that serve heartbeats and connections. Those
+//! threads use [`Applier::cluster_members`] and the atomic fields. Only threads that may block take
+//! the `applied_state` lock.
 
 use std::io;
 use std::sync::Arc;
@@ -27,47 +30,51 @@ use crate::proto::etcdserverpb as pb;
 use crate::state::{self, ApplyResult, Command, LeaseChange, ResponseMode, Store};
 use crate::watch::Hub;
 
-/// Puts of an entry that are told to more watched ranges than this do not run beside heartbeats: some milliseconds.
+/// An entry that notifies more watched ranges than this takes several milliseconds, and is applied
+/// off the Raft thread.
 const INLINE_WATCH_RANGES_MAX: usize = 20_000;
 
-/// Told of every lease granted or ended, in log order, and of all of them when the state is replaced; must not block.
+/// Callback for each lease grant and revocation, in log order. Receives all leases when a snapshot
+/// replaces the state. Must not block.
 pub type LeaseObserver = Box<dyn Fn(LeaseChange) + Send + Sync>;
 
-/// The replicated state with everything that follows it; shared by apply, the checkpoint, snapshots and the member itself.
+/// The replicated state and its consumers. Shared by the state machine, the checkpoint, snapshots
+/// and the node.
 pub struct Applier {
     /// The replicated state; apply is its only writer.
     pub store: Arc<Store>,
-    /// Where events go.
+    /// The watch hub, which receives events.
     pub hub: Arc<Hub>,
-    /// Held by apply for the length of one entry, so that whoever takes it sees state and applied index of one instant. That may
-    /// be long: not to be taken on a thread that serves others.
+    /// Locked while an entry is applied, so a holder sees a store that matches the applied index.
+    /// An entry can take a long time: do not lock this on a runtime thread.
     pub applied_state: Mutex<AppliedState>,
-    /// The applied membership, for those who only look.
+    /// Lock-free copy of the applied membership.
     cluster_members: ArcSwap<ClusterMembers>,
-    /// Index of the last applied entry, for those who only look.
+    /// Lock-free copy of the last applied index.
     pub applied_index: AtomicU64,
-    /// And its term; 0 before the first.
+    /// Term of the last applied entry, or 0 if there is none.
     applied_term: AtomicU64,
-    /// How much more memory the process may take, as of the last look; without end before the first.
+    /// Memory still available to the process at the last sample. `u64::MAX` before the first
+    /// sample.
     pub spare_bytes: AtomicU64,
-    /// Whether this member is the only voter, so that its own log is the quorum.
+    /// True if this member is the only voter, and so a quorum by itself.
     pub sole_voter: AtomicBool,
-    /// Whether there is no other member at all.
+    /// True if the cluster has no other member, not even a learner.
     pub is_only_member: AtomicBool,
-    /// Whether this member has no vote, nor is to get one by itself.
+    /// True if this member is a learner that is not promoted automatically.
     pub is_learner: AtomicBool,
-    /// Woken after entries were applied.
+    /// Notified after entries are applied.
     pub progress: Notify,
-    /// Counts what is applied.
+    /// Records apply metrics.
     pub meter: Meter,
-    /// What was compacted.
+    /// Recent compactions, for their hashes.
     pub compactions: CompactionHashes,
-    /// This member's own.
+    /// This member's backend quota.
     pub quota: Quota,
-    /// Since the process began.
+    /// Write statistics since the process started.
     pub writes: PrefixWrites,
     member_id: u64,
-    /// Whoever may have proposed an entry.
+    /// The local batchers, which may be waiting for an entry's results.
     batchers: [Arc<Batcher>; 2],
     on_lease: LeaseObserver,
     /// Set once, before anything is applied.
@@ -76,7 +83,7 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// Ties the state to its consumers, at the applied index the state was recovered to.
+    /// Creates an applier for a store that was recovered up to `applied_state`.
     pub fn new(
         member_id: u64,
         store: Arc<Store>,
@@ -110,13 +117,13 @@ impl Applier {
         }
     }
 
-    /// With a limit to what may be written.
+    /// Sets the backend quota.
     pub(super) fn with_quota(mut self, quota: Quota) -> Self {
         self.quota = quota;
         self
     }
 
-    /// Tells somebody of everything that is applied.
+    /// Sets an observer that sees every applied entry.
     #[cfg(feature = "simulation")]
     pub fn set_observer(&self, observer: Option<Arc<dyn super::sim_observer::Observer>>) {
         if let Some(observer) = observer {
@@ -124,17 +131,17 @@ impl Applier {
         }
     }
 
-    /// Index of the last applied entry.
+    /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
         self.applied_index.load(Ordering::Acquire)
     }
 
-    /// Term of the last applied entry; 0 before the first.
+    /// Returns the term of the last applied entry, or 0 if there is none.
     pub fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::Acquire)
     }
 
-    /// Who is in the cluster; never waits.
+    /// Returns the applied membership. Never blocks.
     pub fn cluster_members(&self) -> Arc<ClusterMembers> {
         self.cluster_members.load_full()
     }
@@ -152,14 +159,15 @@ impl Applier {
         self.applied_index.store(index, Ordering::Release);
     }
 
-    /// Puts the state of a snapshot in the place of this one and tells everybody who follows it, in the order in which
-    /// an entry's effects come; gives the old state back, to be freed where nobody waits.
+    /// Replaces the state with a snapshot's state, and notifies consumers in the same order as for
+    /// an entry. Returns the old store, so that the caller can drop it in the background.
     ///
-    /// Watchers read the way to it from the new state's history, which holds all that its compacted revision has left; the
-    /// hub is told of a revision that it was given no batches for. The checkpoint finds out by itself.
+    /// The hub receives the new revision without events. Watchers catch up from the new state's
+    /// history, which is complete from its compaction revision. The checkpoint detects the
+    /// replacement by itself.
     pub(crate) fn replace(&self, loaded: LoadedState) -> io::Result<Store> {
         let mut applied_state = self.applied_state.lock();
-        // What comes from a peer is not trusted to lie ahead.
+        // Do not trust a peer's snapshot to be newer than the local state.
         if loaded.applied_state.log_id < applied_state.log_id
             || loaded.store.revision() < self.store.revision()
             || loaded.store.compact_revision() < self.store.compact_revision()
@@ -183,7 +191,8 @@ impl Applier {
         Ok(replaced)
     }
 
-    /// Whether so many ranges are watched that hold the keys of these commands that telling them takes some milliseconds.
+    /// Returns true if these commands touch so many watched ranges that notifying them takes
+    /// several milliseconds.
     pub(super) fn is_widely_watched(&self, commands: &[Command]) -> bool {
         let mut keys: Vec<&[u8]> = Vec::with_capacity(commands.len());
         for command in commands {
@@ -197,7 +206,7 @@ impl Applier {
         self.hub.fan_out_exceeds(INLINE_WATCH_RANGES_MAX, keys.into_iter())
     }
 
-    /// Applies an entry, whose commands were decoded. May take long.
+    /// Applies an entry, given its decoded commands. May take a long time.
     pub(super) fn apply(&self, entry: Entry, commands: &[Command]) -> io::Result<()> {
         #[cfg(feature = "simulation")]
         let observed = super::log_store::to_wal_entry(entry.clone())?;
@@ -255,7 +264,8 @@ impl Applier {
                 self.compactions.enqueue(before, revision);
             }
             if !fits_quota && applied.response.is_ok() {
-                // It is done, here as everywhere; whoever asked is told that it was one too many.
+                // The write stays applied, as on every member, but the client learns that it
+                // exceeded the quota.
                 self.quota.notify_exceeded();
                 applied.response = Err(state::Error::NoSpace);
             }
@@ -279,7 +289,7 @@ impl Applier {
     }
 }
 
-/// Adds the keys that a transaction may change, of ranges the first.
+/// Collects the keys that a transaction may modify. A range contributes its start key.
 fn collect_write_keys<'a>(txn: &'a pb::TxnRequest, keys: &mut Vec<&'a [u8]>) {
     use pb::request_op::Request;
     for op in txn.success.iter().chain(&txn.failure) {
@@ -295,7 +305,7 @@ fn collect_write_keys<'a>(txn: &'a pb::TxnRequest, keys: &mut Vec<&'a [u8]>) {
 fn send_results(replies: Vec<Reply>, results: Vec<ApplyResult>) {
     debug_assert_eq!(replies.len(), results.len(), "one reply per command");
     for (reply, applied) in replies.into_iter().zip(results) {
-        // A client that has gone away no longer waits; its command is applied all the same.
+        // The client may have disconnected. Its command is applied regardless.
         drop(reply.send(Ok(applied)));
     }
 }

@@ -1,12 +1,15 @@
-//! The open batch: where commands wait while the log's disk is busy, and who is told when they are applied.
+//! Proposal batching (group commit): queues commands while the WAL is busy, and routes each result
+//! back to its proposer (Raft thesis, §10.2.2). `Node` adds commands, and the applier delivers
+//! their results.
 //!
-//! One log entry is one batch. The first command on an idle log goes at once; what arrives while its entry is being
-//! written fills the next batch. Admission is by bytes and by the work of applying them, so a flood is refused instead of
-//! queued without end.
+//! One log entry holds one batch. On an idle log, the first command is proposed immediately.
+//! Commands that arrive while its entry is being written form the next batch. Admission is limited
+//! by bytes and by estimated apply work, so overload is rejected instead of queued without bound.
 //!
-//! Applying is in the log's order, but before the log no order is promised between commands that wait at the same time. So
-//! those with much work queue apart from all others: a few at a time, and then others have the log for as long as these
-//! took. However many there are, whoever writes a key waits for one turn of theirs.
+//! Entries are applied in log order, but concurrent commands may enter the log in any order. Heavy
+//! commands therefore have their own queue. After each heavy batch, light commands get the log for
+//! as long as that batch took. A simple put thus waits for at most one heavy batch, however many
+//! are queued.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,50 +25,55 @@ use crate::base::memory_budget;
 use crate::persist::raft_types::{PROPOSAL_HEADER_BYTES, Proposal};
 use crate::state::{ApplyResult, Command};
 
-/// A batch is closed when it has grown past this; one larger command makes a batch of its own.
+/// Size above which a batch is closed. A single command may exceed this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Commands of one batch; bounds the time that one apply call takes.
+/// Maximum commands per batch. Bounds the duration of one apply call.
 const BATCH_COMMANDS_MAX: usize = 4096;
-/// Work of one batch, some milliseconds; one command with more makes a batch of its own.
+/// Maximum work per batch, a few milliseconds. A command with more work gets its own batch.
 const BATCH_WORK_MAX: u64 = 5000;
-/// A command with more work queues apart: more than the 128 comparisons and 128 operations that a transaction usually may have.
+/// A command with more work than this is heavy. The limit is above the 128 comparisons plus 128
+/// operations that a transaction may have by default.
 const LIGHT_WORK_MAX: u64 = 300;
-/// The longest time that commands with much work leave to others between two turns.
+/// Maximum pause between two heavy batches.
 const HEAVY_COOLDOWN_MAX: Duration = Duration::from_secs(1);
-/// Commands that may wait, proposed or not, before [`Error::TooManyRequests`]; their bytes have a [share](shares::WAITING).
+/// Maximum commands queued or in flight, above which proposals fail with
+/// [`Error::TooManyRequests`]. A memory budget limits their bytes.
 const WAITING_COMMANDS_MAX: usize = 1 << 20;
-/// A longer command is large: more than requests may have by default, so that one or a few may fill that share.
+/// A command above this size is large. It exceeds the default request limit, and a few such
+/// commands can exhaust the memory budget.
 const SMALL_BYTES_MAX: usize = 2 << 20;
-/// However much the large ones have, the others may have this part of it.
+/// Small commands may always use the budget divided by this, however much large commands hold.
 const SMALL_BUDGET_DIVISOR: usize = 4;
 
-/// Work that may wait (see [`crate::state::Store::work`]): half a minute or so, during which every member applies nothing else.
+/// Maximum estimated work queued or in flight (see `Store::work`). Applying this much occupies
+/// every member for about half a minute.
 const WAITING_WORK_MAX: u64 = 30_000_000;
 
-/// Batches on their way, above which those that nobody waits for any more are looked for and forgotten.
+/// Number of in-flight batches above which batches without waiters are dropped.
 const SWEEP_THRESHOLD: usize = 64;
 
-/// Where the result of one command goes.
+/// The channel for one command's result.
 pub type Reply = oneshot::Sender<Result<ApplyResult, Error>>;
 
-/// What became of a batch.
+/// The outcome of delivering a batch to the leader.
 #[derive(Debug)]
 pub enum Delivery {
-    /// It is in the log of a quorum; this member answers when it has applied it itself.
+    /// The batch is committed. This member responds once it has applied the batch.
     Committed,
-    /// It will not be answered by apply; the error says whether it may have been done all the same.
+    /// The applier will not respond. The error tells whether the batch may still have been applied.
     Failed(Error),
 }
 
-/// Collects commands into proposals and keeps the replies until apply takes them.
+/// Collects commands into proposals and holds their reply channels until the applier takes them.
 pub struct Batcher {
     session: u64,
-    // Guards the batch being filled; held for the copy of one command.
+    // Batches not yet proposed. Locked while one command is encoded.
     queues: Mutex<Queues>,
-    // Guards the replies of batches on their way; taken once a batch by the proposer and once by apply.
+    // In-flight batches by sequence number. The proposer and the applier lock this per batch, not
+    // per command.
     pending: Mutex<HashMap<u64, PendingBatch>>,
     waiting_bytes: AtomicUsize,
-    /// Those of them that are of large commands.
+    /// The part of `waiting_bytes` that belongs to large commands.
     large_bytes: AtomicUsize,
     waiting_commands: AtomicUsize,
     waiting_work: AtomicU64,
@@ -74,21 +82,21 @@ pub struct Batcher {
 
 struct Queues {
     light: VecDeque<Batch>,
-    /// Of commands with much work.
+    /// Batches of heavy commands.
     heavy: VecDeque<Batch>,
     turn: HeavyTurn,
-    /// Whether others than these came since their turn began.
+    /// True if light commands have been queued since the last heavy batch started.
     light_arrived: bool,
     sequence: u64,
     closed: bool,
 }
 
-/// Whether commands with much work may go.
+/// Scheduling state of the heavy queue.
 #[derive(Clone, Copy)]
 enum HeavyTurn {
-    /// Some went then, and are not applied yet.
+    /// A heavy batch was proposed at this time and is not applied yet.
     InFlight(Instant),
-    /// From then on.
+    /// The next heavy batch may be proposed from this time on.
     ReadyAt(Instant),
 }
 
@@ -99,7 +107,7 @@ struct Batch {
     replies: Vec<Reply>,
 }
 
-/// A batch on its way.
+/// A batch that has been proposed but not applied.
 struct PendingBatch {
     payload_bytes: usize,
     large_bytes: usize,
@@ -115,7 +123,8 @@ impl PendingBatch {
 }
 
 impl Batcher {
-    /// An empty batcher; `origin` must differ from every earlier life of this member.
+    /// Creates an empty batcher. `session` must differ from those of all earlier runs of this
+    /// member.
     pub fn new(session: u64) -> Self {
         Self {
             session,
@@ -136,15 +145,16 @@ impl Batcher {
         }
     }
 
-    /// Adds a command that is so much work to apply; its result arrives on the receiver once it is durable and applied.
+    /// Queues a command with the estimated apply cost `work`. The receiver yields the result once
+    /// the command is durable and applied.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] or [`Error::Stopped`]; then nothing was proposed.
+    /// [`Error::TooManyRequests`] or [`Error::Stopped`]. Nothing was proposed in either case.
     pub fn add(&self, command: &Command, work: u64) -> Result<oneshot::Receiver<Result<ApplyResult, Error>>, Error> {
         self.add_with_budget(command, work, memory_budget::PENDING_COMMANDS.bytes())
     }
 
-    /// The same, where `share` bytes may wait.
+    /// Like [`Batcher::add`], with an explicit limit of `budget` waiting bytes.
     #[inline]
     fn add_with_budget(
         &self,
@@ -187,25 +197,26 @@ impl Batcher {
         Ok(result)
     }
 
-    /// Whether a command may wait though the share is used up: one client's large request is not to have everybody's writes refused.
+    /// Returns true if `command` is admitted although the budget is exhausted. One client's large
+    /// request must not cause all other writes to be rejected.
     #[cold]
     fn fits_small_reserve(&self, command: &Command, budget: usize) -> bool {
         let [all, large] = [&self.waiting_bytes, &self.large_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
         all.saturating_sub(large) <= budget / SMALL_BUDGET_DIVISOR && command.size() <= SMALL_BYTES_MAX
     }
 
-    /// Whether it was told to end.
+    /// Returns true after [`Batcher::close`].
     pub fn is_closed(&self) -> bool {
         self.queues.lock().closed
     }
 
-    /// Commands waiting or on their way.
+    /// Returns the number of commands queued or in flight.
     pub fn waiting(&self) -> usize {
         self.waiting_commands.load(Ordering::Relaxed)
     }
 
-    /// The replies of a batch that apply has reached, in the order of its commands; `None` for another process's
-    /// batch or one that was given up.
+    /// Takes the reply channels of an applied batch, in command order. Returns `None` if the batch
+    /// belongs to another session or was abandoned.
     pub fn take(&self, session: u64, sequence: u64) -> Option<Vec<Reply>> {
         if session != self.session {
             return None;
@@ -213,7 +224,7 @@ impl Batcher {
         self.remove(sequence)
     }
 
-    /// Whether somebody here waits for a batch that apply has reached.
+    /// Returns true if a local caller is waiting for the given batch.
     pub fn is_awaited(&self, session: u64, sequence: u64) -> bool {
         session == self.session && self.has_waiters(sequence)
     }
@@ -224,12 +235,12 @@ impl Batcher {
         Some(pending.replies)
     }
 
-    /// Tells whoever waits for a batch on its way that its outcome is unknown: a snapshot from the leader has taken the
-    /// place of entries, these batches may have been among them, and apply will never see those.
+    /// Fails all in-flight batches with an unknown outcome. Called after a snapshot is installed,
+    /// because the snapshot may cover their entries, which the applier then never sees.
     ///
-    /// Nothing is said that could turn out wrong. One that is in the snapshot was applied, one that never reached the
-    /// log was not, and one whose entry is still to come is applied later, when [`Batcher::take`] no longer finds it;
-    /// unknown is true of all three. Batches that are still open wait on: they were never proposed.
+    /// "Unknown" is correct in all three cases: the batch is in the snapshot, never reached the
+    /// log, or is applied later, when [`Batcher::take`] no longer finds it. Queued batches were
+    /// never proposed and keep waiting.
     pub fn fail_pending(&self) {
         let abandoned = std::mem::take(&mut *self.pending.lock());
         for pending in abandoned.into_values() {
@@ -240,12 +251,12 @@ impl Batcher {
         }
     }
 
-    /// Whether anybody still waits for a batch; what nobody waits for need not be proposed.
+    /// Returns true if any caller still waits for the batch. Otherwise it need not be proposed.
     pub fn has_waiters(&self, sequence: u64) -> bool {
         self.pending.lock().get(&sequence).is_some_and(PendingBatch::has_waiters)
     }
 
-    /// Refuses everything from now on and tells whoever waits.
+    /// Rejects new commands and fails all waiting commands with [`Error::Stopped`].
     pub fn close(&self) {
         let batches = {
             let mut queues = self.queues.lock();
@@ -261,11 +272,12 @@ impl Batcher {
         self.wakeup.notify_one();
     }
 
-    /// Hands batches to `deliver` until [`Batcher::close`]; one of these runs per batcher. Several batches are never under
-    /// way at once: the next one fills while the log writes this one.
+    /// Passes batches to `deliver` until [`Batcher::close`]. Runs once per batcher. Batches are
+    /// delivered one at a time, and the next batch fills while the current one is written.
     ///
-    /// What nobody waits for any more when its turn comes is left out. A leader's commands may have waited while it lost the
-    /// leadership and won it again: whoever proposed them has let go of them, and what they were about has begun anew.
+    /// A batch without waiters is skipped. This matters for leader-only commands, which may have
+    /// been queued while the leader lost and regained leadership. Their proposer has cancelled
+    /// them, because the state behind them, such as lease timers, has been reset.
     pub async fn run<F: Future<Output = Delivery>>(&self, deliver: impl Fn(u64, Proposal) -> F) {
         while let Some((sequence, proposal)) = self.next().await {
             let has_waiters = self.has_waiters(sequence);
@@ -282,7 +294,8 @@ impl Batcher {
         }
     }
 
-    /// Forgets batches that nobody waits for any more: they are committed, but this member, cut off, has not heard of it.
+    /// Drops batches without waiters. These accumulate when batches commit but this member is
+    /// partitioned and cannot apply them.
     fn sweep(&self) {
         let mut pending = self.pending.lock();
         if pending.len() > SWEEP_THRESHOLD {
@@ -315,7 +328,7 @@ impl Batcher {
                 queues.next_turn()
             };
             match turn {
-                // Woken or not, it is time to look again.
+                // Check the queues again after either a wakeup or the timeout.
                 Some(turn) => drop(timeout_at(turn, self.wakeup.notified()).await),
                 None => self.wakeup.notified().await,
             }
@@ -337,7 +350,7 @@ impl Batcher {
 }
 
 impl Queues {
-    /// The next batch, and whether it is one of those with much work.
+    /// Returns the next batch to propose, and true if it is heavy.
     fn pop(&mut self) -> Option<(Batch, bool)> {
         if let HeavyTurn::ReadyAt(turn) = self.turn {
             let now = Instant::now();
@@ -349,7 +362,7 @@ impl Queues {
         self.light.pop_front().map(|batch| (batch, false))
     }
 
-    /// Commands with much work were applied, or given up.
+    /// Starts the cooldown after a heavy batch was applied or abandoned.
     fn end_turn(&mut self) {
         if let HeavyTurn::InFlight(since) = self.turn {
             let now = Instant::now();
@@ -359,7 +372,7 @@ impl Queues {
         }
     }
 
-    /// When commands with much work may go, if any wait for that.
+    /// Returns the end of the cooldown, if a heavy batch is waiting for it.
     fn next_turn(&self) -> Option<Instant> {
         match self.turn {
             HeavyTurn::ReadyAt(turn) if !self.heavy.is_empty() => Some(turn),
@@ -368,7 +381,7 @@ impl Queues {
     }
 }
 
-/// The batch of a queue to which a command with so much work is added.
+/// Returns the last batch in `queue`, first adding a new batch if `work` does not fit.
 fn open_batch(queue: &mut VecDeque<Batch>, work: u64, session: u64) -> &mut Batch {
     let full = queue.back().is_none_or(|batch| {
         batch.payload.len() > BATCH_BYTES_MAX
@@ -441,8 +454,9 @@ mod tests {
         assert_eq!([&large, &small].map(is_rejected), [false, true], "the small reserve is used up");
     }
 
-    /// A leader was cut off when leases with many keys ran out. It lost the leadership and won it again while all but the first
-    /// revocation left their turn to others; a client renewed its lease meanwhile, and lost it all the same.
+    /// Revocations of leases with many keys are heavy, so they can stay queued while the leader
+    /// loses and regains leadership. A client may renew its lease in that time, and must not lose
+    /// it.
     #[tokio::test]
     async fn cancelled_batch_is_not_proposed() {
         let batcher = Batcher::new(1);
@@ -464,7 +478,7 @@ mod tests {
         let batcher = Batcher::new(1);
         let heavy: Vec<_> = (0..3).map(|_| batcher.add(&put(), BATCH_WORK_MAX).unwrap()).collect();
         let (first, _) = batcher.next().await.unwrap();
-        // Nobody else is there yet.
+        // No light command has arrived, so there is no cooldown.
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(batcher.take(1, first).unwrap().len(), 1);
         let (second, _) = batcher.next().await.unwrap();

@@ -1,5 +1,5 @@
-//! What the log tells of users, roles and members when somebody changes them, in etcd's words and on every member. Called by
-//! `replica` for what has happened.
+//! Logs changes to users, roles and members, with etcd's messages and field names. The applier
+//! calls this on every member after it has applied a change.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::logging::field_list;
 use crate::persist::raft_types::MemberInfo;
 use crate::state::auth::{Auth, Caller, Change};
 
-/// Tells of a change of users and roles, by whoever is known to have made it.
+/// Logs a change to users or roles, with the caller's name if it is known.
 pub(super) fn log_auth_change(change: &Change, caller: Option<&Caller>, before: &Auth, after: &Auth) {
     let roles = |auth: &Auth, user: &str| json!(auth.user(user).map(|user| user.roles().to_vec()).unwrap_or_default());
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
@@ -48,7 +48,7 @@ pub(super) fn log_auth_change(change: &Change, caller: Option<&Caller>, before: 
         Change::RoleGrantPermission(request) => {
             let permission = request.perm.clone().unwrap_or_default();
             let fields = vec![
-                // It is the role's, whatever etcd calls it.
+                // This is the role's name, but etcd logs it under `user-name`.
                 ("user-name", json!(request.name)),
                 ("permission-name", json!(permission.perm_type().as_str_name())),
                 ("key", text(&permission.key)),
@@ -69,16 +69,16 @@ pub(super) fn log_auth_change(change: &Change, caller: Option<&Caller>, before: 
     tracing::info!(fields = field_list(&fields), "{message}");
 }
 
-/// Who is in the cluster: where peers reach each member, and whether it is a learner.
+/// Each member's peer URLs and learner flag, by member ID.
 pub(super) type Members = BTreeMap<u64, (MemberInfo, bool)>;
 
-/// What etcd calls a member's id, URLs and role in each line.
+/// etcd's field names for the member ID, peer URLs and learner flag in each message.
 const ADDED: [&str; 3] = ["added-peer-id", "added-peer-peer-urls", "added-peer-is-learner"];
 const UPDATED: [&str; 3] = ["updated-remote-peer-id", "updated-remote-peer-urls", "updated-remote-peer-is-learner"];
 const PROMOTED: [&str; 3] = ["promoted-member-id", "promoted-member-urls", "promoted-member-is-learner"];
 const REMOVED: [&str; 3] = ["removed-remote-peer-id", "removed-remote-peer-urls", "removed-remote-peer-is-learner"];
 
-/// Tells of members that came, went, moved or were promoted.
+/// Logs each member that was added, removed, updated or promoted.
 pub(super) fn log_member_changes(local_id: u64, before: &Members, after: &Members) {
     let log_change = |message: &str, keys: [&str; 3], id: u64, (info, is_learner): &(MemberInfo, bool)| {
         let values = [json!(format!("{id:x}")), json!(info.peer_urls), json!(is_learner)];

@@ -1,6 +1,7 @@
-//! Why a command was not applied, or a read not allowed.
+//! Errors of proposals and linearizable reads.
 
-/// `rpc::status` gives each etcd's code and text.
+/// The reason why a proposal or read failed. `api::grpc::errors` maps each variant to etcd's status
+/// code and text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// No leader is known; nothing was proposed.
@@ -9,22 +10,23 @@ pub enum Error {
     /// This member is not the leader and the request cannot be forwarded; nothing was proposed.
     #[error("not leader")]
     NotLeader,
-    /// Leadership changed while the request was under way; the outcome is unknown.
+    /// Leadership changed while the request was in flight; the outcome is unknown.
     #[error("leader changed")]
     LeaderChanged,
-    /// No answer within the request's deadline; the outcome is unknown.
+    /// The request's deadline passed; the outcome is unknown.
     #[error("request timed out")]
     Timeout,
-    /// Too much is waiting already; nothing was proposed.
+    /// Too many requests are queued; nothing was proposed.
     #[error("too many requests")]
     TooManyRequests,
-    /// The member with this id has not said that it reads the command, see `entry_format`; nothing was proposed.
+    /// The member with this ID has not confirmed that it can decode the command (see
+    /// `guards::entry_format`); nothing was proposed.
     #[error("member {0:x} is unreachable, or runs an older build that may not support this request")]
     Unreadable(u64),
     /// The member is shutting down; the outcome is unknown.
     #[error("server stopped")]
     Stopped,
-    /// Storage or Raft failed and the member is about to end; the outcome is unknown.
+    /// Storage or Raft failed and the member is about to exit; the outcome is unknown.
     #[error("fatal: {0}")]
     Fatal(String),
 }

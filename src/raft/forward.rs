@@ -1,10 +1,11 @@
-//! Where a batch goes: into this member's log when it leads, to the leader when another does, and while nobody does it
-//! waits. Whoever proposed gets its answer from its own apply, on every member alike: the same commands give the same
-//! results everywhere.
+//! Proposal routing for the batcher. The leader appends a batch to its own log, a follower forwards
+//! it to the leader, and a member without a leader waits. The response always comes from the
+//! proposing member's own apply, because commands are deterministic.
 //!
-//! A batch that has no answer is sent again, to whichever member leads by then, for as long as somebody waits for it: apply
-//! knows a batch that it has seen before ([`LastBatch`](super::applied_state::LastBatch)), so that it is done once at most,
-//! and whoever lost a leader in the middle of a write waits for an election instead of being told that nobody knows.
+//! An unacknowledged batch is resent to the current leader for as long as a caller waits for it.
+//! The applier deduplicates batches by session and sequence number (Raft thesis, §6.3), so each is
+//! applied at most once. If the leader fails during a write, the client therefore waits for an
+//! election instead of getting an unknown outcome.
 
 use std::time::Duration;
 
@@ -20,20 +21,20 @@ use super::{Leadership, Node};
 use crate::persist::raft_types::{Proposal, TypeConfig, Vote};
 use crate::proto::peer;
 
-/// Pause before a batch that was not accepted is tried again.
+/// Delay before a batch that was not accepted is resent.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why a batch is not committed, as far as is known.
+/// The reason why a batch is not known to be committed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DeliveryError {
-    /// The member does not lead, and has put it into no log.
+    /// The member is not the leader and has not appended the batch.
     NotLeader,
-    /// It may be in a log, and the next leader may commit it.
+    /// The batch may be in a log, and the next leader may commit it.
     Unknown,
 }
 
 impl Node {
-    /// Delivers a client's batch, wherever the leader is.
+    /// Delivers a batch of client commands to the leader, retrying across leader changes.
     pub(super) async fn deliver(&self, sequence: u64, proposal: Proposal) -> Delivery {
         loop {
             if !self.batcher.has_waiters(sequence) {
@@ -47,15 +48,15 @@ impl Node {
             };
             match attempt {
                 Ok(delivery) => return delivery,
-                // There is somebody else to ask by now.
+                // Leadership has already changed, so retry immediately.
                 Err(_) if self.leadership() != before => {}
                 Err(_) => self.await_leader_change(RETRY_INTERVAL).await,
             }
         }
     }
 
-    /// Delivers what only a leader may propose, and only for as long as it has been leading without a break: the clocks
-    /// that found a lease expired are worth nothing once another member has renewed it.
+    /// Delivers a leader-only batch, without forwarding or retries. A lease expiry is valid only
+    /// under uninterrupted leadership, because another leader may have renewed the lease.
     pub(super) async fn deliver_as_leader(&self, proposal: Proposal) -> Delivery {
         if !self.is_leader() {
             return Delivery::Failed(Error::NotLeader);
@@ -68,10 +69,10 @@ impl Node {
         })
     }
 
-    /// A batch that another member sent: whether it is committed.
+    /// Appends a batch forwarded by another member. Returns true if it is committed.
     ///
     /// # Errors
-    /// This member is about to end.
+    /// Fails if this member is shutting down or has failed.
     pub(super) async fn accept_forwarded(&self, proposal: Proposal) -> Result<bool, Error> {
         if !self.is_leader() {
             return Ok(false);
@@ -91,7 +92,8 @@ impl Node {
                 Ok(_) => Ok(Delivery::Committed),
                 Err(error) => classify_write_error(&error),
             },
-            // Cut off from its quorum it would wait for as long as it is; the next leader may have the batch by then.
+            // Without a quorum the write would hang until the partition heals. The next leader may
+            // already have the batch.
             _ = leadership.wait_for(|current| current.leader != me) => Err(DeliveryError::Unknown),
         }
     }
@@ -112,11 +114,11 @@ impl Node {
         }
     }
 
-    /// Lets Raft know how far its leader has committed, as that one says in an answer: the same as in a message without entries. What has
-    /// yet to come of these is applied when it does.
+    /// Passes the commit index from a leader's response to Raft, as an empty AppendEntries request.
+    /// Committed entries that have not arrived yet are applied on arrival.
     pub(super) fn advance_commit(&self, leader: u64, committed: Option<peer::LogId>) {
         let Some(vote) = self.log_store.vote() else { return };
-        // Nobody else, and no other term, is followed for what is said in an answer.
+        // A response must never make this member follow a different leader or term.
         let committed = committed.filter(|committed| vote == Vote::new_committed(committed.term, leader));
         if committed.is_none() {
             return;
@@ -126,13 +128,15 @@ impl Node {
         if let Ok(request) = codec::decode_append(request)
             && self.divergence_guard.check_append(&request).is_ok()
         {
-            // Raft has it when this returns. It answers when the disk has all that came before, and nobody waits for that.
+            // One poll enqueues the request. Raft responds only after earlier writes are durable,
+            // and the response is not needed.
             drop(unconstrained(self.raft.append_entries(request)).now_or_never());
         }
     }
 
-    /// What a leader answers, or `None` as soon as this member knows that it leads no more: one that is gone, or hangs, would be
-    /// waited for until the call's deadline, when another has long been elected.
+    /// Awaits `response`, or returns `None` as soon as `leader` is no longer the leader. This
+    /// avoids waiting for a dead or hung leader until the call times out, long after a new
+    /// election.
     pub async fn while_led_by<T>(&self, leader: u64, response: impl Future<Output = T>) -> Option<T> {
         let mut leadership = self.leadership.subscribe();
         tokio::select! {
@@ -142,12 +146,12 @@ impl Node {
         }
     }
 
-    /// Waits for a change of the leader, but not longer than `at_most`.
+    /// Waits up to `max_wait` for a leadership change.
     pub async fn await_leader_change(&self, max_wait: Duration) {
         let mut leadership = self.leadership.subscribe();
         leadership.mark_unchanged();
         match timeout(max_wait, leadership.changed()).await {
-            // Either way it is time to look again.
+            // The caller retries in either case.
             Ok(_) | Err(_) => {}
         }
     }
@@ -157,10 +161,11 @@ fn classify_write_error(
     error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
 ) -> Result<Delivery, DeliveryError> {
     match error {
-        // It does not lead, hands the leadership over, or a stall of this process let its own lease run out. openraft looks at
-        // that before it writes, and at nothing of the kind afterwards.
+        // This member is not the leader, is transferring leadership, or stalled until its leader
+        // lease expired. openraft checks these conditions only before it appends.
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Err(DeliveryError::NotLeader),
-        // Another leader has cut the entry from this log, or a snapshot has taken its place; others may still hold it.
+        // Another leader truncated the entry, or a snapshot replaced it. Other members may still
+        // hold the entry.
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Err(DeliveryError::Unknown),
         RaftError::APIError(error) => Ok(Delivery::Failed(Error::Fatal(error.to_string()))),
         RaftError::Fatal(openraft::errors::Fatal::Stopped) => Ok(Delivery::Failed(Error::Stopped)),

@@ -1,4 +1,5 @@
-//! How a new cluster begins, and a member that is alone elects itself.
+//! Raft initialization: bootstraps a new cluster, and elects a sole voter without delay. Runs once,
+//! as a task started by [`Node::start`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,11 +8,12 @@ use super::{Node, POLL_INTERVAL, read_index, transport};
 use crate::persist::raft_types;
 use crate::proto::peer::ConfirmRequest;
 
-/// How long the members of a new cluster leave it to the one with the smallest id to begin.
+/// Election timeouts for which a new cluster waits for its lowest-ID member to initialize it.
 const GRACE_ELECTION_TIMEOUTS: u32 = 1;
 
 impl Node {
-    /// Nobody else votes: there is nothing to wait for. The log's membership counts, as nothing may be applied yet.
+    /// Campaigns immediately if this member is the only voter. Uses the log's membership, because
+    /// nothing may be applied yet.
     async fn elect_if_sole_voter(&self) -> Result<(), openraft::errors::Fatal<raft_types::TypeConfig>> {
         let me = BTreeSet::from([self.identity.member_id]);
         let is_sole_voter = self.raft.with_raft_state(move |state| {
@@ -21,14 +23,15 @@ impl Node {
         if is_sole_voter.await? { self.raft.trigger().elect(false).await } else { Ok(()) }
     }
 
-    /// Gets a new cluster going, or a member that is alone. In a new cluster the member with the smallest id begins, as
-    /// soon as a quorum is there, so that the members do not vote against each other; if it is not there, the others do not
-    /// wait for it for ever.
+    /// Initializes a new cluster, or elects a restarted sole voter.
+    ///
+    /// To avoid split votes, the member with the lowest ID initializes a new cluster as soon as it
+    /// reaches a quorum. The other members do so after a grace period, in case that member is down.
     pub(super) async fn initialize(self: Arc<Self>) {
         let me = self.identity.member_id;
         let initialized = match self.raft.is_initialized().await {
             Ok(initialized) => initialized,
-            // Whoever waits for the node's end is told why.
+            // `Node::failed` reports the cause.
             Err(error) => return tracing::error!(%error, "raft stopped during startup"),
         };
         if initialized {
@@ -39,10 +42,10 @@ impl Node {
         }
         let members = &self.options.initial_members;
         if members.is_empty() {
-            // It joins: the leader will find it.
+            // This member joins an existing cluster, whose leader will contact it.
             return;
         }
-        // Held, for no membership has them yet.
+        // Hold the peers, because no membership keeps them alive yet.
         let others: Vec<_> =
             members.iter().filter(|(id, _)| **id != me).map(|(&id, info)| self.peers.get_or_add(id, info)).collect();
         let is_first = members.keys().next() == Some(&me);
@@ -61,7 +64,7 @@ impl Node {
         }
         match self.raft.initialize(members.clone()).await {
             Ok(()) => {}
-            // A leader was quicker, and what it says counts.
+            // A leader got here first, and its membership takes precedence.
             Err(openraft::errors::RaftError::APIError(error)) => {
                 tracing::debug!(%error, "the cluster is already initialized")
             }
@@ -70,7 +73,7 @@ impl Node {
     }
 }
 
-/// How many members of the new cluster are there, this one included.
+/// Counts the reachable members of the new cluster, including this member.
 async fn count_reachable(others: &[Arc<transport::Peer>]) -> usize {
     let mut reachable = 1;
     for peer in others {

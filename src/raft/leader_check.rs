@@ -1,7 +1,9 @@
-//! That this member still leads, shown for its lease clocks: by a round as for reads (`read_index`), which begins after it was asked for.
+//! Leadership confirmation for lease renewals. Each check uses a ReadIndex round (see `read_index`)
+//! that starts after the check was requested.
 //!
-//! A round costs the cluster ten times what a renewal does. Those who ask at the same time share one, and while more come with each turn
-//! of the runtime it waits for them. It does not wait by a timer: a thread that sleeps and wakes costs more than the rounds that it saves.
+//! A round costs the cluster ten times as much as a renewal, so concurrent callers share one. The
+//! task yields to the scheduler while more callers keep arriving. It does not use a timer, because
+//! parking and waking the thread costs more than the rounds saved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,24 +13,24 @@ use tokio::sync::{mpsc, oneshot};
 use super::Node;
 use crate::base::mutants::{Mutant, planted};
 
-/// Those who may wait for a proof.
+/// Maximum number of callers waiting for a check.
 const WAITERS_MAX: usize = 1 << 16;
-/// A round begins when nobody has come for so many turns of the runtime,
+/// A round starts after this many consecutive yields without a new caller.
 const IDLE_YIELDS: usize = 2;
-/// and after so many at the latest.
+/// Maximum number of yields before a round starts.
 const YIELDS_MAX: usize = 16;
 
-/// Is told when the round began that showed it, by the clock; and is dropped when none did.
+/// Receives the start time of the round that confirmed leadership. Dropped if the check fails.
 type Waiter = oneshot::Sender<Duration>;
 
-/// The end of [`Proofs`] for [`Node::run_proofs`].
+/// The receiving half of [`LeaderChecks`], for [`Node::run_leader_checks`].
 pub struct CheckQueue(mpsc::Receiver<Waiter>);
 
-/// Those who wait for the next proof.
+/// The queue of callers waiting for the next leadership check.
 pub struct LeaderChecks(mpsc::Sender<Waiter>);
 
 impl LeaderChecks {
-    /// Nobody waits yet.
+    /// Creates an empty queue and its receiving half.
     pub fn new() -> (Self, CheckQueue) {
         let (sender, receiver) = mpsc::channel(WAITERS_MAX);
         (Self(sender), CheckQueue(receiver))
@@ -36,11 +38,13 @@ impl LeaderChecks {
 }
 
 impl Node {
-    /// Shows that this member led when it was asked to, whatever happened before: it may have slept for minutes, with what it is
-    /// asked for waiting at its door. Gives when that began to be shown, by the clock; `None` when it does not lead.
+    /// Confirms that this member was the leader at the time of the call, even if the process was
+    /// just paused for minutes with requests queued. Returns the clock time at which the
+    /// confirmation started, or `None` if this member is not the leader.
     ///
-    /// A successor has been elected after the time given, so that for an election timeout from then on no answer is wrong that gives a
-    /// lease its whole time: a new leader gives it as much and an election timeout more, from its own beginning.
+    /// Any successor is elected after the returned time, and gives each lease its full TTL plus one
+    /// election timeout. For one election timeout after the returned time, it is therefore safe to
+    /// renew a lease for its full TTL.
     pub async fn confirm_leadership(&self) -> Option<Duration> {
         if self.is_sole_voter_leader() {
             return Some(self.meter().clock.now());
@@ -56,14 +60,14 @@ impl Node {
         started_at.await.ok()
     }
 
-    /// Makes proofs for as long as somebody asks; one of these runs per member.
+    /// Serves leadership checks. Runs once per member.
     pub(super) async fn run_leader_checks(self: Arc<Self>, CheckQueue(mut queue): CheckQueue) {
         let mut waiters = Vec::new();
         while queue.recv_many(&mut waiters, WAITERS_MAX).await > 0 {
             collect_waiters(&mut queue, &mut waiters).await;
             if let Some(started_at) = self.leader_check_round().await {
                 for waiter in waiters.drain(..) {
-                    // Who has gone needs no answer.
+                    // The caller may have been cancelled.
                     waiter.send(started_at).ok();
                 }
             }
@@ -72,7 +76,7 @@ impl Node {
     }
 
     async fn leader_check_round(&self) -> Option<Duration> {
-        // They may have waited for the round before theirs, in which it has turned out.
+        // Leadership may have been lost while these callers waited for the previous round.
         if !self.is_leader() {
             return None;
         }
@@ -81,7 +85,7 @@ impl Node {
     }
 }
 
-/// Takes those who come, for as long as some do.
+/// Collects more waiters for as long as they keep arriving, up to `YIELDS_MAX` yields.
 async fn collect_waiters(queue: &mut mpsc::Receiver<Waiter>, waiters: &mut Vec<Waiter>) {
     let mut idle_yields = 0;
     for _ in 0..YIELDS_MAX {

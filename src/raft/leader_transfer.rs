@@ -1,9 +1,10 @@
-//! How the leadership moves without an election that clients wait for: to whom an operator names, or, when the leader stops, to
-//! whoever can lead after it.
+//! Leadership transfer (Raft thesis, §3.10): moves leadership without making clients wait for an
+//! election timeout. Used by `MoveLeader` and by graceful shutdown.
 //!
-//! openraft tells a voter once that it is to lead, and never takes that back: the leader goes on without heartbeats, and takes no
-//! writes, until another leads. Where the message was lost, or came before the newest entries, that would be after an election
-//! timeout. So it is told again, and nobody is told who is gone.
+//! openraft sends the transfer request once and never cancels the transfer. The old leader sends no
+//! heartbeats and accepts no writes until there is a new leader. If the request is lost, or arrives
+//! before the latest entries, that takes an election timeout. This module therefore repeats the
+//! request, and never picks an inactive member.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -12,18 +13,18 @@ use super::Node;
 use super::error;
 use super::membership::{AppliedChange, ChangeError, Error, HEALTH_INTERVAL};
 
-/// How long the leadership may take to move, in election timeouts.
+/// Time limit for a transfer, in election timeouts.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
-/// It is offered so often in one election timeout.
+/// Transfer requests sent per election timeout.
 const ATTEMPTS_PER_ELECTION_TIMEOUT: u32 = 3;
-/// How often a leader that stops looks whether anybody is left.
+/// Interval at which a stopping leader checks for connected voters.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Hands the leadership over and returns when the other member has it.
+    /// Transfers leadership to member `to` and waits until it is the leader.
     pub(super) async fn move_leader(&self, to: u64) -> Result<AppliedChange, ChangeError> {
-        // A voter to Raft, not only to clients: one that is still to get its vote cannot be elected, and openraft's leader
-        // takes no writes while it waits for that, which would be for ever.
+        // The target must be a Raft voter. A member that awaits automatic promotion looks like a
+        // voter to clients but cannot be elected, so the leader would reject writes forever.
         if !self.voters().contains(&to) {
             return Err(Error::BadTransferee.into());
         }
@@ -39,7 +40,7 @@ impl Node {
                 match self.request_transfer(to).await? {
                     None => {}
                     Some(leader) if leader == to => return Ok(AppliedChange { added: None, index }),
-                    // Somebody else was elected.
+                    // A different member was elected.
                     Some(_) => return Err(ChangeError::from(error::Error::Timeout)),
                 }
             }
@@ -48,8 +49,8 @@ impl Node {
         tokio::time::timeout(timeout, transfer).await.unwrap_or(Err(error::Error::Timeout.into()))
     }
 
-    /// Tells a voter to lead, and waits a moment for another member to do so; gives who does then, if anybody. Whoever has called this
-    /// must go on calling it.
+    /// Sends one transfer request and waits briefly. Returns the new leader, if there is one. A
+    /// transfer cannot be cancelled, so the caller must keep retrying.
     async fn request_transfer(&self, to: u64) -> Result<Option<u64>, error::Error> {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error::Error::Fatal(error.to_string()))?;
         let me = self.identity.member_id;
@@ -61,20 +62,22 @@ impl Node {
         }
     }
 
-    /// Before this member stops: gives the leadership, if it has it, to the voter whose log is most complete, or else to another.
+    /// Transfers leadership before a shutdown, if this member is the leader. Tries the active
+    /// voters in turn, starting with the most up-to-date.
     pub async fn resign_leadership(&self, timeout: Duration) {
         if !self.is_leader() {
             return;
         }
         let me = self.identity.member_id;
         let mut candidates: Vec<u64> = self.voters().into_iter().filter(|&id| id != me && self.is_active(id)).collect();
-        // Of equals, the one that was heard last: another may have begun to hang.
+        // Break ties by the most recent response, because a quieter member may be hung.
         candidates.sort_by_cached_key(|&id| (Reverse(self.replication_progress(id).1), self.time_since_response(id)));
         let transfer = async {
             for &to in candidates.iter().cycle() {
                 if let Some(leader) = self.request_transfer(to).await? {
                     tracing::info!(to = format!("{leader:x}"), "leadership transferred");
-                    // Until the others follow it, it may need this member's vote.
+                    // The new leader may need this member for its quorum until the others follow
+                    // it.
                     return self.await_applied_term(self.leadership().term).await;
                 }
             }
@@ -97,7 +100,7 @@ impl Node {
         }
     }
 
-    /// Returns when no other voter is connected any more, as when all members are stopped at the same time.
+    /// Waits until no other voter is connected, as happens when all members stop at once.
     async fn await_voters_disconnected(&self) {
         let me = self.identity.member_id;
         let is_connected = |id: u64| id != me && self.peers.get(id).is_some_and(|peer| peer.is_connected());
@@ -106,18 +109,18 @@ impl Node {
         }
     }
 
-    /// Lets no member stand for election by itself, so that the leadership moves only to whom it is given.
+    /// Stops this member from campaigning, so that it becomes the leader only by a transfer.
     #[cfg(test)]
     pub(crate) fn disable_elections(&self) {
         self.raft.runtime_config().elect(false);
     }
 
-    /// Whether another member is there, as far as can be seen from here.
+    /// Returns true if member `id` is connected and has responded recently.
     fn is_active(&self, id: u64) -> bool {
         self.time_since_response(id).is_some_and(|elapsed| elapsed < HEALTH_INTERVAL.min(self.election_timeout() * 5))
     }
 
-    /// How long ago another member last answered, if there is a connection to it.
+    /// Returns the time since member `id` last responded, or `None` if it is not connected.
     fn time_since_response(&self, id: u64) -> Option<Duration> {
         self.peers.get(id).filter(|peer| peer.is_connected())?.time_since_response()
     }

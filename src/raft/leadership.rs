@@ -1,4 +1,5 @@
-//! Who leads, as far as this member can prove it, and whether the cluster still wants this member.
+//! Background tasks of a [`Node`] that track the current leader, and detect fatal conditions and
+//! this member's removal from the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,20 +15,22 @@ use super::{Node, POLL_INTERVAL};
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::Membership;
 
-/// Who leads, as far as this member can tell: a leader that was not heard of for an election timeout, or that no quorum
-/// answers, is none.
+/// This member's view of the current leader. A leader that has been silent for an election timeout,
+/// or that has lost its quorum, does not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The leader.
+    /// The leader's member ID, if there is a live leader.
     pub leader: Option<u64>,
-    /// In which term.
+    /// The current term.
     pub term: u64,
-    /// This member leads and has applied everything of the terms before, so that it may decide by its own state.
+    /// True if this member is the leader and has applied all entries of earlier terms, so that it
+    /// may make decisions from its local state.
     pub is_leading: bool,
 }
 
-/// Whom Raft names as the leader, and since when. A moment later it is shown to lead: by a quorum's first answer if it is this
-/// member, by being heard of if it is another.
+/// The leader that openraft reports, and the time of the first report. The leader counts as live
+/// shortly afterwards: on the first quorum acknowledgement if it is this member, and otherwise on
+/// its first message.
 #[derive(Default)]
 struct ReportedLeader {
     leader: Option<u64>,
@@ -36,8 +39,8 @@ struct ReportedLeader {
 }
 
 impl ReportedLeader {
-    /// Notes who is named at `now`, and whether that is so new that it may yet be shown. A leader that has lost its quorum, or
-    /// is gone, was named long before.
+    /// Records the reported leader. Returns true if the report is recent enough that the leader may
+    /// still prove live. A leader that is dead or has lost its quorum was first reported long ago.
     fn is_new(&mut self, leader: Option<u64>, term: u64, now: Duration, grace_period: Duration) -> bool {
         if (self.leader, self.term) != (leader, term) {
             *self = Self { leader, term, since: now };
@@ -46,13 +49,14 @@ impl ReportedLeader {
     }
 }
 
-/// A member whose disk has failed ends this soon, however seldom its heartbeats are.
+/// Maximum polling interval. Bounds the time to detect a disk failure, whatever the heartbeat
+/// interval.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
-/// What is to change in a moment is seen this part of the time later that it took.
+/// While a change is expected, the polling interval is the time waited so far divided by this.
 const POLL_BACKOFF_DIVISOR: u32 = 50;
 
 impl Node {
-    /// Keeps [`Node::leadership`] true.
+    /// Keeps [`Node::leadership`] up to date, and checks for fatal conditions.
     pub(super) async fn run_leadership(self: Arc<Self>) {
         let mut metrics = self.raft.server_metrics();
         let interval = Duration::from_millis(self.options.heartbeat_interval_ms).min(POLL_INTERVAL_MAX);
@@ -62,11 +66,11 @@ impl Node {
             let is_settled = self.refresh_leadership(&mut reported);
             let wait = if is_settled {
                 unsettled_since = None;
-                // Nobody else says anything that would change who leads.
+                // A sole voter cannot be deposed, so poll less often.
                 let interval = if self.is_sole_voter_leader() { POLL_INTERVAL_MAX } else { interval };
                 self.meter().clock.until_next(interval)
             } else {
-                // A new leader's first entry may wait for hours for a disk that is full.
+                // Back off, because a new leader's first entry may wait for hours on a full disk.
                 let now = self.meter().clock.now();
                 let waited = now.saturating_sub(*unsettled_since.get_or_insert(now));
                 (waited / POLL_BACKOFF_DIVISOR).min(interval).max(POLL_INTERVAL)
@@ -74,14 +78,15 @@ impl Node {
             if let Some(reason) = self.failure() {
                 self.fail_with(reason);
             }
-            // Raft has ended; a change and no change in time are both a reason to look again.
+            // A closed channel means that Raft has stopped. After a change or a timeout, poll
+            // again.
             if let Ok(Err(_)) = tokio::time::timeout(wait, metrics.changed()).await {
                 return self.on_raft_exit().await;
             }
         }
     }
 
-    /// Lets whoever waits for [`Node::failed`] know; the first reason stays.
+    /// Makes [`Node::failed`] resolve with `reason`. Only the first reason is kept.
     pub(super) fn fail_with(&self, reason: String) {
         self.exit_reason.send_if_modified(|exit_reason| {
             let is_first = exit_reason.is_none();
@@ -90,23 +95,26 @@ impl Node {
         });
     }
 
-    /// Whether [`Node::failed`] has come because the cluster has removed this member.
+    /// Returns true if [`Node::failed`] resolved because this member was removed from the cluster.
     pub fn was_removed(&self) -> bool {
         self.exit_reason.borrow().as_deref() == Some(REMOVED)
     }
 
-    /// Whether [`Node::failed`] has come because either this member or the others were restored without each other, or from
-    /// different snapshots.
+    /// Returns true if [`Node::failed`] resolved because only part of the cluster was restored, or
+    /// its members were restored from different snapshots.
     pub fn has_diverged(&self) -> bool {
         self.identity.restore_guard.tripped_by().is_some()
             || self.divergence_guard.divergence().is_some()
             || self.origin_failure().is_some()
     }
 
-    /// Why this member cannot go on. Looked at here, and not by whoever waits for it: the metrics change with every entry, and
-    /// a thread that waits for that is woken each time, which was a third of all wake-ups of a follower.
+    /// Returns the reason why this member must exit, if any.
+    ///
+    /// This is polled instead of awaited, because openraft's metrics change with every entry.
+    /// Waiting on them would account for a third of a follower's wakeups.
     fn failure(&self) -> Option<String> {
-        // openraft hears of it at its next request, which in a quiet cluster may be long after, and names the request.
+        // openraft notices a WAL failure only on its next write, which may be much later in an idle
+        // cluster, and its error names that write instead of the cause.
         if let Some(cause) = self.wal.failure() {
             return Some(format!("the WAL has failed and accepts no more writes: {cause}"));
         }
@@ -145,9 +153,10 @@ impl Node {
         running.err().map(|error| error.to_string())
     }
 
-    /// Raft is no more: by [`Node::shutdown`], or because its task has panicked, which its metrics do not tell.
+    /// Handles the exit of the Raft task. The cause is [`Node::shutdown`] or a panic, and
+    /// openraft's metrics do not tell which.
     async fn on_raft_exit(&self) {
-        // When it was told to end, nobody asks it: it would log that as an error.
+        // Skip the query after a shutdown, because openraft would log it as an error.
         if !self.batcher.is_closed()
             && let Err(reason) = self.raft.with_raft_state(|_| ()).await
         {
@@ -155,8 +164,9 @@ impl Node {
         }
     }
 
-    /// Asks after this member's place in the cluster for as long as no leader speaks to it, or its removal has begun: whoever
-    /// leads sends it nothing from the second half on, and one that was removed while it was away is told so by nobody else.
+    /// Asks the peers whether this member was removed, while it has no leader or its removal is in
+    /// progress. The leader does not replicate the final configuration to a removed member, and a
+    /// member that was removed while down is never notified.
     pub(super) async fn run_removal_checks(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.election_timeout()).await;
@@ -164,19 +174,20 @@ impl Node {
                 self.peers.check_removal_applied().await;
             }
             if self.leadership().leader.is_none() && !self.peers.is_removal_confirmed() {
-                // A member that has no leader itself says so after that time.
+                // A peer that has no leader takes one election timeout to respond.
                 tokio::join!(self.peers.check_still_member(self.election_timeout() * 2), self.handshake_all());
             }
         }
     }
 
-    /// Whether the first half of this member's removal is in its log, and nothing that has overruled it.
+    /// Returns true if the latest membership in the log is a joint configuration that removes this
+    /// member.
     fn is_leaving(&self) -> bool {
         let server = self.raft.server_metrics().borrow_watched().clone();
         is_outgoing_voter(server.membership_config.membership(), self.identity.member_id)
     }
 
-    /// Looks who leads; `false` when this will change by itself in a moment.
+    /// Refreshes [`Node::leadership`]. Returns false if another change is expected shortly.
     fn refresh_leadership(&self, reported: &mut ReportedLeader) -> bool {
         let server = self.raft.server_metrics().borrow_watched().clone();
         let term = server.vote.leader_id().term();
@@ -194,17 +205,17 @@ impl Node {
         self.peers.update(cluster_members.membership.membership(), |id| self.is_removed(id));
         self.log_store.set_voters(server.membership_config.membership());
         self.track_acks(server.membership_config.membership());
-        // Raft wakes fifty times a second to tell others who leads, and to stand when nobody does. Whoever leads a cluster of
-        // one need do neither, until the membership names somebody else, which its metrics say before anybody is added.
-        // Nor need a follower who has just heard of his leader.
+        // openraft ticks 50 times per second to send heartbeats and start elections. A follower
+        // that has just heard from its leader needs neither. Nor does the leader of a single-member
+        // cluster, whose metrics show a new member before that member is added.
         let is_only_member = is_raft_leader && server.membership_config.membership().nodes().count() == 1;
         let has_recent_leader = leader.is_some_and(|leader| leader != me)
             && can_pause_ticks(self.time_since_leader_contact(), self.election_timeout());
         self.raft.runtime_config().tick(!is_only_member && !has_recent_leader);
         let before = self.leadership();
         if leader == Some(me) && before.leader != Some(me) {
-            // Lease clocks begin anew now. What is in the log may end a lease that ran out before a pause without a quorum, and
-            // whoever renews it must hear of that.
+            // Lease timers restart now. The log may still hold the revocation of a lease that
+            // expired before a loss of quorum. It must be applied before renewals are served.
             self.leader_start_index.store(self.log_store.last_index(), Ordering::Release);
         }
         let is_leading = leader == Some(me)
@@ -233,7 +244,7 @@ impl Node {
         }
     }
 
-    /// Whether a quorum has answered this leader lately.
+    /// Returns true if a quorum has acknowledged this leader within the election timeout.
     fn has_quorum(&self) -> bool {
         let acknowledged = self.raft.data_metrics().borrow_watched().last_quorum_acked;
         self.applier.sole_voter.load(Ordering::Acquire)
@@ -247,35 +258,37 @@ impl Node {
         contact_ms.is_some_and(|contact_ms| now.saturating_sub(contact_ms) < self.options.election_timeout_ms)
     }
 
-    /// Since a leader was heard of; `None` if never, or if the clock has gone back.
+    /// Returns the time since the last message from a leader, or `None` if there was none or the
+    /// clock went backwards.
     fn time_since_leader_contact(&self) -> Option<Duration> {
         let contact_ms = self.leader_contact_ms.load(Ordering::Acquire).checked_sub(1)?;
         self.meter().clock.now().checked_sub(Duration::from_millis(contact_ms))
     }
 
-    /// Silence after which a leader is none.
+    /// Returns the election timeout, after which a silent leader is considered lost.
     pub fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.options.election_timeout_ms)
     }
 
-    /// Who leads now.
+    /// Returns the current view of the leader.
     pub fn leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
 
-    /// Follows who leads.
+    /// Subscribes to leadership changes.
     pub fn watch_leadership(&self) -> channel::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 }
 
-/// Whether no election can be due before the next look, which comes within a heartbeat: a fifth of `election_timeout` at most. The soonest one
-/// is due after two fifths, when a leader has given up its lease.
+/// Returns true if no election can become due before the next poll. Polls are at most one heartbeat
+/// apart, which is at most 1/5 of `election_timeout`. The earliest election is due after 2/5, if
+/// the leader has given up its lease.
 fn can_pause_ticks(elapsed: Option<Duration>, election_timeout: Duration) -> bool {
     elapsed.is_some_and(|elapsed| elapsed < election_timeout / 5)
 }
 
-/// Whether a member votes by a membership that is half changed, and will not when it is whole.
+/// Returns true if `membership` is a joint configuration that removes voter `id`.
 fn is_outgoing_voter(membership: &Membership, id: u64) -> bool {
     match &membership.get_joint_config()[..] {
         [before, .., after] => before.contains(&id) && !after.contains(&id),

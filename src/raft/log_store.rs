@@ -1,6 +1,8 @@
-//! openraft's log storage over [`storage::log`](crate::storage::log): translates entries, votes and log ids, nothing
-//! else. Appending returns at once; the log thread reports when the bytes are on disk. What is no longer in memory is read
-//! on helper threads, a slice at a time.
+//! openraft's log storage, implemented on the WAL (`storage::wal`). Translates entries, votes and
+//! log IDs.
+//!
+//! Appends return immediately, and the WAL thread reports when they are durable. Entries that are
+//! no longer in memory are read in chunks on the blocking pool.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -23,27 +25,27 @@ use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
 use crate::storage::wal::{Completion, LogEntry, Wal, WalState};
 
-/// What an entry holds; on disk, never reuse a number.
+/// Entry kinds. These values are stored on disk and must never be reused.
 const KIND_BLANK: u8 = 0;
 const KIND_PROPOSAL: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
-/// Bytes that one read may return; the first entry is returned whatever its size. Also what is sent to a member that is
-/// behind at a time, between heartbeats and what others wait for.
+/// Maximum bytes per read, except that the first entry is always returned. This also bounds each
+/// request to a lagging follower, so that catch-up does not delay heartbeats and other work.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Entries that are kept here too, if they have no more than [`READ_BYTES_MAX`].
+/// Maximum entries in the tail cache, which is also limited to [`READ_BYTES_MAX`] bytes.
 const TAIL_ENTRIES_MAX: usize = 16;
 
-/// The log as openraft sees it. Clones share it.
+/// The Raft log as openraft sees it. Clones share their state.
 #[derive(Clone)]
 pub struct LogStore {
     wal: Arc<Wal>,
-    // Guards small values that openraft reads from its tasks and writes from one; never held across an await.
+    // Read by several openraft tasks and written by one. Never held across an await.
     cache: Arc<Mutex<Cache>>,
-    /// Says when openraft hears that entries are on the disk.
+    /// Decides when openraft is told that entries are durable.
     local_acks: Arc<LocalAcks<IOFlushed<TypeConfig>>>,
-    /// Where it is noted how long the disk takes.
+    /// Records local write latency for lazy replication.
     timing: Option<Arc<(StreamTracker, Clock)>>,
     #[cfg(feature = "simulation")]
     observer: Option<Arc<dyn super::sim_observer::Observer>>,
@@ -54,10 +56,10 @@ struct Cache {
     committed: Option<LogId>,
     last: Option<LogId>,
     purged: Option<LogId>,
-    /// The newest entries. They are read twice or three times at once, to be sent and to be applied, when the log thread has just
-    /// been woken for them and would be in the way.
+    /// The newest entries. They are read two or three times right after the append, for replication
+    /// and apply, when reading from the WAL would contend with its thread.
     tail: VecDeque<Entry>,
-    /// Whether the last membership that came since the start names more than one member.
+    /// True if the last membership appended since startup has more than one member.
     has_other_members: bool,
 }
 
@@ -65,7 +67,7 @@ impl Cache {
     fn append(&mut self, entries: &[Entry]) {
         let next = self.tail.back().map(|last| last.log_id.index + 1);
         if next != entries.first().map(|first| first.log_id.index) {
-            // A snapshot took the place of what lay between.
+            // A snapshot has replaced the entries in between.
             self.tail.clear();
         }
         self.tail.extend(entries.iter().cloned());
@@ -80,7 +82,7 @@ impl Cache {
         }
     }
 
-    /// The entries from `start` to before `end`, as many as it has, if it has the first.
+    /// Returns the cached entries in `start..end`, or `None` if `start` is not cached.
     fn read(&self, start: u64, end: u64) -> Option<Vec<Entry>> {
         let first = self.tail.front()?.log_id.index;
         let skipped = usize::try_from(start.checked_sub(first)?).ok()?;
@@ -95,10 +97,10 @@ fn payload_bytes(entry: &Entry) -> usize {
 }
 
 impl LogStore {
-    /// Wraps an opened log.
+    /// Wraps an open WAL.
     ///
     /// # Errors
-    /// When the vote, committed or purged log id in it cannot be read.
+    /// Fails if the recovered vote, committed log ID or purged log ID cannot be decoded.
     pub fn new(wal: Arc<Wal>, recovered: &WalState) -> io::Result<Self> {
         let purged: Option<LogId> = decode::<Option<LogId>>("purged log id", recovered.purged.as_ref())?.flatten();
         let cache = Cache {
@@ -119,25 +121,25 @@ impl LogStore {
         })
     }
 
-    /// Notes how long the disk takes for entries.
+    /// Reports the latency of appends to `disk`.
     #[must_use]
     pub fn with_latency_tracking(self, disk: StreamTracker, clock: Clock) -> Self {
         Self { timing: Some(Arc::new((disk, clock))), ..self }
     }
 
-    /// Tells somebody of every append.
+    /// Sets an observer that sees every append.
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn with_observer(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
         Self { observer, ..self }
     }
 
-    /// Index of the last entry; 0 when there is none.
+    /// Returns the index of the last entry, or 0 if there is none.
     pub fn last_index(&self) -> u64 {
         self.cache.lock().last.map_or(0, |last| last.index)
     }
 
-    /// Id of the last entry, purged or not.
+    /// Returns the ID of the last entry, even if it has been purged.
     pub fn last(&self) -> Option<LogId> {
         self.cache.lock().last
     }
@@ -149,7 +151,7 @@ impl LogStore {
     /// entries before it are covered by the snapshot, and openraft purges them.
     ///
     /// # Errors
-    /// The disk's; the log says that its conflicting entry is committed.
+    /// Fails on I/O errors, or if the WAL records the conflicting entry as committed.
     pub async fn truncate_conflicting_tail(&self, applied: LogId) -> io::Result<()> {
         let index = applied.index;
         if index == 0 || index > self.last_index() || self.purged().is_some_and(|purged| purged.index >= index) {
@@ -179,34 +181,36 @@ impl LogStore {
         self.clone().truncate_after(before).await
     }
 
-    /// The newest vote this member has given or seen: never older than any vote that it has let a peer know of.
+    /// Returns the latest vote that this member has cast or seen. It is never older than a vote
+    /// that was sent to a peer.
     pub fn vote(&self) -> Option<Vote> {
         self.cache.lock().vote
     }
 
-    /// What Raft has last said to be committed.
+    /// Returns the last log ID that Raft has reported as committed.
     pub fn committed(&self) -> Option<LogId> {
         self.cache.lock().committed
     }
 
-    /// Whether the last membership that was written since the start, applied or not, names more than one member.
+    /// Returns true if the last membership appended since startup, applied or not, has more than
+    /// one member.
     pub fn has_other_members(&self) -> bool {
         self.cache.lock().has_other_members
     }
 
-    /// Another member has answered that it has the log of this one, its leader, up to here.
+    /// Records that a follower has acknowledged this leader's log up to `matching`.
     pub fn on_follower_ack(&self, matching: Option<LogId>) {
         notify_flushed(self.local_acks.on_follower_ack(matching));
     }
 
-    /// Notes who votes, by the newest membership that is known. Whoever follows it says so now and then, for a log that was opened again
-    /// knows of nobody.
+    /// Updates the voters from the latest membership. The leadership task also calls this
+    /// periodically, because a reopened log store has seen no membership.
     pub fn set_voters(&self, membership: &Membership) {
         let needs_others = membership.get_joint_config().iter().any(|voters| voters.len() > 1);
         notify_flushed(self.local_acks.set_needs_followers(needs_others));
     }
 
-    /// Last purged log id.
+    /// Returns the last purged log ID.
     pub fn purged(&self) -> Option<LogId> {
         self.cache.lock().purged
     }
@@ -214,7 +218,7 @@ impl LogStore {
     async fn await_durable(&self, start: impl FnOnce(Box<dyn FnOnce(io::Result<()>) + Send>)) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
         start(Box::new(move |result| {
-            // The receiver is gone only when the whole member is.
+            // The receiver is dropped only at shutdown.
             drop(done.send(result));
         }));
         outcome.await.map_err(|_| io::Error::other("the WAL thread has exited"))?
@@ -248,9 +252,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
 }
 
 impl LogStore {
-    /// The first entries of a range, not more than one read may return.
+    /// Reads the first entries of `start..end`, up to [`READ_BYTES_MAX`] bytes.
     async fn read(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        // openraft may ask from before the log's beginning; it checks the index of the first entry that it gets.
+        // openraft may request entries before the start of the log. It checks the index of the
+        // first entry returned.
         if let Some(entries) = self.cache.lock().read(start, end) {
             return Ok(entries);
         }
@@ -266,7 +271,7 @@ impl LogStore {
         entries.map_err(io::Error::other)?.into_iter().map(from_wal_entry).collect()
     }
 
-    /// All entries from `start` to before `end`, read as they are taken.
+    /// Streams all entries in `start..end`, reading them on demand.
     fn entries(&self, start: u64, end: u64) -> impl Stream<Item = io::Result<Entry>> + use<> {
         let chunks = stream::try_unfold((self.clone(), start), move |(store, next)| async move {
             let entries = if next < end { store.read(next, end).await? } else { Vec::new() };
@@ -291,8 +296,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let bytes = encode(vote)?;
-        // Before it is durable: a peer that asks for it in between must not be told an older one, for openraft sends the
-        // vote on its way when this returns.
+        // Update the cache before the vote is durable. openraft sends the vote as soon as this
+        // returns, and a peer that queries it must not see an older vote.
         self.cache.lock().vote = Some(*vote);
         notify_flushed(self.local_acks.on_vote(vote.leader_id.term));
         if planted(Mutant::VoteNotKept) {
@@ -310,7 +315,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        // It rides behind the entries it speaks of, but a torn tail may have cut those; then it speaks of less.
+        // The commit record is written after its entries, but a torn tail may have lost them. Clamp
+        // it to the last entry.
         let cache = self.cache.lock();
         Ok(cache.committed.min(cache.last))
     }
@@ -334,7 +340,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             drop(cache);
             let first = first.log_id;
             if before.is_none() && first.index > 0 {
-                // openraft begins a log at 0, its conformance suite at 1: what lies before was never there.
+                // openraft starts a log at index 0, but its conformance suite starts at 1. Mark the
+                // earlier indexes as never written.
                 let no_log_id = encode(&None::<LogId>)?;
                 self.wal.purge(first.index - 1, no_log_id, Box::new(|_| ()));
             }
@@ -358,7 +365,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 disk.on_ack(last, clock.now());
             }
             match (result, last) {
-                // Of these openraft looks at the newest only.
+                // openraft needs only the newest of these notifications, so they can be coalesced.
                 (Ok(()), Some(last)) if matches!(callback, IOFlushed::Notify(_)) => {
                     notify_flushed(local_acks.on_flushed(last, callback));
                 }
@@ -380,8 +387,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, purged: LogId) -> Result<(), io::Error> {
         let bytes = encode(&purged)?;
-        // openraft's core waits for this, and sends no heartbeat meanwhile. A purge that a power cut takes back is made again, and
-        // when the log has failed `Node::failure` sees it.
+        // Do not wait for the disk, because openraft sends no heartbeats until this returns. A
+        // purge undone by a power failure is repeated, and `Node::failure` detects WAL errors.
         self.wal.purge(purged.index, bytes, Box::new(|_| ()));
         let mut cache = self.cache.lock();
         cache.tail.retain(|entry| entry.log_id.index > purged.index);
@@ -393,31 +400,34 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// Lets an empty log begin behind `applied`, the last entry of a restored state: everything up to it counts as purged,
-/// so that the log is never taken for a new one, and the vote is of `term`, its own or a later one, so that elections go on
-/// from there. Durable on return; blocks.
+/// Initializes an empty WAL to continue after `applied`, the last entry of a restored state. Blocks
+/// until the change is durable.
+///
+/// All entries up to `applied` are marked as purged, so the log is never mistaken for a new one.
+/// The vote is set to `term`, or to the term of `applied` if that is higher, so elections continue
+/// from there.
 ///
 /// # Errors
-/// The disk's.
+/// Fails on I/O errors.
 pub fn start_log_after(wal: &Wal, member_id: u64, applied: LogId, term: u64) -> io::Result<()> {
     save_self_vote(wal, member_id, term.max(applied.leader_id.term))?;
     let purged = encode(&applied)?;
     wait_for(|done| wal.purge(applied.index, purged, done))
 }
 
-/// Gives a member's vote to itself. Durable on return; blocks.
+/// Saves a member's vote for itself in `term`. Blocks until the vote is durable.
 ///
 /// # Errors
-/// The disk's.
+/// Fails on I/O errors.
 pub fn save_self_vote(wal: &Wal, member_id: u64, term: u64) -> io::Result<()> {
     let vote = encode(&Vote::new(term, member_id))?;
     wait_for(|done| wal.save_vote(vote, done))
 }
 
-/// Adds entries to a log that Raft does not run on yet. Durable on return; blocks.
+/// Appends entries to a WAL before Raft has started. Blocks until they are durable.
 ///
 /// # Errors
-/// The disk's.
+/// Fails on I/O errors.
 pub fn append(wal: &Wal, entries: Vec<Entry>) -> io::Result<()> {
     if entries.is_empty() {
         return Ok(());
@@ -426,7 +436,7 @@ pub fn append(wal: &Wal, entries: Vec<Entry>) -> io::Result<()> {
     wait_for(|done| wal.append(entries, done))
 }
 
-/// Lets openraft know that entries are on the disk.
+/// Tells openraft that entries are durable.
 fn notify_flushed(callback: Option<IOFlushed<TypeConfig>>) {
     if let Some(callback) = callback {
         callback.io_completed(Ok(()));
@@ -435,7 +445,7 @@ fn notify_flushed(callback: Option<IOFlushed<TypeConfig>>) {
 
 fn wait_for(start: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, outcome) = sync_channel(1);
-    // The receiver waits below, so that nothing is lost.
+    // The send cannot fail, because the receiver waits below.
     start(Box::new(move |result| drop(sender.send(result))));
     outcome.recv().map_err(|_| io::Error::other("the WAL thread has exited"))?
 }
@@ -463,7 +473,7 @@ pub(super) fn to_wal_entry(entry: Entry) -> io::Result<LogEntry> {
     Ok(LogEntry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload })
 }
 
-/// Whether an entry holds commands.
+/// Returns true if `entry` holds commands.
 pub(crate) fn is_proposal(entry: &LogEntry) -> bool {
     entry.kind == KIND_PROPOSAL
 }

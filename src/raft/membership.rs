@@ -1,17 +1,21 @@
-//! Who is in the cluster, and changing it: by etcd's rules, on the leader, one change at a time.
+//! Membership changes for the Cluster API. The leader validates each change by etcd's rules and
+//! makes one change at a time.
 //!
-//! A new voter is first a learner that is caught up and then promoted by the leader itself, so that it never stands for
-//! a quorum that it cannot hold; to clients it is a voter from the start, as with etcd. A learner that was asked for as
-//! one stays one until it is promoted. Removed members never return: their ids are kept with the membership.
+//! A new voter joins as a learner, and the leader promotes it once it has caught up (Raft thesis,
+//! §4.2.1). It therefore never counts towards a quorum that it cannot serve. Clients see it as a
+//! voter from the start, as in etcd. A member added as a learner stays one until it is promoted
+//! explicitly. The IDs of removed members are stored with the membership and can never rejoin.
 //!
-//! Nobody gets a vote who has not told the cluster its name, as each does when it is about to serve. Until then its first start may fail, and it
-//! may be started again without what it had, on a larger disk perhaps: as the same member (`server::identify`), which must have promised nothing.
+//! A member is promoted only after it has published its name, which it does just before it serves.
+//! Until then its first start may fail, and it may restart without data under the same ID
+//! (`bootstrap::identity`), for example on a larger disk. That is safe only for a non-voter.
 //!
-//! Who votes is changed in two entries, as Raft has it: a joint membership of the voters before and after, and then that of
-//! those after alone. Between the two the leader may lose its leadership, or whoever asked may go away; whoever leads then
-//! writes the second entry, for until then nothing is decided without the voters before. Every change starts from a
-//! membership that is whole and applied, so that what was checked is what is changed, and a leader that was removed changes
-//! nothing more.
+//! Voter changes use joint consensus (Raft thesis, §4.3): a joint configuration of the old and new
+//! voters, followed by the final configuration. If the leader is deposed or the request is
+//! cancelled in between, the current leader writes the final configuration, because decisions need
+//! the old voters until then. Every change starts from an applied, non-joint membership. The
+//! validated membership is thus the one that is changed, and a removed leader makes no further
+//! changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,53 +35,56 @@ use crate::persist::raft_types::{LogId, MemberInfo, Membership};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer;
 
-/// A member counts when it has been connected for so long without a break, as etcd's `HealthInterval`.
+/// Time for which a member must be continuously connected to count as healthy (etcd's
+/// `HealthInterval`).
 pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause before a change that another one is in the way of is tried again.
+/// Delay before retrying a change that is blocked by another change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// How often learners that are to become voters are looked at; an idle member wakes for other things as often.
+/// Interval between checks for automatic promotion. Matches the other wakeups of an idle member.
 const PROMOTE_INTERVAL: Duration = Duration::from_millis(250);
-/// A learner is ready when it holds this share of the leader's log, as etcd's `readyPercentThreshold`.
+/// Percentage of the leader's log that a learner needs for promotion (etcd's
+/// `readyPercentThreshold`).
 const READY_PERCENT: u64 = 90;
-/// A voter to be is promoted when it lags by fewer entries than this.
+/// Maximum lag, in entries, at which a new voter is promoted automatically.
 const PROMOTE_LAG_MAX: u64 = 64;
 
-/// A change of the membership.
+/// A membership change or leadership transfer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// A new member at these URLs.
+    /// Adds a member.
     Add {
-        /// Where peers reach it.
+        /// The new member's peer URLs.
         peer_urls: Vec<String>,
-        /// Whether it stays without a vote until promoted.
+        /// True if the member stays a learner until it is promoted explicitly.
         is_learner: bool,
     },
-    /// A member less.
+    /// Removes the member with this ID.
     Remove(u64),
-    /// A member's other URLs.
+    /// Replaces a member's peer URLs.
     Update {
-        /// Whose.
+        /// The member's ID.
         id: u64,
-        /// Where peers reach it from now on.
+        /// The new peer URLs.
         peer_urls: Vec<String>,
     },
-    /// A vote for a learner.
+    /// Promotes the learner with this ID.
     Promote(u64),
-    /// Another leader.
+    /// Transfers leadership to the member with this ID.
     MoveLeader(u64),
 }
 
-/// Why the membership was not changed. Numbers are on the wire and never reused.
+/// The reason why a change was rejected. The discriminants are sent to peers and must never be
+/// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[repr(u32)]
 pub enum Error {
     /// No member has this id.
     #[error("member not found")]
     NotFound = 1,
-    /// A member has one of these URLs.
+    /// Another member already uses one of the peer URLs.
     #[error("Peer URLs already exists")]
     UrlExists = 2,
-    /// The started members left could not decide anything.
+    /// The started members would not form a quorum after the change.
     #[error("re-configuration failed due to not enough started members")]
     NotEnoughStarted = 3,
     /// A voter cannot be reached.
@@ -89,10 +96,10 @@ pub enum Error {
     /// The learner lags too far behind.
     #[error("can only promote a learner member which is in sync with leader")]
     LearnerNotReady = 6,
-    /// `--max-learners` are there.
+    /// The cluster already has `--max-learners` learners.
     #[error("too many learner members in cluster")]
     TooManyLearners = 7,
-    /// The member to lead is none, or a learner.
+    /// The transfer target is unknown or a learner.
     #[error("bad leader transferee")]
     BadTransferee = 8,
 }
@@ -113,36 +120,36 @@ impl Error {
     }
 }
 
-/// Why a change was not made.
+/// The reason why a change failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// It is against the rules.
+    /// The change failed validation.
     #[error(transparent)]
     Refused(#[from] Error),
-    /// The cluster could not make it; see there whether it may have been made.
+    /// Replication failed. The inner error tells whether the change may still have been applied.
     #[error(transparent)]
     Raft(#[from] error::Error),
 }
 
-/// What a change made.
+/// The result of a successful change.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AppliedChange {
-    /// The member added.
+    /// The new member, if one was added.
     pub added: Option<pb::Member>,
     /// Log index of the change.
     pub index: u64,
 }
 
 impl Node {
-    /// Changes the membership, wherever the leader is, and returns when this member has applied the change, unless that was its own
-    /// removal.
+    /// Submits a change to the leader and waits until it is applied locally. Does not wait for the
+    /// local apply of this member's own removal.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Fails if the change is rejected, or cannot be replicated within the request timeout.
     pub async fn change_membership(&self, change: Change) -> Result<AppliedChange, ChangeError> {
         let operation = async {
             let changed = self.submit_change(&change).await?;
-            // Nobody sends a member the entry by which it is removed.
+            // A member never receives the entry that removes it.
             if change != Change::Remove(self.identity.member_id) {
                 self.await_applied_index(changed.index).await?;
             }
@@ -153,7 +160,7 @@ impl Node {
 
     async fn submit_change(&self, change: &Change) -> Result<AppliedChange, ChangeError> {
         let before = self.members();
-        // Whether it may have been made already, by a leader whose answer was lost.
+        // Set if a leader may have made the change but its response was lost.
         let mut may_have_applied = false;
         loop {
             let Leadership { leader, .. } = self.leadership();
@@ -165,14 +172,14 @@ impl Node {
             match (attempt, change) {
                 (Ok(Some(changed)), _) => return Ok(changed),
                 (Ok(None), _) => {}
-                // What the one before has made of it the next one knows.
+                // The next leader knows whether the change was committed.
                 (Err(ChangeError::Raft(error::Error::LeaderChanged)), _) => may_have_applied = true,
-                // A member is removed but once, so that asking again does no harm. A leader that removed itself often ends
-                // before its answer is on its way.
+                // Removal is idempotent, so a retry is safe. A leader that removes itself often
+                // exits before it responds.
                 (Err(ChangeError::Raft(error::Error::Timeout)), Change::Remove(_)) => may_have_applied = true,
                 (Err(ChangeError::Refused(Error::NotFound)), Change::Remove(_)) if may_have_applied => {}
                 (Err(ChangeError::Refused(rejection)), _) if may_have_applied => {
-                    // Perhaps only because it was made.
+                    // The retry may have been rejected only because the first attempt succeeded.
                     self.read_barrier().await?;
                     return self.find_applied_change(change, &before).ok_or(rejection.into());
                 }
@@ -188,7 +195,8 @@ impl Node {
         }
     }
 
-    /// What a change has made that may have been made, as of now; `before` it there were these members.
+    /// Returns the result of `change` if the current membership reflects it. `before` is the member
+    /// list before the first attempt.
     fn find_applied_change(&self, change: &Change, before: &[pb::Member]) -> Option<AppliedChange> {
         let members = self.members();
         let has = |id: u64, predicate: &dyn Fn(&pb::Member) -> bool| find_member(&members, id).is_ok_and(predicate);
@@ -209,7 +217,8 @@ impl Node {
         is_applied.then(|| AppliedChange { added, index: self.applier.applied_index() })
     }
 
-    /// `None`: certainly not done, for that member does not lead or cannot be reached.
+    /// Forwards a change to `leader`. Returns `None` if the change was definitely not made, because
+    /// that member is unreachable or not the leader.
     async fn forward_change(&self, leader: u64, change: &Change) -> Result<Option<AppliedChange>, ChangeError> {
         let Some(peer) = self.peers.get(leader) else { return Ok(None) };
         let request = peer::ChangeRequest { envelope: peer.envelope(), change: Some(to_wire(change.clone())) };
@@ -217,7 +226,8 @@ impl Node {
         let response = tokio::select! {
             biased;
             response = peer.call_control(self.request_timeout(), &request) => response,
-            // As long as nobody else leads, it may come back to it, and there is nobody else to ask.
+            // Keep waiting while there is no leader: the old leader may recover, and there is no
+            // other member to ask.
             _ = leadership.wait_for(|current| current.leader.is_some_and(|next| next != leader)) => {
                 return Err(error::Error::LeaderChanged.into());
             }
@@ -233,10 +243,11 @@ impl Node {
         }
     }
 
-    /// On the leader: checks and makes a change. `None` when this member does not lead; nothing was changed then.
+    /// Validates and makes a change on the leader. Returns `None`, with nothing changed, if this
+    /// member is not the leader.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Fails if the change is rejected or cannot be replicated.
     pub(super) async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         if !self.is_leader() {
             return Ok(None);
@@ -255,7 +266,7 @@ impl Node {
     async fn commit_change(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         let promoted = if let Change::Promote(id) = change { Some(id) } else { None };
         let (written, added) = {
-            // One at a time, so that the checks hold for what is changed.
+            // Serialize changes, so that the validation still holds when the entry is written.
             let _guard = self.membership_lock.lock().await;
             let Some(base) = self.await_stable_membership().await? else { return Ok(None) };
             let (changes, added) = self.validate_change(change)?;
@@ -276,7 +287,8 @@ impl Node {
         Ok(Some(AppliedChange { added, index }))
     }
 
-    /// As etcd counts them: on the leader, with the texts that clients are given.
+    /// Updates the promotion metrics as etcd does: on the leader, labelled with the client-facing
+    /// error text.
     fn count_promotion(&self, changed: &Result<Option<AppliedChange>, ChangeError>) {
         let server = &self.meter().metrics.server;
         match changed {
@@ -286,7 +298,7 @@ impl Node {
         }
     }
 
-    /// What to do for a change, and the member that comes to be by it.
+    /// Validates `change`. Returns the corresponding openraft operation and the new member, if any.
     fn validate_change(&self, change: Change) -> Result<(ChangeMembers<u64, MemberInfo>, Option<pb::Member>), Error> {
         let members = self.members();
         Ok(match change {
@@ -313,9 +325,12 @@ impl Node {
         })
     }
 
-    /// Where the membership stands from which a change may start: whole, and applied here. One whose second half is missing
-    /// is brought to its end first. `None` when this member does not lead, or takes nothing now, or is no member any more:
-    /// openraft's leader still takes what it is given then, but in no state in which a membership may be.
+    /// Waits until the latest membership is applied and not joint, and returns its log ID.
+    /// Completes an unfinished joint configuration first.
+    ///
+    /// Returns `None` if this member is not the leader, is not accepting writes, or has been
+    /// removed. A removed openraft leader still accepts entries, but is in no valid state to change
+    /// the membership.
     async fn await_stable_membership(&self) -> Result<Option<LogId>, error::Error> {
         loop {
             let newest = self.raft.with_raft_state(|state| {
@@ -334,7 +349,7 @@ impl Node {
                 return Ok(Some(id));
             }
             tracing::info!(index = id.index, "completing an interrupted membership change");
-            // Nothing more is wanted than what is under way.
+            // An empty change just leaves the joint configuration.
             let WriteOutcome::Applied(_) =
                 self.write_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), id).await?
             else {
@@ -343,7 +358,7 @@ impl Node {
         }
     }
 
-    /// Writes a membership into the log, behind the one at `base` and no other.
+    /// Appends a membership change, on the condition that the latest membership is still at `base`.
     async fn write_membership(
         &self,
         changes: ChangeMembers<u64, MemberInfo>,
@@ -357,8 +372,9 @@ impl Node {
                 | ClientWriteError::PreconditionFailed(_)
                 | ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)),
             )) => {
-                // Which of the two entries was not taken, the error does not say. The first one is applied before the second
-                // one is written.
+                // The error does not say which of the two entries was rejected. The applied
+                // membership does, because the joint entry is applied before the final entry is
+                // written.
                 let cluster_members = self.applier.cluster_members();
                 let applied = cluster_members.membership.log_id().filter(|id| *id != base);
                 Ok(match applied.filter(|_| reflects_change(cluster_members.membership.membership(), &changes)) {
@@ -371,7 +387,8 @@ impl Node {
         }
     }
 
-    /// Waits until a change of which the first half stands at `id` is whole, by whomever; where it is then.
+    /// Waits until some leader completes the joint configuration at `id`. Returns the index of the
+    /// resulting membership.
     async fn await_final_config(&self, id: LogId) -> u64 {
         loop {
             {
@@ -405,23 +422,23 @@ impl Node {
         if is_learner && learners >= self.options.max_learners { Err(Error::TooManyLearners) } else { Ok(()) }
     }
 
-    /// Whether there is a quorum, as seen from here, with one more member that is down.
+    /// Checks that a quorum remains after adding a member that is not running yet.
     fn check_quorum_after_add(&self, members: &[pb::Member], is_learner: bool) -> Result<(), Error> {
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
         let started = voters.iter().filter(|member| is_started(member)).count();
-        // A started member alone may get a second one.
+        // A single started voter may always add a second.
         let is_sole_voter = started == 1 && voters.len() == 1;
         if !is_learner && !is_sole_voter && started < quorum(voters.len() + 1) {
             return Err(Error::NotEnoughStarted);
         }
-        // As with etcd a learner is refused, too, though it stands for no quorum.
+        // As in etcd, this also rejects a learner, although learners do not affect the quorum.
         if voters.len() > 1 && self.count_connected(&voters) < quorum(voters.len() + 1) {
             return Err(Error::Unhealthy);
         }
         Ok(())
     }
 
-    /// Says in etcd's words why the membership stays as it is.
+    /// Logs a rejected change with etcd's message.
     fn log_rejected_change(&self, action: &str, key: &str, requested: &str, reason: &str, error: Error) {
         let fields = [
             ("local-member-id", format!("{:x}", self.identity.member_id).into()),
@@ -455,12 +472,12 @@ impl Node {
         Ok(if is_voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) })
     }
 
-    /// Whether there is a quorum, as seen from here, when a voter is gone.
+    /// Checks that a quorum remains after removing voter `id`.
     fn check_quorum_after_remove(&self, members: &[pb::Member], others: &[&pb::Member], id: u64) -> Result<(), Error> {
         if others.iter().filter(|other| is_started(other)).count() < quorum(others.len()) {
             return Err(Error::NotEnoughStarted);
         }
-        // A member that is down is no part of the quorum there is, so that removing it loses nothing.
+        // A member that is down is not part of the active quorum, so removing it is safe.
         if id != self.identity.member_id && self.peers.get(id).is_none_or(|peer| peer.connected_for().is_none()) {
             return Ok(());
         }
@@ -479,7 +496,7 @@ impl Node {
         }
         if self.options.strict_reconfig_check {
             let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-            // The one to promote counts as started: it holds the log.
+            // The learner counts as started, because it has the log.
             let started = voters.iter().filter(|member| is_started(member)).count() + 1;
             if started < quorum(voters.len() + 1) {
                 return Err(Error::NotEnoughStarted);
@@ -488,21 +505,22 @@ impl Node {
         Ok(())
     }
 
-    /// The leader's last index, and the one up to which a member's log is known to agree.
+    /// Returns the leader's last index and the match index of member `id`.
     pub(crate) fn replication_progress(&self, id: u64) -> (u64, Option<u64>) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let matched = metrics.replication.and_then(|replication| replication.get(&id).copied().flatten());
         (metrics.last_log_index.unwrap_or(0), matched.map(|matched| matched.index))
     }
 
-    /// Whether all other voters have been connected for as long as a change of the membership demands.
+    /// Returns true if all other voters have been connected long enough for a membership change.
     pub fn is_fully_connected(&self) -> bool {
         let members = self.members();
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
         self.count_connected(&voters) == voters.len()
     }
 
-    /// How many of these have been connected for long enough to be counted on; this member always is.
+    /// Counts the `members` that have been connected long enough to be healthy. This member always
+    /// counts.
     fn count_connected(&self, members: &[&pb::Member]) -> usize {
         let min_duration = HEALTH_INTERVAL.min(self.election_timeout() * 5);
         let is_connected = |id: u64| {
@@ -512,7 +530,7 @@ impl Node {
         members.iter().filter(|member| is_connected(member.id)).count()
     }
 
-    /// The ids of those who vote, by what is applied here.
+    /// Returns the voter IDs of the applied membership.
     pub(super) fn voters(&self) -> BTreeSet<u64> {
         self.applier.cluster_members().membership.voter_ids().collect()
     }
@@ -521,8 +539,9 @@ impl Node {
         self.applier.cluster_members().membership.get_node(&id).is_some_and(|info| info.becomes_voter)
     }
 
-    /// An id as etcd makes it, from the URLs and the time; from a later time if somebody has or had it. The same URLs may be
-    /// added, removed and added again within a second, and a removed member is listened to by nobody.
+    /// Derives a member ID from the URLs and the time, as etcd does. Advances the time while the ID
+    /// belongs to a current or removed member. The same URLs can be added, removed and added again
+    /// within a second, and peers reject a removed ID.
     fn new_member_id(&self, peer_urls: &[String], members: &[pb::Member]) -> u64 {
         let urls: Vec<Url> = peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
         let now = i64::try_from(self.meter().clock.unix_millis() / 1000).unwrap_or(i64::MAX);
@@ -534,20 +553,20 @@ impl Node {
         ids.find(is_free).expect("the sequence of IDs is unbounded")
     }
 
-    /// Whether a member that has no vote may come back without the log that it had. openraft's leader counts on what a member has once had, and
-    /// would send such a one nothing that it can take.
+    /// Sets whether learner `id` may restart with an empty log. By default, openraft assumes that a
+    /// match index never decreases, and would send that learner nothing it can append.
     async fn allow_log_revert(&self, id: u64, allow: bool) {
         let reason = match self.raft.trigger().allow_next_revert(&id, allow).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        // It has just gone, or somebody else leads, who sees to it then.
+        // The learner was just removed, or a new leader has taken over and repeats this call.
         tracing::debug!(reason, member = format!("{id:x}"), allow, "failed to set log reversion for a learner");
     }
 
-    /// Makes voters of the learners that were added as voters, once they serve and have caught up, and writes the second half of a
-    /// change that was left half done; runs on every member and does something on the leader.
+    /// Promotes members that were added as voters once they have started and caught up, and
+    /// completes unfinished joint configurations. Runs on every member but acts only on the leader.
     pub(super) async fn run_promotions(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.meter().clock.until_next(PROMOTE_INTERVAL)).await;
@@ -589,7 +608,7 @@ impl Node {
         }
     }
 
-    /// Makes a voter of a learner, if it still is one.
+    /// Promotes member `id` if it still awaits automatic promotion.
     async fn auto_promote(&self, id: u64) -> Result<WriteOutcome, error::Error> {
         let _guard = self.membership_lock.lock().await;
         let Some(base) = self.await_stable_membership().await? else { return Ok(WriteOutcome::Rejected) };
@@ -600,7 +619,7 @@ impl Node {
         self.write_membership(ChangeMembers::AddVoterIds(BTreeSet::from([id])), base).await
     }
 
-    /// Writes the first half of a removal and no second one, as a leader does that loses the leadership in between.
+    /// Writes only the joint configuration of a removal, like a leader that is deposed midway.
     #[cfg(test)]
     pub(crate) async fn begin_removal(&self, id: u64) {
         let (before, nodes) = {
@@ -616,13 +635,14 @@ impl Node {
     }
 }
 
-/// How far a membership came into the log.
+/// The outcome of writing a membership change to the log.
 enum WriteOutcome {
-    /// It is there, and applied.
+    /// The final configuration is applied at this index.
     Applied(u64),
-    /// Its first half is, here, and nobody can do without the second one: whoever leads writes it.
+    /// Only the joint configuration was written, at this log ID. The current leader will complete
+    /// it.
     Joint(LogId),
-    /// Nothing of it is.
+    /// Nothing was written.
     Rejected,
 }
 
@@ -630,13 +650,13 @@ fn is_joint(membership: &Membership) -> bool {
     membership.get_joint_config().len() > 1
 }
 
-/// Whether those who vote in the end are those that a change of them asks for.
+/// Returns true if the incoming voters of `membership` reflect `changes`.
 fn reflects_change(membership: &Membership, changes: &ChangeMembers<u64, MemberInfo>) -> bool {
     let Some(voters) = membership.get_joint_config().last() else { return false };
     match changes {
         ChangeMembers::AddVoterIds(ids) => ids.is_subset(voters),
         ChangeMembers::RemoveVoters(ids) => ids.is_disjoint(voters),
-        // Others have no two halves.
+        // Other changes need no joint configuration.
         _ => false,
     }
 }
@@ -669,7 +689,7 @@ fn to_wire(change: Change) -> peer::change_request::Change {
     }
 }
 
-/// A change that a peer asks for.
+/// Decodes a change forwarded by a peer.
 pub fn from_wire(change: peer::change_request::Change) -> Change {
     use peer::change_request::Change as Wire;
     match change {
@@ -681,10 +701,10 @@ pub fn from_wire(change: peer::change_request::Change) -> Change {
     }
 }
 
-/// What a change's fate is on the wire; an error when it is unknown.
+/// Encodes the outcome of a forwarded change.
 ///
 /// # Errors
-/// The fate that the asking member cannot know.
+/// Returns the Raft error if the outcome is unknown.
 pub fn to_response(outcome: Result<Option<AppliedChange>, ChangeError>) -> Result<peer::ChangeResponse, error::Error> {
     match outcome {
         Ok(None) => Ok(peer::ChangeResponse::default()),

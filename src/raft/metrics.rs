@@ -1,8 +1,8 @@
-//! What Raft counts and times: proposals, applied entries and what they did, reads, compactions. Knows nothing of how
-//! these work; called by the rest of `raft`, and read by `rpc` for its own measuring.
+//! Records metrics and slow-request warnings for proposals, applied entries, reads and compactions.
+//! Called by the rest of `raft` and by the gRPC layer.
 //!
-//! On the way of a put stand two readings of the clock for the proposal and one for each command applied; everything
-//! else is counted once an entry.
+//! A put costs two clock reads for the proposal and one when it is applied. All other counters are
+//! updated once per entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,36 +19,36 @@ use crate::state::auth::Change;
 use crate::state::{ApplyResult, Command, Effects, LeaseChange, OpCounts, Response};
 use pb::alarm_request::AlarmAction;
 
-/// A read that waits longer for its index is slow, as etcd's retry of one.
+/// Threshold for a slow ReadIndex request. etcd retries after the same time.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
-/// Counts and times.
+/// Records the Raft layer's metrics.
 pub struct Meter {
-    /// Where it goes.
+    /// The member's metrics.
     pub metrics: Arc<Metrics>,
-    /// By which time is measured.
+    /// The time source for all measurements.
     pub clock: Clock,
     /// `--warning-apply-duration`.
     slow_apply: Duration,
 }
 
 impl Meter {
-    /// Over a member's metrics and clock; an entry that takes longer than `slow_apply` is logged.
+    /// Creates a meter that logs entries that take longer than `slow_apply`.
     pub fn new(metrics: Arc<Metrics>, clock: Clock, slow_apply: Duration) -> Self {
         Self { metrics, clock, slow_apply }
     }
 
-    /// The time since `started`, by the meter's clock.
+    /// Returns the time since `started`, by the meter's clock.
     pub fn since(&self, started: Duration) -> Duration {
         self.clock.now().saturating_sub(started)
     }
 
-    /// Counts a proposal's fate.
+    /// Records a proposal's duration and outcome.
     pub(super) fn record_proposal(&self, op: Op, started: Duration, outcome: &Result<ApplyResult, Error>) {
         let server = &self.metrics.server;
         server.request_duration_seconds.observe(op, outcome.is_ok(), self.since(started));
         match outcome {
-            // What was refused at the door, here or at a shutdown, is no failed proposal in etcd either.
+            // As in etcd, a rejection by admission control or at shutdown is not a failed proposal.
             Ok(_) | Err(Error::TooManyRequests | Error::Unreadable(_) | Error::Stopped) => {}
             Err(Error::NoLeader | Error::NotLeader | Error::LeaderChanged | Error::Timeout | Error::Fatal(_)) => {
                 server.proposals_failed.inc();
@@ -56,7 +56,7 @@ impl Meter {
         }
     }
 
-    /// Counts a read index that was asked for.
+    /// Records the duration and outcome of a ReadIndex request.
     pub(super) fn record_read_index<T>(&self, started: Duration, outcome: &Result<T, Error>) {
         let server = &self.metrics.server;
         if outcome.is_err() {
@@ -75,7 +75,7 @@ impl Meter {
         }
     }
 
-    /// Counts a slice of a compaction, which held the index and dropped so many revisions.
+    /// Records one compaction step, which locked the key index and dropped `dropped` revisions.
     pub(crate) fn record_compaction_step(&self, started: Duration, dropped: usize) {
         let (mvcc, milliseconds) = (&self.metrics.mvcc, self.since(started).as_secs_f64() * 1e3);
         mvcc.db_compaction_pause_milliseconds.observe(milliseconds);
@@ -83,14 +83,14 @@ impl Meter {
         mvcc.db_compaction_keys.inc_by(dropped as u64);
     }
 
-    /// Counts a compaction that is done.
+    /// Records a finished compaction.
     pub(crate) fn record_compaction(&self, started: Duration) {
         let mvcc = &self.metrics.mvcc;
         mvcc.db_compaction_total_milliseconds.observe(self.since(started).as_secs_f64() * 1e3);
         mvcc.db_compaction_last.set(i64::try_from(self.clock.unix_millis() / 1000).unwrap_or(i64::MAX));
     }
 
-    /// Tells of a range that was read and took longer than applying may.
+    /// Counts and logs a range request that took longer than `--warning-apply-duration`.
     pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, response: Option<&pb::RangeResponse>) {
         if took <= self.slow_apply {
             return;
@@ -107,7 +107,7 @@ impl Meter {
         );
     }
 
-    /// Tells, on every member, as which release the cluster acts from now on.
+    /// Records and logs a change of the cluster version. Runs on every member.
     fn record_cluster_version(&self, from: &str, to: &str) {
         self.metrics.server.set_cluster_version(from);
         self.metrics.server.set_cluster_version(to);
@@ -120,7 +120,7 @@ impl Meter {
         }
     }
 
-    /// Begins an entry.
+    /// Starts measuring an entry.
     pub(super) fn start_entry(&self) -> EntryMeter<'_> {
         let now = self.clock.now();
         EntryMeter {
@@ -134,20 +134,20 @@ impl Meter {
     }
 }
 
-/// One entry being applied.
+/// Accumulates the metrics of the entry being applied.
 pub struct EntryMeter<'a> {
     meter: &'a Meter,
     started: Duration,
-    /// When the command before was done.
+    /// Time at which the previous command finished.
     last_command_at: Duration,
     operations: OpCounts,
-    /// Commands of more than one operation.
+    /// Number of commands with more than one operation.
     txns: u64,
-    /// The command that took longest, if that was too long.
+    /// The slowest command above the warning threshold, if any.
     slowest: Option<SlowCommand>,
 }
 
-/// A command that took long, as the log tells it.
+/// The log fields of a slow command.
 struct SlowCommand {
     took: Duration,
     request: String,
@@ -155,7 +155,7 @@ struct SlowCommand {
 }
 
 impl EntryMeter<'_> {
-    /// Counts a command of the entry.
+    /// Records one applied command.
     pub(super) fn record_command(&mut self, command: &Command, applied: &ApplyResult, effects: &Effects) {
         let now = self.meter.clock.now();
         let took = now.saturating_sub(self.last_command_at);
@@ -192,12 +192,13 @@ impl EntryMeter<'_> {
                 lease.ttl_seconds.observe(*ttl as f64);
             }
             LeaseChange::Revoked { .. } => lease.revoked.inc(),
-            // What was granted and revoked on the way to the new state was counted where it was applied.
+            // Grants and revocations covered by a snapshot are counted by the members that applied
+            // them.
             LeaseChange::Replaced { .. } => {}
         }
     }
 
-    /// Ends the entry: everything of it is visible.
+    /// Publishes the entry's metrics. Called once all its effects are visible.
     pub(super) fn finish(self, index: u64, commands: usize) {
         let mvcc = &self.meter.metrics.mvcc;
         mvcc.put.inc_by(self.operations.puts);
@@ -222,7 +223,7 @@ impl EntryMeter<'_> {
     }
 }
 
-/// A command as the log tells it, without values.
+/// Formats a command for logging, without values.
 fn describe_command(command: &Command) -> String {
     let describe = |kind: &str, name: &str, encoded: Vec<u8>| format!("{kind}:<{}>", to_text(name, &encoded));
     match command.split_caller().1 {
@@ -251,7 +252,7 @@ fn response_bytes(applied: &ApplyResult) -> usize {
     }
 }
 
-/// What a command is in the metrics.
+/// Returns the metric label of a command.
 pub fn op(command: &Command) -> Op {
     match command.split_caller().1 {
         Command::Put(_) => Op::Put,

@@ -1,6 +1,7 @@
-//! How a command becomes applied, and when a read is allowed.
+//! The Raft layer: replicates and applies commands, and makes reads linearizable.
 //!
-//! [`Node`] is all that the layers above see: propose, read barrier, status. openraft stays inside this module.
+//! Higher layers use [`Node`] to propose commands, wait on a read barrier and query status. They do
+//! not depend on openraft.
 
 pub mod applier;
 pub mod batcher;
@@ -80,43 +81,48 @@ use state_machine::StateMachine;
 use transport::codec;
 use transport::{Dial, Links, Peers};
 
-/// openraft's handle.
+/// Handle to the openraft instance.
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// How often somebody who waits for a first leader, or for a first entry of a new one, looks.
+/// Polling interval while waiting for the first leader, or for a new leader's first entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Entries that one request to a follower may carry; their bytes are limited by the log's reads.
+/// Maximum entries in one AppendEntries request. The log store's read limit bounds their size.
 const ENTRIES_PER_REQUEST_MAX: u64 = 1024;
-/// Pauses between attempts to reach a member that cannot be reached.
+/// Retry delays for an unreachable member, in openraft's syntax.
 const BACKOFF: &str = "20ms 50ms 100ms ...500ms";
-/// The least size that is reported, in bytes: Kubernetes and dashboards take 0 for "unknown".
+/// Minimum reported database size. Kubernetes and dashboards treat 0 as "unknown".
 const SIZE_BYTES_MIN: u64 = 4096;
 
-/// Terms that a member may come to between two messages: a thousand elections a second for 34 years …
+/// Highest term that a cluster can plausibly reach: 1,000 elections per second for 34 years.
 const PLAUSIBLE_TERM_MAX: u64 = 1 << 40;
-/// … and by how much a message may be ahead behind that. 2^31 leaps are left to the end of the numbers.
+/// Maximum term increase per message above `PLAUSIBLE_TERM_MAX`. Exhausting the term space takes
+/// 2^31 such jumps.
 const TERM_JUMP_MAX: u64 = 1 << 32;
-/// How often every member asks every other one how far away it is, as etcd's prober; sooner when there is a new one.
+/// Interval between round-trip probes of all peers, like etcd's prober. A new peer triggers a probe
+/// immediately.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// A write waits no longer than this for the checkpoint.
+/// Maximum delay that a write stall adds to a proposal.
 const WRITE_STALL_MAX: Duration = Duration::from_millis(100);
 
-/// What a node is started with.
+/// Configuration of a [`Node`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Members of a new cluster; ignored when the log already holds a membership.
     pub initial_members: BTreeMap<u64, MemberInfo>,
-    /// The peer URLs of other members, as the operator named them, for when a member speaks that is not known here.
+    /// Peer URLs of the other members, as configured. Used to look up an unknown sender.
     pub contacts: Vec<Vec<String>>,
     /// `--heartbeat-interval`, milliseconds.
     pub heartbeat_interval_ms: u64,
     /// `--election-timeout`, milliseconds.
     pub election_timeout_ms: u64,
-    /// `--snapshot-count`: fewest log entries between two snapshot files, unless they have many bytes.
+    /// `--snapshot-count`: minimum number of entries between snapshots, unless the entries are
+    /// large.
     pub snapshot_count: u64,
-    /// `--snapshot-log-bytes`: log bytes between two snapshots, and kept behind one; 0 is by the size of the state.
+    /// `--snapshot-log-bytes`: log bytes between snapshots, and log bytes retained after a
+    /// snapshot. 0 derives the value from the state size.
     pub snapshot_log_bytes: u64,
-    /// `--snapshot-catchup-entries`: log entries kept behind a snapshot for slow followers, as long as they are smaller than it.
+    /// `--snapshot-catchup-entries`: entries retained for slow followers after a snapshot, provided
+    /// that they are smaller than the snapshot.
     pub snapshot_catchup_entries: u64,
     /// `--pre-vote`.
     pub pre_vote: bool,
@@ -124,25 +130,25 @@ pub struct Options {
     pub strict_reconfig_check: bool,
     /// `--max-learners`.
     pub max_learners: usize,
-    /// `--initial-cluster-token`, which enters the ids of members added later.
+    /// `--initial-cluster-token`, an input to the IDs of members added later.
     pub cluster_token: String,
     /// `--warning-apply-duration`.
     pub warning_apply_duration: Duration,
     /// `--quota-backend-bytes`; `None` is no limit.
     pub quota_bytes: Option<u64>,
-    /// Writes wait a moment where the newest history takes more on the heap than this, or than what many keys leave of it; `None` where nothing
-    /// takes it from there.
+    /// Limit on unflushed history on the heap, above which writes stall. The effective limit is
+    /// lower when a large key index leaves little memory. `None` if history is never flushed.
     pub history_bytes: Option<usize>,
 }
 
-/// Who this member is, and the term it is in; what every response header says.
+/// This member's IDs and current term, as reported in every response header.
 #[derive(Debug)]
 pub struct Identity {
-    /// This member.
+    /// This member's ID.
     pub member_id: u64,
-    /// The cluster, as etcd computes it.
+    /// The cluster ID, computed as in etcd.
     pub cluster_id: u64,
-    /// Whether others may remember what it has forgotten.
+    /// Keeps a restored member out of a cluster that was not restored with it.
     pub restore_guard: RestoreGuard,
     term: AtomicU64,
     /// Set if the cluster was restored from a snapshot.
@@ -152,28 +158,29 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// In term 0, until Raft has started.
+    /// Creates an identity. The term is 0 until Raft starts.
     pub fn new(member_id: u64, cluster_id: u64) -> Self {
         let (restore_guard, term) = (RestoreGuard::default(), AtomicU64::new(0));
         Self { member_id, cluster_id, restore_guard, term, origin: OnceLock::new(), files: None }
     }
 
-    /// The same, for a member with a data directory, and with the origin that it found there.
+    /// Attaches the data directory's member files and the origin stored there.
     #[must_use]
     pub fn with_files(self, files: MemberFiles, origin: Option<Origin>) -> Self {
         Self { files: Some(files), origin: origin.map_or_else(OnceLock::new, OnceLock::from), ..self }
     }
 
-    /// The same, of a member that was restored from a snapshot and has not taken part in its cluster since.
+    /// Marks the member as restored from a snapshot and not yet active in its cluster.
     #[must_use]
     pub fn restored(self) -> Self {
         Self { restore_guard: RestoreGuard::armed(), ..self }
     }
 
-    /// Whether a vote may be true: one message must not bring the terms so far that no election can follow.
+    /// Checks that a vote's term is plausible, so that a single message cannot exhaust the term
+    /// space and prevent all further elections.
     ///
     /// # Errors
-    /// [`Malformed`](wire::Malformed).
+    /// Fails if the term is too far ahead of this member's term.
     pub fn check_term(&self, vote: Option<&crate::proto::peer::Ballot>) -> Result<(), codec::Malformed> {
         let local_term = self.term.load(Ordering::Acquire);
         match vote.filter(|_| !planted(Mutant::TermUnbounded)) {
@@ -187,7 +194,7 @@ impl Identity {
         }
     }
 
-    /// A response header at a revision.
+    /// Returns a response header for `revision`.
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
         pb::ResponseHeader {
             cluster_id: self.cluster_id,
@@ -198,111 +205,114 @@ impl Identity {
     }
 }
 
-/// What was opened and recovered before the node starts.
+/// The components that are opened and recovered before a [`Node`] starts.
 pub struct NodeParts {
-    /// Who this member is.
+    /// This member's identity.
     pub identity: Arc<Identity>,
-    /// The Raft log.
+    /// The WAL that stores the Raft log.
     pub wal: Arc<Wal>,
-    /// What its recovery found.
+    /// The result of WAL recovery.
     pub recovered: crate::storage::wal::WalState,
     /// The state as of `applied_state`.
     pub store: Arc<Store>,
-    /// How far `store` has applied the log.
+    /// The log position and membership that `store` reflects.
     pub applied_state: AppliedState,
-    /// Where events go.
+    /// The watch hub, which receives events.
     pub hub: Arc<Hub>,
-    /// The checkpoint behind the log, and its thread.
+    /// The checkpoint, which trails the log, and its thread.
     pub checkpoint: Checkpoint,
     /// The snapshot files.
     pub snapshots: Snapshots,
-    /// What the file systems of all these have left.
+    /// Free space on the member's file systems.
     pub disk_space: Arc<DiskSpace>,
-    /// How other members are reached.
+    /// Opens connections to peers.
     pub dial: Arc<dyn Dial>,
-    /// Which of the ways to them are cut, for tests.
+    /// Simulated network partitions, for tests.
     pub links: Option<Links>,
-    /// Told of granted and ended leases.
+    /// Called when a lease is granted or revoked.
     pub on_lease: LeaseObserver,
-    /// Where everything is counted.
+    /// The member's metrics.
     pub metrics: Arc<Metrics>,
-    /// By which everything is timed.
+    /// The member's time source.
     pub clock: Clock,
-    /// Sees every step.
+    /// Receives every append and apply in the simulator.
     #[cfg(feature = "simulation")]
     pub observer: Option<Arc<dyn sim_observer::Observer>>,
 }
 
-/// What a member knows of the cluster at one instant.
+/// A point-in-time view of this member's Raft state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// This member.
+    /// This member's ID.
     pub member_id: u64,
-    /// Its cluster.
+    /// The cluster ID.
     pub cluster_id: u64,
     /// The leader, if one is known.
     pub leader: Option<u64>,
     /// Raft term.
     pub term: u64,
-    /// Last entry known to be on a quorum.
+    /// Index of the last entry known to be committed.
     pub committed_index: u64,
-    /// Last entry in the state.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Whether this member has no vote.
+    /// True if this member is a learner.
     pub is_learner: bool,
 }
 
-/// One member's share of a Raft group.
+/// The local member of a Raft group.
 pub struct Node {
     pub(crate) options: Options,
     pub(crate) identity: Arc<Identity>,
     pub(crate) raft: Raft,
     pub(crate) applier: Arc<Applier>,
-    /// What clients propose.
+    /// Batches client proposals.
     pub(crate) batcher: Arc<Batcher>,
-    /// What only a leader may propose.
+    /// Batches proposals that only the leader may make.
     leader_batcher: Arc<Batcher>,
     pub(crate) wal: Arc<Wal>,
     log_store: LogStore,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) file_usage: disk_usage::MeasuredDirs,
     pub(crate) snapshots: Snapshots,
-    /// Rung when a snapshot is wanted before it is due.
+    /// Notified to request a snapshot ahead of schedule.
     pub(crate) snapshot_requested: Arc<tokio::sync::Notify>,
     pub(crate) disk_space: Arc<DiskSpace>,
     resync_limits: resync::ResyncLimits,
-    /// Held while a snapshot that has come is read and installed: each is a whole state in memory.
+    /// Held while a received snapshot is loaded and installed, because each one puts a full state
+    /// in memory.
     install_permit: Arc<tokio::sync::Semaphore>,
-    /// Last entry of the last file of the log that the disk has damaged; 0 = none.
+    /// Last index in the newest corrupt WAL segment, or 0 if there is none.
     pub(crate) corrupt_index: AtomicU64,
-    /// Whether backups are made of the log.
+    /// True if the backup uploader reads the log.
     pub(crate) is_backed_up: std::sync::atomic::AtomicBool,
     pub(crate) peers: Arc<Peers>,
     divergence_guard: DivergenceGuard,
     read_index: ReadIndex,
     leader_checks: leader_check::LeaderChecks,
     leadership: channel::Sender<Leadership>,
-    /// When a leader was heard last, milliseconds of the clock, plus one; 0 = never.
+    /// Clock time of the last message from a leader, in milliseconds plus one. 0 means never.
     leader_contact_ms: Arc<AtomicU64>,
-    /// The last entry that there was when this member was last seen to begin to lead.
+    /// Last log index at the time this member was last observed to become the leader.
     leader_start_index: AtomicU64,
     /// Held while the membership is checked and changed.
     membership_lock: tokio::sync::Mutex<()>,
-    /// When others may be asked again who is in the cluster; held while they are.
+    /// Earliest time of the next member list query to peers. Locked during a query.
     next_member_query: tokio::sync::Mutex<Duration>,
-    /// Set once the handshakes of the start are over. Votes wait for it.
+    /// Set once the startup handshakes are complete. Vote requests wait for this.
     handshakes_done: channel::Sender<bool>,
-    /// Why this member cannot go on.
+    /// The reason why this member must exit, once there is one.
     exit_reason: channel::Sender<Option<String>>,
     tasks: parking_lot::Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Node {
-    /// Starts Raft on the current runtime. The node takes part from now on, once its peers' port is open; whether there
-    /// is a leader and its log is applied, [`Node::ready`] says.
+    /// Starts Raft on the current runtime. The node participates as soon as the peer listener is
+    /// open. Use [`Node::ready`] to wait for a leader and an up-to-date state.
+    ///
+    /// `session` identifies this process's proposals and must differ on each start.
     ///
     /// # Errors
-    /// [`Error::Fatal`] when the log or the state cannot be read.
+    /// [`Error::Fatal`] if the log or the state cannot be read.
     pub async fn start(options: Options, session: u64, parts: NodeParts) -> Result<Arc<Self>, Error> {
         let fatal = |error: &dyn std::fmt::Display| Error::Fatal(error.to_string());
         let log_store = LogStore::new(parts.wal.clone(), &parts.recovered).map_err(|error| fatal(&error))?;
@@ -320,7 +330,7 @@ impl Node {
         }
         peers.update(applied_state.membership.membership(), |_| false);
         if applied_state.membership.nodes().next().is_none() {
-            // They speak to this member before it has a membership.
+            // The initial members contact this member before it has a membership.
             for (&id, info) in options.initial_members.iter().filter(|(id, _)| **id != parts.identity.member_id) {
                 peers.get_or_add(id, info);
             }
@@ -439,11 +449,13 @@ impl Node {
         ]);
     }
 
-    /// Measures the way to the other members, and connects followers, who have nothing else to say to each other: whoever leads
-    /// next counts on those alone to whom it has been connected for a while.
+    /// Measures the round-trip time to each peer. Probes also keep followers connected to each
+    /// other, which matters because a new leader only counts peers as healthy after they have been
+    /// connected for a while.
     async fn run_probes(self: Arc<Self>) {
         let (mut leadership, mut new_peers) = (self.watch_leadership(), self.peers.watch_new_peers());
-        // Before there is a leader most of a new cluster may not be there yet, and each that is not would be warned of.
+        // Wait for a leader first. Most members of a new cluster may not be up yet, and each failed
+        // probe would log a warning.
         tokio::time::timeout(PROBE_INTERVAL, leadership.wait_for(|now| now.leader.is_some())).await.ok();
         loop {
             new_peers.mark_unchanged();
@@ -452,22 +464,23 @@ impl Node {
         }
     }
 
-    /// Returns once there is a leader and this member has applied everything that was committed when it asked, so that
-    /// whoever opens ports afterwards serves no old state.
+    /// Waits until there is a leader and this member has applied everything committed before the
+    /// call. Listeners opened afterwards serve no stale state.
     ///
     /// # Errors
-    /// [`Error::Stopped`].
+    /// [`Error::Stopped`] if the node shuts down.
     pub async fn ready(&self) -> Result<(), Error> {
         let round = self.read_index.next_round().await?;
         self.await_applied_index(round.index).await
     }
 
-    /// Returns once the entry at `index` is applied here.
+    /// Waits until the entry at `index` is applied locally.
     async fn await_applied_index(&self, index: u64) -> Result<(), Error> {
         self.await_applied(|| self.applier.applied_index() >= index).await
     }
 
-    /// Returns once an entry of a leader of this term, or of a later one, is applied here: a quorum has it, and follows that leader.
+    /// Waits until an entry of `term` or a later term is applied locally, which shows that a quorum
+    /// follows that term's leader.
     async fn await_applied_term(&self, term: u64) -> Result<(), Error> {
         self.await_applied(|| self.applier.applied_term() >= term).await
     }
@@ -488,16 +501,16 @@ impl Node {
     /// Replicates a command and waits until it is applied.
     ///
     /// # Errors
-    /// [`Error`]; which of them leave the outcome unknown is said there.
+    /// Each [`Error`] variant documents whether the command may still have been applied.
     pub async fn propose(&self, command: Command) -> Result<ApplyResult, Error> {
         let (op, started) = (metrics::op(&command), self.meter().clock.now());
         let format = command.entry_format();
         if format > FIRST_ENTRY_FORMAT {
-            // Boxed, as the pause below.
+            // Boxed to keep this rare path out of every write's future.
             Box::pin(self.check_entry_format(format)).await?;
         }
         if let Some(delay) = self.write_stall() {
-            // Boxed: it is seldom, and would make every write's future larger.
+            // Boxed to keep this rare path out of every write's future.
             Box::pin(tokio::time::sleep(delay)).await;
         }
         let result = self.batcher.add(&command, self.store().estimate_cost(&command));
@@ -510,13 +523,13 @@ impl Node {
         outcome
     }
 
-    /// Says how much more memory the process may take before writes are refused; history gets a part of it.
+    /// Sets the memory left before writes are rejected. Unflushed history may use a fraction of it.
     pub fn set_spare_memory(&self, bytes: u64) {
         self.applier.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// How long a write is to wait where changes come faster than the checkpoint takes them from the heap: the longer, the more are
-    /// there, until both are equally fast.
+    /// Returns the delay for a write if history grows faster than the checkpoint flushes it. The
+    /// delay grows with the excess until the two rates match.
     fn write_stall(&self) -> Option<Duration> {
         let (history_limit, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
         let allowed = flush_policy::write_stall_bytes(
@@ -526,22 +539,24 @@ impl Node {
         );
         let excess = heap_bytes.checked_sub(allowed)?;
         if heap_bytes >= flush_policy::HISTORY_BYTES_MIN {
-            // Worth a round of its own: nobody is to wait while the checkpoint does.
+            // There is enough to justify a flush now. Writes should not stall while the checkpoint
+            // is idle.
             self.checkpoint.request_commit();
         }
         Some(WRITE_STALL_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
     }
 
-    /// As [`Node::propose`], but only while this member leads, without a break, until the command is in the log: for what
-    /// it knows as the leader alone.
+    /// Like [`Node::propose`], but requires uninterrupted leadership until the command is in the
+    /// log. Used for decisions based on leader-local state, such as lease expiry.
     ///
     /// # Errors
-    /// [`Error::NotLeader`] and what [`Node::propose`] gives.
+    /// [`Error::NotLeader`], or any error of [`Node::propose`].
     pub async fn propose_as_leader(&self, command: Command) -> Result<ApplyResult, Error> {
         if !self.is_leader() {
             return Err(Error::NotLeader);
         }
-        // Waiting for the others' word would be a break.
+        // The entry format check is not possible here: leadership could change while it waits for
+        // peers.
         debug_assert_eq!(command.entry_format(), FIRST_ENTRY_FORMAT, "leader-only commands use the first format");
         let auth_enabled = self.store().auth().is_enabled();
         let command = if auth_enabled { Command::WithCaller(Box::new((Caller::Cluster, command))) } else { command };
@@ -563,12 +578,14 @@ impl Node {
         }
     }
 
-    /// Returns when a read of the state is linearizable: everything committed before the call is in it.
+    /// Waits until the local state includes everything committed before the call, so that a
+    /// subsequent read is linearizable.
     ///
-    /// A sole voter needs no round, for the reason given in `read_index`.
+    /// A single-member cluster skips the ReadIndex round; `read_index` explains why that is safe.
     ///
     /// # Errors
-    /// [`Error::Timeout`] without a leader that can prove to be one; [`Error::TooManyRequests`]; [`Error::Stopped`].
+    /// [`Error::Timeout`] if no leader confirms its leadership in time, [`Error::TooManyRequests`]
+    /// or [`Error::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
         let skips_read_index = planted(Mutant::ReadWithoutIndex) || triggers_once_in(5000, Mutant::SeldomStale);
         if self.can_skip_read_index() || skips_read_index {
@@ -580,22 +597,22 @@ impl Node {
         outcome
     }
 
-    /// 5 s and two elections, as etcd's `ReqTimeout`.
+    /// Returns 5 s plus two election timeouts, like etcd's `ReqTimeout`.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_millis(5000 + 2 * self.options.election_timeout_ms)
     }
 
-    /// The replicated state, for reading.
+    /// Returns the replicated state, for reading.
     pub fn store(&self) -> &Arc<Store> {
         &self.applier.store
     }
 
-    /// A response header at a revision.
+    /// Returns a response header for `revision`.
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
         self.identity.header(revision)
     }
 
-    /// What this member knows now.
+    /// Returns this member's current Raft status.
     pub fn status(&self) -> Status {
         let committed = self.raft.data_metrics().borrow_watched().cluster_committed;
         let applied_index = self.applier.applied_index();
@@ -611,7 +628,8 @@ impl Node {
         }
     }
 
-    /// The members: the addresses in the log's membership joined with the names and client URLs they published.
+    /// Returns the members: the peer URLs from the applied membership, joined with the names and
+    /// client URLs that the members published.
     pub fn members(&self) -> Vec<pb::Member> {
         self.members_of(self.applier.cluster_members().membership.membership())
     }
@@ -630,90 +648,93 @@ impl Node {
         members.collect()
     }
 
-    /// The state as a snapshot file that is gone from the disk once it is read; blocks.
+    /// Writes the state to a temporary snapshot file, which is deleted after it has been read.
+    /// Blocks.
     ///
     /// # Errors
-    /// The file's.
+    /// Fails on I/O errors.
     pub fn snapshot_file(&self) -> std::io::Result<snapshot::ClientSnapshot> {
         self.snapshots.prepare_for_client(snapshot::StateView::capture(&self.applier))
     }
 
-    /// Whether this member leads and has caught up with the terms before its own.
+    /// Returns true if this member is the leader and has applied all entries of earlier terms.
     pub fn is_leader(&self) -> bool {
         self.leadership().is_leading
     }
 
-    /// Whether this member has no vote.
+    /// Returns true if this member is a learner.
     pub fn is_learner(&self) -> bool {
         self.applier.is_learner.load(Ordering::Acquire)
     }
 
-    /// The way to the leader, when another member leads.
+    /// Returns the leader's peer, if another member is the leader.
     pub fn leader_peer(&self) -> Option<Arc<transport::Peer>> {
         self.peers.get(self.leadership().leader?)
     }
 
-    /// The other members.
+    /// Returns the transport to the other members.
     pub fn peers(&self) -> &Arc<Peers> {
         &self.peers
     }
 
-    /// Commands waiting to be applied.
+    /// Returns the number of commands waiting to be applied.
     pub fn proposals_pending(&self) -> usize {
         self.batcher.waiting() + self.leader_batcher.waiting()
     }
 
-    /// The metrics, and the clock to measure by.
+    /// Returns the metrics recorder and its clock.
     pub fn meter(&self) -> &Meter {
         &self.applier.meter
     }
 
-    /// What is in use of the store, for `Maintenance.Status` and the metrics: what counts against the quota. Its files may take
-    /// [more](Node::db_file_bytes), differently on each member, but that refuses no write.
+    /// Returns the bytes in use, which count against the quota, for `Maintenance.Status` and
+    /// metrics. The files on disk may be larger, by a different amount on each member, but their
+    /// size does not count against the quota.
     pub fn db_bytes(&self) -> u64 {
         quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
     }
 
-    /// The log, for its figures.
+    /// Returns the WAL, for its statistics.
     pub fn wal(&self) -> &Arc<Wal> {
         &self.wal
     }
 
-    /// The file systems of this member.
+    /// Returns the free space monitor of this member's file systems.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
         &self.disk_space
     }
 
-    /// For who changes files of this member on a helper thread.
+    /// Returns the gate that background threads enter before they modify this member's files.
     pub fn write_gate(&self) -> &Arc<WriteGate> {
         self.snapshots.write_gate()
     }
 
-    /// What is wrong with this member's disk, though it serves all the same.
+    /// Returns the current disk problems that do not stop this member from serving.
     pub fn warnings(&self) -> Vec<String> {
         [self.snapshots.last_error(), self.checkpoint.last_error()].into_iter().flatten().collect()
     }
 
-    /// The checkpoint, for its figures.
+    /// Returns the checkpoint, for its statistics.
     pub fn checkpoint(&self) -> &Checkpoint {
         &self.checkpoint
     }
 
-    /// Returns once the space behind compaction `revision` is reclaimed.
+    /// Waits until the compaction at `revision` has reclaimed its space.
     ///
     /// # Errors
-    /// [`Error::Stopped`] when the member ends before.
+    /// [`Error::Stopped`] if the member shuts down first.
     pub async fn compaction_done(&self, revision: i64) -> Result<(), Error> {
         if !self.checkpoint.compaction_done(revision).await {
             return Err(Error::Stopped);
         }
-        // Whoever asks for its hash next is to get that of before.
+        // Wait for the compaction hash too, so that a subsequent request for it gets the
+        // pre-compaction hash.
         self.applier.compactions.wait_hashed(revision).await;
         Ok(())
     }
 
-    /// Returns when Raft has ended by itself, with the reason; the member must then stop, for its storage cannot be
-    /// trusted any more.
+    /// Waits until Raft fails, and returns the reason. The member must then stop, because its
+    /// storage can no longer be trusted.
     pub async fn failed(&self) -> String {
         let mut exit_reason = self.exit_reason.subscribe();
         match exit_reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
@@ -722,11 +743,11 @@ impl Node {
         }
     }
 
-    /// Refuses new commands, ends Raft and brings the checkpoint up to the last applied entry.
+    /// Rejects new commands, stops Raft and checkpoints up to the last applied entry.
     pub async fn shutdown(&self) {
         self.batcher.close();
         self.leader_batcher.close();
-        // Reads that wait for an entry may do so in vain from now on, and are told, too.
+        // Wake reads that wait for an entry, which may now never be applied.
         self.applier.progress.notify_waiters();
         self.snapshots.stop();
         self.wal.stop_waiting_for_space();
@@ -740,8 +761,11 @@ impl Node {
     }
 }
 
-/// etcd's members wait for one to two election timeouts before they stand for election. openraft's wait for a lease, its
-/// longest timeout, and then for one of its timeouts; so these are chosen shorter, for the sum to begin where etcd's does.
+/// Builds openraft's configuration.
+///
+/// An etcd follower campaigns after one to two election timeouts. An openraft follower first waits
+/// out the leader lease (`election_timeout_max`) and then a randomized timeout. Both are scaled
+/// down, so that their sum starts at one election timeout, as in etcd.
 fn raft_config(options: &Options, cluster_id: u64) -> openraft::Config {
     let election_timeout_max = (options.election_timeout_ms * 6 / 10).max(2);
     openraft::Config {
@@ -749,19 +773,21 @@ fn raft_config(options: &Options, cluster_id: u64) -> openraft::Config {
         heartbeat_interval: options.heartbeat_interval_ms,
         election_timeout_min: (options.election_timeout_ms * 4 / 10).max(1),
         election_timeout_max,
-        // A leader that lost its quorum falls silent, so that those who still hear it may elect another.
+        // A leader without a quorum stops sending heartbeats, so that the followers it still
+        // reaches can elect a new leader.
         quorum_loss_probe_interval: Some(election_timeout_max * 2),
-        // Followers write an entry while the leader's own disk does …
+        // Replicate in parallel with the leader's own disk write (Raft thesis, §10.2.1).
         broadcast_submitted_on_append: Some(true),
-        // … so that they may hold what a leader that was killed has lost. Were it to lead on in the same term when it is
-        // back, it would give another entry the same term and index, and nobody would see that they differ.
+        // With parallel writes, followers may hold entries that a crashed leader has lost. If the
+        // leader resumed its term after a restart, it would reuse their term and index for
+        // different entries, and the logs would diverge undetected.
         enable_leader_restore: Some(planted(Mutant::LeaderRestored)),
         max_payload_entries: ENTRIES_PER_REQUEST_MAX,
         backoff: BACKOFF.to_owned(),
-        // Whoever is behind gets the log for as long as there is one, however far it is behind.
+        // A lagging follower catches up from the log whenever the entries still exist.
         replication_lag_threshold: u64::MAX,
-        // Snapshots and purges are ours to time, see `retention`. Two who purge would be one too many: openraft's own
-        // policy takes back what it was asked for, as long as a follower keeps it waiting.
+        // `maintenance::retention` schedules snapshots and purges. openraft's own policy must be
+        // off, because it overrides a requested purge that is still waiting for a follower.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: if planted(Mutant::PurgedTwice) {
             30 * options.snapshot_catchup_entries

@@ -1,5 +1,5 @@
-//! What other members ask of this one; `rpc::peer` brings their messages, checked by [`Node::admit`]
-//! first.
+//! Handlers for requests from other members. `api::grpc::peer` calls them after [`Node::admit`] has
+//! accepted the message.
 
 use std::io;
 use std::pin::Pin;
@@ -27,64 +27,64 @@ use crate::persist::snapshot::Snapshot;
 use crate::proto::peer;
 use crate::state::command::ENTRY_FORMAT;
 
-/// Receipts that a planted bug gives before their entries are in the log.
+/// Queue size for the premature acknowledgements of `Mutant::AckOnReceipt`.
 const EARLY_ACKS_MAX: usize = 64;
-/// What may have made two members of different clusters.
+/// Likely causes of a cluster ID mismatch.
 const CLUSTER_MISMATCH_HINT: &str = "the two members were not started with the same --initial-cluster and --initial-cluster-token, or one of them \
      has the data of another cluster";
 
-/// Why a peer is not listened to.
+/// The reason why a peer's message is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// It belongs to another cluster.
+    /// The sender belongs to another cluster.
     #[error("cluster ID mismatch: {}", if planted(Mutant::TokenUnnamed) { "refused" } else { CLUSTER_MISMATCH_HINT })]
     ClusterMismatch,
-    /// It looks for another member here.
+    /// The message is addressed to a different member.
     #[error("member ID mismatch: this is member {actual:x}, not {expected:x}")]
     MemberMismatch {
-        /// Who is here.
+        /// This member's ID.
         actual: u64,
-        /// Who was looked for.
+        /// The ID to which the message is addressed.
         expected: u64,
     },
-    /// It was removed and has not heard of it.
+    /// The sender has been removed from the cluster.
     #[error("{}", transport::REMOVED)]
     Removed,
-    /// It is not the member that it says it is, or nobody knows that one.
+    /// The claimed sender is unknown, or did not confirm the secret.
     #[error("the sender could not be authenticated as member {0:x}")]
     Unauthenticated(u64),
-    /// It speaks of a group that is not here.
+    /// The message names an unknown Raft group.
     #[error("no Raft group {0}")]
     UnknownGroup(u32),
-    /// It announces a snapshot for which there is no room.
+    /// The announced snapshot does not fit on the disk.
     #[error("not enough disk space for a snapshot of {bytes} bytes: {free_bytes} bytes available")]
     NoSpace {
-        /// As announced.
+        /// Announced size of the snapshot.
         bytes: u64,
-        /// What the file system has left for it.
+        /// Disk space available for the snapshot.
         free_bytes: u64,
     },
-    /// It leads a cluster that was restored without this member, or the other way round.
+    /// The sender leads a cluster that was restored without this member, or vice versa.
     #[error(transparent)]
     Diverged(#[from] Divergence),
-    /// It was restored from another snapshot than this member.
+    /// The sender was restored from a different snapshot than this member.
     #[error("the two members were not restored from the same snapshot")]
     OriginMismatch,
     /// This member, or the sender of a vote request, has lost something that it acknowledged.
     #[error("a rolled-back member takes no part in Raft")]
     RolledBack,
-    /// No sense can be made of it.
+    /// The message is invalid.
     #[error(transparent)]
     Malformed(#[from] Malformed),
 }
 
-/// How an answer is not given.
+/// The reason why a peer's request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The message was not acted upon.
+    /// The request had no effect.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// It was, perhaps.
+    /// The request may have had an effect.
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -95,15 +95,15 @@ impl From<Malformed> for RequestError {
     }
 }
 
-/// Reads a snapshot that has come, and not on a helper thread: the member is of no use to anybody until that is done, and helpers give way to
-/// all that runs on the machine.
+/// Runs a read of a received snapshot on a dedicated thread. The blocking pool has low CPU
+/// priority, and the member cannot serve until the read is done.
 async fn read_on_own_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     crate::base::blocking::run_on_thread("install", read)
         .await?
         .ok_or_else(|| io::Error::other("the reader thread panicked"))?
 }
 
-/// Says which of the secrets that a request asks about is `own`.
+/// Builds the response that tells which of the secrets in `request`, if any, equals `own`.
 pub(super) fn confirm_secret(own: u64, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
     let is_own = request.shown.map(|shown| shown == own);
     let own = if request.others.contains(&own) { own } else { 0 };
@@ -111,12 +111,13 @@ pub(super) fn confirm_secret(own: u64, request: &peer::ConfirmRequest) -> peer::
 }
 
 impl Node {
-    /// Whether a member was removed from the cluster.
+    /// Returns true if member `id` has been removed from the cluster.
     pub fn is_removed(&self, id: u64) -> bool {
         self.applier.cluster_members().removed.contains(&id)
     }
 
-    /// Follows a leader's entries; answers come in order. The first message was admitted.
+    /// Handles a leader's AppendEntries stream and returns the responses in order. The caller must
+    /// have admitted the first message.
     pub fn handle_append_stream(
         &self,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
@@ -143,7 +144,7 @@ impl Node {
             let (ack_sender, ack_receiver) = mpsc::channel(EARLY_ACKS_MAX);
             let requests = requests.inspect(move |request| {
                 if let Some(last) = request.entries.last() {
-                    // One that finds no room is given with the next one.
+                    // If the queue is full, the next acknowledgement covers this one.
                     ack_sender.try_send(last.log_id).ok();
                 }
             });
@@ -162,7 +163,7 @@ impl Node {
         let (contact_ms, clock, hub) =
             (self.leader_contact_ms.clone(), self.meter().clock.clone(), self.applier.hub.clone());
         let raft = self.raft.clone();
-        // The stream borrows nothing of Raft's handle, but its type says so.
+        // The stream's type borrows the Raft handle, although the stream itself does not.
         let results = futures_util::stream::once(async move { raft.stream_append(requests).boxed() }).flatten();
         let responses = results.map(move |result| match result {
             Ok(result) => {
@@ -176,18 +177,21 @@ impl Node {
         responses.boxed()
     }
 
-    /// Takes a heartbeat. openraft answers when the disk has all entries that came before; when that takes long, this member
-    /// answers by what the disk has already. So nobody is deposed because the disks of others rest for a second.
+    /// Handles a heartbeat.
+    ///
+    /// openraft responds only once all earlier entries are durable. If that is slow, this member
+    /// responds from what is durable already, so that a brief stall of the followers' disks does
+    /// not depose the leader.
     ///
     /// # Errors
-    /// Malformed; this member stops.
+    /// Fails if the request is rejected or this member is stopping.
     pub async fn handle_heartbeat(&self, request: peer::AppendRequest) -> Result<peer::AppendResponse, RequestError> {
         self.identity.check_term(request.vote.as_ref())?;
         let request: AppendEntriesRequest<TypeConfig> = codec::decode_append(request)?;
         self.divergence_guard.check_append(&request).map_err(Rejection::from)?;
         let (vote, previous, is_heartbeat) = (request.vote, request.prev_log_id, request.entries.is_empty());
         let mut results = Box::pin(self.raft.stream_append(Box::pin(futures_util::stream::iter([request]))));
-        // The leader waits for an interval.
+        // Stay well below the heartbeat interval, which is how long the leader waits.
         let disk_wait = Duration::from_millis(self.options.heartbeat_interval_ms) / 4;
         let mut result = tokio::time::timeout(disk_wait, results.next()).await.ok();
         let may_respond_early = is_heartbeat && !planted(Mutant::HeartbeatBehindDisk);
@@ -205,18 +209,19 @@ impl Node {
         Ok(codec::encode_append_response(result, self.applier.hub.watchers() > 0))
     }
 
-    /// Whether Raft follows the leader with this vote, and the disk has that leader's log up to here.
+    /// Returns true if Raft follows the leader with `vote`, and that leader's log is durable up to
+    /// `last`.
     async fn has_durable_log(&self, vote: Vote, last: Option<LogId>) -> bool {
-        // Answered behind all that Raft was told before.
+        // Raft processes this query after all earlier messages.
         let follows = self.raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
         let durable = self.raft.watch_log_progress().get();
         follows.unwrap_or(false) && durable.is_some_and(|durable| durable.vote == vote && durable.last_log_id >= last)
     }
 
-    /// Votes, or says how it would.
+    /// Handles a vote or pre-vote request.
     ///
     /// # Errors
-    /// Malformed; this member stops.
+    /// Fails if the request is rejected or this member is stopping.
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteResponse, RequestError> {
         self.identity.check_term(request.vote.as_ref())?;
         let (pre_vote, from) = (request.pre_vote, request.envelope.map_or(0, |envelope| envelope.from));
@@ -232,10 +237,10 @@ impl Node {
         Ok(codec::encode_vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }
 
-    /// Hears who is to lead next.
+    /// Handles a leadership transfer request.
     ///
     /// # Errors
-    /// Malformed; this member stops.
+    /// Fails if the request is malformed or this member is stopping.
     pub async fn handle_transfer_leader(
         &self,
         request: peer::TransferLeaderRequest,
@@ -250,10 +255,11 @@ impl Node {
         Ok(peer::TransferLeaderResponse { refusal })
     }
 
-    /// Takes a snapshot file and lives on from it.
+    /// Receives a snapshot from the leader and installs it.
     ///
     /// # Errors
-    /// Malformed, too large for the disk, or cut short; the disk's; this member stops.
+    /// Fails if the snapshot is malformed, truncated or too large for the disk, on I/O errors, or
+    /// if this member is stopping.
     pub async fn handle_snapshot(
         &self,
         header: peer::SnapshotHead,
@@ -316,7 +322,8 @@ impl Node {
             "download-took" = ?self.meter().since(started),
             "received and saved database snapshot"
         );
-        // On its own: a large state may take longer than the sender waits, who would send it again and again.
+        // Spawn the install, so that it survives the sender's timeout. Otherwise a large snapshot
+        // would be resent forever.
         let vote = tokio::spawn(self.install_received(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
         if let Some(transfer) = transfer {
             transfer.succeeded(self.meter().since(started).as_secs_f64());
@@ -324,8 +331,8 @@ impl Node {
         Ok(peer::SnapshotResponse { vote: Some(codec::encode_vote(&vote)) })
     }
 
-    /// Reads the state in a snapshot that has come, and gives it to Raft; whom this member has voted for then. What cannot be read is refused
-    /// here, for an error behind Raft is the end of the member.
+    /// Loads a received snapshot, passes it to Raft, and returns this member's resulting vote. An
+    /// unreadable snapshot is rejected here, because a storage error inside Raft is fatal.
     fn install_received(
         &self,
         snapshot: Snapshot,
@@ -334,7 +341,7 @@ impl Node {
         let (raft, applier, snapshots) = (self.raft.clone(), self.applier.clone(), self.snapshots.clone());
         let install_permit = self.install_permit.clone();
         async move {
-            // Raft may have no use for it.
+            // If Raft discards the snapshot, delete the file off this thread.
             let _deferred_drop = DeferredDrop::new(snapshot.snapshot.clone());
             let _permit = install_permit.acquire().await.map_err(|_| Error::Stopped)?;
             if snapshot.meta.last_log_id.is_some_and(|last| last.index > applier.applied_index()) {
@@ -360,12 +367,13 @@ impl Node {
         self.leader_contact_ms.store(self.meter().clock.now().as_millis() as u64 + 1, Ordering::Release);
     }
 
-    /// Whom this member has voted for, or knows to lead.
+    /// Returns this member's latest vote: the candidate it voted for, or the leader it follows.
     pub fn latest_vote(&self) -> Option<peer::Ballot> {
         self.log_store.vote().as_ref().map(codec::encode_vote)
     }
 
-    /// Says whom it has voted for, which entries it reads, and which secret it has shown to the member that asks, if that is one of these.
+    /// Handles a `Confirm` request. Reports this member's vote and supported entry format. If the
+    /// request carries secrets, also confirms the one that this member uses for the caller.
     pub fn handle_confirm(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
         let handshake = request.shown.map(|_| peer::ConfirmResponse {
             acknowledgements: self.report_acks(),
@@ -375,17 +383,17 @@ impl Node {
         peer::ConfirmResponse { vote: self.latest_vote(), entry_format: ENTRY_FORMAT, ..handshake.unwrap_or_default() }
     }
 
-    /// Clients wait at another member.
+    /// Records client activity on follower `id`.
     fn record_client_activity(&self, id: u64, record: impl FnOnce(&ClientActivity, Duration)) {
         if let Some(peer) = self.peers.get(id) {
             record(&peer.activity, peer.now());
         }
     }
 
-    /// Gives the read index of a leader.
+    /// Handles a follower's ReadIndex request.
     ///
     /// # Errors
-    /// It does not lead, or cannot prove it in time.
+    /// Fails if this member is not the leader, or cannot confirm its leadership in time.
     pub async fn handle_read_index(&self, request: peer::ReadIndexRequest) -> Result<peer::ReadIndexResponse, Error> {
         if !self.is_leader() {
             return Err(Error::NotLeader);
@@ -400,10 +408,10 @@ impl Node {
         Ok(peer::ReadIndexResponse { index: round.map_err(|_| Error::Timeout)??.index })
     }
 
-    /// Proposes a batch of another member.
+    /// Handles a batch forwarded by another member.
     ///
     /// # Errors
-    /// Malformed; its fate is unknown.
+    /// Fails if the batch is malformed or its outcome is unknown.
     pub async fn handle_propose(&self, request: peer::ProposeRequest) -> Result<peer::ProposeResponse, RequestError> {
         self.record_client_activity(request.envelope.map_or(0, |envelope| envelope.from), ClientActivity::record_write);
         let proposal = Proposal::from_bytes(request.proposal)
@@ -417,17 +425,17 @@ impl Node {
         })
     }
 
-    /// Changes the membership for another member.
+    /// Handles a membership change forwarded by another member.
     ///
     /// # Errors
-    /// Malformed; its fate is unknown.
+    /// Fails if the request is malformed or its outcome is unknown.
     pub async fn handle_change(&self, request: peer::ChangeRequest) -> Result<peer::ChangeResponse, RequestError> {
         let change = request.change.ok_or_else(|| Malformed("no change".to_owned()))?;
         Ok(membership::to_response(self.change_as_leader(from_wire(change)).await)?)
     }
 
-    /// Who is in the cluster, for a member that joins it, or has been removed, or hears of somebody unknown; by the newest
-    /// membership in the log where no leader is to confirm it.
+    /// Lists the members for a peer that is joining, may have been removed, or is looking up an
+    /// unknown sender. Unless `linearizable` is set, uses the latest membership in the log.
     pub async fn handle_members(&self, linearizable: bool) -> peer::MembersResponse {
         let confirmed = linearizable
             && matches!(tokio::time::timeout(self.election_timeout(), self.read_barrier()).await, Ok(Ok(())));

@@ -1,8 +1,10 @@
-//! What writes weigh, by the rules of etcd's `quota.go`, and the quota at the moment when they are applied.
+//! Backend quota: the cost of each write, as in etcd's `quota.go`, and the quota check at apply
+//! time.
 //!
-//! A write is weighed where it comes in (`rpc::quota`), by that member's quota. Others may have a smaller one, and many writes
-//! may be let in at once: whoever finds his own quota passed by what he applies raises the alarm. The write stays, for all
-//! members must hold the same.
+//! The member that receives a write first checks it against its own quota
+//! (`api::grpc::limits::quota`). But other members may have a smaller quota, and many writes may be
+//! admitted concurrently. A member whose quota is exceeded at apply time therefore raises the
+//! NOSPACE alarm. The write is still applied, because all members must have the same state.
 
 use std::sync::Arc;
 
@@ -14,27 +16,27 @@ use crate::proto::etcdserverpb as pb;
 use crate::state::{self, Command, Store};
 use pb::request_op::Request;
 
-/// What a put weighs besides key and value (etcd's `kvOverhead`).
+/// Cost of a put in addition to its key and value (etcd's `kvOverhead`).
 const PUT_OVERHEAD_BYTES: u64 = 256;
-/// What a lease weighs (etcd's `leaseOverhead`).
+/// Cost of a lease (etcd's `leaseOverhead`).
 const LEASE_BYTES: u64 = 64;
 
-/// The quota of a member that applies.
+/// The quota that the applier enforces.
 #[derive(Debug, Default)]
 pub struct Quota {
     /// `--quota-backend-bytes`; `None` is no limit.
     bytes_max: Option<u64>,
-    /// Woken when something was applied that did not fit.
+    /// Notified when an applied command exceeds the quota.
     exceeded: Notify,
 }
 
 impl Quota {
-    /// Of so many bytes.
+    /// Creates a quota of `bytes_max` bytes. `None` means unlimited.
     pub fn new(bytes_max: Option<u64>) -> Self {
         Self { bytes_max, exceeded: Notify::new() }
     }
 
-    /// Whether a command fits that is about to be applied.
+    /// Returns true if `command`, which is about to be applied, fits within the quota.
     pub(super) fn allows(&self, store: &Store, command: &Command) -> bool {
         let Some(bytes_max) = self.bytes_max else { return true };
         let cost = match command.split_caller().1 {
@@ -46,14 +48,15 @@ impl Quota {
         cost == 0 || used_bytes(store).saturating_add(cost) < bytes_max
     }
 
-    /// Notes that one did not.
+    /// Reports that an applied command exceeded the quota.
     pub(super) fn notify_exceeded(&self) {
         self.exceeded.notify_one();
     }
 }
 
 impl Node {
-    /// Raises NOSPACE when what was applied has passed this member's quota, for ever.
+    /// Raises the NOSPACE alarm whenever an applied command exceeds this member's quota. Never
+    /// returns.
     pub(super) async fn run_quota(self: Arc<Self>) {
         let quota = &self.applier.quota;
         let alarm = pb::AlarmMember { member_id: self.identity.member_id, alarm: pb::AlarmType::Nospace.into() };
@@ -75,26 +78,27 @@ impl Node {
                 alarm: alarm.alarm,
             };
             if let Err(error) = self.propose(Command::Alarm(raise)).await {
-                // The next write that does not fit tries again.
+                // The next write over the quota triggers a retry.
                 tracing::warn!(%error, "failed to raise the NOSPACE alarm");
             }
         }
     }
 }
 
-/// Bytes that count against the quota. Unlike etcd's it is live and historic bytes and not a file's size, so that compaction
-/// alone frees space.
+/// Returns the bytes that count against the quota: live data plus history. etcd counts the file
+/// size instead. Here, compaction frees quota without a defragmentation.
 pub fn used_bytes(store: &Store) -> u64 {
     let sizes = store.sizes();
     sizes.live_bytes + sizes.history_bytes
 }
 
-/// What a put weighs, in bytes.
+/// Returns the cost of a put, in bytes.
 pub fn put_cost(request: &pb::PutRequest) -> u64 {
     PUT_OVERHEAD_BYTES + (request.key.len() + request.value.len()) as u64
 }
 
-/// What the heavier branch of a transaction weighs, in bytes; nested transactions count.
+/// Returns the cost of a transaction's more expensive branch, in bytes, including nested
+/// transactions.
 pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
     let branch = |ops: &[pb::RequestOp]| -> u64 {
         ops.iter()
@@ -108,7 +112,7 @@ pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
     branch(&request.success).max(branch(&request.failure))
 }
 
-/// What a lease weighs, in bytes.
+/// Returns the cost of a lease, in bytes.
 pub fn lease_cost() -> u64 {
     LEASE_BYTES
 }

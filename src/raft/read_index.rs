@@ -1,39 +1,48 @@
-//! When a read is linearizable: the index up to which this member must have applied the log before it answers.
+//! Linearizable reads with ReadIndex (Raft thesis, §6.4): finds the index that this member must
+//! apply before it serves a read. Used by [`Node::read_barrier`], and by `leader_check` for lease
+//! renewals.
 //!
-//! Reads that wait at the same time share one round. A round asks the leader; the leader takes the index that is
-//! committed and then makes sure that it has not been deposed, by asking the voters whom they have voted for. They answer
-//! from memory, so that no read waits for a follower's disk.
+//! Concurrent reads share one round. The leader takes its commit index, then confirms that it has
+//! not been deposed by asking the voters for their latest votes. Voters respond from memory, so no
+//! read waits for a follower's disk.
 //!
-//! Why that is enough. Let the leader of term T take its committed index C at time t, C being an entry of term T, so that
-//! everything committed in earlier terms lies before it. Then it asks, and a quorum answers that its newest vote is for
-//! this leader in term T. A write that was acknowledged before t and is not covered by C could only have been committed by
-//! a leader of a later term, which had been elected before t; a quorum had voted for it before t, and shares a member
-//! with the quorum that answered. That member's vote was in its memory before the vote left it
-//! ([`LogStore::vote`](super::log_store::LogStore::vote)), so it would have answered with the later term. Votes never go
-//! back, over restarts either, for they are durable before they leave.
+//! # Correctness
 //!
-//! A follower that asks the leader says whom it has voted for itself. It had received its reads by then, so that for these
-//! the argument holds with its answer at that time as well; in a cluster of three that makes a quorum, and nobody else need
-//! be asked. The leader asks no more voters than a quorum takes, first those heard of last, and the others only when these
-//! fail or take long.
+//! Let the leader of term T take its commit index C at time t. C is an entry of term T, so it
+//! covers everything committed in earlier terms. A quorum then reports that its latest vote is for
+//! this leader in term T.
 //!
-//! The quorum is one of every configuration in the leader's newest membership, committed or not, as for an election.
+//! Suppose that a write acknowledged before t is not covered by C. It must have been committed by
+//! the leader of a later term, which a quorum elected before t. The two quorums share a member.
+//! That member stored its vote in memory before sending it (`LogStore::vote`), so it would have
+//! reported the later term. Votes never regress, even across restarts, because they are durable
+//! before they are sent.
 //!
-//! What this takes from openraft; `raft::tests::read_index` holds it to each:
-//! - A vote is given to [`LogStore`](super::log_store::LogStore) before whoever asked for it has the answer.
-//! - A write is answered when its entry is committed, and its leader's `cluster_committed` covers it by then.
-//! - `server_state` is `Leader` only while the member's newest vote is its own and was won: not after a restart, whatever the
-//!   log says of the time before, and not behind a higher vote.
-//! - `effective` is the newest membership in the log, committed or not.
+//! As in an election, a quorum is a majority of every configuration in the leader's latest
+//! membership, committed or not.
 //!
-//! A round also shows that this member leads, which its lease clocks need: see `proof`.
+//! The argument relies on these properties of openraft, which `raft::tests::read_index` checks:
+//! - A vote reaches the `LogStore` before the candidate gets the response.
+//! - A write is acknowledged only after the leader's `cluster_committed` covers its entry.
+//! - `server_state` is `Leader` only while the member's latest vote is an election that it won:
+//!   not after a restart, whatever the log says, and not after a higher vote.
+//! - `effective` is the latest membership in the log, committed or not.
 //!
-//! **Who is the only voter** needs no round ([`Node::leads_alone`]). As long as the membership that it has applied names no other
-//! voter, the newer ones that there may be in its log were made from that one by itself, and nobody is elected by any of them
-//! without a majority that it is part of: of the one voter before, and of the two after. So while its newest vote is its own,
-//! in the term that it leads, there has been no other leader behind it, and what it acknowledged itself it had applied before.
-//! Another member may have answered for what this one has yet to apply, before it has a vote, too. So a read takes this way only
-//! where there is none (`Node::answers_alone`).
+//! # Optimizations
+//!
+//! A follower includes its own vote in its request. It has received its reads by then, so the vote
+//! counts as its confirmation for them. In a three-member cluster this completes the quorum.
+//! Otherwise the leader asks only as many voters as it needs, most recently active first. It asks
+//! the rest if those fail or are slow.
+//!
+//! A sole voter needs no round to confirm leadership ([`Node::is_sole_voter_leader`]). While its
+//! applied membership has no other voter, it wrote any newer membership in its log itself. Every
+//! quorum of those includes it, as the one old voter or one of the two new voters. While its latest
+//! vote is its own in the term that it leads, there has thus been no later leader, and it has
+//! applied every write that it acknowledged.
+//!
+//! However, even a learner can acknowledge a write that the leader has not applied yet. Reads
+//! therefore skip the round only if there is no other member at all (`Node::can_skip_read_index`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,43 +62,44 @@ use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Membership, StoredMembership, Vote};
 use crate::proto::peer;
 
-/// Reads that may wait for their round.
+/// Maximum number of reads waiting for a round.
 const WAITERS_MAX: usize = 1 << 16;
-/// How long those that were asked first may take before the others are asked as well.
+/// Time to wait for the first voters before querying the remaining voters too.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
-/// Pause before a round that failed is tried again.
+/// Delay before a failed round is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a round has shown.
+/// The result of a ReadIndex round.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadRound {
-    /// Whoever has applied the log up to here may answer.
+    /// The read index. A member may serve the read once it has applied this index.
     pub index: u64,
-    /// Whether this member is the leader that was confirmed.
+    /// True if the confirmed leader is this member.
     pub is_local_leader: bool,
-    /// When it began, by the clock.
+    /// Clock time at which the round started.
     pub started_at: Duration,
 }
 
-/// A read on its way to a round.
+/// A read waiting for a round.
 pub type ReadWaiter = oneshot::Sender<ReadRound>;
 
-/// Reads on their way to the next round.
+/// The queue of reads waiting for the next round.
 pub struct ReadIndex {
     queue: mpsc::Sender<ReadWaiter>,
 }
 
 impl ReadIndex {
-    /// A queue, and its end for [`Node::run_read_rounds`].
+    /// Creates the queue, and its receiver for [`Node::run_read_rounds`].
     pub fn new() -> (Self, mpsc::Receiver<ReadWaiter>) {
         let (queue, receiver) = mpsc::channel(WAITERS_MAX);
         (Self { queue }, receiver)
     }
 
-    /// A round that begins after this call; never, when no round succeeds: the caller has a deadline.
+    /// Waits for a successful round that starts after this call. May wait forever, so the caller
+    /// must apply a timeout.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] when too many wait; [`Error::Stopped`].
+    /// [`Error::TooManyRequests`] if the queue is full, or [`Error::Stopped`].
     pub async fn next_round(&self) -> Result<ReadRound, Error> {
         let (waiter, round) = oneshot::channel();
         self.queue.try_send(waiter).map_err(|error| match error {
@@ -101,7 +111,7 @@ impl ReadIndex {
 }
 
 impl Node {
-    /// Makes rounds for as long as somebody asks; one of these runs per member.
+    /// Runs rounds while reads are waiting. Runs once per member.
     pub(super) async fn run_read_rounds(self: Arc<Self>, mut receiver: mpsc::Receiver<ReadWaiter>) {
         let mut reads = Vec::new();
         while receiver.recv_many(&mut reads, WAITERS_MAX).await > 0 {
@@ -119,7 +129,7 @@ impl Node {
                     break;
                 }
                 self.await_leader_change(RETRY_INTERVAL).await;
-                // The next attempt is as good for those that came meanwhile.
+                // Reads that have arrived since can share the retry.
                 while reads.len() < WAITERS_MAX
                     && let Ok(read) = receiver.try_recv()
                 {
@@ -129,7 +139,7 @@ impl Node {
         }
     }
 
-    /// One round; `None` when there is no leader that could prove to be one.
+    /// Runs one round. Returns `None` if no leader could confirm its leadership.
     async fn read_round(&self) -> Option<ReadRound> {
         let started_at = self.meter().clock.now();
         let Leadership { leader, .. } = self.leadership();
@@ -149,12 +159,12 @@ impl Node {
         }
     }
 
-    /// Whether this member leads and nobody could without its vote; see the module.
+    /// Returns true if this member is the leader and the only voter. See the module documentation.
     pub(super) fn is_sole_voter_leader(&self) -> bool {
         self.applier.sole_voter.load(Ordering::Acquire) && self.leader_term().is_some()
     }
 
-    /// The term in which this member leads, as far as it can know without asking anybody.
+    /// Returns the term in which this member is the leader, judging by local state only.
     pub(super) fn leader_term(&self) -> Option<u64> {
         let Leadership { term, is_leading, .. } = self.leadership();
         let is_own =
@@ -162,10 +172,12 @@ impl Node {
         (is_leading && self.log_store.vote().is_some_and(is_own)).then_some(term)
     }
 
-    /// Whether this member still led when another one asked it, which had voted so then: with both votes there is a quorum.
+    /// Returns true if `vote`, sent in a request by member `from`, confirms that this member was
+    /// still the leader at that time. The two members must form a quorum.
     ///
-    /// For what needs no index, without a turn of Raft. The membership may be one change behind that of the log: of two that follow each
-    /// other, no quorum of one is without a member of each of the other's.
+    /// This serves callers that need no read index, without a round trip to the Raft task. The
+    /// membership used may be one change behind the log. That is safe, because the quorums of
+    /// consecutive memberships always intersect.
     pub fn is_leadership_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> bool {
         let me = self.identity.member_id;
         let is_for_me = self.leader_term().zip(vote).is_some_and(|(term, vote)| is_vote_for(vote, me, term));
@@ -173,14 +185,15 @@ impl Node {
         is_for_me && is_quorum(membership.membership(), &BTreeSet::from([me, from]))
     }
 
-    /// Whether besides that nobody else can have answered a client.
+    /// Returns true if this member is the leader and no other member can have acknowledged a write.
     pub(super) fn can_skip_read_index(&self) -> bool {
         self.is_sole_voter_leader()
             && self.applier.is_only_member.load(Ordering::Acquire)
             && !self.log_store.has_other_members()
     }
 
-    /// This member as a leader, `None` when it is none or has committed nothing yet.
+    /// Returns the leader state, or `None` if this member is not the leader or has not committed an
+    /// entry in its term.
     pub(super) async fn leader_state(&self) -> Option<LeaderState> {
         let state = self.raft.with_raft_state(|state| {
             let membership = state.membership_state.effective().clone();
@@ -192,7 +205,8 @@ impl Node {
         Some(LeaderState { term, committed: committed.index, membership })
     }
 
-    /// On the leader: an index for what a member had received when it asked, if its vote makes a quorum.
+    /// Returns a read index for a follower's request, if the follower's vote and this leader form a
+    /// quorum.
     pub(super) async fn index_confirmed_by(&self, from: u64, vote: Option<peer::Ballot>) -> Option<u64> {
         let me = self.identity.member_id;
         let LeaderState { term, committed, membership } = self.leader_state().await?;
@@ -202,7 +216,8 @@ impl Node {
         is_confirmed.then_some(committed)
     }
 
-    /// On the leader: an index that covers everything acknowledged before the call.
+    /// Confirms leadership with a quorum, and returns an index that covers every write acknowledged
+    /// before the call.
     pub(super) async fn confirmed_index(&self) -> Option<u64> {
         let me = self.identity.member_id;
         let LeaderState { term, committed, membership } = self.leader_state().await?;
@@ -229,7 +244,7 @@ impl Node {
                         if is_quorum(membership, &confirmed) {
                             return Some(committed);
                         }
-                        // Those that were asked are to answer first.
+                        // Wait for the outstanding responses before querying more voters.
                         to_query = if responses.is_empty() { to_query } else { 0 };
                     }
                     None if responses.is_empty() && remaining.is_empty() => return None,
@@ -241,7 +256,7 @@ impl Node {
         }
     }
 
-    /// The voter's id when its newest vote is for this member in `term`.
+    /// Queries `voter`, and returns its ID if its latest vote is for this member in `term`.
     async fn query_vote(&self, voter: u64, term: u64) -> Option<u64> {
         let peer = self.peers.get(voter)?;
         let request = peer::ConfirmRequest { envelope: peer.envelope(), ..peer::ConfirmRequest::default() };
@@ -250,7 +265,7 @@ impl Node {
     }
 }
 
-/// What a leader knows of itself.
+/// A leader's term, commit index and latest membership, read atomically.
 #[derive(Debug)]
 pub(super) struct LeaderState {
     pub term: u64,
@@ -262,7 +277,7 @@ fn is_vote_for(vote: peer::Ballot, member: u64, term: u64) -> bool {
     vote.term == term && vote.member_id == member
 }
 
-/// Whether `members` hold a majority in every configuration of the membership.
+/// Returns true if `members` form a majority in every configuration of `membership`.
 pub fn is_quorum(membership: &Membership, members: &BTreeSet<u64>) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.intersection(members).count() > voters.len() / 2)
 }

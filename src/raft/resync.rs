@@ -1,18 +1,27 @@
-//! A member whose checkpoint and snapshot are both damaged gets another member's snapshot before it takes part again.
+//! Resync from peers (`--resync-from-peers`): a member with corrupt storage fetches another
+//! member's snapshot before it rejoins. This module has the serving side, and the client that
+//! `bootstrap::resync` uses.
 //!
-//! What it has promised, its votes and the entries behind the purged ones, is in its log, which is whole. Only the state up
-//! to there is missing, which is committed and the same everywhere: so any member's snapshot will do that reaches as far.
+//! # Corrupt checkpoint and snapshot
 //!
-//! **A damaged log** has forgotten promises: votes, and entries that some leader counts as held there. Such a member X stays silent
-//! until the others have committed an entry D which was proposed after the damage, and begins with a state that holds D, and with
-//! a vote in its term T. From then on nothing that X has forgotten matters, so that it keeps its id and its vote:
+//! The intact WAL still holds the member's votes and unpurged entries. Only the state up to the
+//! purge point is missing. That state is committed and identical on all members, so any snapshot
+//! that reaches the purge point will do.
 //!
-//! - D is in the logs of a majority without X. Whatever was committed with X's help lies before D in the same logs, and X has it
-//!   again. Whatever a leader still counts as held by X lies before D, too.
-//! - A candidate to whom X gave its vote in a term behind T can never win it. It asked X before D was there, so that its log lacks
-//!   D; and it needs somebody of that majority, who refuses such a log, or else was in the later term already and would have
-//!   refused D. So X may vote in that term again.
-//! - Up to T, X votes for nobody any more.
+//! # Corrupt WAL
+//!
+//! The member, X, has lost votes and entries that it acknowledged. It stays out of Raft until the
+//! others commit a barrier entry D, proposed after the corruption. X then starts from a state that
+//! includes D, with a vote in D's term T. The lost data no longer matters, so X keeps its ID and
+//! remains a voter:
+//!
+//! - A majority without X has D. Every entry committed with X's help precedes D in those logs, so
+//!   X has it again. Every entry that a leader still counts as stored on X also precedes D.
+//! - A candidate that X voted for in a term after T can never win that term. It asked X before D
+//!   existed, so its log lacks D. It needs a vote from the majority that has D. Such a voter either
+//!   rejects that log, or was already in the later term and would have rejected D. X may therefore
+//!   vote in that term again.
+//! - X casts no more votes in terms up to T.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -34,22 +43,22 @@ use crate::persist::snapshot::Snapshots;
 use crate::proto::peer::{self, Envelope};
 use crate::state::Command;
 
-/// How long a member may take to send the next part of the file.
+/// Timeout for each snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// At most so often a snapshot is written because a peer asks for one.
+/// Minimum interval between snapshots written at a peer's request.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// And so often an entry.
+/// Minimum interval between barrier entries committed at a peer's request.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps those who ask from costing more than a member in need does.
+/// Rate limits that keep resync requests from costing more than one recovering member needs.
 pub(super) struct ResyncLimits {
-    /// Held by the one that is being sent a file.
+    /// Held while a snapshot is being sent.
     send_permit: Arc<Semaphore>,
-    // Guards when a snapshot was last written for a peer.
+    // Time of the last snapshot written for a peer.
     last_snapshot_at: Mutex<Option<Duration>>,
-    // Guards when an entry was last committed for a peer.
+    // Time of the last barrier entry committed for a peer.
     last_barrier_at: Mutex<Option<Duration>>,
 }
 
@@ -63,14 +72,15 @@ impl Default for ResyncLimits {
     }
 }
 
-/// A snapshot on its way.
+/// The chunks of a snapshot being sent.
 pub type ChunkStream = Pin<Box<dyn Stream<Item = peer::SnapshotRequest> + Send>>;
 
 impl Node {
-    /// The newest snapshot, for a member that needs one which holds the entry at `index`.
+    /// Streams the latest snapshot to a peer that needs the state up to at least `index`.
     ///
     /// # Errors
-    /// There is none yet; one is written then, if the entry is there.
+    /// Fails if there is no such snapshot. If `index` is applied, this also triggers a snapshot for
+    /// the peer's retry.
     pub async fn handle_fetch(&self, index: u64) -> Result<ChunkStream, Error> {
         let covers_index = |snapshot: &crate::persist::snapshot::Snapshot| {
             snapshot.meta.last_log_id.is_some_and(|last| last.index >= index)
@@ -89,17 +99,17 @@ impl Node {
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
         let file = snapshot.snapshot.open_verified().await.map_err(to_fatal)?;
         let (_, chunks) = stream_file(file);
-        // The file stays as long as it is read.
+        // The stream holds the snapshot, so that its file is not deleted during the transfer.
         let state = (Box::pin(chunks), (DeferredDrop::new(snapshot), send_permit));
         Ok(Box::pin(stream::unfold(state, async |(mut chunks, snapshot)| {
             Some((chunks.next().await?, (chunks, snapshot)))
         })))
     }
 
-    /// Commits an entry that changes nothing, and gives its index, or that of a later one which is applied.
+    /// Commits a no-op entry, and returns an applied index at or after it.
     ///
     /// # Errors
-    /// Too many ask; no quorum.
+    /// Fails if the rate limit is exceeded or there is no quorum.
     pub async fn handle_barrier(&self) -> Result<u64, Error> {
         if !self.try_rate_limit(&self.resync_limits.last_barrier_at, BARRIER_INTERVAL) {
             return Err(Error::TooManyRequests);
@@ -111,7 +121,7 @@ impl Node {
         Ok(self.applier.applied_index())
     }
 
-    /// Whether something is done that is done once in an interval.
+    /// Returns true, and updates `last`, if at least `interval` has passed since `last`.
     fn try_rate_limit(&self, last: &Mutex<Option<Duration>>, interval: Duration) -> bool {
         let (now, mut last) = (self.meter().clock.now(), last.lock());
         let is_due = last.is_none_or(|last| now.saturating_sub(last) >= interval);
@@ -122,32 +132,35 @@ impl Node {
     }
 }
 
-/// A member that has no data, and asks for it.
+/// The client with which a member without usable data fetches a snapshot.
 pub struct ResyncClient {
     member_id: u64,
     cluster_id: u64,
     dial: Arc<dyn Dial>,
-    /// Shown to whoever is asked, who asks back at this member's address whether it is its own.
+    /// Sent with each request. The peer verifies it by calling back to this member's address.
     secret: u64,
 }
 
 impl ResyncClient {
-    /// The member of these ids. Its peers' port has to answer by [`Fetcher::confirm`] while it asks.
+    /// Creates a client for the given member. While it is in use, the member's peer port must serve
+    /// `Confirm` requests with [`ResyncClient::confirm`].
     pub fn new(member_id: u64, cluster_id: u64, dial: Arc<dyn Dial>) -> Self {
         Self { member_id, cluster_id, dial, secret: RandomState::new().hash_one(member_id) | 1 }
     }
 
-    /// Whether a secret is its own; `None` to every other question, for it has no vote to tell of.
+    /// Responds to a peer's secret verification. Returns `None` for any other `Confirm` request,
+    /// because this member has no vote to report.
     pub fn confirm(&self, request: &peer::ConfirmRequest) -> Option<peer::ConfirmResponse> {
         let envelope = request.envelope?;
         let is_addressed = (envelope.cluster_id, envelope.to) == (self.cluster_id, self.member_id);
         (is_addressed && request.shown.is_some()).then(|| confirm_secret(self.secret, request))
     }
 
-    /// Has an entry committed that is newer than this call, while this member is silent; its index, or a later one.
+    /// Asks the peer at `urls` to commit a barrier entry without this member. Returns an index at
+    /// or after that entry.
     ///
     /// # Errors
-    /// Nobody of the cluster is there, or they are no quorum.
+    /// Fails if no member of this cluster responds at `urls`, or there is no quorum.
     pub async fn barrier(&self, urls: Vec<String>) -> io::Result<u64> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let (connection, request) =
@@ -157,7 +170,7 @@ impl ResyncClient {
         Ok(response.index)
     }
 
-    /// What a message to the member behind `urls` begins with, if it is of this cluster.
+    /// Builds the envelope for the member at `urls`, after checking its cluster ID.
     async fn envelope_to(&self, urls: Vec<String>) -> io::Result<Envelope> {
         let timeout = transport::first_response_timeout(&*self.dial);
         let remote = transport::fetch_members(self.dial.clone(), urls, false, timeout).await.map_err(to_io_error)?;
@@ -168,10 +181,12 @@ impl ResyncClient {
         Ok(Envelope { cluster_id, from, to: remote.member_id, group: GROUP, secret })
     }
 
-    /// Gets a snapshot that holds the entry at `index` from the member behind `urls`, and makes it this member's newest.
+    /// Downloads a snapshot that includes entry `index` from the peer at `urls`, and installs it as
+    /// this member's latest snapshot.
     ///
     /// # Errors
-    /// Nobody of the cluster is there, or it has none yet; the disk's.
+    /// Fails if no member of this cluster responds at `urls`, if the peer has no such snapshot yet,
+    /// or on I/O errors.
     pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<()> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let request = peer::FetchRequest { envelope, index };

@@ -1,4 +1,4 @@
-//! What a simulation sees of a member from the inside, at the moment when it happens.
+//! Hooks through which the simulator observes a member's log and state as they change.
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
@@ -8,29 +8,29 @@ use super::Node;
 use crate::state::Store;
 use crate::storage::wal::LogEntry;
 
-/// Told of every step; must not block, nor call the node.
+/// Receives each step of a member synchronously. Must not block or call into the node.
 pub trait Observer: Send + Sync {
-    /// Entries go to the log.
+    /// Called when `entries` are submitted to the WAL.
     fn appended(&self, entries: &[LogEntry]);
-    /// An entry was applied; the store is what it made.
+    /// Called after `entry` was applied to `store`.
     fn applied(&self, entry: &LogEntry, store: &Store);
-    /// The state of a snapshot that ends at this entry took the place of the old one.
+    /// Called after a snapshot that ends at `index` and `term` has replaced the state.
     fn installed(&self, index: u64, term: u64, store: &Store);
 }
 
-/// What Raft itself thinks that this member is, without any proof.
+/// This member's role according to openraft, without leadership confirmation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Role {
-    /// The term that it is in.
+    /// The current term.
     pub term: u64,
-    /// Whether it leads in that term.
+    /// True if this member is the leader of `term`.
     pub is_leader: bool,
-    /// The last entry of its log.
+    /// Index of the last log entry.
     pub last_index: u64,
 }
 
 impl Node {
-    /// What this member is to Raft.
+    /// Returns this member's role according to openraft.
     pub fn role(&self) -> Role {
         let server = self.raft.server_metrics().borrow_watched().clone();
         let is_leader = server.state == ServerState::Leader && server.vote.is_committed();

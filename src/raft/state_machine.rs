@@ -1,5 +1,5 @@
-//! openraft's state machine: hands committed entries to the replica, and snapshots to and fro. An entry with much work is
-//! applied on a thread of its own while the log waits for it.
+//! openraft's state machine: passes committed entries to the applier, and builds and installs
+//! snapshots. An expensive entry is applied on a dedicated thread, and later entries wait for it.
 
 use std::io;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use crate::persist::snapshot::{Snapshot, SnapshotBuilder, SnapshotFile, Snapshot
 use crate::proto::Record;
 use crate::state::Command;
 
-/// An entry with more work than this (see [`Store::work`]) does not run beside heartbeats: some milliseconds.
+/// An entry with more work than this (see `Store::work`) takes several milliseconds, and is applied
+/// off the thread that sends heartbeats.
 const INLINE_WORK_MAX: u64 = 5000;
-/// The same where each key may have to come from a disk.
+/// Replaces `INLINE_WORK_MAX` under memory pressure, when each key may need a disk read.
 const COLD_INLINE_WORK_MAX: u64 = 100;
 
-/// An entry waits so long where the history on the heap is twice what writes wait for, and at least its share. It is applied then whatever
-/// the checkpoint has done: it may be the compaction that makes room.
+/// Delay per entry while unflushed history exceeds both its memory budget and twice the write stall
+/// limit. The entry is then applied regardless, because it may be the compaction that frees memory.
 const APPLY_STALL: Duration = Duration::from_millis(100);
 
 /// The state machine that openraft drives.
@@ -34,18 +35,18 @@ pub struct StateMachine {
     applier: Arc<Applier>,
     snapshots: Snapshots,
     checkpoint: Checkpoint,
-    /// As in the member's options.
+    /// The write stall limit, from `Options::history_bytes`.
     history_bytes: Option<usize>,
 }
 
 impl StateMachine {
-    /// Over the shared state, the member's snapshot files and its checkpoint.
+    /// Creates a state machine without backpressure.
     pub fn new(applier: Arc<Applier>, snapshots: Snapshots, checkpoint: Checkpoint) -> Self {
         Self { applier, snapshots, checkpoint, history_bytes: None }
     }
 
-    /// The same, no faster than the checkpoint takes records from the heap, where writes wait from so much history on. Nobody else holds
-    /// back what a member applies that catches up.
+    /// Slows apply down to the checkpoint's flush rate, based on the write stall limit
+    /// `history_bytes`. This is the only backpressure on a follower that is catching up.
     #[must_use]
     pub fn with_history_limit(self, history_bytes: Option<usize>) -> Self {
         Self { history_bytes, ..self }
@@ -72,7 +73,7 @@ impl StateMachine {
         if let (Some(observer), Some(last)) = (self.applier.observer.get(), meta.last_log_id) {
             observer.installed(last.index, last.leader_id.term, &self.applier.store);
         }
-        // Freeing a large state takes long, and nothing waits for it.
+        // Dropping a large state is slow, so do it in the background.
         crate::base::blocking::spawn(move || drop(replaced));
         self.checkpoint.request_commit();
         tracing::info!(applied_index = index, revision, "snapshot installed");
@@ -108,9 +109,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             };
             let cold_records = self.applier.store.paged_out_records(&commands);
             if !cold_records.is_empty() {
-                // Not while this thread, and whoever reads, waits for the disk.
+                // Prefetch on another thread, so that page faults block neither this thread nor
+                // readers.
                 self.applier.progress.notify_waiters();
-                // Without a thread this one waits for the disk itself.
+                // If no thread can be spawned, apply takes the page faults itself.
                 drop(crate::base::blocking::run_on_thread("apply", move || Record::page_in(&cold_records)).await);
             }
             let work =
@@ -120,7 +122,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if is_cheap || planted(Mutant::LongWorkInPlace) {
                 self.applier.apply(entry, &commands)?;
             } else {
-                // Who waits for an entry before this one need not wait for it.
+                // Wake the waiters of earlier entries before the slow apply.
                 self.applier.progress.notify_waiters();
                 let applier = self.applier.clone();
                 let applied =
@@ -135,8 +137,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// Shows openraft the newest snapshot that is finished. It insists on one at a start only, when the log was purged and
-    /// there is no file.
+    /// Offers openraft the latest finished snapshot. openraft sets `force` only at startup, if the
+    /// log has been purged and there is no snapshot file.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let must_build = force || planted(Mutant::SnapshotErrorFatal);
         let finished = if must_build { None } else { Some(self.snapshots.finished()?) };

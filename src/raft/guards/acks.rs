@@ -1,7 +1,7 @@
-//! Durable acknowledgements of each member, as far as this process has heard of them.
+//! Durable acknowledgements of each member, as far as this process knows them.
 //!
 //! The leader's network layer records them, and the leader passes them on to the followers. They
-//! are kept in memory only. `raft::rollback` compares a member's log with them.
+//! are kept in memory only. `guards::rollback` compares a member's log with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -14,7 +14,7 @@ use crate::persist::raft_types::LogId;
 use crate::proto::peer;
 use crate::raft::transport::codec;
 
-/// Members that reports may add. A cluster has far fewer.
+/// Maximum number of members accepted from reports. A real cluster has far fewer.
 const MEMBERS_MAX: usize = 256;
 
 /// The newest acknowledgement of one member. It describes the past, so it never becomes false and
@@ -51,18 +51,18 @@ impl Ack {
 /// The evidence that a member was rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RollbackEvidence {
-    /// Its log ends before an entry that it acknowledged.
+    /// The member's log ends before an entry that it acknowledged.
     Entries {
-        /// That entry.
+        /// The acknowledged entry.
         acknowledged: LogId,
-        /// The end of its log.
+        /// The last entry in the member's log.
         last: Option<LogId>,
     },
-    /// Its vote is older than a term in which it took part.
+    /// The member's vote is older than a term in which it took part.
     Vote {
-        /// That term.
+        /// The term in which the member took part.
         acknowledged: u64,
-        /// The term of its vote.
+        /// The term of the member's vote.
         term: u64,
     },
 }
@@ -126,18 +126,19 @@ impl Acks {
         }
     }
 
-    /// The newest acknowledgement of `member`; the default if there is none.
+    /// Returns the newest acknowledgement of `member`, or the default if there is none.
     pub fn get(&self, member: u64) -> Ack {
         self.state.lock().by_member.get(&member).copied().unwrap_or_default()
     }
 
-    /// The last entry that `member` has acknowledged to the leader of `term`.
+    /// Returns the last entry that `member` has acknowledged to the leader of `term`.
     pub fn matching(&self, member: u64, term: u64) -> Option<LogId> {
         let ack = self.get(member);
         ack.matching.filter(|_| ack.term == term)
     }
 
-    /// All acknowledgements, for another member. `committed` is any committed log id.
+    /// Returns all acknowledgements, for sending to another member. `committed` is any committed
+    /// log id.
     pub fn report(&self, committed: Option<LogId>) -> Vec<peer::Acknowledgement> {
         let mut state = self.state.lock();
         let report = state.by_member.iter_mut().map(|(&member_id, ack)| {
@@ -173,7 +174,7 @@ impl Acks {
         state.rolled_back.retain(|id| is_known(*id));
     }
 
-    /// Notes that another member was rolled back, and logs it once.
+    /// Records that another member was rolled back, and logs it once.
     pub fn mark_rolled_back(&self, member: u64) {
         if self.state.lock().rolled_back.insert(member) {
             tracing::error!(
@@ -185,19 +186,19 @@ impl Acks {
         }
     }
 
-    /// The other members that are rolled back.
+    /// Returns the other members that are rolled back.
     pub fn rolled_back(&self) -> Vec<u64> {
         self.state.lock().rolled_back.iter().copied().collect()
     }
 
-    /// Notes that this member was rolled back. The first evidence stays.
+    /// Records that this member was rolled back. Only the first evidence is kept.
     pub fn record_own_rollback(&self, evidence: RollbackEvidence) {
         if self.own_rollback.set(evidence).is_ok() {
             self.detected.notify_one();
         }
     }
 
-    /// The evidence, if this member was rolled back.
+    /// Returns the evidence, if this member was rolled back.
     pub fn own_rollback(&self) -> Option<RollbackEvidence> {
         self.own_rollback.get().copied()
     }

@@ -1,25 +1,31 @@
-//! Whether a leader goes on from what this member has applied.
+//! Divergence guard: detects a leader whose log conflicts with the entries that this member has
+//! applied. Runs on every AppendEntries request and snapshot before openraft sees it.
 //!
-//! Members that were restored from a snapshot are strangers to each other ([`super::amnesia`]), so that most of a cluster may be restored
-//! and elect a leader, while one was away. When that one comes back it has what it applied since the snapshot. openraft takes
-//! whatever lies at or before the last committed entry for the same as the leader's, compares nothing there, and goes on
-//! behind it: the member would differ from all others from then on, and nobody would notice.
+//! Restored members accept each other (see `restored_member`), so a majority can be restored from a
+//! snapshot and elect a leader while one member is down. That member returns with the entries it
+//! applied after the snapshot. openraft assumes that committed entries match the leader's and does
+//! not compare them, so the member would diverge silently.
 //!
-//! **The ids of entries show it.** Let this member's last applied entry be of term t at index i. Whom it may follow has all that was
-//! committed before, this entry as well, and terms never fall along a log: up to i such a leader has no entry of a later term than
-//! t. A restored cluster has: it leaves out [some](terms_left_out) behind its snapshot, so that its own entries are of later terms than all
-//! that the one before it has written. So whoever speaks of such an entry goes on from another past. This member then takes
-//! nothing from it and ends, and its data stays as it was.
+//! # Detection
 //!
-//! That is certain only of a leader whose term is not behind this member's vote. One that was deposed may well have entries where
-//! others were committed, and is not followed anyway.
+//! Let the last applied entry have term `t` and index `i`. A legitimate leader has every committed
+//! entry (Raft thesis, §3.6), and terms never decrease along a log. Up to `i`, such a leader
+//! therefore has no entry with a term above `t`. A restored cluster does, because it [skips
+//! terms](restore_term_gap) to get above all terms of the old cluster. A message that mentions such
+//! an entry proves a diverged history. This member rejects the message and exits with its data
+//! unchanged.
 //!
-//! A member that had applied no more than the snapshot has the same past, and follows. So does one that is sent a snapshot of
-//! a later entry, for that takes the place of all it had.
+//! The argument holds only if the leader's term is at least that of this member's vote. A deposed
+//! leader may have uncommitted entries at committed indexes, and Raft rejects it anyway.
 //!
-//! The names in a list of members would tell it, too, as they tell a restored member. But a list may lag, a leader would have to
-//! confirm it, and it would have to be asked for again after each time out of reach, before anything else is heard. The ids
-//! come with every message.
+//! A member that applied nothing beyond the snapshot has not diverged, and follows the leader. So
+//! does a member that receives a snapshot at a later index, which replaces its entire state.
+//!
+//! # Why not compare member lists
+//!
+//! Published member names would also reveal a restore, as they do in `restored_member`. But a list
+//! can be stale, needs a leader's confirmation, and would have to be fetched again after each
+//! disconnect, before any other message. Log IDs come with every message.
 
 use std::sync::{Arc, OnceLock};
 
@@ -29,23 +35,24 @@ use crate::persist::raft_types::{LogId, TypeConfig, Vote};
 use crate::raft::applier::Applier;
 use crate::raft::log_store::LogStore;
 
-/// Terms between a snapshot and the first leader of the cluster that begins from it now: as many as minutes have passed since 1970.
-/// That is more than anybody was elected in since it was taken, and more than the last time that somebody began from it.
+/// Returns the number of terms that a cluster skips when it starts from a snapshot: the minutes
+/// since the Unix epoch. This exceeds both the number of elections since the snapshot and the gap
+/// of any earlier restore.
 pub fn restore_term_gap(unix_millis: u64) -> u64 {
     unix_millis / 60_000
 }
 
-/// This member and a leader do not go on from the same past.
+/// Evidence that a leader's history has diverged from this member's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("leader {leader:x} has a different entry {index} than this member has applied")]
 pub struct Divergence {
-    /// Who leads.
+    /// The leader's member ID.
     pub leader: u64,
-    /// The entry by which it was noticed.
+    /// Index of the conflicting entry.
     pub index: u64,
 }
 
-/// What this member has applied, to be compared with what leaders have. Clones share it.
+/// Compares a leader's log IDs with this member's applied position. Clones share their state.
 #[derive(Clone)]
 pub struct DivergenceGuard {
     applier: Arc<Applier>,
@@ -54,32 +61,33 @@ pub struct DivergenceGuard {
 }
 
 impl DivergenceGuard {
-    /// Of a member that may yet apply more.
+    /// Creates a guard that tracks the position of `applier`.
     pub fn new(applier: Arc<Applier>, log_store: LogStore) -> Self {
         Self { applier, log_store, divergence: Arc::default() }
     }
 
-    /// Compares everything that a leader's message speaks of.
+    /// Checks every log ID in an AppendEntries request.
     ///
     /// # Errors
-    /// [`Parted`]; the member must end, and openraft must not see the message.
+    /// On a [`Divergence`], the member must exit and openraft must not see the request.
     pub fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Divergence> {
         let referenced = [request.prev_log_id, request.leader_commit].into_iter().flatten();
         self.check(&request.vote, referenced.chain(request.entries.iter().map(|entry| entry.log_id)))
     }
 
-    /// Compares entries that are in the log of the leader with this vote.
+    /// Checks log IDs from the log of the leader with `vote`.
     ///
     /// # Errors
-    /// As [`Past::check_append`].
+    /// See [`DivergenceGuard::check_append`].
     pub fn check(&self, vote: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), Divergence> {
-        // The index first: then the term is that of the entry there, or a later one.
+        // Read the index first, so that the term is at least that of the entry at this index.
         let index = self.applier.applied_index();
         let term = self.applier.applied_term();
-        // At 0 a log begins, or nothing is applied yet.
+        // Skip index 0, which is the start of a log or means that nothing is applied.
         let conflicts = |id: &LogId| (1..=index).contains(&id.index) && id.leader_id.term > term;
         let Some(conflict) = entries.into_iter().find(conflicts) else { return Ok(()) };
-        // Read behind the above: whoever had it committed was elected in this term, or before.
+        // Read the vote last, so that its term is at least that of the leader that committed the
+        // applied entry.
         if self.log_store.vote().is_some_and(|own| own.leader_id.term > vote.leader_id.term) {
             return Ok(());
         }
@@ -87,7 +95,7 @@ impl DivergenceGuard {
         Err(*self.divergence.get_or_init(|| divergence))
     }
 
-    /// Whether any leader has gone on from another past.
+    /// Returns the first divergence detected, if any.
     pub fn divergence(&self) -> Option<Divergence> {
         self.divergence.get().copied()
     }

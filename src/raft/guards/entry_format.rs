@@ -1,11 +1,15 @@
-//! The gate before the log: what an older member could not read is not proposed while there may be one. Called by [`Node::propose`].
+//! Entry format gate: keeps a command out of the log unless every member can decode it. Called by
+//! [`Node::propose`].
 //!
-//! A member ends at a committed command that it cannot read, and again at each start, for it cannot be passed over. So each command says
-//! which format it takes (`Command::entry_format`), and each member which one it reads. For a command above the first format all other
-//! members are asked, learners too, and one that is away counts as one that cannot read it: it may come back with an older program.
+//! A committed command cannot be skipped, so a member that cannot decode it exits, and exits again
+//! on every restart. Each command therefore declares the format it needs (`Command::entry_format`),
+//! and each member reports the format it supports. A command above the first format triggers a
+//! query of all other members, including learners. An unreachable member fails the check, because
+//! it may return with an older binary.
 //!
-//! Nothing is remembered, so that a cluster can go back for as long as nobody has used anything new. That suits commands which are
-//! seldom. One that every write needs would have to be switched on once, by an entry that passes this gate.
+//! The result is not stored, so a cluster can be downgraded until a new format is actually used.
+//! This suits rare commands. A format needed by every write would have to be enabled once, by an
+//! entry that passes this gate.
 
 use futures_util::future::join_all;
 
@@ -14,19 +18,19 @@ use crate::raft::Node;
 use crate::raft::error::Error;
 
 impl Node {
-    /// Returns when every member has said that it reads entries of this format. One that is added afterwards is not asked.
+    /// Checks that every current member supports `format`. Members added later are not checked.
     ///
     /// # Errors
-    /// [`Error::Unreadable`]; what [`Node::read_barrier`] gives.
+    /// [`Error::Unreadable`], or any error of [`Node::read_barrier`].
     pub(crate) async fn check_entry_format(&self, format: u32) -> Result<(), Error> {
-        // This member may be the last to hear of a new one.
+        // The local membership may lack a recently added member.
         self.read_barrier().await?;
         let others = self.members().into_iter().map(|member| member.id).filter(|id| *id != self.identity.member_id);
         let reports = join_all(others.map(|id| async move { (id, self.query_entry_format(id).await) })).await;
         check(format, &reports)
     }
 
-    /// What a member says that it reads; `None` when it does not answer.
+    /// Returns the format that member `id` supports, or `None` if it does not respond.
     async fn query_entry_format(&self, id: u64) -> Option<u32> {
         let peer = self.peers.get(id)?;
         let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
@@ -35,7 +39,7 @@ impl Node {
     }
 }
 
-/// Whether all members read a format, by what each has told. A build from before members told it says 0.
+/// Checks that every reported format is at least `format`. Builds that predate the field report 0.
 fn check(format: u32, reports: &[(u64, Option<u32>)]) -> Result<(), Error> {
     let can_decode = |supported: Option<u32>| supported.is_some_and(|supported| supported >= format);
     reports.iter().find(|(_, supported)| !can_decode(*supported)).map_or(Ok(()), |(id, _)| Err(Error::Unreadable(*id)))

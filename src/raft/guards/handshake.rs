@@ -1,9 +1,9 @@
-//! The handshake between members: a `Confirm` call whose response carries the responder's
-//! [origin](super::origin) and the [acknowledgements](super::acks) that it knows of.
+//! The handshake between members: a `Confirm` call whose response carries the responder's origin
+//! (`restore_digest`) and the acknowledgements that it knows of (`acks`).
 //!
-//! A member makes that call to authenticate each new peer process ([`super::admission`]), so it has
-//! both before it acts on any message from that process. It also calls all members at its start,
-//! before its first vote, and for as long as it has no leader.
+//! A member makes that call to authenticate each new peer process (`peer_auth`), so it has both
+//! before it acts on any message from that process. It also calls all members at startup, before
+//! its first vote, and for as long as it has no leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use super::member_files::ORIGIN_FILE;
 use crate::raft::{Node, read_index};
 
 impl Node {
-    /// Makes the handshake with every member that responds in time.
+    /// Performs the handshake with every member that responds in time.
     pub(crate) async fn handshake_all(&self) {
         join_all(self.peers.all().iter().map(|peer| peer.handshake())).await;
         self.detect_own_rollback();
     }
 
-    /// Makes the first handshakes, then adopts the leader's origin if this member has none.
+    /// Performs the startup handshakes, then adopts the leader's origin if this member has none.
     pub(crate) async fn run_handshakes(self: Arc<Self>) {
         // A new member has nothing to compare, and most of a new cluster may not be up yet.
         if self.log_store.vote().is_some() {
@@ -42,8 +42,8 @@ impl Node {
         }
     }
 
-    /// The reason to exit, if the members that were restored from other snapshots leave this one
-    /// without a possible quorum.
+    /// Returns the reason to exit, if so many members were restored from other snapshots that this
+    /// member cannot form a quorum.
     pub(crate) fn origin_failure(&self) -> Option<String> {
         self.identity.origin.get()?;
         let peers = self.peers.all();

@@ -1,5 +1,5 @@
-//! Small files in `member/` that the Raft layer writes while it runs. The server reads them at a
-//! start.
+//! Small files in `member/` that the Raft guards write at run time. `bootstrap::cluster_guards`
+//! reads them at startup.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use crate::storage::write_gate::WriteGate;
 /// Exists from the detection of a rollback until its repair. Only its existence counts; it holds
 /// the evidence as text for the operator.
 pub const ROLLED_BACK_FILE: &str = "member/rolled-back";
-/// Holds the [`Origin`](super::origin::Origin) of a cluster that was restored from a snapshot.
+/// Holds the origin (see `restore_digest`) of a cluster that was restored from a snapshot.
 pub const ORIGIN_FILE: &str = "member/origin";
 
-/// Access to these files in an open data directory.
+/// Access to the member files in an open data directory.
 #[derive(Clone)]
 pub struct MemberFiles {
     disk: Arc<dyn Disk>,
@@ -30,15 +30,15 @@ impl std::fmt::Debug for MemberFiles {
 }
 
 impl MemberFiles {
-    /// The files of this directory.
+    /// Returns a handle to the files in `dir`.
     pub fn new(dir: &DataDir) -> Self {
         Self { disk: dir.disk().clone(), root: dir.root().to_owned(), write_gate: dir.write_gate().clone() }
     }
 
-    /// Reads a file; `None` if it does not exist. Blocks.
+    /// Reads a file. Returns `None` if it does not exist. Blocks.
     ///
     /// # Errors
-    /// The disk's, with the path.
+    /// Returns I/O errors with the path added.
     pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         self.with_path(name, |path| self.disk.exists(path)?.then(|| fs::read(&*self.disk, path)).transpose())
     }
@@ -46,7 +46,7 @@ impl MemberFiles {
     /// Replaces a file atomically and durably, on the blocking pool.
     ///
     /// # Errors
-    /// The disk's, with the path.
+    /// Returns I/O errors with the path added.
     pub async fn write(&self, name: &'static str, text: String) -> io::Result<()> {
         let files = self.clone();
         let write = move || files.with_path(name, |path| fs::replace(&*files.disk, path, text.as_bytes()));
@@ -56,7 +56,7 @@ impl MemberFiles {
     /// Removes a file durably, if it exists. Blocks.
     ///
     /// # Errors
-    /// The disk's, with the path.
+    /// Returns I/O errors with the path added.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         self.with_path(name, |path| {
             if self.disk.exists(path)? {

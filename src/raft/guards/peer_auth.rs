@@ -1,30 +1,37 @@
-//! Whom this member listens to on the peers' port. Without client certificates anybody can speak there.
+//! Peer authentication. Without client certificates, any host can connect to the peer port and
+//! claim any member ID. The peer gRPC service calls [`Node::admit`] before it handles a message.
 //!
-//! An envelope names its sender, and anybody can write any name into it. So each process draws a secret for every member that
-//! it speaks to and shows it in each envelope. A member that sees one for the first time asks the member of that name, at the
-//! address that the membership has for it, whether the secret is its own; from then on a message costs one comparison. A
-//! stranger cannot guess a secret, and does not answer at a member's address. Against whoever can read or change what members
-//! send, or has taken a member's address, there is TLS with client certificates. A member of a version without secrets shows
-//! none and says at its address that it knows none, which is believed for as long as it does.
+//! Each process generates a random secret per peer and includes it in every envelope. On seeing a
+//! new secret, the receiver calls the claimed sender at its address in the membership and asks
+//! whether the secret is its own. After that, a message costs one comparison. An impostor can
+//! neither guess a secret nor respond at a member's address. An attacker that can read or modify
+//! peer traffic, or has taken over a member's address, is only stopped by mutual TLS. A version
+//! without secrets sends none, and is accepted for as long as the callback confirms that.
 //!
-//! **A follower that lags** may be led by a member that it has never heard of, and one that has just joined has heard of nobody.
-//! They must not refuse it for ever. They look into the newest membership of their own log, and then ask around, at the
-//! addresses of the members they know and at those of `--initial-cluster`, who is in the cluster and where: every member lists
-//! the newest membership of its log, committed or not, as a candidate and its voters go by that one too. The new one is then
-//! asked for its secret like any other. One word is enough, for whoever answers at a known member's address could as well speak
-//! in that member's name.
+//! # Unknown senders
 //!
-//! Somebody who knows can be found whenever the new one may lead. Let M be the newest membership that this member has, and X the
-//! first one behind it that is not in M. X was added by a membership that a majority of M's voters hold in their logs, and a
-//! vote was given to X only after that. For as long as any of those is a member, it lists X. Only who slept while every other
-//! member was replaced, at other addresses, knows nobody any more; its log says so, and it is started again with an
-//! `--initial-cluster` that names one of those that run.
+//! A lagging follower may not know its leader yet, and a member that has just joined knows no
+//! peers. Neither may reject the leader forever. The receiver first checks the latest membership in
+//! its own log. It then requests member lists from its known peers and from the `--initial-cluster`
+//! addresses. Each responder lists the latest membership in its log, committed or not, because
+//! elections use that membership too. The sender's secret is then verified as usual. One response
+//! suffices, since a process at a member's address could impersonate that member anyway.
 //!
-//! **Who has moved** while this member was away is not where its own log has it. When nobody there says whether a message is that member's, this
-//! one asks around in the same way, and looks for it wherever others have it (`addresses`), until its own log has come as far.
+//! The lookup finds any sender that can be the leader. Let M be the latest local membership, and X
+//! the first member added after M. X became a voter only after a majority of M's voters had logged
+//! its addition. As long as one of them remains a member, it lists X. The lookup fails only if all
+//! other members were replaced, at new addresses, while this member was down. It then logs a
+//! warning, and must be restarted with an `--initial-cluster` that names a running member.
 //!
-//! **Terms** are bounded in their leaps, see `Identity::check_term`, so that not even a member gone mad can bring the numbers to
-//! their end.
+//! # Changed addresses
+//!
+//! A peer may have moved while this member was down. If the callback fails, this member runs the
+//! same lookup and also tries the reported URLs (`transport::addresses`) until its log catches up.
+//!
+//! # Terms
+//!
+//! `Identity::check_term` bounds term jumps, so that even a faulty member cannot exhaust the term
+//! space.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,17 +46,18 @@ use crate::raft::peer_handler::Rejection;
 use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::{self, CallError, GROUP, Peer};
 
-/// How often others are asked who is in the cluster, because somebody unknown speaks; each time all of them are learnt.
+/// Minimum interval between member list queries for unknown senders. Each query discovers all
+/// members.
 const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
-/// Members that one answer may make known.
+/// Maximum number of members accepted from one response.
 const MEMBERS_PER_RESPONSE_MAX: usize = 64;
 
 impl Node {
-    /// Whether a message is for this member, of this cluster, and from the member that it names;
-    /// and whether the two members may take part in Raft together.
+    /// Checks that a message is addressed to this member and cluster, that it comes from the
+    /// claimed sender, and that the two members may take part in Raft together.
     ///
     /// # Errors
-    /// [`Rejection`].
+    /// Returns the [`Rejection`] for the first check that fails.
     pub async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
         let envelope = self.check_envelope(envelope)?;
         if planted(Mutant::StrangerBelieved) {
@@ -62,7 +70,7 @@ impl Node {
         if self.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }
     }
 
-    /// The sender of a message, if the message is its own.
+    /// Verifies the envelope's secret and returns the sender.
     async fn authenticate(&self, envelope: &Envelope) -> Result<Arc<Peer>, Rejection> {
         let sender = match self.peers.get(envelope.from) {
             Some(known) if known.is_secret_verified(envelope.secret) => return Ok(known),
@@ -82,10 +90,11 @@ impl Node {
         Err(rejection)
     }
 
-    /// Whether an envelope is addressed to this member, and not by one that was removed. It may lie about its sender.
+    /// Checks that an envelope is addressed to this member and that the claimed sender has not been
+    /// removed. Does not authenticate the sender.
     ///
     /// # Errors
-    /// [`Rejection`].
+    /// Returns the [`Rejection`] for the first check that fails.
     pub fn check_envelope<'e>(&self, envelope: Option<&'e Envelope>) -> Result<&'e Envelope, Rejection> {
         let envelope = envelope.ok_or_else(|| Malformed("no envelope".to_owned()))?;
         if envelope.group != GROUP {
@@ -98,7 +107,7 @@ impl Node {
             return Err(Rejection::MemberMismatch { actual: self.identity.member_id, expected: envelope.to });
         }
         if envelope.from == self.identity.member_id {
-            // It does not speak to itself, and must not come to count itself among the others.
+            // A member never sends to itself, and must not register itself as a peer.
             return Err(Rejection::Unauthenticated(envelope.from));
         }
         if self.is_removed(envelope.from) && !planted(Mutant::RemovedReturns) {
@@ -107,9 +116,9 @@ impl Node {
         Ok(envelope)
     }
 
-    /// The way to a member that is not in the membership applied here.
+    /// Looks up a member that is not in the applied membership.
     async fn find_member(&self, id: u64) -> Option<Arc<Peer>> {
-        // One at a time: the others find what the first has learnt.
+        // Serialize lookups, so that concurrent callers reuse the first result.
         let mut next_query = self.next_member_query.lock().await;
         if let Some(known) = self.peers.get(id) {
             return Some(known);
@@ -122,7 +131,7 @@ impl Node {
         let now = self.meter().clock.now();
         if now >= *next_query {
             *next_query = now + MEMBER_QUERY_INTERVAL;
-            // On its own, for whoever speaks may give up before the slowest has answered, and nobody would learn anything.
+            // Spawn the query, so that it completes even if the sender cancels its request.
             if let Err(error) = tokio::spawn(self.query_member_lists(id)).await {
                 tracing::warn!(%error, "member list query was aborted");
             }
@@ -138,14 +147,14 @@ impl Node {
         peer
     }
 
-    /// Learns where a member may be that is not found where it was, for its next message.
+    /// Looks for new URLs of an unreachable member, in time for its next message.
     async fn refresh_peer_urls(&self, id: u64) {
         let newest = self.raft.with_raft_state(move |state| state.membership_state.effective().get_node(&id).cloned());
         if let Ok(Some(info)) = newest.await {
             self.peers.add_discovered(id, info.peer_urls, true);
         }
         let now = self.meter().clock.now();
-        // Whoever asks at this moment learns it for all.
+        // A query that is already running covers this member too.
         if let Ok(mut next_query) = self.next_member_query.try_lock()
             && now >= *next_query
         {
@@ -154,8 +163,8 @@ impl Node {
         }
     }
 
-    /// Learns who is in the cluster from all who answer at addresses known to be members', from each as soon as it does; most of all
-    /// where the one is who is `sought`.
+    /// Requests member lists from all known peers and configured contacts, and merges each response
+    /// on arrival. `sender_id` has priority if the limit on unconfirmed peers is reached.
     fn query_member_lists(&self, sender_id: u64) -> impl Future<Output = ()> + Send + 'static {
         let (peers, identity, cluster_members) =
             (self.peers.clone(), self.identity.clone(), self.applier.cluster_members());

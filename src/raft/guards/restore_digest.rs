@@ -2,14 +2,15 @@
 //!
 //! Restored members begin at the same Raft position whatever their data is, so Raft cannot see that
 //! they were restored from different snapshots. They exchange their origins in the handshake
-//! (`raft::handshake`) and reject every message from a member with another one.
+//! (`guards::handshake`) and reject every message from a member with a different origin.
 //!
 //! A member computes the origin from its state at its first start, so the tool that restored it
-//! does not matter. A member that joins later adopts its leader's.
+//! does not matter. A member that joins later adopts its leader's origin.
 //!
 //! ```text
 //! member/origin := "1 " digest " " crc "\n"
 //! ```
+//!
 //! `1` is the format, `digest` 32 hexadecimal digits, and `crc` the CRC-32C of the digest's 16
 //! big-endian bytes in 8 hexadecimal digits.
 
@@ -20,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use crate::persist::raft_types::LogId;
 use crate::state::{self, Store};
 
-/// Version of the file.
+/// Version of the file format.
 const FORMAT: &str = "1";
 
 /// The first 128 bits of a SHA-256 digest.
@@ -44,22 +45,22 @@ impl Origin {
         Ok(Self(digest[..16].iter().fold(0, |number, byte| (number << 8) | u128::from(*byte))))
     }
 
-    /// The form in peer messages.
+    /// Encodes the origin for peer messages.
     pub fn to_wire(self) -> Bytes {
         Bytes::copy_from_slice(&self.0.to_be_bytes())
     }
 
-    /// Reads the form in peer messages; `None` if the sender has no origin.
+    /// Decodes the origin in a peer message. Returns `None` if the sender has no origin.
     pub fn from_wire(bytes: &[u8]) -> Option<Self> {
         Some(Self(u128::from_be_bytes(bytes.try_into().ok()?)))
     }
 
-    /// The content of the file.
+    /// Returns the contents of the origin file.
     pub fn to_file(self) -> String {
         format!("{FORMAT} {self} {:08x}\n", crc32c::crc32c(&self.0.to_be_bytes()))
     }
 
-    /// Reads the file; `None` if it is corrupt or of another format.
+    /// Parses the origin file. Returns `None` if it is corrupt or has an unknown format.
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
         let digest = std::str::from_utf8(bytes).ok()?.split(' ').nth(1)?;
         let origin = Self(u128::from_str_radix(digest, 16).ok()?);
@@ -80,7 +81,7 @@ mod tests {
     use crate::proto::etcdserverpb as pb;
     use crate::state::{Command, ResponseMode};
 
-    /// The file of a member of three that was restored to one key, `k = v`.
+    /// The origin file of a three-member cluster that was restored to one key, `k = v`.
     const FIXTURE: &str = "1 1e66f1c694ef168fb922baef1da905c2 0cacce36\n";
 
     fn origin(value: &'static str, first: LogId) -> Origin {

@@ -1,50 +1,56 @@
-//! A member that was restored from a snapshot, until it has taken part in its cluster once.
+//! Restored-member guard: keeps a member that was restored from a snapshot out of a cluster that
+//! was not restored with it. The transport checks the guard before every call.
 //!
-//! With the same flags it has the ids that it had before, and has forgotten how it voted and which entries it took since the
-//! snapshot. Where all members were restored, nobody remembers either. But where only this one was, and the others have gone on,
-//! it would vote again in terms in which it had voted, and those who count on an entry that it held would count in vain.
+//! With unchanged flags, a restored member has its old IDs but has lost its votes and all entries
+//! after the snapshot. That is safe if all members were restored. If the others kept running, it
+//! could vote twice in one term, and entries that it acknowledged would be missing.
 //!
-//! So it says nothing to a member, and listens to none, before it has asked that one who is in the cluster. A member tells its
-//! name when it has first taken part, and nobody's name comes out of a snapshot that is restored: whoever knows this one by name
-//! has a past with it. Then it ends. That the others may be down, or out of reach, when it starts makes no difference.
+//! The member therefore requests each peer's member list before it exchanges any other message with
+//! that peer. A member publishes its name when it first takes part, and a restore clears all names.
+//! A peer that knows this member's name thus predates the restore, and this member exits. The check
+//! also covers peers that are down or unreachable at startup.
 //!
-//! It is over when there is a leader, all is applied, and whoever can be reached was asked, which is before this member tells its
-//! name. By then most members may have been restored without the rest. One of those that comes back later ends itself:
-//! [`super::past`].
+//! The guard is disarmed once there is a leader, the log is applied and all reachable peers were
+//! checked. Only then does this member publish its name. If just a majority was restored, an
+//! unrestored member that returns later exits by itself (see `divergence`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Nothing is forgotten.
+/// The member was not restored, or has passed the check.
 const DISARMED: u64 = 0;
-/// Something may be, and nobody who was asked remembers it.
+/// The member was restored, and no peer checked so far knows it from before.
 const ARMED: u64 = u64::MAX;
 
-/// Whether this member may have forgotten what it had promised: nothing, perhaps, or else the id of the member that remembers.
+/// The guard's state: disarmed, armed, or the ID of the peer that tripped it.
 #[derive(Debug, Default)]
 pub struct RestoreGuard(AtomicU64);
 
 impl RestoreGuard {
-    /// Of a member that was restored from a snapshot and has not taken part since.
+    /// Returns the guard for a member that was restored and has not taken part in its cluster
+    /// since.
     pub fn armed() -> Self {
         Self(AtomicU64::new(ARMED))
     }
 
-    /// Whether nobody need be asked.
+    /// Returns true if peers no longer need to be checked.
     pub fn is_disarmed(&self) -> bool {
         self.0.load(Ordering::Acquire) == DISARMED
     }
 
-    /// Notes that a member knows this one by name; unless it is over, for then everybody does.
+    /// Records that a peer knows this member's name. Has no effect on a disarmed guard, because the
+    /// name has been published again by then.
     pub fn trip(&self, peer_id: u64) {
         self.0.compare_exchange(ARMED, peer_id, Ordering::AcqRel, Ordering::Acquire).ok();
     }
 
-    /// Who remembers this member, which must end then.
+    /// Returns the peer that knows this member from before the restore. If there is one, this
+    /// member must exit.
     pub fn tripped_by(&self) -> Option<u64> {
         Some(self.0.load(Ordering::Acquire)).filter(|peer_id| ![DISARMED, ARMED].contains(peer_id))
     }
 
-    /// Says that this member takes part from now on; `false` when somebody remembers it, and it must not.
+    /// Disarms the guard. Returns false if it has tripped, in which case this member must not take
+    /// part.
     pub fn disarm(&self) -> bool {
         let previous = self.0.compare_exchange(ARMED, DISARMED, Ordering::AcqRel, Ordering::Acquire);
         previous.is_ok() || previous == Err(DISARMED)

@@ -1,20 +1,21 @@
-//! Rollback detection: a member that has lost votes or log entries that it acknowledged, because
-//! its directory is an older copy or its WAL has lost its tail.
+//! Rollback detection: finds a member that has lost votes or log entries that it acknowledged,
+//! because its directory is an older copy or its WAL has lost its tail.
 //!
 //! Raft is not safe with such a member: it may elect a leader that lacks committed entries (Raft
 //! thesis, §3.8). The member cannot see the loss by itself, so the others tell it:
 //!
-//! 1. The leader records every acknowledgement ([`super::acks`]), and its own durable position. It
-//!    sends the records to the followers, so that they outlive its term and its process.
-//! 2. A member receives the records in each [handshake](super::handshake), and compares its log
-//!    with them before it admits any message.
+//! 1. The leader records every acknowledgement (`acks`), and its own durable position. It sends
+//!    the records to the followers, so that they outlive its term and its process.
+//! 2. A member receives the records in each handshake (`handshake`), and compares its log with
+//!    them before it admits any message.
 //! 3. If something is missing, it rejects all messages and stops campaigning. It writes a marker
 //!    that keeps it from starting again, tells the others, and exits.
 //! 4. The leader steps down if a lost acknowledgement is for an uncommitted entry, because openraft
-//!    would go on counting it. The next leader counts from nothing.
+//!    would keep counting it. The next leader starts counting from scratch.
 //!
 //! A member of an older release ignores the records. The leader sees its loss as a conflict at an
-//! acknowledged entry, and treats it as unreachable for the rest of the term (`network`).
+//! acknowledged entry, and treats it as unreachable for the rest of the term
+//! (`replication::network`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,8 @@ use crate::raft::Node;
 use crate::raft::transport::Peer;
 
 impl Node {
-    /// Whether this member is known to be rolled back. [`Node::failed`] follows.
+    /// Returns true if this member is known to be rolled back. [`Node::failed`] resolves soon
+    /// after.
     pub fn is_rolled_back(&self) -> bool {
         self.peers.acks().own_rollback().is_some()
     }
@@ -60,7 +62,7 @@ impl Node {
         }
     }
 
-    /// The acknowledgements that this member knows of, for another member.
+    /// Returns the acknowledgements that this member knows of, for sending to another member.
     pub(crate) fn report_acks(&self) -> Vec<peer::Acknowledgement> {
         let (acks, me) = (self.peers.acks(), self.identity.member_id);
         if let Some(durable) = self.raft.watch_log_progress().get()
@@ -71,7 +73,7 @@ impl Node {
         acks.report(self.log_store.committed())
     }
 
-    /// Takes what an admitted `Confirm` request says about acknowledgements.
+    /// Merges the acknowledgements in an admitted `Confirm` request.
     pub fn handle_ack_report(&self, request: &peer::ConfirmRequest) {
         let acks = self.peers.acks();
         if let Some(envelope) = request.envelope.filter(|_| request.is_rolled_back) {

@@ -1,32 +1,34 @@
-//! Whether anybody waits at a follower for entries, or for the news that they are committed.
+//! Tracks client activity on a follower, which `network` uses to decide when the leader sends
+//! entries and a new commit index.
 //!
-//! That news can ride with the next entries, at no cost; alone they cost both members a message and its answer. Whoever writes at the
-//! follower has them from the answer to its call (`Node::hear_of_commit`). So a follower is told at once while clients read or watch
-//! there, and else a moment later.
+//! Piggybacking the commit index on the next entries is free, while sending it alone costs a round
+//! trip. A follower that forwards a write learns the index from the response
+//! (`Node::advance_commit`). The leader therefore sends the index eagerly only while the follower
+//! serves reads or watches, and otherwise after a short delay.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
-/// For so long after a question of its clients a follower is taken to have more of them.
+/// Time after a forwarded request during which more requests are expected.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// How much one follower hurries, as its leader knows.
+/// The leader's view of client activity on one follower.
 #[derive(Default)]
 pub struct ClientActivity {
-    /// All that it asks for clients.
+    /// All forwarded requests, both reads and writes.
     requests: RequestTracker,
     reads: RequestTracker,
     has_watchers: AtomicBool,
 }
 
-/// Calls of one kind.
+/// Tracks the most recent request of one kind.
 #[derive(Default)]
 struct RequestTracker {
-    /// When the last one came, milliseconds of the clock, plus one; 0 = never.
+    /// Clock time of the last request, in milliseconds plus one. 0 means never.
     last_ms: AtomicU64,
-    /// Told of each.
+    /// Notified on each request.
     arrived: Notify,
 }
 
@@ -36,7 +38,7 @@ impl RequestTracker {
         self.arrived.notify_waiters();
     }
 
-    /// Whether there are probably more.
+    /// Returns true if the last request is within the activity window.
     fn is_active(&self, now: Duration) -> bool {
         let last = self.last_ms.load(Ordering::Relaxed);
         last > 0 && now.saturating_sub(Duration::from_millis(last)) < ACTIVITY_WINDOW
@@ -44,38 +46,38 @@ impl RequestTracker {
 }
 
 impl ClientActivity {
-    /// It sends what a client writes, at `now` by the clock.
+    /// Records that the follower forwarded a write at `now`.
     pub fn record_write(&self, now: Duration) {
         self.requests.record(now);
     }
 
-    /// It asks for a client that reads.
+    /// Records that the follower requested a read index at `now`.
     pub fn record_read(&self, now: Duration) {
         self.requests.record(now);
         self.reads.record(now);
     }
 
-    /// Whether clients watch keys there.
+    /// Records whether the follower has watchers.
     pub fn set_has_watchers(&self, has_watchers: bool) {
         self.has_watchers.store(has_watchers, Ordering::Relaxed);
     }
 
-    /// Whether somebody waits there at `now`.
+    /// Returns true if clients of the follower are likely waiting for entries.
     pub fn needs_entries(&self, now: Duration) -> bool {
         self.requests.is_active(now) || self.has_watchers.load(Ordering::Relaxed)
     }
 
-    /// Whether somebody waits there for the news of a commit.
+    /// Returns true if clients of the follower are likely waiting for the commit index.
     pub fn needs_commit_index(&self, now: Duration) -> bool {
         self.reads.is_active(now) || self.has_watchers.load(Ordering::Relaxed)
     }
 
-    /// Returns when it asks something next.
+    /// Waits for the follower's next forwarded request.
     pub async fn next_request(&self) {
         self.requests.arrived.notified().await;
     }
 
-    /// Returns when a client reads there next.
+    /// Waits for the follower's next ReadIndex request.
     pub async fn next_read(&self) {
         self.reads.arrived.notified().await;
     }

@@ -1,18 +1,21 @@
-//! Which members get entries at once: the quickest, as many as a quorum takes. The others get them a moment later, several together.
+//! Lazy replication: the leader sends entries immediately only to the fastest followers needed for
+//! a quorum. The others get them slightly later, in batches. Used by `network`.
 //!
-//! An entry is committed when a quorum has it: of three members the leader and one more. The third costs as much for each entry all the
-//! same: it wakes, writes, syncs and answers, and its answer wakes the leader. Nobody waits for any of that. So it gets in one message what
-//! has come within [`REST`].
+//! In a three-member cluster, the leader and one follower commit an entry. The other follower would
+//! still wake, write, sync and respond for each entry, and wake the leader, although no client
+//! waits for any of it. Instead, it receives the entries of each [`LAZY_DELAY`] in one message.
 //!
-//! That is so only for a member
-//! - that has been sent all entries there were,
-//! - at which no client waits ([`super::haste`]),
-//! - beside which there are enough others that get theirs at once and answer about as soon. What they have yet to answer counts, too.
+//! A follower is replicated to lazily only if:
+//! - it has been sent all entries so far,
+//! - no client is waiting on it (see `commit_notify`), and
+//! - a quorum of other members is eager and about as fast, counting outstanding requests.
 //!
-//! The leader's own disk is one of those: where it is the slowest, two others commit an entry before it, and both are needed.
+//! The leader's disk counts as one of those members. If it is the slowest, two followers commit
+//! each entry before it, and both stay eager.
 //!
-//! So before two change places, both get everything at once for a while. Where the others begin to hang, a write waits until the rest is
-//! over, and the next one for nothing. What is acknowledged is on the disks of a quorum, as ever.
+//! Before two followers swap roles, both are eager for a while. If an eager follower hangs, one
+//! write waits out the delay and later writes do not. Durability is unaffected: an acknowledged
+//! write is always on the disks of a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,57 +25,57 @@ use parking_lot::Mutex;
 
 use crate::persist::raft_types::{LogId, Membership};
 
-/// For so long entries for a member wait that is not needed.
+/// Delay before entries are sent to a follower that the quorum does not need.
 pub const LAZY_DELAY: Duration = Duration::from_millis(5);
-/// Whoever answers so much later than a member does so about as soon. It is twice as much once the member rests, so that two that are
-/// equally quick do not take turns.
+/// Latency difference within which two members count as equally fast. Doubled for a follower that
+/// is already lazy, so that similar followers do not keep swapping roles.
 const LATENCY_TOLERANCE: Duration = Duration::from_micros(250);
 
-/// What a leader knows of how quick the others are.
+/// The leader's record of each member's latency and replication mode.
 #[derive(Default)]
 pub struct LazyReplication {
-    // Guards all of it; locked for a moment by each message with entries, and by its answer.
+    // Locked briefly for each request with entries and for its response.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// So many voters are a quorum; `None` while the membership changes, for then anybody may be needed.
+    /// `None` during a joint configuration, when any member may be needed.
     quorum_size: Option<usize>,
     voters: BTreeSet<u64>,
-    /// The leader's own disk, too, under its id.
+    /// Includes the leader's own disk, under the leader's ID.
     followers: BTreeMap<u64, Follower>,
 }
 
 #[derive(Default)]
 struct Follower {
-    /// Streams of entries to it: two for a moment, when one takes the place of another.
+    /// Number of open replication streams. Briefly 2 while a stream is replaced.
     streams: usize,
     mode: Mode,
-    /// Some entries that it has yet to answer, and since when.
+    /// The unacknowledged request being timed: its last entry and send time.
     outstanding: Option<(LogId, Duration)>,
-    /// How long it took to answer such, smoothed.
+    /// Moving average of the acknowledgement latency.
     latency: Duration,
 }
 
-/// When a member gets the next entries.
+/// The replication mode of a follower.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Mode {
-    /// It has yet to get those before.
+    /// Earlier entries have not been sent yet.
     #[default]
     CatchingUp,
     Eager,
     Lazy,
 }
 
-/// A stream of entries to a member, for as long as it lives.
+/// Tracks one replication stream. The stream counts as open until this is dropped.
 pub struct StreamTracker {
     policy: Arc<LazyReplication>,
     member_id: u64,
 }
 
 impl LazyReplication {
-    /// Goes by this membership from now on.
+    /// Updates the voters and the quorum size.
     pub fn set_membership(&self, membership: &Membership) {
         let (quorum_size, voters) = match &membership.get_joint_config()[..] {
             [voters] => (Some(voters.len() / 2 + 1), voters.clone()),
@@ -82,7 +85,7 @@ impl LazyReplication {
         (state.quorum_size, state.voters) = (quorum_size, voters);
     }
 
-    /// A stream to a member begins.
+    /// Registers a new replication stream to a follower.
     pub fn track_stream(self: &Arc<Self>, member_id: u64) -> StreamTracker {
         let stream = StreamTracker { policy: self.clone(), member_id };
         stream.update(|follower| {
@@ -92,7 +95,7 @@ impl LazyReplication {
         stream
     }
 
-    /// The disk of this member, which gets everything at once.
+    /// Registers the leader's own disk, which is always eager.
     pub fn track_local_disk(self: &Arc<Self>, me: u64) -> StreamTracker {
         let disk = self.track_stream(me);
         disk.update(|disk| disk.mode = Mode::Eager);
@@ -101,7 +104,7 @@ impl LazyReplication {
 }
 
 impl State {
-    /// Whether there is a quorum without this member that answers about as soon.
+    /// Returns true if a quorum of eager voters other than `id` is about as fast as `id`.
     fn has_fast_quorum_without(&self, id: u64, now: Duration) -> bool {
         let (Some(quorum_size), Some(own)) = (self.quorum_size, self.followers.get(&id)) else { return false };
         let tolerance = if own.mode == Mode::Lazy { LATENCY_TOLERANCE * 2 } else { LATENCY_TOLERANCE };
@@ -118,7 +121,7 @@ impl State {
 }
 
 impl Follower {
-    /// How long it takes to answer, as far as that is known at `now`.
+    /// Returns the average latency, or the age of the outstanding request if that is greater.
     fn estimated_latency(&self, now: Duration) -> Duration {
         let waited = self.outstanding.map(|(_, sent_at)| now.saturating_sub(sent_at));
         self.latency.max(waited.unwrap_or_default())
@@ -130,14 +133,14 @@ impl StreamTracker {
         change(self.policy.state.lock().followers.entry(self.member_id).or_default());
     }
 
-    /// Entries up to `last` are sent.
+    /// Records that entries up to `last` were sent.
     pub fn on_sent(&self, last: LogId, now: Duration) {
         self.update(|follower| {
             follower.outstanding.get_or_insert((last, now));
         });
     }
 
-    /// The member says that it has the log up to `matching`.
+    /// Records that the member acknowledged the log up to `matching`.
     pub fn on_ack(&self, matching: Option<LogId>, now: Duration) {
         self.update(|follower| {
             if let Some((_, sent_at)) = follower.outstanding.take_if(|(last, _)| matching >= Some(*last)) {
@@ -148,12 +151,13 @@ impl StreamTracker {
         });
     }
 
-    /// There are entries that the member was not sent, and perhaps will not be.
+    /// Records that some entries have not been sent to the member, and may never be.
     pub fn mark_catching_up(&self) {
         self.update(|follower| follower.mode = Mode::CatchingUp);
     }
 
-    /// Whether the next entries wait for [`REST`], where the member was sent all that there are. Never if clients wait there.
+    /// Chooses the mode of a follower that has been sent all entries. Returns true if the next
+    /// entries should wait for [`LAZY_DELAY`], which is never the case if `has_clients` is set.
     pub fn should_delay(&self, has_clients: bool, now: Duration) -> bool {
         let mut state = self.policy.state.lock();
         let is_lazy = !has_clients && state.has_fast_quorum_without(self.member_id, now);
@@ -175,7 +179,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Member 1 leads these; its disk, and a stream to each of the others.
+    /// Returns the trackers of leader 1: one for its disk, and one for each follower.
     fn trackers(configs: &[&[u64]]) -> (StreamTracker, Vec<StreamTracker>) {
         let configs: Vec<BTreeSet<u64>> = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
         let nodes: BTreeMap<u64, MemberInfo> =
@@ -186,7 +190,7 @@ mod tests {
         (policy.track_local_disk(1), others.into_iter().map(|id| policy.track_stream(id)).collect())
     }
 
-    /// It answers an entry after so long, at `now`.
+    /// Simulates an entry that is acknowledged at `now`, after `latency`.
     fn acknowledge(stream: &StreamTracker, index: u64, latency: Duration, now: Duration) {
         stream.on_sent(log_id(1, index), now - latency);
         stream.on_ack(Some(log_id(1, index - 1)), now - latency / 2);
@@ -230,7 +234,8 @@ mod tests {
         assert!(!streams[0].should_delay(false, now));
     }
 
-    /// Two that answered before it committed each entry, and now each waited until the second one's rest was over.
+    /// With a slow leader disk, the two followers form the fastest quorum. Delaying either would
+    /// delay every commit.
     #[test]
     fn all_followers_are_eager_while_leader_disk_is_slowest() {
         let ((disk, streams), now) = (trackers(&[&[1, 2, 3]]), MS * 100);

@@ -1,37 +1,39 @@
-//! When Raft hears that its own disk has an entry.
+//! Defers the leader's local fsync acknowledgement to save a wakeup of the Raft thread. Used by
+//! `log_store`.
 //!
-//! On a leader that is of use when another member has the entry, too, for only then is it committed. The other member's answer usually
-//! comes later, and wakes the thread that runs Raft. Woken for its own disk before, that thread found nothing to do and slept again. So
-//! the disk's receipt waits for the next answer of another member.
+//! A local acknowledgement cannot commit an entry until a follower has the entry too. The
+//! follower's response usually arrives later and wakes the Raft thread anyway, so the local
+//! acknowledgement is held until then.
 //!
-//! Raft hears of it at once where
-//! - another member has more than Raft knows of the own disk, so that this receipt may commit an entry;
-//! - nobody else is needed for that;
-//! - this member follows: its leader waits for the receipt.
+//! It is delivered immediately if:
+//! - a follower is ahead of the last delivered local acknowledgement, so an entry may commit;
+//! - this member is the only voter; or
+//! - this member is a follower, whose leader is waiting for the acknowledgement.
 //!
-//! Nothing is committed that would not be otherwise, and no later: an entry whose quorum has this member in it also has another one, which
-//! has answered before the receipt, or answers behind it.
+//! Deferral neither adds nor delays a commit. A quorum that includes the leader also includes a
+//! follower. That follower either responded earlier, so nothing is deferred, or responds later,
+//! which releases the acknowledgement.
 
 use parking_lot::Mutex;
 
 use crate::persist::raft_types::LogId;
 
-/// The receipts of one log; `R` is how Raft is told of one.
+/// The local acknowledgements of one log. `R` is the callback that notifies Raft.
 pub struct LocalAcks<R> {
-    // Guards how far everybody is, and the receipt that waits. Locked for a moment by the log's thread and by Raft's.
+    // Locked briefly by the WAL thread and the Raft thread.
     state: Mutex<State<R>>,
 }
 
 struct State<R> {
-    /// That of the newest vote since the start.
+    /// Term of the latest vote since startup.
     term: Option<u64>,
-    /// Whether an entry takes others to be committed.
+    /// True if a commit needs at least one follower.
     needs_followers: bool,
-    /// The last entry that another member has answered to have.
+    /// The highest entry that any follower has acknowledged.
     follower_acked: Option<LogId>,
-    /// The last entry that Raft knows to be on the own disk.
+    /// The last entry that Raft knows to be durable locally.
     delivered: Option<LogId>,
-    /// The newest receipt that Raft has not heard of, which stands for those before it.
+    /// The newest undelivered acknowledgement. It covers all earlier entries.
     deferred: Option<(LogId, R)>,
 }
 
@@ -43,11 +45,12 @@ impl<R> Default for LocalAcks<R> {
 }
 
 impl<R> LocalAcks<R> {
-    /// The disk has all entries up to `last`. Gives the receipt back if Raft is to hear of it now.
+    /// Records that all entries up to `last` are durable. Returns `ack` if it must be delivered
+    /// now.
     pub fn on_flushed(&self, last: LogId, ack: R) -> Option<R> {
         let mut state = self.state.lock();
         let term = Some(last.leader_id.term);
-        // Others answer only whom they follow, and a term has one leader.
+        // Followers acknowledge only to their leader, and a term has only one leader.
         let is_leader =
             state.term == term && state.follower_acked.map(|follower_acked| follower_acked.leader_id.term) == term;
         if is_leader && state.needs_followers && state.follower_acked <= state.delivered {
@@ -58,21 +61,24 @@ impl<R> LocalAcks<R> {
         Some(ack)
     }
 
-    /// Another member has the log of this one, its leader, up to `matching`. Gives the receipt that waited for that.
+    /// Records a follower's acknowledgement up to `matching`. Returns the deferred local
+    /// acknowledgement if it is now due.
     pub fn on_follower_ack(&self, matching: Option<LogId>) -> Option<R> {
         let mut state = self.state.lock();
         state.follower_acked = state.follower_acked.max(matching);
         if state.follower_acked > state.delivered { state.release() } else { None }
     }
 
-    /// This member's newest vote is of `term`, and it may lead no more. Gives the receipt that waited.
+    /// Records a new vote in `term`, which may end this member's leadership. Returns the deferred
+    /// acknowledgement, if any.
     pub fn on_vote(&self, term: u64) -> Option<R> {
         let mut state = self.state.lock();
         state.term = Some(term);
         state.release()
     }
 
-    /// Whether an entry takes others to be committed, by the newest membership. Gives the receipt that waited.
+    /// Sets whether a commit needs a follower under the latest membership. Returns the deferred
+    /// acknowledgement, if any.
     pub fn set_needs_followers(&self, needs_followers: bool) -> Option<R> {
         let mut state = self.state.lock();
         state.needs_followers = needs_followers;
@@ -93,7 +99,8 @@ mod tests {
     use super::*;
     use crate::persist::raft_types::log_id;
 
-    /// Of the leader of term 3, whom others have answered up to entry 5, as has its disk.
+    /// Returns the state of the leader of term 3, with entry 5 acknowledged locally and by a
+    /// follower.
     fn leader_acks() -> LocalAcks<u64> {
         let acks = LocalAcks::default();
         assert_eq!(acks.set_needs_followers(true), None);
@@ -143,14 +150,15 @@ mod tests {
         assert_eq!(acks.on_flushed(log_id(3, 7), 8), Some(8), "an old entry from the new leader");
     }
 
-    /// In whatever order disk and answers come, as much is committed as if Raft heard of each receipt at once, and never more.
+    /// For every interleaving of local and follower acknowledgements, the commit index equals the
+    /// commit index without deferral.
     #[test]
     fn deferral_never_changes_commit_index() {
         const STEPS: u32 = 7;
         for members in 2..=4_usize {
             for order in 0..members.pow(STEPS) {
                 let acks = leader_acks();
-                // How far each member has the log; the first is this one.
+                // The last durable index of each member. The first member is the leader.
                 let (mut logs, mut delivered) = (vec![5; members], 5);
                 for member in (0..STEPS).map(|step| order / members.pow(step) % members) {
                     logs[member] += 1;

@@ -1,8 +1,9 @@
-//! openraft's calls to other members, over [`Peers`].
+//! openraft's network layer, implemented on [`Peers`].
 //!
-//! Log entries go as one stream with many requests under way, bounded in bytes, so that a follower's disk and the way to
-//! it are both kept busy and a slow one holds back nobody else. Who is not needed for a quorum gets several at once
-//! ([`super::quickest`]). A request without entries goes by the control connection instead: a heartbeat must not wait behind a
+//! Entries are pipelined over one stream per follower, with a limit on the bytes in flight (Raft
+//! thesis, §10.2.2). This keeps the link and the follower's disk busy, and a slow follower delays
+//! no other. Followers that the quorum does not need get their entries in batches (see
+//! `lazy_replication`). Heartbeats use the control connection, so that they never queue behind a
 //! megabyte of entries.
 
 use std::collections::VecDeque;
@@ -42,32 +43,33 @@ use crate::raft::transport::connection::ResponseStream;
 use crate::raft::transport::{CallError, Peer, Peers};
 use crate::storage::fs::File;
 
-/// Requests sent to one follower and not answered yet.
+/// Maximum unacknowledged requests per follower.
 const IN_FLIGHT_REQUESTS_MAX: usize = 64;
-/// A follower that answers nothing for so long, with requests under way, is taken to be out of reach.
+/// A follower with requests in flight is considered unreachable after this long without a response.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// A snapshot goes in pieces of this size …
+/// Size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// … of which so many wait for the network …
+/// Maximum snapshot chunks read ahead of the network.
 const QUEUED_CHUNKS_MAX: usize = 4;
-/// … and not faster than this, so that the log's disk and the network keep room for writes.
+/// Snapshot rate limit, which leaves disk and network bandwidth for writes.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 128 << 20;
-/// A way that is slower than this is too slow for files. That a member is gone is noticed long before their deadline.
+/// Slowest transfer rate that the snapshot timeout allows for. A dead member is detected long
+/// before that timeout.
 const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// How long a file may take beyond what its size explains, with its installation.
+/// Time allowed for a snapshot and its installation, in addition to the transfer time.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// For so long Raft need not hear how far a follower is, where that commits nothing.
+/// Interval for reporting follower progress to Raft when that progress commits nothing.
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Makes a [`Connection`] for each other member, whose answers this log hears of.
+/// Creates a [`RaftClient`] for each peer. The clients report acknowledgements to the log store.
 pub struct Network(pub Arc<Peers>, pub LogStore);
 
-/// openraft's way to one other member; it makes several for one.
+/// openraft's client for one peer. openraft creates several clients per peer.
 ///
-/// The last field is this member's term when it was made.
+/// The last field is this member's term when the client was created.
 pub struct RaftClient(Arc<Peer>, LogStore, u64);
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -93,8 +95,8 @@ fn within_term<S: Stream + Unpin>(mut input: S, log_store: LogStore, term: u64) 
     })
 }
 
-/// What a follower had acknowledged when a request, or a stream of them, began. A conflict is
-/// judged by that, because a later acknowledgement may overtake the response.
+/// A follower's acknowledged position when a request or stream started. Conflicts are checked
+/// against this baseline, because a later acknowledgement may overtake the response.
 #[derive(Clone, Copy)]
 struct AckBaseline {
     term: u64,
@@ -107,8 +109,8 @@ impl AckBaseline {
         Self { term, matching: peer.acks.matching(peer.id, term) }
     }
 
-    /// Records an acknowledgement. A conflict at an acknowledged entry is a
-    /// [rollback](super::rollback), which openraft would retry without a pause, so it becomes an error.
+    /// Records an acknowledgement. A conflict at an acknowledged entry is a rollback (see
+    /// `guards::rollback`). openraft would retry it without a pause, so it becomes an error.
     fn check(self, peer: &Peer, result: StreamAppendResult<TypeConfig>) -> RpcResult<StreamAppendResult<TypeConfig>> {
         match result {
             Ok(matching) => peer.acks.record(peer.id, self.term, matching),
@@ -134,7 +136,8 @@ fn malformed(error: Malformed) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::new(&AnyError::new(&error)))
 }
 
-/// What a follower answers to requests that went up to `newest`. Whatever it is, the leader must be able to go by it.
+/// Decodes and validates a follower's response. `newest` is the last entry sent, and the response
+/// must not refer to a later entry.
 fn validate_response(
     peer: &Peer,
     response: peer::AppendResponse,
@@ -156,10 +159,10 @@ fn validate_response(
     Ok(result)
 }
 
-/// Requests under way to one follower, by size.
+/// Flow control for the unacknowledged requests to one follower.
 #[derive(Default)]
 struct InFlight {
-    // Guards the sizes; held to add or take one.
+    // Locked briefly per request and per response.
     window: Mutex<Window>,
     drained: Notify,
 }
@@ -168,18 +171,18 @@ struct InFlight {
 struct Window {
     request_sizes: VecDeque<usize>,
     total_bytes: usize,
-    /// How far the furthest request went.
+    /// The last entry sent.
     newest: Option<LogId>,
-    /// What the follower was told to be committed.
+    /// The last commit position sent.
     committed: Option<LogId>,
-    /// No request follows.
+    /// True once the request stream has ended.
     is_closed: bool,
 }
 
 impl InFlight {
     fn has_capacity(&self) -> bool {
         let window = self.window.lock();
-        // A request that is larger than the share goes alone.
+        // A request that exceeds the whole budget is sent alone.
         window.request_sizes.is_empty()
             || (window.total_bytes < memory_budget::IN_FLIGHT_ENTRIES.bytes()
                 && window.request_sizes.len() < IN_FLIGHT_REQUESTS_MAX)
@@ -204,23 +207,24 @@ impl InFlight {
         window.committed = window.committed.max(request.committed.map(codec::decode_log_id));
     }
 
-    /// Whether the log was sent up to here.
+    /// Returns true if the log has been sent up to `index`.
     fn has_sent(&self, index: u64) -> bool {
         self.window.lock().newest.is_some_and(|newest| newest.index >= index)
     }
 
-    /// Notes that there is no other request.
+    /// Records the end of the request stream.
     fn close(&self) {
         self.window.lock().is_closed = true;
     }
 
-    /// Whether another answer is to come when so much is committed: to a request under way, or to the one that will tell of that.
+    /// Returns true if another response will arrive: for a request in flight, or for the upcoming
+    /// request that announces `committed`.
     fn expects_more(&self, committed: Option<LogId>) -> bool {
         let window = self.window.lock();
         !window.request_sizes.is_empty() || (!window.is_closed && window.committed < committed)
     }
 
-    /// Notes an answer; gives how far the furthest request went.
+    /// Releases the oldest request, and returns the last entry sent.
     fn on_response(&self) -> Option<LogId> {
         let mut window = self.window.lock();
         if let Some(bytes) = window.request_sizes.pop_front() {
@@ -237,8 +241,11 @@ impl InFlight {
     }
 }
 
-/// Sends a request without entries. openraft gives up a heartbeat when the next one is due. A member on another site, or a busy one, may
-/// answer each of them later than that, and still follow. So an answer counts for whichever heartbeat waits when it comes.
+/// Sends a request without entries.
+///
+/// openraft abandons a heartbeat when the next one is due, but a distant or busy follower may
+/// always take longer than that. A late response therefore completes whichever heartbeat is waiting
+/// when it arrives.
 async fn heartbeat(
     peer: &Arc<Peer>,
     request: AppendEntriesRequest<TypeConfig>,
@@ -252,7 +259,7 @@ async fn heartbeat(
         let response = target.call_control(target.heartbeat_timeout(), &request).await.map_err(to_rpc_error)?;
         target.record_round_trip(started);
         let result = baseline.check(&target, validate_response(&target, response, last)?)?;
-        // One that has lain here while this process slept says nothing of now.
+        // A response that was buffered while this process was paused is stale.
         if let Ok(matching) = result
             && target.now().saturating_sub(started) < target.heartbeat_timeout()
         {
@@ -267,7 +274,8 @@ async fn heartbeat(
     }
 }
 
-/// Returns when the follower is next heard to have the log of the leader with this vote, at least up to `last`; how far it has it.
+/// Waits for the next heartbeat response that acknowledges `vote` and the log up to at least
+/// `last`. Returns the follower's matching log ID.
 async fn next_heartbeat_ack(
     responses: &mut watch::Receiver<Option<(Vote, Option<LogId>)>>,
     vote: Vote,
@@ -283,16 +291,18 @@ async fn next_heartbeat_ack(
     pending().await
 }
 
-/// Turns in which the entries come that a commit has let go: so many tasks run one after the other, on this thread, from the
-/// one that commits a batch to the one that has written the next.
+/// Scheduler yields to wait for the next batch after a commit. This many tasks run in sequence on
+/// this thread between committing one batch and appending the next.
 const PIGGYBACK_YIELDS: u32 = 6;
-/// For so long nobody minds whether a follower hears of a commit, where no client waits for it.
+/// Maximum delay of a commit notification to a follower on which no client is waiting.
 const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(10);
 
-/// What is sent next. openraft gives the news of a commit as soon as there are any, in a request without entries, and the next
-/// entries, which know of it too, a moment later in another; the first is left out when the second comes in time.
+/// Returns the next request to send. openraft announces each commit in an empty request, often just
+/// before the next entries, which carry the commit index too. The empty request is dropped if those
+/// entries arrive in time.
 ///
-/// `patience` is the stream's own. A timer that is new and due before all others has the runtime wake itself, for each commit.
+/// `commit_timer` is reused for the whole stream. A new timer with the earliest deadline would cost
+/// a runtime wakeup per commit.
 async fn next_request<S>(
     input: &mut S,
     mut commit_timer: Pin<&mut Sleep>,
@@ -322,7 +332,7 @@ where
     Some(request)
 }
 
-/// The next of `input`, if it comes while so many turns of this thread pass.
+/// Returns the next item of `input`, if it arrives within `yields` scheduler yields.
 async fn next_within_yields<T>(input: &mut (impl Stream<Item = T> + Unpin), yields: u32) -> Option<T> {
     let mut yields_left = yields;
     poll_fn(|context| match input.poll_next_unpin(context) {
@@ -337,7 +347,7 @@ async fn next_within_yields<T>(input: &mut (impl Stream<Item = T> + Unpin), yiel
     .await
 }
 
-/// Lets a moment pass where nobody waits for the next entries, so that more go together.
+/// Delays the next request to a lazy follower, so that more entries are batched.
 async fn delay_if_lazy(peer: &Peer, tracker: &StreamTracker) {
     let now = peer.now();
     if tracker.should_delay(peer.activity.needs_entries(now), now) {
@@ -358,7 +368,7 @@ where
 {
     let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
     let baseline = AckBaseline::capture(&peer, &first.vote);
-    // That was about another stream.
+    // The flag applied to the previous stream.
     peer.needs_snapshot.store(false, Ordering::Relaxed);
     let (in_flight, tracker) = (Arc::new(InFlight::default()), Arc::new(peer.lazy_replication.track_stream(peer.id)));
     let requests = {
@@ -402,7 +412,7 @@ where
     Ok(results.boxed())
 }
 
-/// How far a follower is, by what it answers.
+/// Turns a follower's responses into progress reports for Raft.
 struct FollowerProgress {
     responses: ResponseStream<peer::AppendResponse>,
     peer: Arc<Peer>,
@@ -410,15 +420,16 @@ struct FollowerProgress {
     tracker: Arc<StreamTracker>,
     log_store: LogStore,
     baseline: AckBaseline,
-    /// When Raft was last told.
+    /// Time of the last report to Raft.
     reported_at: Option<Duration>,
 }
 
 impl FollowerProgress {
-    /// What Raft is to hear of next.
+    /// Returns the next result to report to Raft.
     ///
-    /// Most entries are committed before the last member has answered. For such an answer alone Raft would go through a turn, and make all its
-    /// metrics anew. It is passed over when another one is sure to come, which says as much; but Raft hears of some every few milliseconds.
+    /// Most entries commit before the slowest follower responds. Reporting that response would cost
+    /// a Raft loop iteration and a metrics rebuild. It is skipped if a later response is certain to
+    /// supersede it, unless the report interval has passed.
     async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
         loop {
             let result = next_response(&mut self.responses, &self.peer, &self.in_flight).await?;
@@ -518,7 +529,8 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             if !succeeded {
                 return Ok(head.boxed());
             }
-            // Opened when openraft asks for more, which for a heartbeat is never.
+            // The stream opens only when openraft polls for more, which it never does for a
+            // heartbeat.
             let rest = stream::once(append(peer, log_store, input)).flat_map(|opened| match opened {
                 Ok(responses) => responses,
                 Err(error) => stream::once(ready(Err(error))).boxed(),
@@ -587,9 +599,11 @@ impl RaftClient {
         vote: Vote,
         snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        // There may be a newer one when it has arrived, and this file goes with its last reader.
+        // If a newer snapshot supersedes this one, the last reference deletes the file. Do that off
+        // this thread.
         let snapshot = DeferredDrop::new(snapshot);
-        // All of the file is read before any of it is sent, and openraft tries again twice a second for as long as a member is away.
+        // Probe the peer first. The whole file is verified before it is sent, and openraft retries
+        // twice per second while a member is down.
         let request = peer::ConfirmRequest { envelope: self.0.envelope(), ..peer::ConfirmRequest::default() };
         if let Err(failure) = self.0.call_control(self.0.response_timeout * 2, &request).await {
             return Err(StreamingError::Unreachable(unreachable(&failure)));
@@ -616,7 +630,8 @@ impl RaftClient {
         let requests = stream::once(ready(header(bytes))).chain(chunks);
         let response = self.0.send_file(snapshot_timeout(bytes), requests).await;
         self.0.is_out_of_space.store(is_rejected_with(&response, Code::ResourceExhausted), Ordering::Relaxed);
-        // Ends with the stream, whichever way that ended; an unreadable file cut the stream short.
+        // The reader finishes when the stream ends. Check it first, because a read error truncates
+        // the stream.
         reader.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
         let response = response.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
         let leader_vote = vote;
@@ -630,11 +645,12 @@ impl RaftClient {
         Ok(SnapshotResponse::new(vote))
     }
 
-    /// Announces a file to a member that had no room for the one before, and sends nothing of it: all of it would be read for that.
+    /// Sends only the snapshot header to a peer that had no space for the previous snapshot. This
+    /// avoids reading the whole file for another rejection.
     async fn probe_free_space(&self, header: peer::SnapshotRequest) -> Result<(), StreamingError<TypeConfig>> {
         let response = self.0.send_file(self.0.response_timeout * 2, stream::once(ready(header))).await;
         if is_rejected_with(&response, Code::InvalidArgument) {
-            // It has room, and waited for the rest.
+            // The peer has space, and rejected the snapshot only because the data was missing.
             return Ok(());
         }
         response.map(drop).map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))
@@ -645,18 +661,18 @@ fn is_rejected_with<T>(response: &Result<T, CallError>, code: Code) -> bool {
     matches!(response, Err(CallError::Unknown(status)) if status.code() == code)
 }
 
-/// How long a vote may take, with the way there and back and the voter's disk: nearly as long as Raft waits, so that one which is lost is
-/// still counted.
+/// Returns the timeout for a vote request, which covers the round trip and the voter's fsync. It is
+/// just below Raft's own timeout, so that a lost request is still counted as a failure.
 fn vote_timeout(option: &RPCOption) -> Duration {
     option.hard_ttl() / 20 * 19
 }
 
-/// By when a member has a file of so many bytes, and has answered.
+/// Returns the timeout for sending and installing a snapshot of `bytes` bytes.
 fn snapshot_timeout(bytes: u64) -> Duration {
     INSTALL_TIMEOUT + Duration::from_secs(bytes / SNAPSHOT_BYTES_PER_SECOND_MIN)
 }
 
-/// The bytes of a file, no faster than a snapshot may go, and the work that reads it.
+/// Streams a file at the snapshot rate limit. Returns the reader task and the chunks.
 pub(crate) fn stream_file(
     file: Arc<dyn File>,
 ) -> (JoinHandle<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
@@ -668,7 +684,7 @@ pub(crate) fn stream_file(
     (reader, throttled(ReceiverStream::new(chunks)))
 }
 
-/// Reads a file to its end, or until nobody wants it any more.
+/// Reads a file into `chunks` until the file ends or the receiver is dropped.
 #[cfg(not(feature = "simulation"))]
 fn read_chunks(file: &dyn File, chunks: &mpsc::Sender<peer::SnapshotRequest>) -> io::Result<()> {
     let mut offset = 0;
@@ -680,7 +696,7 @@ fn read_chunks(file: &dyn File, chunks: &mpsc::Sender<peer::SnapshotRequest>) ->
     Ok(())
 }
 
-/// The same as a task.
+/// Reads a file into `chunks`. Async variant for the simulator.
 #[cfg(feature = "simulation")]
 async fn read_chunks(file: &dyn File, chunks: &mpsc::Sender<peer::SnapshotRequest>) -> io::Result<()> {
     let mut offset = 0;
@@ -700,7 +716,7 @@ fn read_chunk(file: &dyn File, offset: &mut u64) -> io::Result<Option<peer::Snap
     Ok((read > 0).then(|| peer::SnapshotRequest { head: None, chunk: chunk.into() }))
 }
 
-/// A pause behind each chunk, as long as the chunk may take.
+/// Delays each chunk to enforce the snapshot rate limit.
 fn throttled(
     chunks: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
 ) -> impl Stream<Item = peer::SnapshotRequest> + Send + 'static {
@@ -730,13 +746,13 @@ mod tests {
     use crate::storage::fs::{Disk as _, SimDisk};
     use crate::storage::wal::{Wal, WalOptions};
 
-    /// Answers each request when the next one has come.
+    /// Responds to each request only when the next request arrives.
     async fn respond_late(server_io: DuplexStream, received: mpsc::Sender<()>) {
         let (mut connection, mut waiting) = (h2::server::handshake(server_io).await.unwrap(), None);
         while let Some(Ok((_, respond))) = connection.accept().await {
             if let Some(mut before) = waiting.replace(respond) {
                 let mut body = before.send_response(http::Response::new(()), false).unwrap();
-                // A message without any field, as gRPC sends it.
+                // An empty gRPC message.
                 body.send_data(Bytes::from_static(&[0; 5]), false).unwrap();
                 let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static("0"))]);
                 body.send_trailers(trailers).unwrap();
@@ -745,7 +761,8 @@ mod tests {
         }
     }
 
-    /// The way to a member that is further away than heartbeats are apart; told of each request there.
+    /// Connects to a mock peer whose latency exceeds the heartbeat interval. The channel reports
+    /// each request received.
     struct HighLatencyDialer(mpsc::Sender<()>);
 
     impl Dial for HighLatencyDialer {
@@ -756,8 +773,8 @@ mod tests {
         }
     }
 
-    /// A leader whose followers were that far away had no quorum in its own eyes when there was nothing to write, and fell silent, so that
-    /// others were elected without end.
+    /// Otherwise an idle leader with distant followers concludes that it has lost its quorum, and
+    /// elections never stop.
     #[tokio::test]
     async fn late_response_completes_next_heartbeat() {
         let (received, mut requests) = mpsc::channel(9);
@@ -801,7 +818,7 @@ mod tests {
         assert_eq!(peers.acks().rolled_back(), [2]);
     }
 
-    /// openraft panicked with "read_log_entries received reversed range" when it was polled.
+    /// Polling the stream makes openraft panic with "read_log_entries received reversed range".
     #[tokio::test]
     async fn deposed_leader_does_not_poll_replication_stream() {
         let disk = Arc::new(SimDisk::new());
@@ -819,14 +836,14 @@ mod tests {
         assert!(responses.next().await.is_none());
     }
 
-    /// Whoever was to get one by a slow way was cut off after half an hour, each time.
+    /// A fixed timeout would abort every attempt to send a large snapshot over a slow link.
     #[test]
     fn snapshot_timeout_allows_ten_megabits_per_second() {
         let bytes = 8 << 30;
         assert!(snapshot_timeout(bytes) >= Duration::from_secs(bytes / (10_000_000 / 8)));
     }
 
-    /// A quarter of the time was left unused, and behind a slow disk or a long way nobody was elected.
+    /// A shorter timeout can prevent elections with slow disks or high latency.
     #[test]
     fn vote_timeout_is_just_below_raft_timeout() {
         let raft_timeout = Duration::from_millis(400);

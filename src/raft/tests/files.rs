@@ -1,4 +1,5 @@
-//! Files are made, named and removed by helper threads, and never by the one that runs Raft, which would wait for the disk.
+//! Checks that files are created, renamed and removed on the blocking pool, never on the Raft
+//! thread, which must not wait for the disk.
 
 use std::path::PathBuf;
 use std::thread::{self, ThreadId};
@@ -8,7 +9,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::storage::fs::{Disk, File, Kind, Lock, OpenMode};
 
-/// Notes which names are changed on the thread that made it.
+/// A disk that records the directory operations made by the thread that created it.
 #[derive(Clone)]
 struct RecordingDisk {
     disk: SimDisk,

@@ -1,4 +1,4 @@
-//! Where a follower's calls go when its leader hangs.
+//! Tests of request forwarding: failover from a hung leader, and commit indexes in responses.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,8 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// A member of a former version that takes every call and answers none; gives its URL, and the methods that it is asked for.
+/// Starts a mock peer without `Mux` support that accepts all calls and never responds. Returns its
+/// URL and the methods called.
 async fn spawn_hung_peer() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -26,7 +27,7 @@ async fn spawn_hung_peer() -> (String, mpsc::Receiver<String>) {
                         continue;
                     }
                     pending.push((request, respond));
-                    // Whoever listens may have heard enough.
+                    // The test may have dropped the receiver.
                     method_tx.try_send(method).ok();
                 }
             });
@@ -44,12 +45,13 @@ async fn await_calls(mut methods: mpsc::Receiver<String>, expected: &[&str]) {
     }
 }
 
-/// What was under way went to the next leader when its deadline had passed, which is twice the time that an election takes.
+/// In-flight requests must move to the new leader immediately, not after their timeout of two
+/// election timeouts.
 #[tokio::test]
 async fn requests_fail_over_from_hung_leader() {
     let ((old, old_calls), (new, new_calls)) = (spawn_hung_peer().await, spawn_hung_peer().await);
     let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
-        // No deadline passes while this runs.
+        // No timeout fires during the test.
         options.election_timeout_ms = 1_000_000;
         for (id, url) in [(5, old), (6, new)] {
             options.initial_members.insert(id, MemberInfo { peer_urls: vec![url], ..MemberInfo::default() });
@@ -77,7 +79,7 @@ async fn requests_fail_over_from_hung_leader() {
     read.await.unwrap();
 }
 
-/// Whoever had sent the batch waited for the leader's next message.
+/// This saves the forwarding member the wait for the leader's next message.
 #[tokio::test]
 async fn propose_response_carries_commit_index() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
@@ -94,7 +96,7 @@ async fn propose_response_carries_commit_index() {
 #[tokio::test]
 async fn follower_applies_commit_index_from_leader_response() {
     let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
-        // It stands for no election while this runs.
+        // The node does not campaign during the test.
         options.election_timeout_ms = 1_000_000;
         options.initial_members.insert(5, MemberInfo::default());
     })

@@ -1,4 +1,4 @@
-//! A member is sent a snapshot: from a file on one disk to a state, a file and answers on another.
+//! Tests of snapshot transfer and installation, and of the lifecycle of snapshot files.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -14,10 +14,10 @@ use crate::state::{BlobBuilder, LeaseChange};
 use crate::storage::blob_store::{BlobMeta, BlobStore};
 use crate::storage::fs::{Faults, OpenMode};
 
-/// Bytes sent at a time: no divisor of a page.
+/// Transfer chunk size, chosen not to divide the page size.
 const CHUNK_BYTES: usize = 777;
 
-/// A member's state machine and what it is tied to.
+/// A state machine with its collaborators.
 struct Member {
     machine: StateMachine,
     applier: Arc<Applier>,
@@ -80,7 +80,8 @@ fn membership() -> Membership {
     Membership::new(vec![[1].into()], BTreeMap::from(members)).unwrap()
 }
 
-/// A member at entry 7 with everything that a state can hold, some of it compacted.
+/// Returns a member at entry 8 that has keys, a lease, an alarm, a published member and a
+/// compaction.
 async fn populated_member(snapshots: Snapshots) -> Member {
     let mut member = Member::new(1, snapshots);
     member.apply(1, EntryPayload::Membership(membership())).await;
@@ -102,7 +103,7 @@ async fn populated_member(snapshots: Snapshots) -> Member {
     member
 }
 
-/// Sends a snapshot as peers do, and takes it as Raft is given it.
+/// Copies a snapshot in chunks, like the transport, and returns it as Raft would receive it.
 fn send(snapshot: &Snapshot, to: &Snapshots) -> io::Result<Snapshot> {
     let file = snapshot.snapshot.open()?;
     let mut incoming = to.receive()?;
@@ -133,7 +134,7 @@ fn applied_state(index: u64) -> AppliedState {
     AppliedState { log_id: Some(log_id(3, index)), ..AppliedState::default() }
 }
 
-/// A snapshot of an empty state at an entry.
+/// Saves a snapshot of an empty state at `index`.
 fn save(snapshots: &Snapshots, index: u64) -> Snapshot {
     let store = Store::new();
     snapshots.save(&StateView { applied_state: applied_state(index), meta: store.meta(), view: store.view() }).unwrap()
@@ -188,7 +189,8 @@ async fn installed_state_matches_sender_and_keeps_applying() {
     assert_eq!(file_names(leader_dir.path()), [file_name(8)]);
 }
 
-/// While one is written the one before is there, too, and each took as much room as the member's data.
+/// Two snapshots coexist while one is written. Uncompressed, each would be as large as the member's
+/// data.
 #[test]
 fn large_snapshot_is_stored_compressed_and_sent_uncompressed() {
     let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -273,7 +275,7 @@ async fn corrupt_or_truncated_transfer_is_rejected_on_receipt() {
     assert_eq!(file_names(dir.path()), [""; 0], "an aborted transfer is removed");
 }
 
-/// What failed once the file had come and fitted its hash was an error of Raft's, and the end of the member.
+/// A read error after the hash check must not reach Raft, where it would be fatal.
 #[tokio::test]
 async fn read_error_rejects_snapshot_and_retry_succeeds() {
     let Snapshot { meta, snapshot } = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
@@ -287,7 +289,7 @@ async fn read_error_rejects_snapshot_and_retry_succeeds() {
     for reads in 0.. {
         let disk = SimDisk::new();
         let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshot".into()).unwrap();
-        // It cannot elect itself.
+        // A second voter keeps the node from electing itself.
         let add_voter = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
         let node = start_node(Arc::new(SimDisk::new()), 1, snapshots, add_voter).await;
         let install = || node.handle_snapshot(header, Box::pin(stream::iter([sent.clone()])));
@@ -335,7 +337,7 @@ fn superseded_file_is_removed_with_last_reference() {
     drop(sending_too);
     assert_eq!(file_names(dir.path()), [file_name(9)]);
 
-    // The same after a restart, where the file was found and not written.
+    // Repeat with a file that was found at startup.
     let reopened = on_disk(dir.path());
     reopened.adopt_newest(&applied_state(9), 0).unwrap();
     let sending = reopened.current().unwrap();
@@ -348,7 +350,8 @@ fn superseded_file_is_removed_with_last_reference() {
     assert_eq!(file_names(dir.path()), [file_name(10)], "the current snapshot is kept, even if rewritten");
 }
 
-/// As a member does whose encryption has changed. What had become of the old file cost it the new one, and it relied on what was not there.
+/// A member rewrites its snapshot under the same name when its encryption changes. Quarantining or
+/// dropping the old file must not remove the new file.
 #[test]
 fn rewritten_snapshot_exists_or_is_due() {
     let disk = SimDisk::new();
@@ -388,7 +391,7 @@ fn rewritten_snapshot_exists_or_is_due() {
     );
 }
 
-/// Such a file was whole, and had the damage for what had been written.
+/// The snapshot would have a valid hash and hide the corruption.
 #[test]
 fn snapshot_of_corrupt_records_fails() {
     let snapshots = Snapshots::memory_only();
@@ -411,7 +414,7 @@ fn snapshot_of_corrupt_records_fails() {
     save(0).unwrap();
 }
 
-/// It would have been set aside.
+/// A transient error must not quarantine an intact file.
 #[test]
 fn open_file_limit_is_not_treated_as_corruption() {
     let disk = SimDisk::new();
@@ -451,7 +454,7 @@ fn stopping_member_aborts_snapshot_and_keeps_quarantined_files() {
     let bad = file_name(6) + ".bad";
     std::fs::write(dir.path().join(&bad), b"damaged").unwrap();
     snapshots.close();
-    // No disk has room for that.
+    // The size exceeds any disk.
     let saved = snapshots.save_throttled(&state, 1 << 60, &Clock::system());
     assert_eq!(saved.unwrap_err().kind(), io::ErrorKind::Interrupted);
     assert_eq!(file_names(dir.path()), [bad]);

@@ -1,4 +1,4 @@
-//! What a leader does for members that are away, or behind.
+//! Tests of how a leader treats followers that are down, out of space or slow.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::raft::replication::{lazy_replication, network};
 
-/// The way to a member at this URL, and a snapshot in this directory that it is to be sent.
+/// Returns a client for the peer at `url`, and a snapshot in `dir` to send to it.
 async fn client_and_snapshot(url: String, dir: &Path) -> (network::RaftClient, snapshot::Snapshot) {
     let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
     let log_store = LogStore::new(wal, &recovered).unwrap();
@@ -29,7 +29,7 @@ async fn send(client: &mut network::RaftClient, snapshot: &snapshot::Snapshot) -
     client.full_snapshot(vote, snapshot.clone(), std::future::pending(), option).await.is_ok()
 }
 
-/// For as long as a member was away, a leader read its whole snapshot again twice a second.
+/// Otherwise the leader reads its whole snapshot twice per second while a member is down.
 #[tokio::test]
 async fn snapshot_is_not_read_for_unreachable_member() {
     let dir = tempfile::tempdir().unwrap();
@@ -40,7 +40,7 @@ async fn snapshot_is_not_read_for_unreachable_member() {
     assert!(path.exists(), "a read would have quarantined the file");
 }
 
-/// The same for as long as it had no room.
+/// Otherwise the leader reads its whole snapshot on every retry while the member's disk is full.
 #[tokio::test]
 async fn snapshot_is_not_reread_for_member_with_full_disk() {
     let dir = tempfile::tempdir().unwrap();
@@ -54,7 +54,7 @@ async fn snapshot_is_not_reread_for_member_with_full_disk() {
     assert!(path.exists(), "a read would have quarantined the file");
 }
 
-/// A leader sent one eighteen times, 1.2 GB in all, and was refused each time.
+/// The follower would reject the file on every retry.
 #[tokio::test]
 async fn corrupt_snapshot_is_not_sent() {
     let dir = tempfile::tempdir().unwrap();
@@ -70,7 +70,8 @@ async fn corrupt_snapshot_is_not_sent() {
     assert!(!path.exists(), "the file is quarantined");
 }
 
-/// A member that has no room for a snapshot, and else says yes; gives its URL, and how often it was offered one.
+/// Starts a mock peer that rejects snapshots for lack of space and accepts all other calls. Returns
+/// its URL and a counter of snapshot offers.
 async fn spawn_full_peer() -> (String, Arc<AtomicU64>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -86,7 +87,7 @@ async fn spawn_full_peer() -> (String, Arc<AtomicU64>) {
                     counter.fetch_add(u64::from(is_offer), Ordering::Relaxed);
                     let code = if is_offer { "8" } else { "0" };
                     let mut response = respond.send_response(http::Response::new(()), false).unwrap();
-                    // A message without any field.
+                    // An empty gRPC message.
                     response.send_data(Bytes::from_static(&[0; 5]), false).unwrap();
                     response.send_trailers(status(code)).unwrap();
                 }
@@ -101,7 +102,7 @@ fn status(code: &'static str) -> http::HeaderMap {
     http::HeaderMap::from_iter([(name, http::HeaderValue::from_static(code))])
 }
 
-/// It counted on that, and left a member without entries that was quicker.
+/// A leader with a stalled disk must not delay entries to a faster follower.
 #[tokio::test]
 async fn lazy_replication_tracks_pending_local_writes() {
     const SECOND: i64 = 1_000_000_000;
@@ -133,10 +134,11 @@ async fn lazy_replication_tracks_pending_local_writes() {
     assert!(other.should_delay(false, clock.now()), "the entry is written");
 }
 
-/// The last entry that the slow member takes.
+/// The last index that the slow peer acknowledges.
 const ACKED_INDEX_MAX: u64 = 20;
 
-/// A member that answers to entries alone, and has never more than a few; gives its URL.
+/// Starts a mock peer that responds only to `Append` and never gets past `ACKED_INDEX_MAX`. Returns
+/// its URL.
 async fn spawn_slow_peer() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -164,7 +166,7 @@ async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStrea
     while let Some(Ok(bytes)) = requests.data().await {
         requests.flow_control().release_capacity(bytes.len()).unwrap();
         buffer.extend_from_slice(&bytes);
-        // Each message comes behind a byte and its length.
+        // Each gRPC message is prefixed by a flag byte and its length.
         while let Some([_, len @ ..]) = buffer.first_chunk::<5>().copied()
             && buffer.len() >= 5 + u32::from_be_bytes(len) as usize
         {
@@ -183,12 +185,12 @@ async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStrea
             }
         }
     }
-    // Whoever asked may have gone.
+    // The leader may have disconnected.
     responses.send_trailers(status("0")).ok();
 }
 
-/// openraft purges nothing that a member is still to be sent. One that was always behind had the leader keep all of its log, until the
-/// disk was full and nobody could write any more.
+/// openraft does not purge entries that it is still replicating. A follower that never catches up
+/// must not make the log fill the leader's disk.
 #[tokio::test]
 async fn log_is_purged_despite_permanently_lagging_follower() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
@@ -200,7 +202,7 @@ async fn log_is_purged_despite_permanently_lagging_follower() {
     member.change_membership(membership::Change::Add { peer_urls, is_learner: true }).await.unwrap();
     let purged = async {
         while member.wal().state().first_index <= ACKED_INDEX_MAX {
-            // Much log, and no state.
+            // Grow the log without growing the state.
             let no_op = pb::DeleteRangeRequest { key: vec![b'k'; 500].into(), ..pb::DeleteRangeRequest::default() };
             member.propose(Command::DeleteRange(no_op)).await.unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;

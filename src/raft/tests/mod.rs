@@ -1,4 +1,4 @@
-//! openraft's own conformance suite on our stores, and the node as a whole in memory.
+//! Runs openraft's storage conformance suite, and tests a complete in-memory node.
 
 mod files;
 mod forward;
@@ -67,7 +67,7 @@ fn hub(store: &Arc<Store>) -> Arc<Hub> {
     Arc::new(Hub::new(store.clone(), |_| pb::ResponseHeader::default(), watch::Options::default()))
 }
 
-/// Runs openraft's conformance tests, each on stores of its own.
+/// Runs the named openraft conformance tests, each on fresh stores.
 macro_rules! conform {
     ($($test:ident)*) => {$(
         let ((), log_store, state_machine) = InMemoryBuilder.build().await.unwrap();
@@ -77,7 +77,7 @@ macro_rules! conform {
 
 type OpenraftSuite = Suite<TypeConfig, LogStore, StateMachine, InMemoryBuilder, ()>;
 
-/// All of openraft's suite; `transfer_snapshot` alone takes the builder, for it needs two members.
+/// Runs the entire suite. Only `transfer_snapshot` takes the builder, because it needs two members.
 #[tokio::test]
 async fn openraft_conformance_suite_passes() {
     conform! {
@@ -144,7 +144,7 @@ async fn node_with(
     node
 }
 
-/// It may have no leader.
+/// Starts a node without waiting for a leader.
 async fn start_node(
     disk: Arc<SimDisk>,
     session: u64,
@@ -224,7 +224,7 @@ async fn concurrent_proposals_are_batched_and_applied() {
     assert_eq!(node.propose(put("late", "v")).await, Err(Error::Stopped));
 }
 
-/// They used to wait for their deadline, and were cut off with their connections.
+/// The reads must fail promptly, not hang until their connections are closed.
 #[tokio::test]
 async fn pending_reads_fail_on_shutdown() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
@@ -250,7 +250,8 @@ async fn acknowledged_write_is_recovered_from_wal_alone() {
     restarted.shutdown().await;
 }
 
-/// Its clock ran over, and every leader spun for ever, after restarts, too.
+/// An unbounded TTL would overflow the lease deadline and make every leader spin, even after a
+/// restart.
 #[tokio::test]
 async fn forwarded_lease_ttl_is_clamped_across_restart() {
     let disk = Arc::new(SimDisk::new());
@@ -273,8 +274,8 @@ async fn forwarded_lease_ttl_is_clamped_across_restart() {
     restarted.shutdown().await;
 }
 
-/// A leader sends entries before its own disk has them. One that was killed in between came back as the leader of its old
-/// term and gave the ids of the entries that it had lost to others: members that held the lost ones differed for ever.
+/// A leader sends entries before they are durable locally. If it resumed its term after a crash, it
+/// would reuse the log IDs of lost entries, and followers with those entries would diverge.
 #[tokio::test]
 async fn restarted_leader_starts_new_term() {
     let disk = Arc::new(SimDisk::new());
@@ -290,7 +291,7 @@ async fn restarted_leader_starts_new_term() {
     }
 }
 
-/// It used to live on, and answer nobody.
+/// The member must exit instead of staying up unresponsive.
 #[tokio::test]
 async fn raft_panic_fails_node() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
@@ -300,12 +301,14 @@ async fn raft_panic_fails_node() {
     node.shutdown().await;
 }
 
-/// What it writes when it is idle nobody waits for; it used to go on until the next write of a client, which failed.
+/// No caller waits for an idle member's WAL writes. Their failure must be detected before the next
+/// client write.
 #[tokio::test]
 async fn wal_failure_on_idle_member_fails_node() {
     let disk = Arc::new(SimDisk::new());
     let node = node(disk.clone(), 1).await;
-    // The put's own write passes; the one behind it says how far the log is durable and committed.
+    // The put's write succeeds. The next write, which records the durable and committed positions,
+    // fails.
     disk.set_faults(Faults { fail_write_after: Some(1), ..Faults::default() });
     drop(node.propose(put("k", "v")).await);
     let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("the node fails");
@@ -338,7 +341,7 @@ async fn few_large_entries_trigger_snapshot_and_purge() {
     member.shutdown().await;
 }
 
-/// Nothing takes the history from the heap here, so that the checkpoint is as far behind as it can be.
+/// A memory-only checkpoint never flushes, so unflushed history only grows.
 #[tokio::test]
 async fn write_stall_grows_with_unflushed_history() {
     const ALLOWED: usize = 100_000;
@@ -358,7 +361,7 @@ async fn write_stall_grows_with_unflushed_history() {
     member.shutdown().await;
 }
 
-/// Nothing held back a member that catches up, and it was killed for want of memory.
+/// Without backpressure, a follower that is catching up can run out of memory.
 #[tokio::test]
 async fn apply_stalls_while_checkpoint_is_far_behind() {
     use futures_util::{FutureExt, stream};
@@ -370,13 +373,13 @@ async fn apply_stalls_while_checkpoint_is_far_behind() {
     let applied_state = AppliedState::default();
     let applier = Applier::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
     let (applier, value) = (Arc::new(applier), "v".repeat(MIB));
-    // MiB of history on the heap, from how many on writes wait, and whether an entry does.
+    // (unflushed history in MiB, write stall limit in MiB, apply stalls)
     let cases = [(60, Some(1), false), (70, None, false), (70, Some(40), false), (70, Some(30), true)];
     for ((history, allowed, stalls), index) in cases.into_iter().zip(1..) {
         while store.history_heap_bytes() < history * MIB {
             store.apply(&put("k", &value));
         }
-        // Its thread does not run.
+        // The checkpoint thread is not running.
         let checkpoint = Checkpoint::memory_only(&store, Clock::system());
         let mut machine = StateMachine::new(applier.clone(), Snapshots::memory_only(), checkpoint)
             .with_history_limit(allowed.map(|allowed| allowed * MIB));
@@ -391,7 +394,7 @@ async fn apply_stalls_while_checkpoint_is_far_behind() {
     }
 }
 
-/// Whoever sets the flags to see a snapshot, as etcd's own tests do, has little data.
+/// etcd's own tests set these flags to force a snapshot of very little data.
 #[tokio::test]
 async fn snapshot_count_triggers_snapshot_of_small_state() {
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
@@ -412,7 +415,7 @@ async fn snapshot_count_triggers_snapshot_of_small_state() {
     member.shutdown().await;
 }
 
-/// Whoever wants no snapshots names the largest number there is. The sum with it ran over, and there was one each second.
+/// Users disable snapshots with the maximum count. An overflow would trigger one every second.
 #[tokio::test]
 async fn maximum_snapshot_count_disables_automatic_snapshots() {
     let configure = |options: &mut Options| options.snapshot_count = u64::MAX;
@@ -430,8 +433,8 @@ async fn maximum_snapshot_count_disables_automatic_snapshots() {
     member.shutdown().await;
 }
 
-/// All members hold the same log, and would write at the same time. Here another one comes first, and this one when there is half as much
-/// log again.
+/// All members have the same log and would otherwise snapshot simultaneously. This member is the
+/// second of two, so it waits for 1.5 times the threshold.
 #[tokio::test]
 async fn first_snapshots_are_staggered_across_members() {
     const LOG_BYTES: u64 = 100_000;
@@ -457,8 +460,8 @@ async fn first_snapshots_are_staggered_across_members() {
     member.shutdown().await;
 }
 
-/// A member that is being sent entries keeps a purge waiting. The next snapshot then asked for less of the log to be
-/// purged than had been asked for, which broke an invariant of openraft and ended the member.
+/// Replication to a follower delays a purge. The next snapshot must not lower the pending purge
+/// index, which violates an openraft invariant and is fatal.
 #[tokio::test]
 async fn snapshots_succeed_while_purge_is_pending() {
     let node = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
@@ -493,7 +496,8 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
         .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
-/// openraft takes an error of its builder for the end: the member ended, and again a second after each start.
+/// openraft treats a snapshot builder error as fatal, so a full disk must not reach it. The member
+/// would crash-loop.
 #[tokio::test]
 async fn snapshot_succeeds_after_disk_space_is_freed() {
     let disk = SimDisk::new();
@@ -514,7 +518,7 @@ async fn snapshot_succeeds_after_disk_space_is_freed() {
     member.shutdown().await;
 }
 
-/// The member warned of it until the next snapshot was due, which may be never.
+/// The warning must not last until the next snapshot, which may never be due.
 #[tokio::test]
 async fn disk_full_warning_clears_without_new_snapshot() {
     let disk = SimDisk::new();
@@ -530,7 +534,7 @@ async fn disk_full_warning_clears_without_new_snapshot() {
     member.shutdown().await;
 }
 
-/// A leader sent a damaged file again and again, and nobody said so.
+/// Otherwise a leader would silently keep sending a corrupt file.
 #[tokio::test]
 async fn corrupt_snapshot_is_detected_and_rewritten() {
     let disk = SimDisk::new();
@@ -568,12 +572,13 @@ fn partial_snapshot_files_are_removed_at_startup() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-/// Such an entry is found, and purged behind a new snapshot. How many there were.
+/// Corrupts the WAL, and checks that a scrub leads to a new snapshot and a purge of the corrupt
+/// entries. Returns the number of corruptions found.
 async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     let disk = SimDisk::new();
     let snapshots = Snapshots::memory_only();
     let member = node_with(Arc::new(disk.clone()), 1, snapshots.clone(), |_| ()).await;
-    // More than the log keeps in memory.
+    // Write more than the WAL caches in memory.
     for n in 0..10 {
         member.propose(put(&n.to_string(), &"v".repeat(256 << 10))).await.unwrap();
     }
@@ -586,7 +591,7 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     assert!(snapshots.finished().is_some() && member.wal().failure().is_none());
     member.shutdown().await;
     member.wal().close();
-    // The damaged file stayed for the entries behind the damaged one, and the next start refused it.
+    // The whole corrupt segment must be gone, or reopening the WAL fails.
     disk.set_faults(Faults::default());
     open_wal(Arc::new(disk));
     corruptions
@@ -598,14 +603,15 @@ async fn corrupt_entry_is_purged_after_new_snapshot() {
     assert_eq!(purge_corrupt_entries(corrupt).await, 1);
 }
 
-/// It was a line for who debugs, until the next start failed for it.
+/// A read error must count as corruption, or it makes the next start fail.
 #[tokio::test]
 async fn unreadable_entry_is_purged_after_new_snapshot() {
     let corrupt = |disk: &SimDisk| disk.set_faults(Faults { bad_page: Some(73), ..Faults::default() });
     assert!(purge_corrupt_entries(corrupt).await > 0);
 }
 
-/// The leader waited for it to be elected, took no writes meanwhile, and could not give it its vote, which is a write too.
+/// The transfer would deadlock: the leader accepts no writes until the target is elected, and
+/// promoting the target is a write.
 #[tokio::test]
 async fn transfer_to_unpromoted_member_is_rejected() {
     use super::membership::{Change, ChangeError, Error as Refusal};
@@ -626,8 +632,8 @@ async fn transfer_to_unpromoted_member_is_rejected() {
     node.shutdown().await;
 }
 
-/// Its id is made of its URLs and the second in which it is added. One that was removed within that second took it along, and
-/// nobody listened to whoever had it next.
+/// A member ID derives from the URLs and the current second. A member that is added again within
+/// that second must not get the removed ID, which all peers reject.
 #[tokio::test]
 async fn removed_member_id_is_not_reused() {
     use super::membership::Change;
@@ -652,7 +658,7 @@ fn implausible_term_jump_is_rejected() {
     assert!(check(1 << 40).is_ok() && check((1 << 41) + 1).is_ok() && check(1 << 42).is_err());
 }
 
-/// It used to run on the thread of heartbeats and connections, which then stood still for as long.
+/// A slow command must not run on the thread that serves heartbeats and connections.
 #[tokio::test]
 async fn slow_command_blocks_only_later_commands() {
     let (started_tx, mut started_rx) = tokio::sync::mpsc::channel(1);
@@ -693,17 +699,17 @@ async fn slow_command_blocks_only_later_commands() {
     node.shutdown().await;
 }
 
-/// It used to wait for the disk, and who led was deposed when those of the others took a second for a write.
+/// Otherwise a one-second stall of the followers' disks deposes the leader.
 #[tokio::test]
 async fn heartbeat_response_does_not_wait_for_disk() {
-    // It cannot elect itself.
+    // A second voter keeps the node from electing itself.
     let add_voter = |options: &mut Options| drop(options.initial_members.insert(9, MemberInfo::default()));
     let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
     wait_until("the log has an entry", || node.wal().state().last.is_some()).await;
     let (index, term) = node.wal().state().last.unwrap();
     let leader_term = term + 1;
     let vote = Some(peer::Ballot { term: leader_term, member_id: 9, committed: true });
-    // An entry of the new leader behind the one at `index`; none is a heartbeat.
+    // Builds a request that follows `index`, with one entry or as a heartbeat.
     let request = |index: u64, term: u64, has_entry: bool| {
         let entry = peer::Entry { term: leader_term, index: index + 1, ..Default::default() };
         let (previous, entries) = (Some(peer::LogId { term, index }), has_entry.then_some(entry).into_iter().collect());
@@ -726,7 +732,7 @@ async fn heartbeat_response_does_not_wait_for_disk() {
     node.shutdown().await;
 }
 
-/// Most members were restored without it. It took what it had applied for theirs, and differed from them from then on.
+/// Simulates a majority that was restored without this member, which must not diverge silently.
 #[tokio::test]
 async fn diverged_leader_fails_node() {
     use super::peer_handler::{Rejection, RequestError};

@@ -1,4 +1,4 @@
-//! What `read_index` takes from openraft.
+//! Checks the properties of openraft that `read_index` relies on.
 
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
@@ -10,7 +10,7 @@ use crate::persist::raft_types::{Membership, Vote};
 use crate::raft::membership::Change;
 use crate::raft::read_index::is_quorum;
 
-/// A member that leads, and adds one that is not there.
+/// Starts a leader and adds an unreachable learner.
 async fn leader_with_dead_learner(disk: Arc<SimDisk>) -> Arc<Node> {
     let node = node(disk, 1).await;
     let unreachable_urls = vec!["http://127.0.0.1:1".to_owned()];
@@ -36,7 +36,7 @@ async fn vote_is_stored_before_it_is_granted() {
     let term = node.status().term;
     for (term, id) in [(term + 1, 3), (term + 7, 4)] {
         let mut request = VoteRequest::new(Vote::new(term, id), Some(raft_types::log_id(term, 1000)));
-        // Or it would refuse, having heard of a leader just now.
+        // Without this flag, the node rejects the vote because it has a live leader.
         request.leadership_transfer = true;
         let response = node.raft.vote(request).await.unwrap();
         assert!(response.vote_granted, "{response:?}");
@@ -46,7 +46,7 @@ async fn vote_is_stored_before_it_is_granted() {
     node.shutdown().await;
 }
 
-/// The metrics, which [`Node::leadership`] is made of, may come a moment later.
+/// This must hold even though the metrics behind [`Node::leadership`] may lag.
 #[tokio::test]
 async fn leadership_ends_on_voting_for_another_member() {
     let node = leader_with_dead_learner(Arc::new(SimDisk::new())).await;
@@ -65,7 +65,7 @@ async fn leadership_ends_on_voting_for_another_member() {
     node.shutdown().await;
 }
 
-/// Followers' leases are renewed by that.
+/// Lease renewals forwarded by followers rely on this.
 #[tokio::test]
 async fn follower_vote_in_request_confirms_leadership() {
     let node = leader_with_dead_learner(Arc::new(SimDisk::new())).await;
@@ -83,12 +83,12 @@ async fn follower_vote_in_request_confirms_leadership() {
     node.shutdown().await;
 }
 
-/// Its log says that it was the leader, and still it may not say so after a restart before it is elected again.
+/// The WAL holds a committed vote for this member, but it must win a new election first.
 #[tokio::test]
 async fn leadership_does_not_survive_restart() {
     let disk = Arc::new(SimDisk::new());
     let first = node(disk.clone(), 1).await;
-    // Two voters of which one is nowhere: nobody is elected any more.
+    // With one of two voters unreachable, no further election can succeed.
     let both = BTreeSet::from([7, 8]);
     let nodes: BTreeMap<u64, MemberInfo> = both.iter().map(|&id| (id, MemberInfo::default())).collect();
     let joint = Membership::new(vec![BTreeSet::from([7]), both], nodes).unwrap();
@@ -117,13 +117,14 @@ async fn leadership_does_not_survive_restart() {
     restarted.shutdown().await;
 }
 
-/// Somebody else may answer for what this member has yet to apply from the moment on at which he is in its log.
+/// As soon as a new member is in the log, it may acknowledge writes that the leader has not applied
+/// yet.
 #[tokio::test]
 async fn read_index_is_required_once_second_member_is_in_log() {
     let node = node(Arc::new(SimDisk::new()), 1).await;
     wait_until("the node is the leader", || node.can_skip_read_index()).await;
     node.read_barrier().await.unwrap();
-    // The other is nowhere, so that this is never committed.
+    // The other voter is unreachable, so this entry never commits.
     let both = BTreeSet::from([7, 8]);
     let nodes: BTreeMap<u64, MemberInfo> = both.iter().map(|&id| (id, MemberInfo::default())).collect();
     let joint = Membership::new(vec![BTreeSet::from([7]), both], nodes).unwrap();

@@ -1,5 +1,6 @@
-//! Where a member is reached: first of all where the membership has it. A member that was away may be the last to hear that another one has
-//! moved, and then it hears it from those who know (`admission`). Used by `peers`, which dials.
+//! The URLs at which the transport dials a peer. The membership's URLs come first. If the peer
+//! moved while this member was down, other members report its new URLs (see `guards::peer_auth`),
+//! which serve as fallbacks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,31 +8,31 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-/// URLs that are remembered by others' word.
+/// Maximum number of fallback URLs per peer.
 const DISCOVERED_URLS_MAX: usize = 8;
 
 /// The URLs of one member.
 #[derive(Debug, Default)]
 pub struct Addresses {
     advertised: ArcSwap<Vec<String>>,
-    // Guards what others have told since the list changed last; held to add to it or to copy it.
+    // URLs reported by other members since the advertised URLs last changed.
     discovered: Mutex<Vec<String>>,
-    /// How often somebody else was found where this member was looked for.
+    /// Number of times that a dial reached the wrong member. Rotates the dial order.
     misses: AtomicUsize,
 }
 
 impl Addresses {
-    /// Those that the membership has.
+    /// Creates the list from the peer URLs in the membership.
     pub fn new(advertised: Vec<String>) -> Self {
         Self { advertised: ArcSwap::from_pointee(advertised), ..Self::default() }
     }
 
-    /// Those that the membership has.
+    /// Returns the peer URLs in the membership.
     pub fn advertised(&self) -> Arc<Vec<String>> {
         self.advertised.load_full()
     }
 
-    /// Follows the membership.
+    /// Sets the peer URLs from the membership. A change discards the fallback URLs.
     pub fn set_advertised(&self, urls: &[String]) {
         if **self.advertised.load() != urls {
             self.advertised.store(Arc::new(urls.to_vec()));
@@ -40,7 +41,7 @@ impl Addresses {
         }
     }
 
-    /// Notes where it is by others' word.
+    /// Adds fallback URLs reported by another member.
     pub fn add_discovered(&self, urls: Vec<String>) {
         let (advertised, mut discovered) = (self.advertised.load(), self.discovered.lock());
         for url in urls {
@@ -50,12 +51,12 @@ impl Addresses {
         }
     }
 
-    /// Notes that somebody else is where it was looked for.
+    /// Records that a dial reached the wrong member, so that the next dial starts at the next URL.
     pub fn record_miss(&self) {
         self.misses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// All of them, in the order in which they are to be tried.
+    /// Returns all URLs in the order in which to dial them.
     pub fn dial_order(&self) -> Vec<String> {
         let mut urls = self.advertised().to_vec();
         urls.extend(self.discovered.lock().iter().cloned());

@@ -1,4 +1,6 @@
-//! openraft's messages as they are on the wire, `proto::peer`, and back. What a peer sent is not trusted to be whole.
+//! Converts between openraft's messages and their protobuf form in `proto::peer`. Used by
+//! `replication::network` and `peer_handler`. Decoding validates its input, because peer messages
+//! are untrusted.
 
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -11,7 +13,7 @@ use crate::proto::peer;
 use crate::raft::log_store::{from_wal_entry, to_wal_entry};
 use crate::storage::wal::{INDEX_MAX, LogEntry};
 
-/// A message that lacks a part or holds what nobody writes.
+/// The error for a peer message with a missing or invalid field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed peer message: {0}")]
 pub struct Malformed(pub String);
@@ -41,7 +43,7 @@ pub fn decode_log_id(id: peer::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 
-/// Whether these positions are ones that a log comes to.
+/// Checks that all indexes and terms are in the valid range.
 fn check_ids(ids: impl IntoIterator<Item = Option<LogId>>) -> Result<(), Malformed> {
     let is_out_of_range = |id: &LogId| id.index > INDEX_MAX || id.leader_id.term > INDEX_MAX;
     match ids.into_iter().flatten().find(is_out_of_range) {
@@ -72,7 +74,7 @@ fn encode_entry(entry: Entry) -> peer::Entry {
 pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
     let entries = request.entries.into_iter().map(decode_entry).collect::<Result<Vec<_>, _>>()?;
     let (previous, committed) = (request.previous.map(decode_log_id), request.committed.map(decode_log_id));
-    // Entries follow each other, so that the last one is the furthest.
+    // Entries must be consecutive, so checking the first and the last suffices.
     check_ids([
         previous,
         committed,
@@ -98,13 +100,13 @@ fn decode_entry(entry: peer::Entry) -> Result<Entry, Malformed> {
     from_wal_entry(LogEntry { index, term, kind, payload }).map_err(|error| Malformed(error.to_string()))
 }
 
-/// The last entry that whoever takes a request has.
+/// Returns the last log ID that a follower has after it accepts `request`.
 pub fn last_log_id(request: &peer::AppendRequest) -> Option<LogId> {
     let newest = request.entries.last().map(|entry| log_id(entry.term, entry.index));
     newest.or(request.previous.map(decode_log_id))
 }
 
-/// Bytes of the payloads of a request, for limits.
+/// Returns the total payload size of `request`, for flow control.
 pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
     request.entries.iter().map(|entry| entry.payload.len()).sum()
 }

@@ -1,7 +1,8 @@
-//! The connections to a peer, counted with what they carry.
+//! Connection and byte counters for each peer, used for metrics and for the health check of
+//! membership changes.
 //!
-//! What is written goes at once. HTTP/2 puts together by itself what tasks have for a member by the time that it has its turn, a call's head
-//! and message among that.
+//! The stream wrapper does not buffer. The HTTP/2 task already coalesces everything queued for a
+//! peer by the time it runs, including a call's headers and message.
 
 use std::io;
 use std::pin::Pin;
@@ -19,24 +20,25 @@ use crate::metrics::peers::PeerMetrics as Series;
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// All open connections to a peer, and what they carry, before it is encrypted.
+/// Counts the open connections to one peer, and their bytes before encryption.
 pub struct ConnStats {
-    /// Whom they lead to.
+    /// The peer's member ID.
     id: u64,
     open_count: AtomicU64,
-    /// Since when there is one without a break, milliseconds of the clock, plus one; 0 = there is none.
+    /// Clock time since which at least one connection has been open, in milliseconds plus one. 0
+    /// means disconnected.
     connected_since_ms: AtomicU64,
     clock: Clock,
     metrics: Arc<Series>,
 }
 
 impl ConnStats {
-    /// None yet.
+    /// Creates the counters for peer `id`, initially disconnected.
     pub fn new(id: u64, clock: Clock, metrics: Arc<Series>) -> Self {
         Self { id, open_count: AtomicU64::new(0), connected_since_ms: AtomicU64::new(0), clock, metrics }
     }
 
-    /// For how long there has been one without a break; `None` when there is none.
+    /// Returns how long the peer has been continuously connected, or `None` if it is disconnected.
     pub fn connected_for(&self) -> Option<Duration> {
         let since = self.connected_since_ms.load(Ordering::Acquire).checked_sub(1)?;
         Some(self.clock.now().saturating_sub(Duration::from_millis(since)))
@@ -60,14 +62,14 @@ impl ConnStats {
     }
 }
 
-/// One connection; counted while it is open, with the bytes on it if it is to somebody known.
+/// A byte stream that reports to [`ConnStats`], if it belongs to a known peer.
 pub struct MeteredStream {
     io: Box<dyn Io>,
     stats: Option<Arc<ConnStats>>,
 }
 
 impl MeteredStream {
-    /// Counts a connection among `wires`, for as long as it lives.
+    /// Wraps `io`, which counts as an open connection until it is dropped.
     pub fn new(io: Box<dyn Io>, stats: Option<Arc<ConnStats>>) -> Self {
         if let Some(stats) = &stats {
             stats.on_open();

@@ -1,5 +1,5 @@
-//! How a member is dialled: a byte stream to one of its URLs, and how long that and its first answer may take.
-//! `peers` keeps what comes of it.
+//! Opens byte streams to peer URLs, and derives connect and response timeouts from the election
+//! timeout. Used by the transport and during bootstrap.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,41 +13,42 @@ use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use super::conn_stats::Io;
 use crate::config::{Address, Url};
 
-/// However short elections are, a member has so long to answer from memory.
+/// Lower bound of [`response_timeout`], for short election timeouts.
 pub(super) const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-/// How long an address of a name is tried alone.
+/// Time to wait for one address of a host before also trying the next.
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
-/// What [`Dial::dial`] gives.
+/// The future returned by [`Dial::dial`].
 pub type DialFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send + 'a>>;
 
 /// Opens byte streams to peers, encrypted or not.
 pub trait Dial: Send + Sync + 'static {
-    /// A stream to a peer URL.
+    /// Opens a stream to a peer URL.
     fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a>;
 
-    /// `--election-timeout`, by which the operator says how far away members may be.
+    /// Returns `--election-timeout`, which reflects the latency that the operator expects between
+    /// members.
     fn election_timeout(&self) -> Duration {
         Duration::from_secs(1)
     }
 }
 
-/// How long a member may take for what it answers from memory: half an election timeout, which is five times the way there and back where
-/// that was chosen as etcd advises.
+/// Returns the timeout for a request that a peer serves from memory: half the election timeout.
+/// With etcd's recommended tuning, that is five round trips.
 pub fn response_timeout(dial: &dyn Dial) -> Duration {
     (dial.election_timeout() / 2).max(RESPONSE_TIMEOUT_MIN)
 }
 
-/// After so long a connection that is not there counts as refused. With TLS it takes the way there and back three times.
+/// Returns the timeout for connecting to one URL. With TLS, connecting takes three round trips.
 fn connect_timeout(dial: &dyn Dial) -> Duration {
     response_timeout(dial) * 2
 }
 
-/// As [`answer_deadline`], where there is no connection yet, and the member may have more than one address.
+/// Like [`response_timeout`], but allows time to connect first, possibly to more than one address.
 pub fn first_response_timeout(dial: &dyn Dial) -> Duration {
     connect_timeout(dial) * 2
 }
 
-/// Without TLS, whatever the URL's scheme.
+/// A dialer that never uses TLS, regardless of the URL's scheme.
 pub struct TcpDialer;
 
 impl Dial for TcpDialer {
@@ -56,18 +57,19 @@ impl Dial for TcpDialer {
     }
 }
 
-/// A connection to a URL's host and port, or to its Unix socket.
+/// Connects to a URL's host and port, or to its Unix socket.
 ///
 /// # Errors
-/// The network's.
+/// Fails if name resolution or the connection fails.
 pub async fn connect(url: &Url) -> io::Result<Box<dyn Io>> {
     connect_from(None, url).await
 }
 
-/// As [`connect`], from this address of the machine. The system chooses one where none is named, or one of the other kind.
+/// Like [`connect`], but binds to the local address `source`. The OS picks the address if `source`
+/// is `None` or of the wrong address family.
 ///
 /// # Errors
-/// The network's.
+/// Fails if name resolution, binding or the connection fails.
 pub async fn connect_from(source: Option<IpAddr>, url: &Url) -> io::Result<Box<dyn Io>> {
     let Some(port) = url.port() else {
         let Ok(Address::Unix(path)) = url.peer_address() else { return Err(io::ErrorKind::InvalidInput.into()) };
@@ -78,11 +80,12 @@ pub async fn connect_from(source: Option<IpAddr>, url: &Url) -> io::Result<Box<d
     Ok(Box::new(stream))
 }
 
-/// A connection to one of a name's addresses. From another one nothing may come back, such as one of IPv6 that is not routed: the
-/// next one is tried beside it. `source` is as for [`connect_from`].
+/// Connects to the first address of `host` that accepts. Attempts overlap, as in Happy Eyeballs
+/// (RFC 8305), because an address such as an unrouted IPv6 address may never respond. See
+/// [`connect_from`] for `source`.
 ///
 /// # Errors
-/// The network's.
+/// Returns the resolver's error, or the last error if all addresses fail.
 pub async fn connect_tcp(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
     let mut addresses = tokio::net::lookup_host((host, port)).await?.collect::<Vec<_>>().into_iter();
     let (mut attempts, mut last_error) = (FuturesUnordered::new(), io::Error::from(io::ErrorKind::NotFound));
@@ -111,7 +114,7 @@ async fn connect_address(source: Option<IpAddr>, address: SocketAddr) -> io::Res
     socket.connect(address).await
 }
 
-/// The first of a member's URLs that can be reached.
+/// Dials `urls` in order and returns the first stream that connects.
 pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<Box<dyn Io>> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no peer URL");
     for text in urls {
@@ -136,7 +139,7 @@ mod tests {
     async fn connection_uses_requested_source_address() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        // All of 127.0.0.0/8 is the machine itself on Linux, and nowhere else.
+        // Only Linux treats all of 127.0.0.0/8 as loopback addresses.
         let source = IpAddr::from(if cfg!(target_os = "linux") { [127, 0, 0, 2] } else { [127, 0, 0, 1] });
         for (requested, expected) in [(Some(source), source), (None, [127, 0, 0, 1].into())] {
             let _stream = connect_from(requested, &url).await.unwrap();

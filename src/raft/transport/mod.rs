@@ -1,9 +1,14 @@
-//! The way to the other members: one set of connections to each, made when first needed and again when they break.
+//! Peer transport, the counterpart of etcd's `rafthttp`: a set of connections to each other member,
+//! opened on demand and reopened after failures.
 //!
-//! A member is reached over three connections, so that nothing small waits behind something large: `control` for
-//! heartbeats, votes and confirmations, `entries` for log entries and forwarded proposals, `files` for snapshots. Every
-//! call has a deadline. What goes over them is in `proto/kelson/peer.proto`; `network` speaks it for openraft, `forward`
-//! and `read_index` for this member's own requests.
+//! Each peer has three connections, to avoid head-of-line blocking:
+//! - `control` for heartbeats, votes and confirmations;
+//! - `entries` for log entries and forwarded proposals;
+//! - `files` for snapshots.
+//!
+//! Every call has a timeout. The protocol is defined in `proto/kelson/peer.proto`.
+//! `replication::network` uses it on behalf of openraft; `forward` and `read_index` use it for this
+//! member's own requests.
 
 pub mod addresses;
 pub mod codec;
@@ -37,38 +42,40 @@ pub use dial::{
 };
 pub use peer::{Peer, connection_to, fetch_members};
 
-/// The Raft group that every message names; there is one.
+/// The Raft group ID in every message. There is only one group.
 pub const GROUP: u32 = 0;
-/// What a removed member is told, and why it ends, in etcd's words.
+/// etcd's error text for a removed member. Peers match on it, and the member exits with it.
 pub const REMOVED: &str = "the member has been permanently removed from the cluster";
-/// Members that are known by others' word alone. A cluster has a few at a time, after changes that this member has yet to apply.
+/// Maximum number of peers known only from other members' lists. Normally there are just a few,
+/// from membership changes that this member has not applied yet.
 const UNCONFIRMED_PEERS_MAX: usize = 64;
 
-/// Which ways between the members of one process are cut, for tests; each direction by itself.
+/// Simulated network partitions between in-process members, for tests. Each direction is cut
+/// separately.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
     cut: Arc<RwLock<BTreeSet<(u64, u64)>>>,
-    /// Members start at once, and the first find nobody yet.
+    /// Suppresses dial warnings while members start concurrently and cannot reach each other yet.
     is_quiet: Arc<AtomicBool>,
 }
 
 impl Links {
-    /// Nothing gets from one member to the other any more.
+    /// Drops all messages from member `from` to member `to`.
     pub fn cut(&self, from: u64, to: u64) {
         self.cut.write().insert((from, to));
     }
 
-    /// Everything gets through again.
+    /// Restores all links.
     pub fn heal(&self) {
         self.cut.write().clear();
     }
 
-    /// Whether messages of `from` reach `to`.
+    /// Returns true if messages from `from` reach `to`.
     pub fn is_open(&self, from: u64, to: u64) -> bool {
         !self.cut.read().contains(&(from, to))
     }
 
-    /// While it is so, nobody is warned of members that cannot be reached.
+    /// Sets whether warnings about unreachable members are suppressed.
     pub fn set_quiet(&self, is_quiet: bool) {
         self.is_quiet.store(is_quiet, Ordering::Relaxed);
     }
@@ -82,20 +89,20 @@ pub struct Peers {
     metrics: Arc<Metrics>,
     clock: Clock,
     heartbeat_interval: Duration,
-    /// What this process's secrets are made of.
+    /// Random key from which this process derives its per-peer secrets.
     secrets: RandomState,
-    /// Whether the others have said that this member was removed.
+    /// True once the peers have confirmed that this member was removed.
     removal_confirmed: AtomicBool,
-    /// Told of each member that becomes known.
+    /// Signalled when a peer is added.
     peer_added: channel::Sender<()>,
     lazy_replication: Arc<LazyReplication>,
     acks: Arc<Acks>,
-    // Guards the list, which changes with the membership; read once a call.
+    // Written on membership changes and read once per call.
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
 }
 
 impl Peers {
-    /// Nobody yet; [`Peers::update`] makes them known.
+    /// Creates a transport without peers. [`Peers::update`] adds them.
     pub fn new(
         identity: Arc<Identity>,
         dial: Arc<dyn Dial>,
@@ -120,38 +127,41 @@ impl Peers {
         }
     }
 
-    /// What each member has acknowledged.
+    /// Returns the acknowledgements recorded for each member.
     pub fn acks(&self) -> &Acks {
         &self.acks
     }
 
-    /// How members are reached.
+    /// Returns the dialer for peer connections.
     pub fn dial(&self) -> Arc<dyn Dial> {
         self.dial.clone()
     }
 
-    /// This member's own disk, which is as quick as others or not.
+    /// Registers the local disk with lazy replication, which compares its latency with the
+    /// followers'.
     pub fn track_local_disk(&self) -> StreamTracker {
         self.lazy_replication.track_local_disk(self.identity.member_id)
     }
 
-    /// What this process shows to a member, and to no other; never 0.
+    /// Returns the secret that this process sends to member `id` only. Never 0.
     pub fn secret_for(&self, id: u64) -> u64 {
         self.secrets.hash_one(id) | 1
     }
 
-    /// Whether the other members have said that this one was removed from the cluster, as many as it takes.
+    /// Returns true once enough peers have confirmed that this member was removed from the cluster.
     pub fn is_removal_confirmed(&self) -> bool {
         self.removal_confirmed.load(Ordering::Acquire)
     }
 
-    /// Asks every member whether this one still belongs to the cluster; for when it hears of no leader.
+    /// Asks every peer whether this member still belongs to the cluster. Called while there is no
+    /// leader.
     ///
-    /// Each that says no does so by a list that a leader has confirmed. It takes more than half of them all the same, for
-    /// something else may listen at the address of one that is down, and a member that ends for nothing may be the quorum's last.
+    /// Only leader-confirmed member lists count. Even so, a majority of the peers must omit this
+    /// member. An unrelated process may listen at a dead member's address, and a needless exit
+    /// could cost the cluster its quorum.
     ///
-    /// A new member may be removed before its log has named anybody. It asks those of whom it has heard, and stays if one of them has it in
-    /// its list.
+    /// A new member may be removed before its log names any peer. It asks the discovered peers
+    /// instead, and stays if any of them lists it.
     pub async fn check_still_member(&self, timeout: Duration) {
         let (me, listed) = (self.identity.member_id, self.confirmed_peers());
         let is_new = listed.is_empty();
@@ -177,11 +187,14 @@ impl Peers {
         }
     }
 
-    /// Asks every member whether it has applied this one's removal; for when the first half of that is in this member's own log.
+    /// Asks every peer whether it has applied this member's removal. Called while the local log has
+    /// the joint configuration of that removal.
     ///
-    /// No leader has to confirm it then: one of three may be removed, and of the other two one be gone. Whoever has applied it
-    /// listens to nobody of that name ever again, so that one word is enough, unless another member still listens. What has come to
-    /// be at the address of one that is down ends nobody whose removal no leader has begun, nor one that others count on.
+    /// This check needs no leader, because there may be none: one of three members is removed, and
+    /// another is down. A peer that has applied the removal rejects this member forever, so one
+    /// report suffices unless another peer still accepts it. An impostor at a dead member's address
+    /// thus cannot stop a member whose removal no leader has started, or that other peers still
+    /// rely on.
     pub async fn check_removal_applied(&self) {
         let calls = self.confirmed_peers().into_iter().map(|peer| async move {
             let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
@@ -197,7 +210,7 @@ impl Peers {
         }
     }
 
-    /// Asks every member something that it answers from memory, so that each knows how far away the others are, as
+    /// Measures the round-trip time to every peer with a request that is served from memory, like
     /// etcd's prober.
     pub async fn probe(&self) {
         let probes = self.all().into_iter().map(|peer| async move {
@@ -211,7 +224,8 @@ impl Peers {
         futures_util::future::join_all(probes).await;
     }
 
-    /// The way to a member at `info`'s URLs. Must be called on the runtime that is to drive the connections.
+    /// Returns the peer for member `id`, creating it or updating its URLs from `info`. Must be
+    /// called on the runtime that drives the connections.
     pub fn get_or_add(&self, id: u64, info: &MemberInfo) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&id) {
             peer.is_unconfirmed.store(false, Ordering::Release);
@@ -225,16 +239,17 @@ impl Peers {
         peer
     }
 
-    /// Changes whenever a member becomes known.
+    /// Returns a channel that is signalled when a peer is added.
     pub fn watch_new_peers(&self) -> channel::Receiver<()> {
         self.peer_added.subscribe()
     }
 
-    /// The way to a member that others have told of. It is kept until the membership applied here has it, or `update` hears
-    /// that it was removed. One that is known is looked for there, too.
+    /// Adds a peer discovered in another member's list, or adds fallback URLs to a known peer. A
+    /// discovered peer is kept until the applied membership includes it or records its removal.
     ///
-    /// Whoever tells may be nobody of the cluster, and make up members without end. Of those that only others have named there are never
-    /// more than `TOLD_MAX`: one who `is_sought` takes the place of whoever has been silent for longest, and the others find none.
+    /// The list may come from an impostor that invents members, so there are at most
+    /// `UNCONFIRMED_PEERS_MAX` unconfirmed peers. At the limit, the sender being looked up
+    /// (`is_sender`) evicts the longest-idle unconfirmed peer, and other members are ignored.
     pub fn add_discovered(&self, id: u64, peer_urls: Vec<String>, is_sender: bool) {
         if let Some(known) = self.get(id) {
             known.addresses.add_discovered(peer_urls);
@@ -252,7 +267,7 @@ impl Peers {
                 peers.remove(&idlest);
                 self.metrics.peers.remove(self.identity.member_id, idlest);
             }
-            // It may have become known a moment ago, by the membership.
+            // A membership update may have added the peer concurrently.
             let peer = peers.entry(id).or_insert_with(|| {
                 let peer = Peer::new(self, id, &peer_urls);
                 peer.is_unconfirmed.store(true, Ordering::Release);
@@ -263,32 +278,34 @@ impl Peers {
         self.peer_added.send_replace(());
     }
 
-    /// The way to a member that is known.
+    /// Returns the peer for member `id`, if it is known.
     pub fn get(&self, id: u64) -> Option<Arc<Peer>> {
         self.peers.read().get(&id).cloned()
     }
 
-    /// Whether some member is being sent a snapshot.
+    /// Returns true if a snapshot is being sent to any peer.
     pub fn is_sending_snapshot(&self) -> bool {
         self.peers.read().values().any(|peer| peer.metrics.snapshots_sent.inflight.get() > 0)
     }
 
-    /// All that are known.
+    /// Returns all known peers.
     pub fn all(&self) -> Vec<Arc<Peer>> {
         self.peers.read().values().cloned().collect()
     }
 
-    /// Those whom this member's own log has named. Whoever is where one of them was can make up others.
+    /// Returns the peers named by this member's own log. The others may have been invented by an
+    /// impostor.
     fn confirmed_peers(&self) -> Vec<Arc<Peer>> {
         self.all().into_iter().filter(|peer| !peer.is_unconfirmed.load(Ordering::Acquire)).collect()
     }
 
-    /// Follows the membership: makes new members known, forgets those that are gone, takes over changed URLs. Must be
-    /// called on the runtime that is to drive the connections.
+    /// Syncs the peers with `membership`: adds new members, drops removed members and updates URLs.
+    /// Must be called on the runtime that drives the connections.
     ///
-    /// A membership without anybody is that of a new cluster which has not begun, and says nothing. One that is applied
-    /// may lag behind the one that Raft goes by, so that whom Raft still, or already, holds a way to is kept: there must
-    /// not be two ways to one member, of which only one hears of its answers and of its new URLs.
+    /// An empty membership belongs to an uninitialized cluster and drops no peers. The applied
+    /// membership may lag behind Raft's, so a peer that is still referenced is kept. Otherwise a
+    /// member could end up with two [`Peer`] instances, only one of which sees its responses and
+    /// URL changes.
     pub fn update(&self, membership: &Membership, is_removed: impl Fn(u64) -> bool) {
         let me = self.identity.member_id;
         self.lazy_replication.set_membership(membership);
@@ -337,7 +354,8 @@ mod tests {
         let peers = peers(TcpDialer);
         let member = peers.get_or_add(2, &MemberInfo::default());
         let beat = |ms| capture_logs(|| member.record_heartbeat(Duration::from_millis(ms)));
-        // Every 100 ms there should be one. After a second there was another leader.
+        // The interval is 100 ms. A gap of a second or more means that another member was the
+        // leader.
         assert_eq!([1000, 1290, 3000].map(beat).concat(), "");
         assert!(beat(3500).contains("leader failed to send out heartbeat on time"));
     }
@@ -364,7 +382,8 @@ mod tests {
         assert!(peers.get(2).is_none(), "the member was removed");
     }
 
-    /// Somebody at a dead member's address had each member keep as many as he told of, with three connections' worth of memory each.
+    /// Each peer costs memory for three connections, and an impostor at a dead member's address can
+    /// list any number of them.
     #[tokio::test]
     async fn unconfirmed_peers_are_limited() {
         let peers = peers(TcpDialer);

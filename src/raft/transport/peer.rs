@@ -1,4 +1,5 @@
-//! The way to one other member, over its three connections; made by [`Peers`], which has one for each.
+//! The client for one other member: its three connections, authentication state and liveness.
+//! [`Peers`] creates one [`Peer`] per member.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,50 +28,52 @@ use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
 
-/// How often a member is looked for anew while somebody else is where it was.
+/// Minimum interval between redials while the peer's address reaches the wrong member.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// So many heartbeat intervals a member may take to answer one. For as long a leader that has just lost its quorum may think that it has it.
+/// Heartbeat timeout, in heartbeat intervals. A leader that has lost its quorum may not notice for
+/// this long.
 const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 3;
-/// Secrets that wait until a member is asked which of them is its own. A restart shows one new one, and a stranger as many as he likes.
+/// Maximum number of secrets waiting for verification. A restarted peer sends one new secret, but
+/// an impostor can send any number.
 const UNVERIFIED_SECRETS_MAX: usize = 1024;
-/// How often it is asked.
+/// Minimum interval between verification calls to a peer.
 const VERIFY_INTERVAL: Duration = Duration::from_millis(10);
-/// A heartbeat that comes so many intervals after the one before is late …
+/// A heartbeat sent this many intervals after the previous one is late.
 const LATE_INTERVALS: u128 = 3;
-/// … and one after so many is the first after a pause, of a new leader or one without a quorum.
+/// A gap of this many intervals is not lateness: this member was not the leader, or had no quorum.
 const RESUMED_INTERVALS: u128 = 10;
 
-/// The way to one other member.
+/// The client for one other member.
 pub struct Peer {
-    /// Its id.
+    /// The peer's member ID.
     pub id: u64,
-    /// What is counted of it.
+    /// Metrics of this peer.
     pub metrics: Arc<metrics::peers::PeerMetrics>,
-    /// Of all peers together.
+    /// Late heartbeats, counted across all peers.
     heartbeats_late: IntCounter,
     heartbeat_interval: Duration,
-    /// How long it may take for what it answers from memory.
+    /// Timeout for a request that the peer serves from memory.
     pub response_timeout: Duration,
-    /// When the last heartbeat was sent, and one; 0 before.
+    /// Clock time of the last heartbeat sent, in milliseconds plus one. 0 means never.
     last_heartbeat_ms: AtomicU64,
-    /// Who speaks to it.
+    /// The local member's identity.
     identity: Arc<Identity>,
-    /// By which it knows that.
+    /// The secret that authenticates the local member to the peer.
     secret: u64,
-    /// By which it is known itself, once it has said so.
+    /// The peer's own secret, once the peer has confirmed it.
     verified_secret: Mutex<Option<u64>>,
-    // Guards the secrets that were shown in its name, and that it has yet to be asked about.
+    // Secrets received under the peer's ID that have not been verified yet.
     unverified_secrets: Mutex<Vec<u64>>,
-    /// When it may be asked about them; held while it is.
+    /// Earliest time of the next verification call. Locked during the call.
     next_verify_at: tokio::sync::Mutex<Duration>,
-    /// Whether others have told of it since a membership was applied that has it.
+    /// True if another member has listed the peer since it was last seen in an applied membership.
     pub(super) is_discovered: AtomicBool,
-    /// Whether nothing but others' word has named it yet.
+    /// True if the peer is known only from other members' lists.
     pub(super) is_unconfirmed: AtomicBool,
-    /// Whether it has said that it knows nothing of this member that this one may have forgotten.
+    /// True once the restored-member guard has checked the peer's member list.
     is_restore_checked: AtomicBool,
     pub(super) addresses: Arc<Addresses>,
-    // Guards when somebody there refused to listen.
+    // Time of the last redial after a rejection.
     last_redial_at: Mutex<Option<Duration>>,
     links: Option<Links>,
     clock: Clock,
@@ -78,21 +81,21 @@ pub struct Peer {
     entries: Connection,
     files: Connection,
     stats: Arc<ConnStats>,
-    /// When it last answered, milliseconds of the clock, plus one; 0 = never.
+    /// Clock time of the last response, in milliseconds plus one. 0 means never.
     last_response_ms: AtomicU64,
-    /// Whether it is to hear of a commit at once.
+    /// Client activity on the peer, which decides how eagerly it gets the commit index.
     pub activity: ClientActivity,
-    /// Whether it is to get entries at once.
+    /// Decides whether the peer gets entries immediately. Shared by all peers.
     pub lazy_replication: Arc<LazyReplication>,
-    /// Its last answer to a heartbeat, if it follows: whom, and how far it has that leader's log.
+    /// The last successful heartbeat: the leader's vote and the peer's matching log ID.
     pub heartbeat_ack: channel::Sender<Option<(Vote, Option<LogId>)>>,
-    /// Whether the log is not to be kept for it any longer, so that it gets a snapshot.
+    /// Set when the log is no longer retained for the peer, so that it must get a snapshot.
     pub needs_snapshot: AtomicBool,
-    /// What all members have acknowledged.
+    /// The acknowledgements of all members.
     pub acks: Arc<Acks>,
-    /// Its origin, as of the last handshake.
+    /// The peer's origin, as of the last handshake.
     origin: Mutex<Option<Origin>>,
-    /// Whether it had no room for the last one.
+    /// True if the peer rejected the last snapshot for lack of disk space.
     pub is_out_of_space: AtomicBool,
 }
 
@@ -138,29 +141,29 @@ impl Peer {
         }
     }
 
-    /// Where the membership has it.
+    /// Returns the peer URLs in the membership.
     pub fn urls(&self) -> Arc<Vec<String>> {
         self.addresses.advertised()
     }
 
-    /// What every message begins with.
+    /// Returns the envelope for a message to this peer.
     pub fn envelope(&self) -> Option<Envelope> {
         let Identity { member_id: from, cluster_id, .. } = *self.identity;
         Some(Envelope { cluster_id, from, to: self.id, group: GROUP, secret: self.secret })
     }
 
-    /// Whether a secret is known to be this member's.
+    /// Returns true if the peer has confirmed `secret` as its own.
     pub fn is_secret_verified(&self, secret: u64) -> bool {
         *self.verified_secret.lock() == Some(secret)
     }
 
-    /// Asks the member itself whether a secret that was shown in its name is its own.
+    /// Calls the peer to verify a secret that was received under its ID.
     ///
-    /// All that are shown while it is being asked share the next question. So whoever speaks in its name without end costs it next to
-    /// nothing, and does not keep it out when it was started again.
+    /// All secrets that arrive during a call share the next call. A flood of forged messages
+    /// therefore costs the peer almost nothing, and does not lock it out after a restart.
     ///
     /// # Errors
-    /// It does not say.
+    /// Fails if the peer does not respond.
     pub async fn verify_secret(self: &Arc<Self>, secret: u64) -> Result<bool, CallError> {
         {
             let mut unverified_secrets = self.unverified_secrets.lock();
@@ -171,13 +174,13 @@ impl Peer {
                 unverified_secrets.push(secret);
             }
         }
-        // On its own, for others wait for the same answer, and whoever has shown this one may give up.
+        // Spawn the call, because other callers share its result and this caller may be cancelled.
         let peer = self.clone();
         let task = tokio::spawn(async move { peer.verify_queued_secrets(secret).await });
         task.await.unwrap_or_else(|_| Err(CallError::NotSent("this member is stopping".to_owned())))
     }
 
-    /// Asks about everything that was shown by now, unless somebody has asked about this secret meanwhile.
+    /// Verifies all queued secrets in one call, unless an earlier call has covered `secret`.
     async fn verify_queued_secrets(&self, secret: u64) -> Result<bool, CallError> {
         let mut next_verify_at = self.next_verify_at.lock().await;
         if self.is_secret_verified(secret) || !self.unverified_secrets.lock().contains(&secret) {
@@ -193,12 +196,12 @@ impl Peer {
             peer::ConfirmRequest { envelope: self.envelope(), shown: Some(first), others, ..Default::default() };
         let response = self.call_control(self.response_timeout, &request).await;
         if let Ok(response) = &response {
-            // Before the secret is proven, so that no message is admitted without it.
+            // Record the handshake before the secret, so that no message is admitted without it.
             self.record_handshake(response);
         }
         *next_verify_at = self.clock.now() + VERIFY_INTERVAL;
         let own = match response? {
-            // Of a version that shows none; it has voted, if it has anything to say.
+            // A version without secrets sends 0. If it has anything to send, it also has a vote.
             peer::ConfirmResponse { is_own: None, vote, .. } => vote.map(|_| 0),
             peer::ConfirmResponse { is_own: Some(true), .. } => Some(first),
             peer::ConfirmResponse { own, .. } => Some(own).filter(|own| *own != 0),
@@ -209,7 +212,7 @@ impl Peer {
         Ok(self.is_secret_verified(secret))
     }
 
-    /// Makes a [handshake](crate::raft::handshake) without a secret to prove.
+    /// Performs a handshake (see `guards::handshake`) without a secret to verify.
     pub(in crate::raft) async fn handshake(&self) {
         let request = peer::ConfirmRequest { envelope: self.envelope(), shown: Some(0), ..Default::default() };
         match self.call_control(self.response_timeout, &request).await {
@@ -232,64 +235,66 @@ impl Peer {
         }
     }
 
-    /// Its origin, as of the last handshake.
+    /// Returns the peer's origin, as of the last handshake.
     pub fn origin(&self) -> Option<Origin> {
         *self.origin.lock()
     }
 
-    /// Whether it and this member were restored from different snapshots.
+    /// Returns true if the peer and this member were restored from different snapshots.
     pub fn has_other_origin(&self) -> bool {
         self.identity.origin.get().is_some_and(|own| self.origin().is_some_and(|theirs| theirs != *own))
     }
 
-    /// Who is in the cluster, as this member sees it.
+    /// Requests the peer's member list.
     ///
     /// # Errors
-    /// No answer.
+    /// See [`Peer::call_control`].
     pub async fn members(&self, linearizable: bool, timeout: Duration) -> Result<peer::MembersResponse, CallError> {
         self.call_control(timeout, &members_request(linearizable)).await
     }
 
-    /// Whether a vote that it answers may be true; see [`Identity::check_term`].
+    /// Checks the term of a vote in the peer's response. See [`Identity::check_term`].
     ///
     /// # Errors
-    /// [`Malformed`].
+    /// [`Malformed`] if the term is implausible.
     pub fn check_term(&self, vote: Option<&peer::Ballot>) -> Result<(), Malformed> {
         self.identity.check_term(vote)
     }
 
-    /// How long ago it last answered anything; `None` = never.
+    /// Returns the time since the peer's last response, or `None` if it has never responded.
     pub fn time_since_response(&self) -> Option<Duration> {
         let response_ms = self.last_response_ms.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.clock.now().saturating_sub(Duration::from_millis(response_ms)))
     }
 
-    /// For how long it has been connected without a break; `None` when it is not.
+    /// Returns how long the peer has been continuously connected, or `None` if it is disconnected.
     pub fn connected_for(&self) -> Option<Duration> {
         self.stats.connected_for().filter(|_| self.is_outbound_open() && self.is_inbound_open())
     }
 
-    /// Whether there is a connection to it. One that is killed has none at once, one that hangs has it for a while.
+    /// Returns true if a connection is open. A killed peer disconnects immediately, but a hung peer
+    /// stays connected until the keepalive fails.
     pub fn is_connected(&self) -> bool {
         self.stats.connected_for().is_some()
     }
 
-    /// Notes that it answered.
+    /// Records that the peer has responded.
     pub fn record_response(&self) {
         self.last_response_ms.store(self.clock.now().as_millis() as u64 + 1, Ordering::Relaxed);
     }
 
-    /// Notes how long it took to answer what was sent at `started`.
+    /// Records the round-trip time of a request sent at `started`.
     pub fn record_round_trip(&self, started: Duration) {
         let took = self.clock.now().saturating_sub(started);
         self.metrics.round_trip_seconds.observe(took.as_secs_f64());
     }
 
-    /// Notes that a heartbeat is sent, and whether that is late: then this member is overloaded, and not the other one.
+    /// Records that a heartbeat is being sent, and warns if it is late. A late heartbeat means that
+    /// the local member is overloaded, not the peer.
     pub fn record_heartbeat(&self, now: Duration) {
         let before = self.last_heartbeat_ms.swap(now.as_millis() as u64 + 1, Ordering::Relaxed);
         let gap = now.saturating_sub(Duration::from_millis(before.saturating_sub(1)));
-        // After a longer one it has not led meanwhile.
+        // A longer gap means that this member was not the leader in between.
         if before > 0
             && (LATE_INTERVALS..RESUMED_INTERVALS)
                 .contains(&(gap.as_millis() / self.heartbeat_interval.as_millis().max(1)))
@@ -306,30 +311,31 @@ impl Peer {
         }
     }
 
-    /// How long it may take to answer a heartbeat.
+    /// Returns the timeout for a heartbeat response.
     pub fn heartbeat_timeout(&self) -> Duration {
         self.heartbeat_interval * HEARTBEAT_TIMEOUT_INTERVALS
     }
 
-    /// The time, for [`Peer::went_round`].
+    /// Returns the clock time, for [`Peer::record_round_trip`].
     pub fn now(&self) -> Duration {
         self.clock.now()
     }
 
-    /// Whether messages reach it, as far as tests have their say.
+    /// Returns false if a test has cut the link to the peer.
     pub fn is_outbound_open(&self) -> bool {
         self.links.as_ref().is_none_or(|links| links.is_open(self.identity.member_id, self.id))
     }
 
-    /// Whether its answers come back, as far as tests have their say.
+    /// Returns false if a test has cut the link from the peer.
     pub fn is_inbound_open(&self) -> bool {
         self.links.as_ref().is_none_or(|links| links.is_open(self.id, self.identity.member_id))
     }
 
-    /// A small call, answered from memory or after one write to the disk.
+    /// Makes a small call on the control connection. The peer serves such calls from memory or with
+    /// one disk write.
     ///
     /// # Errors
-    /// No answer by the deadline, or a refusal.
+    /// Fails if the peer rejects the request or does not respond within `timeout`.
     pub async fn call_control<Q: UnaryRequest>(
         &self,
         timeout: Duration,
@@ -338,10 +344,10 @@ impl Peer {
         self.tracked_call(timeout, self.control.unary_multiplexed(request)).await
     }
 
-    /// A call that carries commands.
+    /// Makes a call that carries commands, on the entries connection.
     ///
     /// # Errors
-    /// As [`Peer::control`].
+    /// See [`Peer::call_control`].
     pub async fn call_entries<Q: UnaryRequest>(
         &self,
         timeout: Duration,
@@ -350,10 +356,10 @@ impl Peer {
         self.tracked_call(timeout, self.entries.unary(request)).await
     }
 
-    /// Sends log entries for as long as there are any, once there is a connection. Whether it answers is for the caller to see.
+    /// Opens an AppendEntries stream. The caller must apply its own timeout to the responses.
     ///
     /// # Errors
-    /// There is none by the deadline.
+    /// Fails if no connection is established within `timeout`.
     pub async fn append(
         &self,
         timeout: Duration,
@@ -364,10 +370,10 @@ impl Peer {
             .inspect_err(|failure| self.record_failure(failure))
     }
 
-    /// Sends a file, which may wait for the network and the other end's disk.
+    /// Streams a snapshot file, subject to backpressure from the network and the peer's disk.
     ///
     /// # Errors
-    /// As [`Peer::control`].
+    /// See [`Peer::call_control`].
     pub async fn send_file(
         &self,
         timeout: Duration,
@@ -378,7 +384,7 @@ impl Peer {
         self.tracked_call(timeout, response).await
     }
 
-    /// The answer of a call; counts and notes it.
+    /// Runs a call with a timeout, and records its success or failure.
     async fn tracked_call<A>(
         &self,
         timeout: Duration,
@@ -404,7 +410,7 @@ impl Peer {
             return Err(CallError::NotSent(format!("the link to member {:x} is cut", self.id)));
         }
         if !self.identity.restore_guard.is_disarmed() {
-            // Boxed: it is seldom, and would make every call's future larger.
+            // Boxed to keep this rare path out of every call's future.
             let checked = Box::pin(tokio::time::timeout(timeout, self.check_restore_guard())).await;
             checked.unwrap_or_else(|_| {
                 Err(CallError::NotSent(format!("member {:x} did not send its member list in time", self.id)))
@@ -418,13 +424,14 @@ impl Peer {
         })
     }
 
-    /// Asks it, before anything else is said, whether it remembers this member; see [`crate::raft::amnesia`]. Whatever it says itself is
-    /// not listened to before either, for it takes a call to find out that it is who it says ([`Peer::prove`]).
+    /// Checks, before any other call, whether the peer knows this member from before its restore
+    /// (see `guards::restored_member`). This also gates inbound messages, because authenticating
+    /// them needs a call ([`Peer::verify_secret`]).
     async fn check_restore_guard(&self) -> Result<(), CallError> {
         let Identity { member_id: me, cluster_id, restore_guard, .. } = &*self.identity;
         if !self.is_restore_checked.load(Ordering::Acquire) {
             let response = self.control.unary(&members_request(false)).await?;
-            // Whoever else is there refuses to listen.
+            // Any other member at this address rejects the actual call anyway.
             let is_expected_peer = (response.cluster_id, response.member_id) == (*cluster_id, self.id);
             let is_me = |member: &pb::Member| member.id == *me && !member.name.is_empty();
             if is_expected_peer && response.members.iter().any(is_me) {
@@ -440,7 +447,8 @@ impl Peer {
         }
     }
 
-    /// Counts a message that got lost, and says who does not listen.
+    /// Records a failed call: counts transport errors, and warns and redials if the peer rejects
+    /// this member.
     pub fn record_failure(&self, failure: &CallError) {
         if failure.is_transport_error() {
             self.metrics.sent_failures.inc();
@@ -454,8 +462,11 @@ impl Peer {
         }
     }
 
-    /// Lets go of the connections, once in a while: most often another member has come to be where this one was, which is at another of
-    /// its URLs by now, or where its name leads now. That other one would answer for as long as it runs.
+    /// Resets the connections, at most once per `REDIAL_INTERVAL`. Returns true if it did.
+    ///
+    /// A rejection usually means that another member has taken over the address, and the peer is
+    /// now at another URL or its name resolves differently. The wrong member would keep the
+    /// connections open for as long as it runs.
     fn try_redial(&self) -> bool {
         let now = self.clock.now();
         {
@@ -471,7 +482,7 @@ impl Peer {
     }
 }
 
-/// A connection to whatever is at these addresses when it is made.
+/// Creates a connection that reads the current `addresses` on each dial.
 fn new_connection(
     dial: Arc<dyn Dial>,
     addresses: Arc<Addresses>,
@@ -493,18 +504,18 @@ fn new_connection(
     }))
 }
 
-/// Who is in the cluster that one of `urls` belongs to; for a member that knows nothing else of it. A linearizable answer
-/// takes an election timeout when there is no leader.
+/// Requests the member list from the member at `urls`, without knowing its member or cluster ID. A
+/// linearizable request takes an election timeout if there is no leader.
 ///
 /// # Errors
-/// Nobody answers there, or what answers is no member.
+/// Fails if no member responds at `urls` within `timeout`.
 pub async fn fetch_members(
     dial: Arc<dyn Dial>,
     urls: Vec<String>,
     linearizable: bool,
     timeout: Duration,
 ) -> Result<peer::MembersResponse, CallError> {
-    // Who asks so expects that nobody may be there, and says himself when that matters.
+    // Callers expect unreachable URLs, and log the failures that matter.
     let quiet_links = Links::default();
     quiet_links.set_quiet(true);
     let connection = new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links));
@@ -514,12 +525,13 @@ pub async fn fetch_members(
     })
 }
 
-/// A connection to the member behind `urls`, for one that does not take part yet.
+/// Returns a connection to the member at `urls`, for a caller that has not started Raft yet.
 pub fn connection_to(dial: Arc<dyn Dial>, urls: Vec<String>) -> Connection {
     new_connection(dial, Arc::new(Addresses::new(urls)), None, None)
 }
 
-/// Of nobody in particular: who asks may know nothing of the cluster yet, or be of it no more.
+/// Builds an anonymous request, because the caller may not have joined the cluster yet, or may have
+/// been removed.
 fn members_request(linearizable: bool) -> peer::MembersRequest {
     peer::MembersRequest { envelope: Some(Envelope { group: GROUP, ..Envelope::default() }), linearizable }
 }
@@ -543,12 +555,12 @@ mod tests {
     use crate::raft::transport::tests::peers;
     use crate::raft::transport::{DialFuture, Io, TcpDialer};
 
-    /// Answers every request with a message without fields, and this code.
+    /// Responds to every request with an empty message and the gRPC status `code`.
     async fn serve_empty(server_io: DuplexStream, code: &'static str) {
         serve_fixed(server_io, Bytes::from_static(&[0; 5]), code).await;
     }
 
-    /// A member of a former version.
+    /// Responds to every request with `message` and `code`, like an older peer without `Mux`.
     async fn serve_fixed(server_io: DuplexStream, message: Bytes, code: &'static str) {
         let mut connection = h2::server::handshake(server_io).await.unwrap();
         while let Some(Ok((request, respond))) = connection.accept().await {
@@ -571,7 +583,7 @@ mod tests {
         body.send_trailers(trailers).unwrap();
     }
 
-    /// Leads to somebody else at first, as a name does for a while that had been another member's.
+    /// Reaches the wrong member on the first dial, like a stale DNS record.
     #[derive(Default)]
     struct MisroutedDialer(AtomicUsize);
 
@@ -584,7 +596,7 @@ mod tests {
         }
     }
 
-    /// Its connection was kept for as long as the other one ran.
+    /// Otherwise the connection stays open for as long as the wrong member runs.
     #[tokio::test]
     async fn peer_is_redialed_after_reaching_wrong_member() {
         let peers = peers(MisroutedDialer::default());
@@ -597,7 +609,7 @@ mod tests {
         assert!(call().await.is_ok());
     }
 
-    /// On the other side of the world.
+    /// Connects to a mock peer that takes longer than the minimum response timeout.
     struct HighLatencyDialer;
 
     impl Dial for HighLatencyDialer {
@@ -615,7 +627,7 @@ mod tests {
         }
     }
 
-    /// Whatever the operator had set, an answer that took more than half a second came too late, so that nobody listened to anybody.
+    /// With a fixed timeout, distant members could never authenticate each other.
     #[tokio::test]
     async fn response_timeout_scales_with_election_timeout() {
         let peers = peers(HighLatencyDialer);
@@ -625,7 +637,8 @@ mod tests {
         assert_eq!(response_timeout(&TcpDialer), RESPONSE_TIMEOUT_MIN);
     }
 
-    /// Whoever is at port 1 says that a leader has confirmed a list without member 1, and everybody else that it is in there.
+    /// Connects to mock peers that return a leader-confirmed member list. The list at port 1 omits
+    /// member 1, and all others include it.
     struct MemberListDialer;
 
     impl Dial for MemberListDialer {
@@ -640,7 +653,8 @@ mod tests {
         }
     }
 
-    /// Whoever was at the address of one that was down made up others, all of whom said so.
+    /// An impostor at a dead member's address could invent a majority of peers that report the
+    /// removal.
     #[tokio::test]
     async fn only_confirmed_peers_count_towards_removal() {
         let peers = peers(MemberListDialer);
@@ -656,7 +670,7 @@ mod tests {
         assert!(peers.is_removal_confirmed());
     }
 
-    /// One that was removed while it waited for its first snapshot stayed for ever.
+    /// A member that is removed while it waits for its first snapshot must still exit.
     #[tokio::test]
     async fn new_member_accepts_removal_unless_a_discovered_peer_lists_it() {
         for (port_of_last, is_removed) in [(2, false), (1, true)] {
@@ -671,7 +685,7 @@ mod tests {
 
     const SECRET: u64 = 7;
 
-    /// A member with that secret, which counts how often it is asked.
+    /// Connects to a mock peer that owns `SECRET` and counts verification calls.
     struct SecretDialer(Arc<AtomicUsize>);
 
     impl Dial for SecretDialer {
@@ -706,8 +720,7 @@ mod tests {
         }
     }
 
-    /// It was asked about each of them. Whoever spoke in its name without end had it answer as often, or kept it out when it was started
-    /// again.
+    /// With one call per secret, an impostor could flood the peer or lock it out after a restart.
     #[tokio::test]
     async fn concurrent_secrets_are_verified_in_one_call() {
         let calls = Arc::<AtomicUsize>::default();

@@ -1,8 +1,9 @@
-//! A connection to a member: gRPC straight on HTTP/2.
+//! A connection to a peer: a minimal gRPC client built directly on `h2`. Each `Peer` has three of
+//! these.
 //!
-//! Members speak with each other for nearly every write and read of a client, in messages of some ten bytes. A general
-//! client has layers for each call, with a queue and a task of their own, that cost more than the message; this one has none.
-//! The other end cannot tell the difference.
+//! Nearly every client read and write causes peer messages of a few dozen bytes. The layers of a
+//! general-purpose client, with their own queue and task, cost more than such a message. This
+//! client has none, and looks the same to the server.
 
 mod mux;
 
@@ -27,35 +28,37 @@ use super::conn_stats::MeteredStream;
 use crate::proto::peer;
 use mux::Mux;
 
-/// Silence after which a connection is tried for life, and how long the other end may take to answer.
+/// Interval between keepalive pings. The peer must respond within `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Flow-control windows, so that a batch of entries need not wait for the receiver's window at every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// What a connection may bring in its life of answers to calls that were given up, each counted as 256 bytes. Reads give up the slower of
-/// two members; the library's own limit, half of the window, ended connections between members that are far apart after some minutes.
+/// Disables h2's lifetime budget for responses to cancelled calls, each counted as 256 bytes. Reads
+/// routinely cancel the call to the slower of two voters. The default budget, half the window,
+/// would close a high-latency connection within minutes.
 const LATE_FRAME_BYTES_MAX: usize = usize::MAX;
-/// Before each message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
-/// A buffer for answers up to this size is kept.
+/// Largest response buffer that is kept for reuse.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// The largest message; one entry may be a little more than a client's largest request, and a read of the log returns
-/// 8 MiB and one entry.
+/// Maximum message size. A message holds one log read plus one entry, and an entry can be slightly
+/// larger than the largest client request.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Why a call to a peer has no answer.
+/// The reason why a call to a peer failed.
 #[derive(Debug)]
 pub enum CallError {
     /// No connection could be made: nothing was sent.
     NotSent(String),
-    /// Sent, perhaps, and not answered, or answered with an error.
+    /// The request may have been sent. There was no response, or an error response.
     Unknown(Status),
 }
 
 impl CallError {
-    /// Whether the message got lost, or its answer; otherwise it was understood and refused.
+    /// Returns true if the request or its response was lost, and false if the peer rejected the
+    /// request.
     pub(super) fn is_transport_error(&self) -> bool {
         const REJECTIONS: [Code; 5] = [
             Code::OutOfRange,
@@ -80,11 +83,11 @@ impl std::fmt::Display for CallError {
     }
 }
 
-/// A request to a member that has one answer.
+/// The request message of a unary peer RPC.
 pub trait UnaryRequest: Message {
-    /// The method of `kelson_peer.Peer`.
+    /// The method name in the `kelson_peer.Peer` service.
     const METHOD: &str;
-    /// What it answers.
+    /// The response message.
     type Response: Message + Default;
 }
 
@@ -115,45 +118,46 @@ unary_requests! {
 /// Opens the byte stream of a connection.
 pub type Connector = Box<dyn Fn() -> BoxFuture<'static, Result<MeteredStream, String>> + Send + Sync>;
 
-/// A connection that is there or being made, or why there is none.
+/// A shared connection attempt, which may be pending, established or failed.
 type SessionFuture = Shared<BoxFuture<'static, Result<Session, String>>>;
 
-/// A connection that is there.
+/// An established HTTP/2 connection.
 #[derive(Clone)]
 struct Session {
     sender: SendRequest<Bytes>,
     mux: Arc<Mux>,
 }
 
-/// One connection, made when it is first needed, and anew when it has broken.
+/// A connection that is opened on first use and reopened after a failure.
 pub struct Connection {
     open: Connector,
-    /// What drives the connection, whoever asks.
+    /// The runtime that drives the connection, regardless of the caller's runtime.
     runtime: Handle,
-    /// Guards the newest connection; locked to copy or change the way to it.
+    /// The current connection attempt. Locked only to clone or replace it.
     current: Mutex<Option<SessionFuture>>,
 }
 
 impl Connection {
-    /// None yet. Must be called on the runtime that is to drive it.
+    /// Creates a connection without dialing. Must be called on the runtime that will drive it.
     pub fn new(open: Connector) -> Self {
         Self { open, runtime: Handle::current(), current: Mutex::new(None) }
     }
 
-    /// Asks for one answer.
+    /// Makes a unary call.
     ///
     /// # Errors
-    /// No connection; the other end refuses, or goes away before it has answered.
+    /// Fails if the peer is unreachable, rejects the request, or disconnects before it responds.
     pub async fn unary<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
         let (mut requests, responses) = self.call(Q::METHOD).await?;
         requests.0.send_data(encode_frame(request), true).map_err(|error| CallError::Unknown(unavailable(&error)))?;
         responses.single().await.map_err(CallError::Unknown)
     }
 
-    /// The same; small questions share a call, where the other end knows that (`talk`).
+    /// Like [`Connection::unary`], but sends small requests over a shared stream if the peer
+    /// supports that (see `mux`).
     ///
     /// # Errors
-    /// As [`Line::ask`].
+    /// See [`Connection::unary`].
     pub async fn unary_multiplexed<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
         if mux::MULTIPLEXED_METHODS.contains(&Q::METHOD) {
             let Session { mut sender, mux } = self.ready_session().await.map_err(CallError::NotSent)?;
@@ -167,10 +171,10 @@ impl Connection {
         self.unary(request).await
     }
 
-    /// Sends many requests, and gives what comes back.
+    /// Starts a bidirectional streaming call and returns its responses.
     ///
     /// # Errors
-    /// No connection.
+    /// Fails if the peer is unreachable.
     pub async fn streaming<Q, A>(
         &self,
         method: &str,
@@ -188,7 +192,7 @@ impl Connection {
         start_call(&mut self.ready_session().await.map_err(CallError::NotSent)?.sender, method)
     }
 
-    /// A connection that has room for a request.
+    /// Returns a session that is ready for a request, connecting if necessary.
     async fn ready_session(&self) -> Result<Session, String> {
         loop {
             let connection = self.current.lock().get_or_insert_with(|| self.connect()).clone();
@@ -202,19 +206,19 @@ impl Connection {
             if ready.is_err() {
                 self.current.lock().take_if(|current| current.ptr_eq(&connection));
             }
-            // What was there may have broken long ago.
+            // A cached session may have broken long ago, so retry with a new connection.
             if ready.is_ok() || !was_established {
                 return ready;
             }
         }
     }
 
-    /// What is asked from now on goes over a new connection; what is under way goes on.
+    /// Makes later calls use a new connection. Calls in flight continue on the old one.
     pub fn reset(&self) {
         drop(self.current.lock().take());
     }
 
-    /// Makes a connection, also when nobody waits for it any more.
+    /// Connects in a spawned task, so that the attempt survives cancelled callers.
     fn connect(&self) -> SessionFuture {
         let dialing = (self.open)();
         let connecting = self.runtime.spawn(async move {
@@ -243,7 +247,7 @@ impl Connection {
     }
 }
 
-/// Begins a call.
+/// Sends the request headers of a call to `method`.
 fn start_call<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(RequestSink, ResponseStream<A>), CallError> {
     let request = Request::post(format!("http://peer/kelson_peer.Peer/{method}"))
         .header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
@@ -261,7 +265,7 @@ fn start_call<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(Reque
     Ok((RequestSink(requests), responses))
 }
 
-/// Returns when the other end does not answer any more.
+/// Pings the peer periodically, and returns when a ping fails or times out.
 async fn run_keepalive(mut pings: PingPong) {
     loop {
         tokio::time::sleep(KEEPALIVE_INTERVAL).await;
@@ -271,7 +275,7 @@ async fn run_keepalive(mut pings: PingPong) {
     }
 }
 
-/// A message as gRPC sends it.
+/// Encodes a message with its gRPC prefix.
 pub fn encode_frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut frame = BytesMut::with_capacity(PREFIX_BYTES + len);
@@ -281,15 +285,16 @@ pub fn encode_frame(message: &impl Message) -> Bytes {
     frame.freeze()
 }
 
-/// Where a call's requests go.
+/// The sending half of a call.
 struct RequestSink(SendStream<Bytes>);
 
-/// Sends as much as the other end takes. It says itself why it takes no more.
+/// Sends `requests` until they end or the peer stops accepting them. The response stream reports
+/// any error.
 async fn send_all<Q: Message>(mut outgoing: RequestSink, requests: impl Stream<Item = Q>) {
     let mut requests = std::pin::pin!(requests);
     let stream = &mut outgoing.0;
     while let Some(request) = requests.next().await {
-        // A whole message once there is room for its beginning: nothing waits here but one.
+        // Send the whole message once any capacity is available. At most one message is buffered.
         stream.reserve_capacity(1);
         while stream.capacity() == 0 {
             if !matches!(std::future::poll_fn(|cx| stream.poll_capacity(cx)).await, Some(Ok(_))) {
@@ -305,16 +310,16 @@ async fn send_all<Q: Message>(mut outgoing: RequestSink, requests: impl Stream<I
     }
 }
 
-/// What comes back from a call. Whoever waits for it moves the requests on, too.
+/// The responses of a call. Polling this stream also drives the sending of the requests.
 pub struct ResponseStream<A> {
     sending: Option<BoxFuture<'static, ()>>,
     state: ResponseState,
-    /// Of the next message.
+    /// Received bytes that have not been decoded yet.
     buffer: BytesMut,
     response: PhantomData<fn() -> A>,
 }
 
-/// How far the answer to a call has come.
+/// The part of the HTTP response that is expected next.
 enum ResponseState {
     Headers(ResponseFuture),
     Body(RecvStream),
@@ -323,10 +328,10 @@ enum ResponseState {
 }
 
 impl<A: Message + Default> ResponseStream<A> {
-    /// The answer of a call that has one.
+    /// Returns the call's single response.
     ///
     /// # Errors
-    /// There is none, or more.
+    /// Fails if the call fails, or does not have exactly one response.
     pub async fn single(mut self) -> Result<A, Status> {
         let response = self.next().await.unwrap_or_else(|| Err(Status::internal("no response")))?;
         match self.next().await {
@@ -335,7 +340,7 @@ impl<A: Message + Default> ResponseStream<A> {
         }
     }
 
-    /// The next message, if all of it was read.
+    /// Decodes the next message, if it is completely buffered.
     fn take_message(&mut self) -> Option<Result<A, Status>> {
         let prefix = self.buffer.first_chunk::<PREFIX_BYTES>()?;
         let [compressed, len @ ..] = *prefix;
@@ -423,7 +428,7 @@ fn unavailable(error: &h2::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// What gRPC takes an answer for that is none of its own.
+/// Maps the HTTP status of a non-gRPC response to a status code, as the gRPC specification does.
 fn grpc_code(status: StatusCode) -> Code {
     match status {
         StatusCode::BAD_REQUEST => Code::Internal,
@@ -451,7 +456,7 @@ mod tests {
 
     use super::*;
 
-    /// How a member of the tests answers: in what pieces, and with which code behind them.
+    /// A mock peer's response: the HTTP status, body chunks and gRPC status.
     #[derive(Clone)]
     struct MockReply {
         http: u16,
@@ -478,7 +483,8 @@ mod tests {
         body.send_trailers(trailers).unwrap();
     }
 
-    /// A line to one that answers each call so, and ends each connection after so many; and how many connections there were.
+    /// Returns a connection to a mock peer that sends `reply` to each call and disconnects after
+    /// `calls` calls. Also returns a counter of dials.
     fn mock_connection(reply: MockReply, calls: usize) -> (Connection, Arc<AtomicUsize>) {
         let dials = Arc::<AtomicUsize>::default();
         let count = dials.clone();
@@ -491,7 +497,7 @@ mod tests {
         (Connection::new(Box::new(open)), dials)
     }
 
-    /// Answers so many calls, and ends the connection.
+    /// Serves `calls` calls, then closes the connection.
     async fn serve(server_io: DuplexStream, reply: MockReply, calls: usize) {
         let mut connection = h2::server::Builder::new().handshake::<_, Bytes>(server_io).await.unwrap();
         for _ in 0..calls {
@@ -537,7 +543,7 @@ mod tests {
         );
     }
 
-    /// A socket that counts its packets.
+    /// A stream that counts its writes.
     struct CountingStream(DuplexStream, Arc<AtomicUsize>);
 
     impl AsyncRead for CountingStream {
@@ -573,7 +579,7 @@ mod tests {
         }
     }
 
-    /// A second packet would wake the other member for nothing.
+    /// A second packet would cost the peer an extra wakeup.
     #[tokio::test]
     async fn unary_call_is_sent_in_one_packet() {
         let packets = Arc::<AtomicUsize>::default();
@@ -592,7 +598,7 @@ mod tests {
             client.unary(&request).await.unwrap();
         }
         let packets = packets.load(Ordering::Relaxed) - before;
-        // On a slow machine there may be a ping between them.
+        // Allow for keepalive pings on a slow machine.
         assert!(packets < 2 * 27, "{packets} packets for 27 calls");
     }
 

@@ -1,9 +1,9 @@
-//! Small questions to a member that share one call, for as long as the connection lasts.
+//! Multiplexes small peer requests over one long-lived `Mux` stream per connection.
 //!
-//! Whoever renews a lease or reads has members ask each other something of some ten bytes, and nobody else may be there to share that. A
-//! call of its own has three heads to write and to read, and a stream and a task to make and to end, which cost several times what the
-//! message does. Here a question is one frame, and its reply another. A member of a former version does not know such a call, and is asked
-//! as before.
+//! A lease renewal or linearizable read causes a peer request of a few dozen bytes, often with
+//! nothing to batch it with. A separate gRPC call needs three header blocks, a stream and a task,
+//! which cost several times as much as the message. On the shared stream, a request and its reply
+//! are one frame each. Older peers that do not implement `Mux` get ordinary unary calls.
 
 use std::sync::{Arc, Weak};
 
@@ -18,45 +18,46 @@ use tonic::{Code, Status};
 use super::{CallError, RequestSink, ResponseStream, UnaryRequest, encode_frame, unavailable};
 use crate::proto::peer;
 
-/// What is asked so: nothing that is large, or does harm when it is asked twice.
+/// The methods that are multiplexed. Their requests must be small and idempotent.
 pub const MULTIPLEXED_METHODS: [&str; 3] = ["Confirm", "ReadIndex", "Renew"];
-/// The method that carries them.
+/// The streaming method that carries the multiplexed requests.
 pub const STREAM_METHOD: &str = "Talk";
 
-/// What comes back for a question, or why nothing does.
+/// The reply to a request, or the error that ended the stream.
 type ReplyResult = Result<peer::Reply, Status>;
 
-/// The questions on one connection.
+/// The multiplexer of one connection.
 #[derive(Default)]
 pub struct Mux {
-    /// Guards the call; locked to put a question, and to give a reply to whoever waits for it.
+    /// Locked to send a request and to dispatch a reply.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// There from the first question on.
+    /// Opened by the first request.
     call: Option<SharedCall>,
-    /// The other end does not know such a call.
+    /// True if the peer does not implement the shared stream.
     is_unsupported: bool,
 }
 
 struct SharedCall {
     requests: RequestSink,
-    /// The number of the last one.
+    /// Sequence number of the last request.
     last_number: u64,
-    /// Who waits for which reply. There are few.
+    /// Callers by sequence number. There are few, so a linear search suffices.
     waiters: Vec<(u64, oneshot::Sender<ReplyResult>)>,
-    /// Takes the replies.
+    /// The task that reads and dispatches replies.
     _reader: AbortOnDropHandle<()>,
 }
 
 impl Mux {
-    /// Puts a question, in a call that is begun if there is none. `None`, or an end without a reply: the other end does not know such
-    /// calls.
+    /// Sends a request, opening the shared stream if necessary, and returns a receiver for the
+    /// reply. If the peer does not support multiplexing, returns `None` or a receiver that closes
+    /// without a reply.
     ///
     /// # Errors
-    /// The connection has broken.
+    /// Fails if the connection is broken.
     pub fn send<Q: UnaryRequest>(
         self: &Arc<Self>,
         request: &Q,
@@ -76,7 +77,7 @@ impl Mux {
             }
         };
         let call = state.call.insert(call);
-        // Some have given up.
+        // Drop cancelled callers.
         call.waiters.retain(|(_, waiter)| !waiter.is_closed());
         call.last_number += 1;
         let question = peer::Question {
@@ -95,12 +96,13 @@ impl Mux {
         let mut state = self.state.lock();
         let Some(call) = &mut state.call else { return };
         if let Some(position) = call.waiters.iter().position(|(number, _)| *number == reply.number) {
-            // Whoever has given up needs it no more.
+            // The caller may have been cancelled.
             call.waiters.swap_remove(position).1.send(Ok(reply)).ok();
         }
     }
 
-    /// The call is over. Those who wait are told why, or that they are to ask otherwise.
+    /// Handles the end of the stream. Waiters get the error, or are dropped so that they fall back
+    /// to unary calls.
     fn on_stream_end(&self, status: &Status) {
         let is_unsupported = matches!(status.code(), Code::Unimplemented | Code::Ok);
         let call = {
@@ -109,13 +111,13 @@ impl Mux {
             state.call.take()
         };
         for (_, waiter) in call.into_iter().flat_map(|call| call.waiters).filter(|_| !is_unsupported) {
-            // As above.
+            // The caller may have been cancelled.
             waiter.send(Err(status.clone())).ok();
         }
     }
 }
 
-/// Takes the replies of a call, for as long as somebody may put questions.
+/// Dispatches replies until the stream ends or the multiplexer is dropped.
 async fn read_replies(mux: Weak<Mux>, mut replies: ResponseStream<peer::Reply>) {
     loop {
         let next = replies.next().await.unwrap_or_else(|| Err(Status::ok("")));
@@ -127,7 +129,7 @@ async fn read_replies(mux: Weak<Mux>, mut replies: ResponseStream<peer::Reply>) 
     }
 }
 
-/// The answer in a reply.
+/// Decodes a reply into its response message or error status.
 pub fn decode_reply<A: Message + Default>(reply: peer::Reply) -> Result<A, Status> {
     if reply.code != i32::from(Code::Ok) {
         return Err(Status::new(Code::from(reply.code), reply.reason));
@@ -150,15 +152,15 @@ mod tests {
     use crate::raft::transport::conn_stats::MeteredStream;
     use crate::raft::transport::connection::{Connection, PREFIX_BYTES};
 
-    /// What a member is asked for, and when a connection to it ends.
+    /// The methods called on a mock peer, followed by "end" when the connection closes.
     type CallLog = Arc<Mutex<Vec<String>>>;
 
     fn status(code: &'static str) -> HeaderMap {
         HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static(code))])
     }
 
-    /// Replies to two questions at a time, to the later one first, with the term that was named; refuses term 0, and ends the call with the
-    /// last one that there is.
+    /// Replies to requests in pairs, in reverse order, echoing each request's term as the index.
+    /// Rejects term 0, and ends the stream on term `u64::MAX`.
     async fn reply_in_pairs(mut requests: RecvStream, mut respond: SendResponse<Bytes>) {
         let mut replies = respond.send_response(Response::new(()), false).unwrap();
         let mut pair = Vec::new();
@@ -200,7 +202,7 @@ mod tests {
         calls.lock().push("end".to_owned());
     }
 
-    /// A line to a member that knows of such calls, or does not.
+    /// Returns a connection to a mock peer with or without multiplexing support.
     fn mock_connection(supports_mux: bool) -> (Connection, CallLog) {
         let calls = CallLog::default();
         let server_calls = calls.clone();
@@ -244,7 +246,7 @@ mod tests {
         assert_eq!(*calls.lock(), ["Talk", "ReadIndex", "ReadIndex"]);
     }
 
-    /// The call goes on for ever by itself.
+    /// The shared stream never ends by itself, so it must not keep the connection alive.
     #[tokio::test]
     async fn reset_connection_closes_after_last_waiter() {
         let (client, calls) = mock_connection(true);
