@@ -1,4 +1,5 @@
-//! Raised alarms, and which commands they refuse.
+//! The replicated set of active alarms, like etcd's `v3alarm` package. `apply` consults it to
+//! reject commands.
 
 use std::collections::BTreeSet;
 
@@ -6,20 +7,20 @@ use crate::proto::etcdserverpb as pb;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 
-/// Raised alarms by type, then member.
+/// Active alarms, ordered by type and then by member ID.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
     raised: BTreeSet<(i32, u64)>,
 }
 
 impl Alarms {
-    /// As [`super::Meta`] has them.
+    /// Restores the alarms stored in [`super::Meta`].
     pub fn new(alarms: &[pb::AlarmMember]) -> Self {
         Self { raised: alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect() }
     }
 
-    /// Raises, lowers or lists alarms as etcd does. The answer names those asked for or touched; an action that is
-    /// none (`rpc` refuses it before) does nothing.
+    /// Activates, deactivates or lists alarms as etcd does, and returns the matching or affected
+    /// ones. An unknown action, which `api::grpc` rejects earlier, does nothing.
     pub fn apply(&mut self, request: &pb::AlarmRequest) -> Vec<pb::AlarmMember> {
         let alarm = (request.alarm, request.member_id);
         let affected = vec![pb::AlarmMember { member_id: request.member_id, alarm: request.alarm }];
@@ -37,12 +38,12 @@ impl Alarms {
         }
     }
 
-    /// All raised alarms.
+    /// Returns all active alarms.
     pub fn list(&self) -> Vec<pb::AlarmMember> {
         self.raised.iter().map(|&(alarm, member_id)| pb::AlarmMember { member_id, alarm }).collect()
     }
 
-    /// Whether any member has raised it.
+    /// Returns true if any member has raised `alarm`.
     pub fn is_raised(&self, alarm: AlarmType) -> bool {
         self.raised.range((alarm as i32, 0)..=(alarm as i32, u64::MAX)).next().is_some()
     }

@@ -1,5 +1,5 @@
-//! Applying commands: the only way the state changes. Deterministic and total: whatever was committed gets an answer,
-//! the same on every member. Called by `raft`.
+//! Applies committed commands, which is the only way the state changes. Applying is deterministic
+//! and total: every command yields a result, and the same one on every member. Called by `raft`.
 
 use super::auth::permission;
 use super::auth::{self, Change, Login};
@@ -16,28 +16,32 @@ use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use pb::AlarmType;
 
-/// A command with more work than this changes a copy of the index and swaps it in, so that readers do not wait for it.
+/// A command that costs more than this modifies a copy of the index and swaps it in, so that it
+/// does not block readers.
 const IN_PLACE_COST_MAX: u64 = 1000;
-/// The same where each key may have to come from a disk.
+/// Replaces [`IN_PLACE_COST_MAX`] when each key may need a disk read.
 const PAGED_OUT_IN_PLACE_COST_MAX: u64 = 20;
-/// Keys whose records are looked for before an entry is applied: some milliseconds.
+/// The most keys checked for residency before an entry is applied. This many checks take a few
+/// milliseconds.
 const RESIDENCY_CHECKS_MAX: usize = 4096;
-/// Keys that change their lease under one lock of the leases.
+/// Keys moved between leases per acquisition of the lease table's lock.
 const LEASE_MOVES_PER_LOCK: usize = 1000;
 
-/// Which alarms refuse a command.
+/// Selects the alarms that reject a command, in addition to CORRUPT.
 #[derive(Clone, Copy)]
 struct AlarmCheck {
     no_space: bool,
 }
 
 impl Store {
-    /// Applies a command and answers it whole. Called by one thread, in log order.
+    /// Applies a command and builds its full response. Must be called from one thread, in log
+    /// order.
     pub fn apply(&self, command: &Command) -> (ApplyResult, Effects) {
         self.apply_with_mode(command, ResponseMode::Full)
     }
 
-    /// As [`Store::apply`], which changes the same whatever it answers.
+    /// Like [`Store::apply`], but `mode` selects how much of the response is built. The state
+    /// change does not depend on `mode`.
     pub fn apply_with_mode(&self, command: &Command, mode: ResponseMode) -> (ApplyResult, Effects) {
         let cost = self.estimate_cost(command);
         let _writer = self.writer.lock();
@@ -85,8 +89,9 @@ impl Store {
         }
     }
 
-    /// How much there is to do for a command, at most about: 1 for each key written or removed, which takes a microsecond
-    /// or two, and as much for several that are compared or read. What it costs to find out does not grow with that.
+    /// Estimates an upper bound on the cost of a command. One unit is writing or deleting a key (a
+    /// microsecond or two), or comparing or reading several. The time to compute the estimate does
+    /// not grow with the result.
     pub fn estimate_cost(&self, command: &Command) -> u64 {
         match command.split_caller().1 {
             Command::DeleteRange(request) => match KeyRange::new(&request.key, &request.range_end) {
@@ -107,7 +112,8 @@ impl Store {
         }
     }
 
-    /// Records that commands will look at while everybody waits for them, and that are not at hand; only when memory is short.
+    /// Returns the non-resident records that `commands` will read under the lock, so that the
+    /// caller can page them in first. Returns none while all records fit in memory.
     pub fn paged_out_records(&self, commands: &[Command]) -> Vec<Record> {
         let mut paged_out = Vec::new();
         if Record::may_be_paged_out() {
@@ -162,7 +168,8 @@ impl Store {
             let revision = data.publish(&outcome);
             (response, outcome, revision)
         } else {
-            // Nobody else changes the index meanwhile: the caller holds the writer's lock.
+            // The caller holds the writer lock, so the index cannot change while the copy is
+            // modified.
             let view = {
                 let data = self.data.read();
                 if let Err(error) = data.check_alarms(alarm_check) {
@@ -178,7 +185,7 @@ impl Store {
             std::mem::swap(&mut data.index, &mut index);
             let revision = data.publish(&outcome);
             drop(data);
-            // The old index goes here, after the lock.
+            // Free the old index outside the lock.
             drop(index);
             (response, outcome, revision)
         };
@@ -205,7 +212,7 @@ impl Store {
         })
     }
 
-    /// Somebody may have changed the user since his password was checked.
+    /// Records a login, unless the user has changed since the password was checked.
     fn log_in(&self, login: &Login) -> (ApplyResult, Effects) {
         self.write_metadata(|_| {
             let auth = self.auth.load();
@@ -245,7 +252,8 @@ impl Store {
             return (applied, effects);
         }
         let mut leases = self.leases.write();
-        // The proposer replaces 0 by an id of its choice; a lease 0 would mean none in every record.
+        // The proposer replaces 0 with a generated ID. Lease 0 cannot exist, because 0 in a record
+        // means no lease.
         if id == 0 {
             applied.response = Err(Error::LeaseNotFound);
         } else if leases.contains(id) {
@@ -279,8 +287,8 @@ impl Store {
 }
 
 impl StoreData {
-    /// Every changing command is refused while an alarm says that data is corrupt, those that add bytes also while one
-    /// says that space is used up.
+    /// Rejects every write while the CORRUPT alarm is active, and writes that add data while
+    /// NOSPACE is active.
     fn check_alarms(&self, alarm_check: AlarmCheck) -> Result<(), Error> {
         if self.alarms.is_raised(AlarmType::Corrupt) {
             return Err(Error::Corrupt);

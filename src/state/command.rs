@@ -1,15 +1,18 @@
-//! What is replicated, its bytes, and what applying it gives back.
+//! Replicated commands, their encoding, and the results of applying them.
 //!
 //! ```text
 //! batch   := format:u8 (=1)  command*
 //! command := payload_bytes:u32le  kind:u8  payload
 //! ```
-//! The payload is the encoded protobuf request, written once by the proposer. One batch is one Raft log entry. What a user
-//! has asked for where there are users is
+//!
+//! One batch is one Raft log entry. The payload is the protobuf request, encoded once by the
+//! proposer. When authentication is enabled, a command is wrapped with its caller:
+//!
 //! ```text
 //! payload := auth_revision:u64le  name_bytes:u32le  name  kind:u8  payload
 //! ```
-//! and a name of no bytes is the cluster itself.
+//!
+//! An empty name denotes the cluster itself.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -24,48 +27,52 @@ use crate::proto::etcdserverpb as pb;
 /// Version of the batch format above.
 pub const FORMAT: u8 = 1;
 
-/// The format of entries that every member is taken to read: all commands but those that [`Command::entry_format`] names.
+/// The entry format that every member is assumed to support. It covers all commands except those
+/// listed in [`Command::entry_format`].
 pub const FIRST_ENTRY_FORMAT: u32 = 1;
-/// The newest one that this build reads. Whoever adds a command, or changes what one does, raises it and gives it to that command.
+/// The newest entry format that this build supports. When you add a command or change its
+/// behaviour, increment this and assign the new value to that command.
 pub const ENTRY_FORMAT: u32 = 2;
-/// Transactions within each other, with the outermost, that the first format has: prost's own code reads no more.
+/// The deepest transaction nesting in the first format, counting the outermost. prost's generated
+/// decoder accepts no more.
 const FIRST_FORMAT_DEPTH_MAX: usize = 50;
 
-/// A replicated operation. The numbers are on disk and on the wire: never reuse one.
+/// A replicated operation. The discriminants are used on disk and on the wire, and must never be
+/// reused.
 #[derive(Clone, Debug, PartialEq)]
 #[repr(u8)]
 pub enum Command {
-    /// Write one key.
+    /// Writes one key.
     Put(pb::PutRequest) = 1,
-    /// Remove a range of keys in one revision.
+    /// Deletes a range of keys in one revision.
     DeleteRange(pb::DeleteRangeRequest) = 2,
-    /// Compare, then do one of two lists of operations, in one revision.
+    /// Evaluates comparisons and runs one of two operation lists, in one revision.
     Txn(pb::TxnRequest) = 3,
-    /// Move the compacted revision.
+    /// Advances the compacted revision.
     Compact(pb::CompactionRequest) = 4,
-    /// Make a lease; id and effective TTL were chosen by the proposer.
+    /// Creates a lease. The proposer has chosen its ID and effective TTL.
     LeaseGrant(pb::LeaseGrantRequest) = 5,
-    /// End a lease and remove its keys in one revision.
+    /// Revokes a lease and deletes its keys in one revision.
     LeaseRevoke(pb::LeaseRevokeRequest) = 6,
-    /// Raise, lower or list alarms.
+    /// Activates, deactivates or lists alarms.
     Alarm(pb::AlarmRequest) = 7,
-    /// A member's name and client URLs (`ID`, `name`, `clientURLs` of `Member` are used).
+    /// Publishes a member's attributes. Only `ID`, `name` and `clientURLs` are used.
     Publish(pb::Member) = 8,
-    /// Change users or roles.
+    /// Changes users or roles.
     Auth(Change) = 9,
-    /// Have every member know a user's token.
+    /// Replicates a user's token to every member.
     Login(Login) = 10,
-    /// One of the others, if its caller may do it. Never another one of these.
+    /// Runs the inner command if the caller has permission. Never nested.
     WithCaller(Box<(Caller, Command)>) = WITH_CALLER,
-    /// Act as an older release, or as this one again.
+    /// Enables or cancels a downgrade of the cluster version.
     Downgrade(pb::DowngradeInfo) = 12,
 }
 
 const WITH_CALLER: u8 = 11;
-/// What stands before the caller's name.
+/// The size of the auth revision and name length that precede the caller's name.
 const CALLER_HEADER_BYTES: usize = 8 + 4;
 
-/// Why bytes are no batch of commands.
+/// An error decoding a command batch.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// Written by a version with another format.
@@ -74,16 +81,16 @@ pub enum DecodeError {
     /// An unknown command kind.
     #[error("unknown command kind {0}")]
     Kind(u8),
-    /// Shorter than its own lengths say.
+    /// The batch is shorter than its length fields claim.
     #[error("command batch is truncated")]
     Truncated,
-    /// An unknown change of users and roles.
+    /// An unknown auth change tag.
     #[error("unknown auth change kind {0}")]
     Change(u8),
-    /// Nobody has such a name.
+    /// The caller's name is not valid UTF-8.
     #[error("caller name is not valid UTF-8")]
     Caller,
-    /// The payload is no request.
+    /// The payload is not a valid request.
     #[error("command payload: {0}")]
     Payload(#[from] prost::DecodeError),
 }
@@ -94,7 +101,7 @@ impl Command {
         out.put_u8(FORMAT);
     }
 
-    /// Appends the command to a batch; returns the bytes it took.
+    /// Appends the command to a batch and returns the number of bytes written.
     pub fn encode(&self, out: &mut BytesMut) -> usize {
         let start = out.len();
         let (kind, len) = self.kind_and_len();
@@ -105,7 +112,7 @@ impl Command {
         out.len() - start
     }
 
-    /// About what it takes in a batch.
+    /// Returns the approximate size of the command in a batch.
     pub fn size(&self) -> usize {
         self.kind_and_len().1
     }
@@ -154,7 +161,7 @@ impl Command {
         }
     }
 
-    /// The command itself, and on whose behalf it is done.
+    /// Returns the caller, if any, and the unwrapped command.
     pub fn split_caller(&self) -> (Option<&Caller>, &Self) {
         match self {
             Self::WithCaller(command) => (Some(&command.0), &command.1),
@@ -162,13 +169,15 @@ impl Command {
         }
     }
 
-    /// The format of entries that a member has to read for this command; `raft` proposes none that some member may not.
+    /// Returns the entry format that this command requires. `raft` only proposes commands that all
+    /// members support.
     pub fn entry_format(&self) -> u32 {
         match self {
             Self::WithCaller(command) => command.1.entry_format(),
             Self::Txn(txn) if nesting_depth(txn) > FIRST_FORMAT_DEPTH_MAX => 2,
             Self::Downgrade(info) if info.enabled => 2,
-            // A downgrade is cancelled only where all have read that it began.
+            // A downgrade can only be cancelled if all members could decode the entry that enabled
+            // it.
             Self::Downgrade(_)
             | Self::Put(_)
             | Self::DeleteRange(_)
@@ -183,10 +192,11 @@ impl Command {
         }
     }
 
-    /// Takes a batch apart; keys and values are slices of it.
+    /// Decodes a batch. Keys and values are zero-copy slices of it.
     ///
     /// # Errors
-    /// [`DecodeError`]; the member must stop, for what a quorum agreed on cannot be read.
+    /// Returns [`DecodeError`]. The member must then stop, because it cannot apply a committed
+    /// entry.
     pub fn decode_batch(mut batch: Bytes) -> Result<Vec<Self>, DecodeError> {
         if batch.is_empty() {
             return Err(DecodeError::Truncated);
@@ -204,7 +214,7 @@ impl Command {
         Ok(commands)
     }
 
-    /// The commands in what follows the format, each of them whole.
+    /// Counts the commands after the format byte, and checks that each is complete.
     fn count_batch(mut rest: &[u8]) -> Result<usize, DecodeError> {
         let mut count = 0;
         while let Some((len, after)) = rest.split_first_chunk::<4>() {
@@ -256,7 +266,7 @@ impl Command {
     }
 }
 
-/// How many transactions lie within each other, with this one.
+/// Returns the nesting depth of `txn`, counting `txn` itself.
 fn nesting_depth(txn: &pb::TxnRequest) -> usize {
     let nested = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
         Some(pb::request_op::Request::RequestTxn(txn)) => Some(nesting_depth(txn)),
@@ -265,37 +275,38 @@ fn nesting_depth(txn: &pb::TxnRequest) -> usize {
     1 + nested.max().unwrap_or(0)
 }
 
-/// What the proposer of a command gets back. Headers are absent (`rpc` fills them), but for those inside a
-/// `TxnResponse`, which carry the revision as etcd's do.
+/// The response to a command's proposer. `api::grpc` fills in the headers. Only the headers nested
+/// in a `TxnResponse` are set here; as in etcd, they carry the revision.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
-    /// To [`Command::Put`].
+    /// Response to [`Command::Put`].
     Put(pb::PutResponse),
-    /// To [`Command::DeleteRange`].
+    /// Response to [`Command::DeleteRange`].
     DeleteRange(pb::DeleteRangeResponse),
-    /// To [`Command::Txn`].
+    /// Response to [`Command::Txn`].
     Txn(pb::TxnResponse),
-    /// To [`Command::Txn`], too, when it has ranges that take long to read.
+    /// Response to a [`Command::Txn`] whose large ranges have yet to be read.
     DeferredTxn(DeferredTxn),
-    /// To [`Command::Compact`].
+    /// Response to [`Command::Compact`].
     Compact,
-    /// To [`Command::LeaseGrant`].
+    /// Response to [`Command::LeaseGrant`].
     LeaseGrant(pb::LeaseGrantResponse),
-    /// To [`Command::LeaseRevoke`].
+    /// Response to [`Command::LeaseRevoke`].
     LeaseRevoke,
-    /// To [`Command::Alarm`]: for GET the alarms asked for, else those the action changed.
+    /// Response to [`Command::Alarm`]: the matching alarms for GET, and otherwise the affected
+    /// ones.
     Alarm(Vec<pb::AlarmMember>),
-    /// To [`Command::Publish`].
+    /// Response to [`Command::Publish`].
     Published,
-    /// To [`Command::Auth`].
+    /// Response to [`Command::Auth`].
     Auth,
-    /// To [`Command::Login`].
+    /// Response to [`Command::Login`].
     LoggedIn,
-    /// To [`Command::Downgrade`].
+    /// Response to [`Command::Downgrade`].
     Downgraded {
-        /// What the cluster acted as before.
+        /// The previous cluster version.
         from: String,
-        /// What it acts as now.
+        /// The new cluster version.
         to: String,
     },
 }
@@ -305,39 +316,39 @@ pub enum Response {
 pub struct ApplyResult {
     /// The store's revision after the command.
     pub revision: i64,
-    /// The answer, or why nothing was done.
+    /// The response, or the reason the command was rejected without effect.
     pub response: Result<Response, Error>,
 }
 
-/// What a command did besides answering; for the watch hub, the lessor, the checkpoint and the metrics.
+/// A command's side effects, for the watch hub, the lessor, the checkpoint and the metrics.
 #[derive(Clone, Debug, Default)]
 pub struct Effects {
-    /// Its changes, when the revision advanced.
+    /// The key changes, if the revision advanced.
     pub events: Option<SharedBatch>,
-    /// A lease granted or ended.
+    /// The lease that was granted or revoked.
     pub lease: Option<LeaseChange>,
-    /// How many operations it carried out.
+    /// The number of operations executed.
     pub operations: OpCounts,
 }
 
-/// A change of the lease table.
+/// A change to the lease table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
-    /// Granted with a TTL in seconds.
+    /// A lease was granted.
     Granted {
-        /// The lease.
+        /// The lease ID.
         id: i64,
-        /// Seconds.
+        /// The TTL in seconds.
         ttl: i64,
     },
-    /// Revoked or expired.
+    /// A lease was revoked or expired.
     Revoked {
-        /// The lease.
+        /// The lease ID.
         id: i64,
     },
-    /// The state was replaced by another, and the table with it; no command does this.
+    /// The whole state was replaced, including the lease table. No command produces this variant.
     Replaced {
-        /// Every lease there is now, with its TTL in seconds, as [`super::Store::leases`] has them.
+        /// The ID and TTL in seconds of every lease, as returned by [`super::Store::leases`].
         leases: Vec<(i64, i64)>,
     },
 }

@@ -1,12 +1,14 @@
-//! Why the state refused a command or a read. The same on every member at the same index.
+//! Errors of the state machine. A command or read fails identically on every member at the same log
+//! index.
 
-/// A refusal; `rpc::status` gives it etcd's code and exact text.
+/// The reason a command or read was rejected. `api::grpc::errors` maps it to etcd's status code and
+/// exact message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The revision asked for is older than the compacted revision.
+    /// The requested revision is older than the compacted revision.
     #[error("required revision has been compacted")]
     Compacted,
-    /// The revision asked for has not happened yet.
+    /// The requested revision is newer than the current revision.
     #[error("required revision is a future revision")]
     FutureRevision,
     /// `ignore_value` or `ignore_lease` on a key that does not exist.
@@ -15,7 +17,7 @@ pub enum Error {
     /// No such lease.
     #[error("requested lease not found")]
     LeaseNotFound,
-    /// A lease of this id exists.
+    /// A lease with this ID already exists.
     #[error("lease already exists")]
     LeaseExists,
     /// The NOSPACE alarm is raised and the command would add bytes.
@@ -24,10 +26,10 @@ pub enum Error {
     /// The CORRUPT alarm is raised and the command would change something.
     #[error("corrupt cluster")]
     Corrupt,
-    /// The ranges of a transaction have more keys together than a member holds in memory for one answer.
+    /// A transaction's ranges return more keys in total than a member buffers for one response.
     #[error("the ranges in this transaction return too many keys in total; request fewer keys")]
     ResponseTooLarge,
-    /// Users and roles are against it.
+    /// An authentication or permission error.
     #[error(transparent)]
     Auth(#[from] super::auth::Error),
 }

@@ -1,4 +1,5 @@
-//! Leases and what is attached to them. No clocks: `lessor` knows how long a lease still lives.
+//! The replicated lease table: TTLs and attached keys. Deadlines depend on a clock, so the lessor
+//! in `crate::lease` tracks them instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -9,24 +10,25 @@ use super::meta::LeaseMeta;
 use super::mvcc::image_codec::{ImageReader, ImageWriter};
 use crate::proto::Record;
 
-/// The longest lease, in seconds, as etcd's. The state holds none that is longer, whoever granted it: what a peer, the log,
-/// a checkpoint or a snapshot says is cut to it, for the clocks' arithmetic must not run over.
+/// The maximum TTL in seconds, as in etcd. TTLs from peers, the log, checkpoints and snapshots are
+/// all clamped to it, so that deadline arithmetic cannot overflow.
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
-/// A lease as the state knows it; how long it still lives is the lessor's to say.
+/// The replicated state of a lease. The lessor knows its actual remaining time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// The lease.
+    /// The lease ID.
     pub id: i64,
-    /// Granted, in seconds.
+    /// The granted TTL in seconds.
     pub ttl: i64,
-    /// Seconds at the last checkpoint of the lease; 0 = never checkpointed.
+    /// The remaining seconds at the last lease checkpoint, or 0 if there was none.
     pub remaining_ttl: i64,
     /// Attached keys, sorted.
     pub keys: Vec<Bytes>,
 }
 
-/// What a lease, and a key attached to one, take in memory, with its clock and with keys as long as Kubernetes' are.
+/// Estimated memory per lease, including its timer, and per attached key of typical Kubernetes
+/// length.
 const LEASE_BYTES: usize = 128;
 const KEY_BYTES: usize = 96;
 
@@ -35,9 +37,11 @@ const KEY_BYTES: usize = 96;
 #[derive(Debug, Default)]
 pub struct Leases {
     leases: BTreeMap<i64, Lease>,
-    /// [`LeaseInfo::remaining_ttl`] where that is not 0, as it is only in what etcd has left.
+    /// The non-zero values of [`LeaseInfo::remaining_ttl`], which only occur in data imported from
+    /// etcd.
     remaining_ttls: BTreeMap<i64, i64>,
-    /// The keys of all leases; to count them when somebody asks would hold up whoever changes one.
+    /// The total over all leases. It is maintained incrementally, because counting on demand would
+    /// block the writer.
     attached_key_count: usize,
 }
 
@@ -47,11 +51,12 @@ struct Lease {
     keys: KeySet,
 }
 
-/// The keys of a lease. Most have one or none, and a set has room for eleven.
+/// The keys of a lease. Most leases have at most one key, whereas a `BTreeSet` allocates space for
+/// eleven.
 #[derive(Debug)]
 enum KeySet {
     One(Box<[u8]>),
-    /// Any number; `None` is none.
+    /// Any number of keys. `None` is the empty set.
     #[expect(clippy::box_collection, reason = "keeps the enum as small as a single key")]
     Set(Option<Box<BTreeSet<Box<[u8]>>>>),
 }
@@ -66,7 +71,7 @@ impl KeySet {
         }
     }
 
-    /// Those from a key on, sorted.
+    /// Iterates over the keys at or after `from`, in order.
     fn iter_from<'a>(&'a self, from: &[u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let (one, set) = match self {
             Self::One(key) => (Some(key).filter(|key| ***key >= *from), None),
@@ -98,19 +103,19 @@ impl KeySet {
     }
 }
 
-/// A key that changed its lease.
+/// A key's move from one lease to another.
 #[derive(Debug)]
 pub struct LeaseMove {
-    /// Holds the key.
+    /// A record of the key.
     pub record: Record,
-    /// The lease it had; 0 = none.
+    /// The previous lease, or 0 for none.
     pub from: i64,
-    /// The lease it has; 0 = none.
+    /// The new lease, or 0 for none.
     pub to: i64,
 }
 
 impl Leases {
-    /// Leases without keys, as [`super::Meta`] has them.
+    /// Restores the leases stored in [`super::Meta`], with no keys attached.
     pub fn new(leases: &[LeaseMeta]) -> Self {
         let remaining_ttls = leases.iter().filter(|lease| lease.remaining_ttl != 0);
         let remaining_ttls = remaining_ttls.map(|lease| (lease.id, lease.remaining_ttl.min(TTL_SECONDS_MAX))).collect();
@@ -119,7 +124,7 @@ impl Leases {
         Self { leases: leases.collect(), remaining_ttls, attached_key_count: 0 }
     }
 
-    /// Writes the keys that are attached.
+    /// Writes the attached keys to an index image.
     pub fn write_to(&self, output: &mut ImageWriter<'_>) {
         for lease in self.leases.values() {
             output.write_varint(lease.keys.len() as u64);
@@ -127,7 +132,7 @@ impl Leases {
         }
     }
 
-    /// The leases whose keys were written.
+    /// Restores the leases in `metas` and reads their keys from an index image.
     pub fn read_from(metas: &[LeaseMeta], input: &mut ImageReader<'_>) -> Option<Self> {
         let mut leases = Self::new(metas);
         for lease in leases.leases.values_mut() {
@@ -139,32 +144,32 @@ impl Leases {
         Some(leases)
     }
 
-    /// How many there are.
+    /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Whether there is no lease.
+    /// Returns true if there are no leases.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
-    /// About what they take in memory.
+    /// Estimates the memory used by all leases and their keys.
     pub fn estimated_bytes(&self) -> u64 {
         (self.leases.len() * LEASE_BYTES + self.attached_key_count() * KEY_BYTES) as u64
     }
 
-    /// How many keys all of them have.
+    /// Returns the number of keys attached to any lease.
     pub fn attached_key_count(&self) -> usize {
         self.attached_key_count
     }
 
-    /// Whether the lease exists.
+    /// Returns true if the lease exists.
     pub fn contains(&self, id: i64) -> bool {
         self.leases.contains_key(&id)
     }
 
-    /// What a lease was granted, in seconds.
+    /// Returns a lease's granted TTL in seconds.
     pub fn ttl(&self, id: i64) -> Option<i64> {
         self.leases.get(&id).map(|lease| lease.ttl)
     }
@@ -175,13 +180,13 @@ impl Leases {
         self.leases.insert(id, Lease { ttl, keys: KeySet::EMPTY });
     }
 
-    /// Forgets a lease; its keys are the caller's to remove.
+    /// Removes a lease. The caller must delete its keys.
     pub fn revoke(&mut self, id: i64) {
         self.attached_key_count -= self.leases.remove(&id).map_or(0, |lease| lease.keys.len());
         self.remaining_ttls.remove(&id);
     }
 
-    /// Follows what a command did to keys, in order.
+    /// Detaches and attaches keys according to `moves`, in order.
     pub fn apply_moves(&mut self, moves: &[LeaseMove]) {
         for LeaseMove { record, from, to } in moves {
             if let Some(lease) = self.leases.get_mut(from) {
@@ -202,22 +207,22 @@ impl Leases {
         }
     }
 
-    /// The keys attached, sorted; empty when there is no such lease.
+    /// Iterates over a lease's keys in order. Yields nothing if the lease does not exist.
     pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
         self.leases.get(&id).into_iter().flat_map(|lease| lease.keys.iter_from(&[]))
     }
 
-    /// The first key attached from `from` on, if there is any.
+    /// Returns a lease's first key at or after `from`.
     pub fn seek_key(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
         self.leases.get(&id)?.keys.iter_from(from).next()
     }
 
-    /// How many keys are attached.
+    /// Returns the number of keys attached to a lease.
     pub fn key_count(&self, id: i64) -> usize {
         self.leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
-    /// A lease with its keys.
+    /// Returns a lease with a copy of its keys.
     pub fn info(&self, id: i64) -> Option<LeaseInfo> {
         let lease = self.leases.get(&id)?;
         let keys = lease.keys.iter_from(&[]).map(Bytes::copy_from_slice).collect();
@@ -228,12 +233,12 @@ impl Leases {
         self.remaining_ttls.get(&id).copied().unwrap_or(0)
     }
 
-    /// Those from an id on as (id, TTL), by id, so many at most.
+    /// Returns up to `max` `(id, ttl)` pairs in ID order, starting at ID `from`.
     pub fn page(&self, from: i64, max: usize) -> Vec<(i64, i64)> {
         self.leases.range(from..).take(max).map(|(&id, lease)| (id, lease.ttl)).collect()
     }
 
-    /// All of them without their keys, by id.
+    /// Returns all leases in ID order, without their keys.
     pub fn meta(&self) -> Vec<LeaseMeta> {
         let metas = self.leases.iter().map(|(&id, lease)| LeaseMeta {
             id,
@@ -252,7 +257,7 @@ mod tests {
     fn key_set_matches_btree_set() {
         const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
         const STEPS: u32 = 5;
-        // Each way to insert and remove so often.
+        // Try every sequence of `STEPS` inserts and removals.
         for sequence in 0..6_usize.pow(STEPS) {
             let (mut keys, mut set) = (KeySet::EMPTY, BTreeSet::new());
             for step in (0..STEPS).map(|step| sequence / 6_usize.pow(step) % 6) {

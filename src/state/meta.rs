@@ -1,4 +1,5 @@
-//! The small state beside the records, and its bytes in a checkpoint or snapshot file.
+//! Store metadata: all replicated state other than records, and its encoding in checkpoints and
+//! snapshot files.
 
 use bytes::Bytes;
 use prost::Message;
@@ -7,13 +8,14 @@ use super::mvcc::event::Revision;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::{authpb, etcdserverpb as pb};
 
-/// Version of the encoding below, as long as there are no users and roles.
+/// The format version of metadata without users or roles.
 pub const FORMAT: u32 = 1;
-/// With them: who does not know them would let everybody in.
+/// The format version of metadata with users or roles. A build without auth support must reject it,
+/// because it would admit every client.
 pub const FORMAT_WITH_AUTH: u32 = 2;
 
-/// The newest revision that a state may be rebuilt at: a million changes a second reach it in 146,000 years, and as many
-/// may follow before the numbers end.
+/// The highest revision that can be restored. A million writes per second take 146,000 years to
+/// reach it, and as long again to overflow.
 pub const REVISION_MAX: i64 = 1 << 62;
 
 /// Everything that is not a record: revision, compacted revision, leases, alarms, members, users and roles.
@@ -28,50 +30,50 @@ pub struct Meta {
     /// The compacted revision; 0 when never compacted.
     #[prost(int64, tag = "3")]
     pub compact_revision: i64,
-    /// Leases by id; their keys are found in the records.
+    /// Leases in ID order. Their keys are recovered from the records.
     #[prost(message, repeated, tag = "4")]
     pub leases: Vec<LeaseMeta>,
     /// Raised alarms.
     #[prost(message, repeated, tag = "5")]
     pub alarms: Vec<pb::AlarmMember>,
-    /// Members as published.
+    /// The published member attributes.
     #[prost(message, repeated, tag = "6")]
     pub members: Vec<pb::Member>,
-    /// Users and roles; absent as long as there never were any.
+    /// Users and roles. Absent if there have never been any.
     #[prost(message, optional, tag = "7")]
     pub auth: Option<AuthMeta>,
-    /// The older release of etcd that the cluster acts as, such as `3.6.0`. Earlier builds pass over it.
+    /// The downgrade target version, such as `3.6.0`. Earlier builds ignore this field.
     #[prost(string, optional, tag = "8")]
     pub downgrade: Option<String>,
 }
 
-/// Users and roles.
+/// The persisted auth state.
 #[derive(Clone, PartialEq, Message)]
 pub struct AuthMeta {
-    /// Whether permissions count.
+    /// True if authentication is enabled.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
     /// etcd's `authRevision`.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// Logins of earlier revisions are void.
+    /// Logins from before this revision are invalid.
     #[prost(uint64, tag = "3")]
     pub logins_since: u64,
-    /// By name.
+    /// Users, sorted by name.
     #[prost(message, repeated, tag = "4")]
     pub users: Vec<UserMeta>,
-    /// By name.
+    /// Roles, sorted by name.
     #[prost(message, repeated, tag = "5")]
     pub roles: Vec<authpb::Role>,
 }
 
-/// A user.
+/// A persisted user account.
 #[derive(Clone, PartialEq, Message)]
 pub struct UserMeta {
-    /// As etcd keeps him.
+    /// The user in etcd's format.
     #[prost(message, optional, tag = "1")]
     pub user: Option<authpb::User>,
-    /// Logins of earlier revisions are void for him.
+    /// The user's logins from before this revision are invalid.
     #[prost(uint64, tag = "2")]
     pub since: u64,
 }
@@ -79,24 +81,25 @@ pub struct UserMeta {
 /// A lease without its keys.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct LeaseMeta {
-    /// The lease.
+    /// The lease ID.
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// Granted, in seconds.
+    /// The granted TTL in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// Seconds at its last checkpoint; 0 = none.
+    /// The remaining seconds at the last lease checkpoint, or 0 if there was none.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
 
-/// Why bytes are no [`Meta`].
+/// An error decoding [`Meta`].
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// Written by a version with another format.
     #[error("unsupported state metadata format {0} (this version supports {FORMAT} and {FORMAT_WITH_AUTH})")]
     Format(u32),
-    /// Beyond [`REVISION_MAX`], negative, or compacted beyond the newest.
+    /// A revision is negative or above [`REVISION_MAX`], or the compacted revision exceeds the
+    /// current one.
     #[error("invalid state metadata: revision {revision}, compacted revision {compact_revision}")]
     Revision {
         /// The newest revision.
@@ -104,50 +107,52 @@ pub enum MetaError {
         /// The compacted revision.
         compact_revision: i64,
     },
-    /// Not the message.
+    /// The bytes are not a valid protobuf message.
     #[error("invalid state metadata: {0}")]
     Bytes(#[from] prost::DecodeError),
 }
 
-/// Why a store could not be rebuilt.
+/// An error rebuilding a store.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError<E> {
     /// The source of the records failed.
     #[error("record source: {0}")]
     Source(E),
-    /// There is no place for the records.
+    /// A blob file could not be written.
     #[error("{0}")]
     Flush(#[source] std::io::Error),
-    /// The state counts the changes of one command in 32 bits.
+    /// The main revision is negative, or the sub-revision does not fit in 32 bits.
     #[error("record has invalid revision {}/{}", .0.main, .0.sub)]
     Revision(Revision),
-    /// A record does not follow the one before it.
+    /// The records are not in ascending revision order.
     #[error("record at revision {}/{} does not follow {}/{}", found.main, found.sub, after.main, after.sub)]
     Order {
-        /// The record read.
+        /// The revision of the offending record.
         found: Revision,
-        /// The one before.
+        /// The revision of the preceding record.
         after: Revision,
     },
 }
 
 impl Meta {
-    /// Which release of etcd the cluster acts as. A downgrade changes nothing of how a member keeps its data, which is no
-    /// release of etcd's way and which this program reads before, during and after it. It changes what others are told, and
-    /// the format of whatever etcd is to read: snapshots and exported directories are the older release's.
+    /// Returns the etcd version that the cluster presents.
+    ///
+    /// A downgrade does not affect kelson's own storage format, which stays readable before, during
+    /// and after it. It changes the reported version and the format of data meant for etcd:
+    /// snapshots and exported directories use the older release's format.
     pub fn cluster_version(&self) -> &str {
         self.downgrade.as_deref().unwrap_or(ETCD_CLUSTER_VERSION)
     }
 
-    /// The bytes.
+    /// Encodes the metadata.
     pub fn encode(&self) -> Bytes {
         self.encode_to_vec().into()
     }
 
-    /// Reads the bytes.
+    /// Decodes and validates metadata.
     ///
     /// # Errors
-    /// [`MetaError`].
+    /// Fails if the bytes are malformed, the format is unsupported or the revisions are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
         let meta = <Self as Message>::decode(bytes)?;
         if !(FORMAT..=FORMAT_WITH_AUTH).contains(&meta.format) {

@@ -1,7 +1,9 @@
-//! The replicated state: a deterministic machine fed by the Raft log. Commands in, [`Applied`] and [`Effects`] out.
+//! The replicated state machine. It applies commands from the Raft log and returns an
+//! [`ApplyResult`] and [`Effects`].
 //!
-//! No clock, no randomness, no tokio, no thread, no hash-map order: the same commands give the same bytes on every
-//! member. Time, ids and tokens that matter are chosen by whoever proposes and travel inside the command.
+//! This module is deterministic: the same commands produce the same bytes on every member. It uses
+//! no clock, randomness, async runtime, threads or hash-map iteration order. The proposer chooses
+//! any times, IDs and tokens, and puts them in the command.
 
 pub mod auth;
 pub mod command;

@@ -1,6 +1,9 @@
-//! What a command answers, and when the long ranges of a transaction are read: after it, by whoever asked, from the state
-//! that the range found. So applying takes no longer for what is only read, and a member on which nobody waits reads
-//! nothing. Called by `draft`, and by `rpc` for the rest of an answer.
+//! Response modes and deferred range reads.
+//!
+//! A transaction's large ranges are not read while it is applied. Each pins the index as of that
+//! operation, and the request handler reads it afterwards. Reads therefore do not slow down
+//! applying, and members without a waiting client skip them entirely. Used by `mvcc::write_txn`,
+//! and by `api::grpc` to complete a response.
 
 use std::collections::VecDeque;
 
@@ -10,37 +13,37 @@ use super::mvcc::read_budget::ReadBudget;
 use crate::proto::etcdserverpb as pb;
 use pb::response_op::Response;
 
-/// Which answer a command gives.
+/// Selects how much of a command's response is built while it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseMode {
-    /// All of it.
+    /// Builds the complete response.
     Full,
-    /// What takes long to read is left to [`LongTxn::read`].
+    /// Leaves large ranges to [`DeferredTxn::resolve`].
     Deferred,
-    /// Nobody waits: whether it was done, and nothing that was read.
+    /// Reports only success or failure and skips all reads, because no client is waiting.
     StatusOnly,
 }
 
-/// A range of a transaction that is still to be read.
+/// A transaction's range that has yet to be read.
 #[derive(Clone, Debug)]
 pub struct DeferredRange {
-    /// Which of the transaction's ranges it is, from 1 on, in the order in which they are done.
+    /// The range's position among the transaction's ranges, in execution order and starting at 1.
     pub ordinal: u64,
-    /// What was asked.
+    /// The range request.
     pub request: pb::RangeRequest,
-    /// The state that it found.
+    /// The index as of this operation.
     pub index: KeyIndex,
-    /// Its newest revision.
+    /// The revision as of this operation.
     pub revision: i64,
-    /// Its compacted revision.
+    /// The compacted revision as of this operation.
     pub compact_revision: i64,
 }
 
-/// The answer to a transaction with long ranges, which are still to be read.
+/// A transaction response whose large ranges have yet to be read.
 #[derive(Clone, Debug)]
 pub struct DeferredTxn {
     response: pb::TxnResponse,
-    /// `None`: more than anybody reads.
+    /// `None` if there were too many ranges to defer.
     deferred: Option<VecDeque<DeferredRange>>,
 }
 
@@ -49,12 +52,13 @@ impl DeferredTxn {
         Self { response, deferred: deferred.map(VecDeque::from) }
     }
 
-    /// The whole answer. Takes long: to be called where nobody else waits. If the budget is spent then, it is worth nothing.
+    /// Reads the deferred ranges and returns the complete response. This is slow, so call it off
+    /// the serving threads. If the budget is exhausted afterwards, the response must be discarded.
     pub fn resolve(self, budget: Option<&ReadBudget>) -> pb::TxnResponse {
         let Self { mut response, deferred } = self;
         match deferred {
             Some(mut deferred) => fill_deferred(&mut response, &mut 0, &mut deferred, budget),
-            // The answer would be too long.
+            // Report the response as too large.
             None => budget.into_iter().for_each(|budget| budget.charge_records(usize::MAX)),
         }
         response
@@ -62,7 +66,7 @@ impl DeferredTxn {
 }
 
 impl PartialEq for DeferredTxn {
-    /// Whether both answer the same.
+    /// Compares the resolved responses.
     fn eq(&self, other: &Self) -> bool {
         self.clone().resolve(None) == other.clone().resolve(None)
     }

@@ -1,4 +1,5 @@
-//! What changes users and roles, as etcd does it, with its order of looking at what is wrong.
+//! Changes to users and roles. Each change validates its request in the same order as etcd, so that
+//! it returns the same error.
 
 use std::sync::Arc;
 
@@ -12,10 +13,11 @@ use crate::base::mutants::{Mutant, planted};
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 
-/// Makes [`Change`]: a name, its request, and its number, which is on disk and never used for another.
+/// Generates [`Change`] from a table of variant, request type and tag. Tags are persisted and must
+/// never be reused.
 macro_rules! changes {
     ($($(#[$doc:meta])* $name:ident($request:ident) = $number:literal,)*) => {
-        /// A change of users and roles, or of whether they count. A password travels as its hash.
+        /// A change to users, roles or the enabled flag. Passwords are carried as hashes.
         #[derive(Clone, Debug, PartialEq)]
         #[repr(u8)]
         pub enum Change {
@@ -23,12 +25,12 @@ macro_rules! changes {
         }
 
         impl Change {
-            /// Bytes of its number and request.
+            /// Returns the encoded size of the tag and the request.
             pub fn encoded_len(&self) -> usize {
                 1 + match self { $(Self::$name(request) => request.encoded_len(),)* }
             }
 
-            /// Writes them.
+            /// Appends the tag and the request to `out`.
             pub fn encode(&self, out: &mut BytesMut) {
                 match self {
                     $(Self::$name(request) => {
@@ -38,10 +40,10 @@ macro_rules! changes {
                 }
             }
 
-            /// Reads them; `None` for a number that this version does not know.
+            /// Decodes a change. Returns `None` if this version does not know its tag.
             ///
             /// # Errors
-            /// When behind the number there is no such request.
+            /// Fails if the request after the tag is malformed.
             pub fn decode(mut bytes: Bytes) -> Result<Option<Self>, prost::DecodeError> {
                 if bytes.is_empty() {
                     return Ok(None);
@@ -57,38 +59,38 @@ macro_rules! changes {
 }
 
 changes! {
-    /// Permissions count from now on.
+    /// Enables authentication.
     Enable(AuthEnableRequest) = 1,
-    /// They do not.
+    /// Disables authentication.
     Disable(AuthDisableRequest) = 2,
-    /// A new user.
+    /// Adds a user.
     UserAdd(AuthUserAddRequest) = 3,
-    /// One less.
+    /// Deletes a user.
     UserDelete(AuthUserDeleteRequest) = 4,
-    /// A user gets another password.
+    /// Changes a user's password.
     UserChangePassword(AuthUserChangePasswordRequest) = 5,
-    /// A user gets a role.
+    /// Grants a role to a user.
     UserGrantRole(AuthUserGrantRoleRequest) = 6,
-    /// A user loses a role.
+    /// Revokes a role from a user.
     UserRevokeRole(AuthUserRevokeRoleRequest) = 7,
-    /// A new role, which permits nothing.
+    /// Adds a role without permissions.
     RoleAdd(AuthRoleAddRequest) = 8,
-    /// One less, which all who had it lose.
+    /// Deletes a role and revokes it from all users.
     RoleDelete(AuthRoleDeleteRequest) = 9,
-    /// A role permits something.
+    /// Grants a permission to a role.
     RoleGrantPermission(AuthRoleGrantPermissionRequest) = 10,
-    /// A role permits it no more.
+    /// Revokes a permission from a role.
     RoleRevokePermission(AuthRoleRevokePermissionRequest) = 11,
 }
 
 impl Auth {
-    /// What comes of a change; `None` when nothing does.
+    /// Returns the auth state after `change`, or `None` if the change has no effect.
     ///
     /// # Errors
-    /// Why it was refused.
+    /// Returns the error with which etcd rejects the change.
     pub fn apply(&self, change: &Change) -> Result<Option<Self>, Error> {
         let mut next = self.clone();
-        // etcd counts every change but this one.
+        // etcd increments the revision for every change except `Enable`.
         if !matches!(change, Change::Enable(_)) {
             next.revision = next.revision.saturating_add(1);
         }
@@ -156,7 +158,7 @@ impl Auth {
 
     fn grant_role(&mut self, name: &str, role: &str) -> Result<bool, Error> {
         let user = self.user(name).ok_or(Error::UserNotFound)?;
-        // Root's role may be granted before there is one.
+        // The root role can be granted before it exists.
         if role != ROOT && !self.roles.contains_key(role) {
             return Err(Error::RoleNotFound);
         }
@@ -192,7 +194,7 @@ impl Auth {
             return Err(Error::RoleExists);
         }
         self.roles.insert(name.into(), Vec::new());
-        // Users may have had it before: root's, or one that a snapshot lacked.
+        // Users may already have this role, if it is root or was missing from a snapshot.
         self.refresh_permissions(name);
         Ok(true)
     }
@@ -224,7 +226,7 @@ impl Auth {
         match existing {
             Some(granted) => granted.perm_type = *perm_type,
             None => {
-                // What came in a larger message must not keep it in memory.
+                // Copy the keys, so that they do not keep the whole request buffer alive.
                 let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
                 permissions.push(authpb::Permission { perm_type: *perm_type, key, range_end });
                 permissions.sort_by(|a, b| a.key.cmp(&b.key));
@@ -248,7 +250,7 @@ impl Auth {
     }
 }
 
-/// The bytes of a hash as etcd's requests carry it.
+/// Decodes a password hash, which etcd's requests carry in base64.
 fn decode_hash(hashed_password: &str) -> Result<Bytes, Error> {
     BASE64.decode(hashed_password).map(Bytes::from).map_err(|_| Error::NoPasswordUser)
 }

@@ -1,8 +1,9 @@
-//! Users, their roles, and what these permit: etcd's `auth` store. Passwords are hashed before they come here, and
-//! tokens are `rpc`'s; this is who exists and who may touch which keys.
+//! Users, roles and permissions: the counterpart of etcd's `auth` store. Passwords arrive already
+//! hashed, and `api::grpc` manages tokens.
 //!
-//! [`Auth`] never changes: a command makes another one, which takes its place. Whoever checks a permission reads the one
-//! of the moment, without a lock ([`Current`]). Which permission a command needs is `guard`'s to say.
+//! [`Auth`] is immutable. A command builds a new value and swaps it into the [`AuthStore`], so
+//! permission checks take no lock. The `permission` module defines which permissions each command
+//! needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,14 +25,16 @@ mod ranges;
 pub use change::Change;
 use ranges::RangeSet;
 
-/// The user, and the role, that may do everything.
+/// The name of the superuser and of the superuser role.
 pub const ROOT: &str = "root";
-/// Where the revision begins.
+/// The initial auth revision.
 const FIRST_REVISION: u64 = 1;
-/// Logins that wait to be taken; beyond that the oldest is forgotten, and whoever had it logs in again.
+/// The capacity of the login queue. On overflow the oldest login is dropped, and its client must
+/// authenticate again.
 const PENDING_LOGINS_MAX: usize = 1 << 16;
 
-/// Why a change of users or roles was refused, or a caller. In etcd's words, which `rpc` completes.
+/// The reason a caller or an auth change was rejected. The messages are etcd's; `api::grpc` adds
+/// their prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum Error {
@@ -41,7 +44,7 @@ pub enum Error {
     RootRoleMissing,
     #[error("user name already exists")]
     UserExists,
-    /// Also: authentication is on, and the caller has not said who he is.
+    /// Also returned for an anonymous caller while authentication is enabled.
     #[error("user name is empty")]
     UserEmpty,
     #[error("user name not found")]
@@ -66,34 +69,34 @@ pub enum Error {
     PermissionNotGranted,
     #[error("authentication is not enabled")]
     NotEnabled,
-    /// The caller's permissions may have changed since he was let in.
+    /// The caller's permissions may have changed since the request was authenticated.
     #[error("revision of auth store is old")]
     OldRevision,
     #[error("invalid auth management")]
     InvalidManagement,
 }
 
-/// On whose behalf something is done.
+/// The identity on whose behalf an operation runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// The cluster's own, such as the end of a lease: it may do everything.
+    /// The cluster itself, for example when a lease expires. It has all permissions.
     Cluster,
-    /// A client that has shown who he is.
+    /// An authenticated client.
     User {
-        /// His name.
+        /// The user name.
         name: Arc<str>,
-        /// The revision of [`Auth`] by which he was let in.
+        /// The auth revision at which the client was authenticated.
         revision: u64,
     },
 }
 
 impl Caller {
-    /// A user; nobody has an empty name.
+    /// Creates a user identity. Returns `None` if `name` is empty.
     pub fn user(name: Arc<str>, revision: u64) -> Option<Self> {
         (!name.is_empty()).then_some(Self::User { name, revision })
     }
 
-    /// Empty for the cluster; no user is called so.
+    /// Returns the user name. The cluster's name is empty, which no user's can be.
     pub fn name(&self) -> &str {
         match self {
             Self::Cluster => "",
@@ -101,7 +104,7 @@ impl Caller {
         }
     }
 
-    /// The revision of [`Auth`] by which he was let in.
+    /// Returns the auth revision at which the caller was authenticated, or 0 for the cluster.
     pub fn revision(&self) -> u64 {
         match self {
             Self::Cluster => 0,
@@ -110,79 +113,79 @@ impl Caller {
     }
 }
 
-/// What is done with keys.
+/// A kind of access to keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// They are read, watched or compared.
+    /// Range, watch or compare.
     Read,
-    /// They are written or removed.
+    /// Put or delete.
     Write,
 }
 
-/// A user's new token, which every member is to know. Its bytes are in the log.
+/// A newly issued token, replicated to every member. This encoding is persisted in the Raft log.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Login {
-    /// Whose it is.
+    /// The user that the token belongs to.
     #[prost(string, tag = "1")]
     pub user: String,
     /// The token.
     #[prost(string, tag = "2")]
     pub token: String,
-    /// The revision of [`Auth`] by which the password was checked.
+    /// The auth revision at which the password was checked.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
 
-/// Who exists, and who may do what.
+/// An immutable snapshot of all users, roles and permissions.
 #[derive(Clone, Debug)]
 pub struct Auth {
     is_enabled: bool,
-    /// Grows with every change, but for enabling; 1 at first.
+    /// Starts at 1 and increases with every change except enabling authentication.
     revision: u64,
-    /// Logins of earlier revisions are void.
+    /// Logins from before this revision are invalid.
     logins_since: u64,
     users: BTreeMap<Arc<str>, Arc<User>>,
-    /// Permissions by key.
+    /// Each role's permissions, sorted by key.
     roles: BTreeMap<Arc<str>, Vec<authpb::Permission>>,
 }
 
-/// One user.
+/// A user account.
 #[derive(Debug, Default)]
 pub struct User {
-    /// The bcrypt hash; empty: no password fits.
+    /// The bcrypt hash. If it is empty, no password matches.
     password: Bytes,
-    /// As they were given; absent in what old versions of etcd wrote.
+    /// The options that the user was added with. Absent in data from old etcd versions.
     options: Option<authpb::UserAddOptions>,
-    /// Sorted.
+    /// Role names, sorted.
     roles: Vec<String>,
-    /// The revision that made him or changed his password: logins before it are void.
+    /// The revision that created the user or last changed the password. Earlier logins are invalid.
     since: u64,
     /// The earliest revision at which this account is known to have existed. Not persisted, so it
     /// differs between members, and applying a command must never depend on it.
     known_since: u64,
     is_root: bool,
-    /// What all his roles permit together.
+    /// The union of the ranges that the user's roles may read. `writable` is the union for writes.
     readable: RangeSet,
     writable: RangeSet,
 }
 
 impl User {
-    /// The bcrypt hash of his password; empty when none fits.
+    /// Returns the bcrypt hash of the password. If it is empty, no password matches.
     pub fn password(&self) -> &Bytes {
         &self.password
     }
 
-    /// Whether he has no password, and shows a certificate instead.
+    /// Returns true if the user has no password and authenticates by certificate.
     pub fn has_no_password(&self) -> bool {
         self.options.as_ref().is_some_and(|options| options.no_password)
     }
 
-    /// His roles, sorted.
+    /// Returns the user's roles, sorted.
     pub fn roles(&self) -> &[String] {
         &self.roles
     }
 
-    /// Whether he may do everything.
+    /// Returns true if the user has the root role.
     pub fn is_root(&self) -> bool {
         self.is_root
     }
@@ -191,12 +194,14 @@ impl User {
         self.roles.iter().any(|granted| granted == role)
     }
 
-    /// Whether he may do this with every key of a range, which is written as in a request.
+    /// Returns true if the user has `access` to every key in a range. `range_end` follows the etcd
+    /// API's convention.
     pub fn is_permitted(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         self.is_root || self.ranges(access).covers(key, range_end)
     }
 
-    /// Whether he may do this with each of some keys; `first_from` gives the first of them from a key on.
+    /// Returns true if the user has `access` to every key in a set. `seek` returns the set's first
+    /// key at or after its argument.
     pub fn is_permitted_for_all<'a>(&self, access: Access, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
         self.is_root || self.ranges(access).covers_all(seek)
     }
@@ -217,7 +222,7 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// From the bytes of a checkpoint or snapshot.
+    /// Restores the auth state from a checkpoint or snapshot.
     pub fn new(meta: Option<AuthMeta>) -> Self {
         let Some(meta) = meta else { return Self::default() };
         let mut auth = Self {
@@ -239,7 +244,8 @@ impl Auth {
         auth
     }
 
-    /// What a checkpoint or snapshot holds; `None` as long as nothing was ever changed.
+    /// Returns the form stored in checkpoints and snapshots, or `None` if the auth state has never
+    /// changed.
     pub fn meta(&self) -> Option<AuthMeta> {
         if self.revision == FIRST_REVISION && self.users.is_empty() && self.roles.is_empty() {
             return None;
@@ -266,28 +272,28 @@ impl Auth {
         })
     }
 
-    /// Whether permissions count at all.
+    /// Returns true if authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    /// etcd's `authRevision`.
+    /// Returns etcd's `authRevision`.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// A user.
+    /// Looks up a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
     }
 
-    /// The names of all users, sorted.
+    /// Returns all user names, sorted.
     pub fn users(&self) -> impl Iterator<Item = &str> {
         self.users.keys().map(|name| &**name)
     }
 
-    /// What a role permits, by key; `None` when there is no such role. The role of root permits everything, whatever it was
-    /// given.
+    /// Returns a role's permissions sorted by key, or `None` if the role does not exist. The root
+    /// role always reports full access, whatever it was granted.
     pub fn role(&self, name: &str) -> Option<Vec<authpb::Permission>> {
         let permissions = self.roles.get(name)?;
         if name == ROOT {
@@ -297,18 +303,19 @@ impl Auth {
         Some(permissions.clone())
     }
 
-    /// The names of all roles, sorted.
+    /// Returns all role names, sorted.
     pub fn roles(&self) -> impl Iterator<Item = &str> {
         self.roles.keys().map(|name| &**name)
     }
 
-    /// Whether a login still holds: the user is there, with the password that he had then.
+    /// Returns true if a login made at `revision` is still valid: the user exists and has the same
+    /// password.
     pub fn is_login_valid(&self, user: &str, revision: u64) -> bool {
         revision >= self.logins_since && self.user(user).is_some_and(|user| revision >= user.since)
     }
 
-    /// Like [`Auth::holds`], but ignores password changes. A user that was deleted and added again
-    /// is a different account.
+    /// Like [`Auth::is_login_valid`], but ignores password changes. A user that was deleted and
+    /// added again is a different account.
     pub fn is_same_account(&self, user: &str, revision: u64) -> bool {
         revision >= self.logins_since && self.user(user).is_some_and(|user| revision >= user.known_since)
     }
@@ -324,19 +331,21 @@ impl Auth {
         merged
     }
 
-    /// Whether a caller may do this with every key of a range.
+    /// Checks that `caller` has `access` to every key in a range.
     ///
     /// # Errors
-    /// [`Error::UserEmpty`], [`Error::OldRevision`], [`Error::Denied`].
+    /// [`Error::UserEmpty`], [`Error::OldRevision`] or [`Error::Denied`].
     pub fn check(&self, caller: Option<&Caller>, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let Some(user) = self.resolve_caller(caller)? else { return Ok(()) };
         if user.is_permitted(access, key, range_end) { Ok(()) } else { Err(Error::Denied) }
     }
 
-    /// Who a caller is, with the permissions that he has now; `None` when everything is permitted.
+    /// Returns the caller's account with its current permissions, or `None` if the caller is
+    /// unrestricted.
     ///
     /// # Errors
-    /// [`Error::UserEmpty`], [`Error::OldRevision`], [`Error::Denied`] when he is gone.
+    /// [`Error::UserEmpty`], [`Error::OldRevision`], or [`Error::Denied`] if the user no longer
+    /// exists.
     pub fn resolve_caller(&self, caller: Option<&Caller>) -> Result<Option<&User>, Error> {
         if !self.is_enabled {
             return Ok(None);
@@ -349,10 +358,10 @@ impl Auth {
         }
     }
 
-    /// Whether a caller may do what only root may.
+    /// Checks that `caller` has root privileges.
     ///
     /// # Errors
-    /// [`Error::UserEmpty`], [`Error::UserNotFound`], [`Error::Denied`].
+    /// [`Error::UserEmpty`], [`Error::UserNotFound`] or [`Error::Denied`].
     pub fn check_root(&self, caller: Option<&Caller>) -> Result<(), Error> {
         match caller {
             _ if !self.is_enabled => Ok(()),
@@ -366,7 +375,7 @@ impl Auth {
         }
     }
 
-    /// Enters a user and works out what his roles permit.
+    /// Inserts or replaces a user, and computes the user's effective permissions.
     fn insert_user(&mut self, name: Arc<str>, user: User) {
         let permitted = |access: Access| {
             let permissions = user.roles.iter().filter_map(|role| self.roles.get(&**role)).flatten();
@@ -380,7 +389,7 @@ impl Auth {
         self.users.insert(name, Arc::new(User { readable, writable, is_root, ..user }));
     }
 
-    /// Works out anew what everybody with a role may do.
+    /// Recomputes the effective permissions of all users that have `role`.
     fn refresh_permissions(&mut self, role: &str) {
         let affected: Vec<_> = self
             .users
@@ -395,7 +404,7 @@ impl Auth {
 }
 
 impl User {
-    /// The same user, whose permissions are still to be worked out.
+    /// Clones the account without its computed permissions.
     fn clone_account(&self) -> Self {
         let Self { password, options, roles, since, known_since, .. } = self;
         Self {
@@ -409,25 +418,26 @@ impl User {
     }
 }
 
-/// A name as protobuf texts are: etcd takes no other.
+/// Decodes a user or role name. etcd only accepts names that are protobuf strings, and hence UTF-8.
 fn decode_name(name: &[u8]) -> Arc<str> {
     String::from_utf8_lossy(name).into()
 }
 
-/// The [`Auth`] of the moment. Only the state's writer changes it.
+/// Holds the current [`Auth`]. Only the store's writer replaces it.
 #[derive(Debug)]
 pub struct AuthStore {
-    /// Whether it is enabled, for those who need not look further when it is not.
+    /// Mirrors [`Auth::is_enabled`], so that requests skip loading `auth` while authentication is
+    /// disabled.
     is_enabled: AtomicBool,
-    /// How often it was changed or replaced.
+    /// The number of times `auth` has been replaced.
     change_count: Arc<AtomicU64>,
     auth: ArcSwap<Auth>,
-    // Guards new logins until they are taken; held for a moment.
+    // Applied logins that have not been taken yet. Locked only briefly.
     logins: Mutex<VecDeque<Login>>,
 }
 
 impl AuthStore {
-    /// Begins with this one.
+    /// Creates a store that holds `auth`.
     pub fn new(auth: Auth) -> Self {
         Self {
             is_enabled: AtomicBool::new(auth.is_enabled),
@@ -437,33 +447,34 @@ impl AuthStore {
         }
     }
 
-    /// Whether permissions count at all.
+    /// Returns true if authentication is enabled.
     #[inline]
     pub fn is_enabled(&self) -> bool {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// Changes with every change, and with nothing else.
+    /// Returns a counter that advances exactly when the auth state is replaced.
     pub fn change_count(&self) -> u64 {
         self.change_count.load(Ordering::Acquire)
     }
 
-    /// The number that [`Current::changes`] reads, for whoever reads it very often.
+    /// Returns the counter that [`AuthStore::change_count`] reads, for callers that poll it on a
+    /// hot path.
     pub fn change_counter(&self) -> Arc<AtomicU64> {
         self.change_count.clone()
     }
 
-    /// The one of the moment.
+    /// Returns a short-lived reference to the current auth state.
     pub fn load(&self) -> arc_swap::Guard<Arc<Auth>> {
         self.auth.load()
     }
 
-    /// The same, to be kept.
+    /// Returns an owned reference to the current auth state.
     pub(super) fn load_full(&self) -> Arc<Auth> {
         self.auth.load_full()
     }
 
-    /// Takes the place of the one before.
+    /// Replaces the current auth state.
     pub(super) fn store(&self, auth: Arc<Auth>) {
         let is_enabled = auth.is_enabled;
         self.auth.store(auth);
@@ -471,7 +482,7 @@ impl AuthStore {
         self.change_count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Leaves a login for [`Current::take_logins`].
+    /// Queues a login for [`AuthStore::take_logins`].
     pub(super) fn push_login(&self, login: Login) {
         let mut logins = self.logins.lock();
         if logins.len() == PENDING_LOGINS_MAX {
@@ -480,7 +491,7 @@ impl AuthStore {
         logins.push_back(login);
     }
 
-    /// The logins since the last call, oldest first.
+    /// Takes the logins applied since the last call, oldest first.
     pub fn take_logins(&self) -> VecDeque<Login> {
         std::mem::take(&mut *self.logins.lock())
     }

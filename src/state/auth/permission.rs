@@ -1,5 +1,5 @@
-//! What a caller needs to be permitted for each command and read, as etcd's `apply/auth.go` has it. Called by `apply` for
-//! everything that changes the state, and by `rpc` for what is read, and before it proposes anything.
+//! The permissions that each command and read requires, following etcd's `apply/auth.go`. `apply`
+//! checks every command. `api::grpc` checks reads, and also checks commands before proposing them.
 
 use parking_lot::RwLock;
 
@@ -9,18 +9,18 @@ use crate::state::command::Command;
 use crate::state::lease::Leases;
 use pb::request_op::Request;
 
-/// Somebody's permissions at one instant.
+/// Checks requests against a snapshot of one caller's permissions.
 #[derive(Clone, Copy)]
 pub struct Authorizer<'a> {
-    /// `None`: everything is permitted.
+    /// `None` if the caller is unrestricted.
     user: Option<&'a User>,
     leases: &'a RwLock<Leases>,
 }
 
-/// Whether a caller may have a command done.
+/// Checks that `caller` may run `command`.
 ///
 /// # Errors
-/// Why not.
+/// Fails if the caller is not authenticated or lacks a permission.
 pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &RwLock<Leases>) -> Result<(), Error> {
     let authorizer = || Ok::<_, Error>(Authorizer { user: auth.resolve_caller(caller)?, leases });
     match command {
@@ -29,7 +29,7 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
         Command::Txn(request) => check_txn(auth, caller, request, leases),
         Command::LeaseRevoke(request) => authorizer()?.check_lease(Access::Write, request.id),
         Command::Auth(_) => auth.check_root(caller),
-        // Whoever proposes these has looked, as etcd does: they depend on no key.
+        // These commands depend on no key. As in etcd, the proposer has already authorized them.
         Command::Compact(_)
         | Command::LeaseGrant(_)
         | Command::Alarm(_)
@@ -40,10 +40,11 @@ pub fn check(auth: &Auth, caller: Option<&Caller>, command: &Command, leases: &R
     }
 }
 
-/// Whether a caller may have a transaction done. One that names no key is done for nobody, too, as by etcd.
+/// Checks that `caller` may run a transaction. As in etcd, even an anonymous caller may run one
+/// that touches no keys.
 ///
 /// # Errors
-/// Why not.
+/// Fails if the caller is not authenticated or lacks a permission.
 pub fn check_txn(
     auth: &Auth,
     caller: Option<&Caller>,
@@ -62,10 +63,10 @@ fn touches_no_keys(request: &pb::TxnRequest) -> bool {
 }
 
 impl<'a> Authorizer<'a> {
-    /// Of a caller who may be anybody.
+    /// Creates an authorizer for `caller`.
     ///
     /// # Errors
-    /// When he is nobody, or was let in too long ago.
+    /// Fails if the caller is anonymous, unknown, or was authenticated at an old auth revision.
     pub fn new(auth: &'a Auth, caller: Option<&Caller>, leases: &'a RwLock<Leases>) -> Result<Self, Error> {
         Ok(Self { user: auth.resolve_caller(caller)?, leases })
     }
@@ -74,17 +75,17 @@ impl<'a> Authorizer<'a> {
         deny_unless(self.user.is_none_or(|user| user.is_permitted(access, key, range_end)))
     }
 
-    /// A range that is read.
+    /// Requires read access to the requested range.
     ///
     /// # Errors
-    /// [`Error::Denied`], as for all below.
+    /// [`Error::Denied`].
     pub fn check_range(self, request: &pb::RangeRequest) -> Result<(), Error> {
         self.check_keys(Access::Read, &request.key, &request.range_end)
     }
 
     fn check_put(self, request: &pb::PutRequest) -> Result<(), Error> {
         self.check_keys(Access::Write, &request.key, &[])?;
-        // Who may not end the lease must not hang keys on it.
+        // Attaching a key to a lease requires permission to revoke that lease.
         self.check_lease(Access::Write, request.lease)?;
         if request.prev_kv { self.check_keys(Access::Read, &request.key, &[]) } else { Ok(()) }
     }
@@ -94,7 +95,7 @@ impl<'a> Authorizer<'a> {
         if request.prev_kv { self.check_keys(Access::Read, &request.key, &request.range_end) } else { Ok(()) }
     }
 
-    /// A transaction: every comparison, and every operation of both branches.
+    /// Checks every comparison, and every operation in both branches.
     fn check_txn(self, request: &pb::TxnRequest) -> Result<(), Error> {
         request
             .compare
@@ -109,7 +110,7 @@ impl<'a> Authorizer<'a> {
         })
     }
 
-    /// Every key that hangs on any lease, to be read.
+    /// Requires read access to every key that is attached to any lease.
     ///
     /// # Errors
     /// [`Error::Denied`].
@@ -121,7 +122,7 @@ impl<'a> Authorizer<'a> {
         ids.into_iter().try_for_each(|id| self.check_lease(Access::Read, id))
     }
 
-    /// Every key that hangs on a lease.
+    /// Requires `access` to every key that is attached to lease `id`.
     ///
     /// # Errors
     /// [`Error::Denied`].

@@ -1,13 +1,16 @@
-//! Ranges of keys, united: what lies in several that touch or overlap lies in one.
+//! A set of key ranges that holds a user's effective permissions. Adjacent and overlapping ranges
+//! are merged, so one lookup decides whether a request is covered.
 
 use bytes::Bytes;
 
-/// Half-open ranges, in order; between two of them there is a key that lies in neither. An absent end is none.
+/// Sorted half-open ranges, with a gap of at least one key between neighbours. An end of `None` is
+/// unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeSet(Vec<(Bytes, Option<Bytes>)>);
 
 impl RangeSet {
-    /// Of keys and ends, written as in a request: no end for one key, a zero byte for all that follow.
+    /// Builds the union of `(key, range_end)` pairs. As in a request, an empty end means a single
+    /// key, and a zero byte means all keys from `key` on.
     pub fn union<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Self {
         let mut ranges: Vec<_> = ranges
             .map(|(key, range_end)| {
@@ -34,8 +37,10 @@ impl RangeSet {
         Self(merged)
     }
 
-    /// Whether all keys of a range, written as in a request, lie in one of these. A range that ends before it begins holds no
-    /// key; it is covered where its first one is, as in etcd for whoever has one permission. With several, etcd misses some.
+    /// Returns true if the set contains every key of a requested range.
+    ///
+    /// A range that ends before it starts is empty, and counts as covered if its start key is. etcd
+    /// does the same for a user with one permission, but misses some cases for a user with several.
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some(end) = self.containing_range_end(key) else { return false };
         match (range_end, end) {
@@ -45,8 +50,9 @@ impl RangeSet {
         }
     }
 
-    /// Whether all of some keys lie in these; `first_from` gives the first of them from a key on. However many they are, it is
-    /// asked once for each range, and once more.
+    /// Returns true if the set contains every key of a collection. `seek` returns the collection's
+    /// first key at or after its argument. It is called at most once per range plus once more,
+    /// however large the collection is.
     pub fn covers_all<'a>(&self, seek: impl Fn(&[u8]) -> Option<&'a [u8]>) -> bool {
         let mut from: &[u8] = &[];
         while let Some(key) = seek(from) {
@@ -59,7 +65,7 @@ impl RangeSet {
         true
     }
 
-    /// The end of the range in which a key lies.
+    /// Returns the end of the range that contains `key`.
     fn containing_range_end(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         let after = self.0.partition_point(|(start, _)| start <= key);
         let (_, end) = self.0[..after].last()?;
@@ -68,7 +74,7 @@ impl RangeSet {
     }
 }
 
-/// Whether a range that ends so has no gap before a key.
+/// Returns true if there is no gap between a range's `end` and `key`.
 fn extends_to(end: &Option<Bytes>, key: &Bytes) -> bool {
     end.as_ref().is_none_or(|end| end >= key)
 }
@@ -94,7 +100,7 @@ mod tests {
         let ranges = union(&[("c", "e"), ("a", "c"), ("b", ""), ("x", "\0"), ("y", "z"), ("k", "")]);
         assert_eq!(ranges.0.len(), 3);
         let covered = [("a", ""), ("a", "e"), ("b", "d"), ("k", ""), ("k", "k\0"), ("x", "\0"), ("zz", "")];
-        // The last two hold no key.
+        // The last two ranges are empty.
         for (key, end) in covered.into_iter().chain([("b", "a"), ("b", "0")]) {
             assert!(ranges.covers(key.as_bytes(), end.as_bytes()), "{key}..{end}");
         }
@@ -124,7 +130,7 @@ mod tests {
         assert!(RangeSet::default().covers_all(|_| None), "an empty key set needs no permission");
     }
 
-    /// Keys of up to so many bytes, each 0 or 1.
+    /// Generates keys of up to `bytes_max` bytes, each byte 0 or 1.
     fn keys(bytes_max: usize) -> impl proptest::strategy::Strategy<Value = Vec<u8>> {
         proptest::collection::vec(0u8..2, 1..=bytes_max)
     }
@@ -148,7 +154,7 @@ mod tests {
                 permitted.into_iter().map(to_request).filter(|(key, end)| end.len() < 2 || key < end).collect();
             let ranges = RangeSet::union(permitted.iter().map(|(key, end)| (key, end)));
             let requested = to_request(requested);
-            // Where a gap begins there is a key of four bytes at most.
+            // Every gap starts at a key of at most four bytes.
             let all = (1..=4).flat_map(|len| (0..1u8 << len).map(move |bits| (0..len).map(|at| bits >> at & 1).collect()));
             let all: Vec<Vec<u8>> = all.filter(|key: &Vec<u8>| contains(&requested, key)).collect();
             proptest::prop_assume!(!all.is_empty());

@@ -1,12 +1,13 @@
-//! Records put away: a [`Volume`] holds those of many revisions, one behind the other, in one block of bytes. The block may be
-//! a file that is mapped into memory, so that what nobody reads takes none.
+//! The blob file format. A [`BlobFile`] stores the flushed records of many revisions back to back
+//! in one block. The block is usually a memory-mapped file, so cold records use no memory.
 //!
-//! Index and history both live on volumes: a version of a key is a place in one, and the batches of old revisions are made
-//! anew from them when somebody asks. Who writes the block is `raft`'s checkpoint; here is no I/O.
+//! Both the index and the history refer to blob files: a key version is a byte range in one, and
+//! the event batches of old revisions are rebuilt from them on demand. This module does no I/O;
+//! `persist::checkpoint` writes the files.
 //!
 //! ```text
-//! volume := item*                                             ascending by revision
-//! item   := main:i64le  sub:u32le  bytes:u32le  record        the highest bit of `bytes` says that it is a tombstone
+//! blob_file := item*                                       ascending by revision
+//! item      := main:i64le  sub:u32le  bytes:u32le  record  the top bit of `bytes` marks a tombstone
 //! ```
 
 use std::ops::Range;
@@ -18,71 +19,72 @@ use super::event::{Revision, SharedBatch};
 use super::image_codec::{ImageReader, ImageWriter};
 use crate::proto::{Block, BlockChecksums, Record};
 
-/// Items between two that can be found without reading those before.
+/// Items between two entries of a blob file's sparse index.
 const ITEMS_PER_OFFSET: usize = if cfg!(test) { 3 } else { 128 };
 
 const HEADER_BYTES: usize = 16;
 const TOMBSTONE_FLAG: u32 = 1 << 31;
 
-/// Records of many revisions in one block. Clones share it.
+/// The records of many revisions in one block. Clones share the block.
 #[derive(Clone, Debug)]
 pub struct BlobFile {
     block: Arc<Block>,
     index: Arc<BlobIndex>,
 }
 
-/// Where what lies in a volume.
+/// A blob file's sparse index and summary.
 #[derive(Clone, Debug, Default)]
 struct BlobIndex {
-    /// Main revision and place of some items, each the first of its main revision.
+    /// The main revision and offset of every indexed item. Each is the first item of its main
+    /// revision.
     offsets: Vec<(i64, usize)>,
     /// Main revision of the last item.
     last_revision: i64,
     record_bytes: u64,
-    /// Whether there is no file behind the block.
+    /// True if the block is a heap buffer rather than a mapped file.
     is_in_memory: bool,
 }
 
-/// A volume being written.
+/// Builds the content of a blob file in memory.
 #[derive(Debug, Default)]
 pub struct BlobBuilder {
     bytes: Vec<u8>,
     index_builder: BlobIndexBuilder,
 }
 
-/// Contents while items are added to them.
+/// Builds a [`BlobIndex`] as items are appended.
 #[derive(Debug, Default)]
 struct BlobIndexBuilder {
     index: BlobIndex,
     items_since_offset: usize,
 }
 
-/// A record at its place in MVCC time.
+/// A record in a blob file, with its revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlobItem {
-    /// When it was written.
+    /// The revision that wrote the record.
     pub revision: Revision,
-    /// Whether it says that its key was removed.
+    /// True if the record marks a deletion.
     pub is_tombstone: bool,
-    /// The record, in the volume's block.
+    /// The record, backed by the blob file's block.
     pub record: Record,
 }
 
 impl BlobIndex {
-    /// How long the records of a volume of so many bytes are, on average.
+    /// Returns the mean record size, given the size of the whole file.
     fn mean_record_bytes(&self, blob_file_bytes: usize) -> usize {
         let record_bytes = self.record_bytes as usize;
         record_bytes * HEADER_BYTES / (blob_file_bytes - record_bytes).max(HEADER_BYTES)
     }
 
-    /// The sums of a volume whose bytes are as they should be.
+    /// Computes the checksums of the file's known-good `bytes`.
     fn checksums(&self, bytes: &[u8]) -> BlockChecksums {
         BlockChecksums::compute(bytes, self.mean_record_bytes(bytes.len()))
     }
 }
 
 impl BlobIndexBuilder {
-    /// Notes a record of so many bytes, whose item begins at `at`, behind those before.
+    /// Registers the next item, which starts at `offset` and has a record of size `bytes`.
     fn add(&mut self, main: i64, offset: usize, bytes: usize) {
         let BlobIndex { offsets, last_revision, record_bytes, .. } = &mut self.index;
         if offsets.is_empty() || self.items_since_offset >= ITEMS_PER_OFFSET && main > *last_revision {
@@ -101,7 +103,7 @@ impl BlobIndexBuilder {
 }
 
 impl BlobBuilder {
-    /// Of all records of some revisions.
+    /// Creates a builder that holds all records of `batches`.
     pub fn from_batches(batches: &[SharedBatch]) -> Self {
         let mut builder = Self::default();
         for (revision, is_tombstone, record) in batches.iter().flat_map(|batch| batch.records()) {
@@ -110,12 +112,12 @@ impl BlobBuilder {
         builder
     }
 
-    /// Makes room for so many bytes.
+    /// Reserves capacity for `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);
     }
 
-    /// Adds a record behind those before.
+    /// Appends a record. Records must be pushed in revision order.
     pub fn push(&mut self, revision: Revision, is_tombstone: bool, record: &Record) {
         let record = record.as_bytes();
         self.index_builder.add(revision.main, self.bytes.len(), record.len());
@@ -127,32 +129,33 @@ impl BlobBuilder {
         self.bytes.extend_from_slice(record);
     }
 
-    /// Revisions, whether each is a tombstone, and where its record lies in the bytes.
+    /// Yields each item's revision, tombstone flag and record range.
     pub fn headers(&self) -> impl Iterator<Item = (Revision, bool, Range<usize>)> {
         parse_headers(|range| self.bytes.get(range), 0)
     }
 
-    /// Bytes written so far.
+    /// Returns the bytes written so far.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The greatest main revision in it.
+    /// Returns the highest main revision added.
     pub fn last_revision(&self) -> i64 {
         self.index_builder.index.last_revision
     }
 
-    /// How long its records are, on average.
+    /// Returns the mean record size.
     pub fn mean_record_bytes(&self) -> usize {
         self.index_builder.index.mean_record_bytes(self.bytes.len())
     }
 
-    /// Whether nothing was added.
+    /// Returns true if no record has been added.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// The volume, where these bytes now lie elsewhere.
+    /// Returns a blob file backed by `bytes`, the mapping of the file that this builder's content
+    /// was written to.
     pub fn finish_mapped(self, bytes: Bytes) -> BlobFile {
         assert_eq!(bytes.len(), self.bytes.len(), "mapped file differs in size from the builder's content");
         let block = Block::new(bytes);
@@ -160,7 +163,7 @@ impl BlobBuilder {
         BlobFile { block, index: self.index_builder.finish() }
     }
 
-    /// The volume, in memory.
+    /// Returns a blob file backed by the builder's own buffer.
     pub fn finish_in_memory(mut self) -> BlobFile {
         let bytes = std::mem::take(&mut self.bytes);
         self.index_builder.index.is_in_memory = true;
@@ -169,8 +172,11 @@ impl BlobBuilder {
 }
 
 impl BlobFile {
-    /// What an earlier process wrote to these bytes, from main revision `first` on; `None` if that is no volume. They are guarded
-    /// as they are now: the caller has yet to see whether the records that he wants are right.
+    /// Indexes a blob file from an earlier run, starting at main revision `first_revision`. Returns
+    /// `None` if the file is malformed or has no such revisions.
+    ///
+    /// The checksums are computed from the bytes as found, so the caller must still verify the
+    /// records it needs.
     pub fn recover(bytes: Bytes, first_revision: i64) -> Option<Self> {
         let mut index_builder = BlobIndexBuilder::default();
         let (mut end, mut previous) = (0, None);
@@ -191,7 +197,7 @@ impl BlobFile {
         })
     }
 
-    /// Writes where what lies here, and its sums.
+    /// Writes the file's sparse index and checksums to an index image.
     pub fn write_to(&self, output: &mut ImageWriter<'_>) {
         let BlobIndex { offsets, last_revision, record_bytes, .. } = &*self.index;
         output.write_varint(*last_revision as u64);
@@ -203,7 +209,7 @@ impl BlobFile {
             output.write_varint((offset - previous_offset) as u64);
             (previous_main, previous_offset) = (*main, *offset);
         }
-        // What is in memory here is a file to whoever reads this.
+        // An in-memory block has no checksums, but the reader of the image will map it from a file.
         let checksums = self
             .block
             .checksums()
@@ -211,7 +217,7 @@ impl BlobFile {
         output.write_bytes(&checksums);
     }
 
-    /// The volume of which that was written; its block is guarded from now on.
+    /// Reads the output of [`BlobFile::write_to`], and sets the checksums on `block`.
     pub fn read_from(block: &Arc<Block>, input: &mut ImageReader<'_>) -> Option<Self> {
         let (last_revision, record_bytes) = (input.read_varint()? as i64, input.read_varint()?);
         let mut offsets = Vec::with_capacity(input.read_count()?);
@@ -226,54 +232,55 @@ impl BlobFile {
         Some(Self { block: block.clone(), index: Arc::new(index) })
     }
 
-    /// Where the records lie.
+    /// Returns the block that holds the records.
     pub fn block(&self) -> &Arc<Block> {
         &self.block
     }
 
-    /// The least main revision in it.
+    /// Returns the lowest main revision in the file.
     pub fn first_revision(&self) -> i64 {
         self.index.offsets.first().map_or(0, |(main, _)| *main)
     }
 
-    /// The greatest main revision in it.
+    /// Returns the highest main revision in the file.
     pub fn last_revision(&self) -> i64 {
         self.index.last_revision
     }
 
-    /// Bytes of all records in it.
+    /// Returns the total size of all records, live or not.
     pub fn record_bytes(&self) -> u64 {
         self.index.record_bytes
     }
 
-    /// What it takes on the heap: nothing, if the system can take its memory back.
+    /// Returns the heap memory used by the block. This is 0 for a mapped file, whose pages the
+    /// kernel can reclaim.
     pub fn heap_bytes(&self) -> u64 {
         if self.index.is_in_memory { self.block.unverified_bytes().len() as u64 } else { 0 }
     }
 
-    /// What its checksums take there.
+    /// Returns the heap memory used by the checksums.
     pub fn checksum_bytes(&self) -> u64 {
         self.block.checksums().map_or(0, BlockChecksums::heap_bytes) as u64
     }
 
-    /// Bytes of records in it that the index has.
+    /// Returns the total size of the records that the key index still refers to.
     pub fn live_bytes(&self) -> u64 {
         self.block.live_bytes()
     }
 
-    /// Whether a record lies here.
+    /// Returns true if `record` is backed by this file.
     pub fn contains(&self, record: &Record) -> bool {
         record.block().is_some_and(|block| Arc::ptr_eq(block, &self.block))
     }
 
-    /// What lies here of main revisions after `after`, in order.
+    /// Iterates over the items with a main revision above `after`, in order.
     pub fn items(&self, after: i64) -> impl Iterator<Item = BlobItem> {
         let offsets = &self.index.offsets;
         let nearest = offsets.partition_point(|(main, _)| *main <= after + 1).saturating_sub(1);
         let offset = offsets.get(nearest).map_or(0, |(_, offset)| *offset);
         let block = &self.block;
         if Record::may_be_paged_out() {
-            // One after the other is how they are read.
+            // The items are read sequentially, so prefetch the rest of the file.
             block.prefetch(offset..block.unverified_bytes().len());
         }
         let items =
@@ -286,8 +293,8 @@ impl BlobFile {
     }
 }
 
-/// Revisions in a block from the item at `at` on, whether each is a tombstone, and where its record lies. `read` gives the bytes of a
-/// place, if the block has them.
+/// Yields the revision, tombstone flag and record range of each item from `offset` on. `read`
+/// returns the bytes of a range, or `None` past the end of the block.
 fn parse_headers<'a>(
     read: impl Fn(Range<usize>) -> Option<&'a [u8]>,
     mut offset: usize,

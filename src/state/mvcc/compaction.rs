@@ -1,4 +1,6 @@
-//! Physical compaction: dropping, slice by slice, what the compacted revision has put out of reach. Called by `compactor`.
+//! Physical compaction: drops the versions and history that the compacted revision has made
+//! unreachable. It works in short slices, so that it does not stall writes. Called by
+//! `maintenance::compactor`.
 
 use super::compaction_cursor::CompactionPass;
 use super::event::Revision;
@@ -7,26 +9,30 @@ use super::key_index::Garbage;
 use super::store::Store;
 use crate::base::mutants::{Mutant, planted};
 
-/// What one slice of physical compaction did.
+/// The result of one slice of physical compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompactSlice {
-    /// Nothing is left to drop for this compacted revision and this `up_to`.
+    /// True if nothing is left to drop for the current compacted revision and `up_to`.
     pub done: bool,
-    /// Nothing older than this main revision is kept but what is current at it.
+    /// The main revision up to which compaction is complete. Older versions remain only if they are
+    /// visible at it.
     pub completed_revision: i64,
-    /// What is no longer kept, and whether it was a tombstone; for the checkpoint to remove. In no particular order.
+    /// The revision and tombstone flag of each dropped version, in no particular order. The
+    /// checkpoint deletes these from the backend.
     pub dropped: Vec<(Revision, bool)>,
-    /// Bytes of these records.
+    /// The total size of the dropped records.
     pub dropped_bytes: u64,
-    /// Bytes of the records whose history went with it; those that are current lie on the heap still.
+    /// The total size of the records in the dropped history batches. Those that are still current
+    /// remain on the heap.
     pub released_history_bytes: u64,
 }
 
 impl Store {
-    /// One slice of physical compaction: looks at about `keys_max` keys and history batches and drops nothing newer than
-    /// `up_to`, the compacted revision that the checkpoint knows of; `up_to` never falls.
+    /// Runs one slice of physical compaction, visiting about `keys_max` keys and history batches.
+    /// Drops nothing newer than `up_to`, the compacted revision known to the checkpoint, which must
+    /// never decrease.
     ///
-    /// May run beside `apply`, which waits for one slice at most.
+    /// May run concurrently with `apply`, which waits for at most one slice.
     pub fn compact_slice(&self, up_to: i64, keys_max: usize) -> CompactSlice {
         let mut cursor = self.writer.lock();
         let mut garbage = Garbage::default();
@@ -57,7 +63,7 @@ impl Store {
         drop(data);
         let (completed_revision, is_pass_finished) = (cursor.completed_revision, cursor.current.is_none());
         drop(cursor);
-        // What follows, counting and freeing, keeps nobody waiting.
+        // Count and free the garbage outside the locks.
         let done = is_pass_finished && completed_revision >= target && batches.len() < keys_max.max(1);
         let released_history_bytes = batches.iter().map(|batch| history::batch_bytes(batch) as u64).sum();
         drop((pruned_log, batches, blob_files));
@@ -70,7 +76,7 @@ impl Store {
         }
         if bytes > 0 {
             let mut data = self.data.write();
-            // A state that was put here meanwhile never counted them.
+            // If the state was replaced in the meantime, its sizes never included these records.
             if data.generation == generation {
                 data.sizes.history_bytes = data.sizes.history_bytes.saturating_sub(bytes);
             }

@@ -1,21 +1,22 @@
-//! How far physical compaction has come. `compaction` moves it on; the store keeps it for whoever writes.
+//! The progress of physical compaction. The store keeps it under the writer lock, and `compaction`
+//! advances it.
 
-/// One walk over the whole index, in slices.
+/// Tracks compaction across slices. A pass is one scan of the whole index.
 #[derive(Debug, Default)]
 pub struct CompactionCursor {
-    /// The last pass that came to its end compacted at this main revision.
+    /// The target main revision of the last completed pass.
     pub completed_revision: i64,
-    /// The index has forgotten creations and removals up to this main revision.
+    /// The main revision up to which the key count log has been pruned.
     pub pruned_revision: i64,
-    /// The pass under way.
+    /// The pass in progress.
     pub current: Option<CompactionPass>,
 }
 
-/// A pass that has not come to its end.
+/// An unfinished pass over the index.
 #[derive(Debug)]
 pub struct CompactionPass {
-    /// Compacts at this main revision.
+    /// The main revision being compacted to.
     pub revision: i64,
-    /// Goes on from this key.
+    /// The key at which the next slice resumes.
     pub next_key: Option<Vec<u8>>,
 }

@@ -1,10 +1,14 @@
-//! The comparisons of transactions: each for itself, and many at once. Called by `txn`.
+//! Evaluates transaction comparisons, singly or as a batch. Called by `txn`.
 //!
-//! One after the other they take as many walks over their ranges, and a client may send thousands of comparisons with every
-//! key there is, while whoever writes waits for the transaction. [`all_at_once`] looks at each key once, however many
-//! comparisons name it: what holds for a range holds for its key with the least field and for the one with the greatest,
-//! and unequal to something is what equals it nowhere. So the ranges' ends cut the keys into *pieces*, one walk finds for
-//! each piece what is least and greatest in it, and a comparison asks the pieces of its range.
+//! Evaluated singly, each comparison scans its range. A client can send thousands of comparisons
+//! over the whole keyspace, and all writes wait for that transaction. [`evaluate_batch`] instead
+//! visits each key once. It relies on two facts:
+//!
+//! - `<`, `>` and `==` hold for a range if they hold for its minimum and its maximum.
+//! - `!=` holds for a range if no key in it equals the operand.
+//!
+//! The endpoints of all ranges split the keyspace into *intervals*. One scan finds each interval's
+//! minimum and maximum, and each comparison then queries the intervals of its range.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,11 +22,11 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::{Fields, Record};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-/// Every target of a comparison.
+/// All comparison targets.
 const TARGETS: [CompareTarget; 5] =
     [CompareTarget::Version, CompareTarget::Create, CompareTarget::Mod, CompareTarget::Value, CompareTarget::Lease];
 
-/// What is compared. The same target always gives the same kind.
+/// One side of a comparison. A given target always yields the same variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Operand<'a> {
     Number(i64),
@@ -30,7 +34,7 @@ enum Operand<'a> {
 }
 
 impl Operand<'_> {
-    /// The same without what is behind so many bytes of a value.
+    /// Truncates a value to `bytes_max` bytes. Numbers are unchanged.
     fn truncate(self, bytes_max: usize) -> Self {
         match self {
             Self::Number(_) => self,
@@ -39,8 +43,8 @@ impl Operand<'_> {
     }
 }
 
-/// Whether a comparison holds for every key it names; for none at all it is asked of a key of zeros, but a value never
-/// compares then.
+/// Returns true if the comparison holds for every key in its range. If the range has no keys,
+/// compares against an all-zero record, except that a value comparison then always fails.
 pub fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
     let mut has_keys = false;
     let range = KeyRange::new(&compare.key, &compare.range_end);
@@ -58,7 +62,7 @@ pub fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
     if has_keys { flow.is_continue() } else { evaluate_missing(compare) }
 }
 
-/// How long the value is that something is compared with; all else is small.
+/// Returns the operand's length for a value comparison, and 0 for other targets.
 pub fn operand_bytes(compare: &pb::Compare) -> usize {
     match &compare.target_union {
         Some(TargetUnion::Value(operand)) if compare.target == CompareTarget::Value as i32 => operand.len(),
@@ -66,22 +70,23 @@ pub fn operand_bytes(compare: &pb::Compare) -> usize {
     }
 }
 
-/// Keys that are looked at in the time that it takes to compare all of a range with something so long.
+/// Estimates the read budget steps needed to compare every key in `range` with an operand of
+/// `operand_bytes`.
 pub fn estimate_steps(reader: Reader<'_>, range: KeyRange<'_>, operand_bytes: usize) -> u64 {
     let steps_per_key = compare_steps(operand_bytes);
     match range {
         KeyRange::One(_) => 1,
         KeyRange::Span { .. } if steps_per_key == 1 => reader.index.count(range, NEWEST),
         KeyRange::Span { .. } => {
-            // Of a short value there is no more to compare than it has.
+            // A comparison reads no more than the stored value, however long the operand is.
             let (keys, bytes) = reader.index.count_and_bytes(range);
             keys.saturating_mul(steps_per_key).min(keys.saturating_add(compare_steps(bytes as usize)))
         }
     }
 }
 
-/// As [`holds`] of each, in their order; what it costs grows with the keys that they name together, and hardly with how
-/// many there are.
+/// Returns the result of [`evaluate`] for each comparison, in order. The cost depends on the number
+/// of keys in the union of the ranges, and hardly at all on the number of comparisons.
 pub fn evaluate_batch(reader: Reader<'_>, compares: &[&pb::Compare]) -> Vec<bool> {
     let intervals = Intervals::new(compares);
     let summary = intervals.summarize(reader, compares);
@@ -96,7 +101,7 @@ fn evaluate_missing(compare: &pb::Compare) -> bool {
     compare.target != CompareTarget::Value as i32 && accepts(compare, compare_record(compare, &Record::default()))
 }
 
-/// How a key's field lies to what it is compared with.
+/// Orders the record's target field relative to the comparison's operand.
 fn compare_record(compare: &pb::Compare, record: &Record) -> Ordering {
     match CompareTarget::try_from(compare.target) {
         Ok(target) => record_operand(target, record, &record.fields()).cmp(&request_operand(target, compare)),
@@ -114,7 +119,8 @@ fn record_operand<'a>(target: CompareTarget, record: &'a Record, fields: &Fields
     }
 }
 
-/// A value to compare with that is absent, or of another kind than the target, counts as 0 or empty.
+/// Returns the comparison's operand. An operand that is missing or does not match the target counts
+/// as 0 or empty.
 fn request_operand(target: CompareTarget, compare: &pb::Compare) -> Operand<'_> {
     match (target, &compare.target_union) {
         (CompareTarget::Value, Some(TargetUnion::Value(operand))) => Operand::Value(operand),
@@ -137,7 +143,7 @@ fn accepts(compare: &pb::Compare, order: Ordering) -> bool {
     }
 }
 
-/// A comparison's span of keys; `None` for a single key, which needs no walk.
+/// Returns the comparison's key span, or `None` for a single key, which needs no scan.
 fn span(compare: &pb::Compare) -> Option<(&[u8], Option<&[u8]>)> {
     match KeyRange::new(&compare.key, &compare.range_end) {
         KeyRange::One(_) => None,
@@ -145,21 +151,23 @@ fn span(compare: &pb::Compare) -> Option<(&[u8], Option<&[u8]>)> {
     }
 }
 
-/// The keys, cut wherever a span begins or ends: piece `i` is `cuts[i] <= key < cuts[i + 1]`, the last one has no end.
+/// The keyspace, split at every span endpoint. Interval `i` is
+/// `boundaries[i] <= key < boundaries[i + 1]`; the last interval is unbounded.
 struct Intervals<'a> {
     boundaries: Vec<&'a [u8]>,
 }
 
-/// What a walk has found.
+/// The per-interval results of scanning the keys.
 struct ScanSummary<'a> {
-    /// By target, for those that are asked for; empty for others.
+    /// One tree per target. The tree is empty if no comparison uses that target.
     extremes: [MinMaxTree<'a>; TARGETS.len()],
-    /// The pieces, in order, in which a key has just what some comparison wants to be unequal to.
+    /// For each target and operand of a `!=` comparison, the sorted intervals in which some key
+    /// equals the operand.
     equals: BTreeMap<(usize, Operand<'a>), Vec<usize>>,
 }
 
-/// The least and the greatest value of each piece, as a tree over the pieces: leaves are the second half of the nodes, and
-/// node `i` covers nodes `2 i` and `2 i + 1`.
+/// A segment tree of each interval's minimum and maximum. The leaves are the second half of
+/// `nodes`, and node `i` covers nodes `2 * i` and `2 * i + 1`.
 #[derive(Default)]
 struct MinMaxTree<'a> {
     nodes: Vec<Option<(Operand<'a>, Operand<'a>)>>,
@@ -172,13 +180,13 @@ impl<'a> Intervals<'a> {
         Self { boundaries: boundaries.into_iter().collect() }
     }
 
-    /// The pieces of a span, both ends of which are cuts.
+    /// Returns the intervals that make up a span. Both of its endpoints must be boundaries.
     fn indices(&self, (start, end): (&[u8], Option<&[u8]>)) -> Range<usize> {
         let index_of = |key: &[u8]| self.boundaries.partition_point(|boundary| *boundary < key);
         index_of(start)..end.map_or(self.boundaries.len(), index_of)
     }
 
-    /// Runs of pieces that some span covers.
+    /// Returns the runs of consecutive intervals that at least one span covers.
     fn covered(&self, compares: &[&pb::Compare]) -> Vec<Range<usize>> {
         let mut spans: Vec<_> =
             compares.iter().filter_map(|compare| span(compare)).map(|span| self.indices(span)).collect();
@@ -194,7 +202,7 @@ impl<'a> Intervals<'a> {
         runs
     }
 
-    /// Looks at every key of the covered pieces once.
+    /// Scans every key in the covered intervals once.
     fn summarize<'b>(&self, reader: Reader<'b>, compares: &[&'b pb::Compare]) -> ScanSummary<'b> {
         let mut summary = ScanSummary { extremes: Default::default(), equals: BTreeMap::new() };
         for compare in compares.iter().filter(|compare| span(compare).is_some()) {
@@ -206,7 +214,7 @@ impl<'a> Intervals<'a> {
                 summary.equals.entry((target_index, request_operand(TARGETS[target_index], compare))).or_default();
             }
         }
-        // One byte more than the longest that values are compared with tells how they lie to each of these.
+        // One byte beyond the longest operand is enough to order a value against every operand.
         let bytes_max = compares.iter().map(|compare| operand_bytes(compare)).max().unwrap_or(0) + 1;
         let used_targets: Vec<usize> =
             (0..TARGETS.len()).filter(|target_index| !summary.extremes[*target_index].nodes.is_empty()).collect();
@@ -250,7 +258,7 @@ impl<'a> ScanSummary<'a> {
     fn evaluate(&self, reader: Reader<'_>, intervals: &Intervals<'_>, compare: &pb::Compare) -> bool {
         let Some(span) = span(compare) else { return evaluate(reader, compare) };
         let Some(target_index) = TARGETS.iter().position(|target| *target as i32 == compare.target) else {
-            // It is the same for every key.
+            // An unknown target gives the same result for every key.
             return evaluate_missing(compare);
         };
         let range = intervals.indices(span);
@@ -273,7 +281,7 @@ impl<'a> MinMaxTree<'a> {
         *node = Some(node.map_or((min, max), |(low, high)| (low.min(min), high.max(max))));
     }
 
-    /// Makes the nodes above the leaves.
+    /// Computes the inner nodes from the leaves.
     fn build(&mut self) {
         for node in (2..self.nodes.len()).rev() {
             if let Some(extremes) = self.nodes[node] {
@@ -282,7 +290,7 @@ impl<'a> MinMaxTree<'a> {
         }
     }
 
-    /// Those of a range of pieces; `None` when no key is there.
+    /// Returns the minimum and maximum over `intervals`, or `None` if they contain no keys.
     fn query(&self, intervals: Range<usize>) -> Option<(Operand<'a>, Operand<'a>)> {
         let leaves = self.nodes.len() / 2;
         let (mut low, mut high) = (intervals.start + leaves, intervals.end + leaves);
@@ -312,7 +320,7 @@ mod tests {
     use super::*;
     use crate::state::{Command, Store};
 
-    /// Keys of several versions, one of them removed, some of one lease.
+    /// Builds a store with overwritten keys, a deleted key and leased keys.
     fn store() -> Store {
         let store = Store::new();
         let apply = |command| store.apply(&command).0.response.unwrap();
@@ -375,7 +383,7 @@ mod tests {
         for ((compare, expected), batched) in compares.iter().zip(expected).zip(&all) {
             assert_eq!(expected, *batched, "{compare:?}");
         }
-        // With others, the pieces are others.
+        // Different subsets produce different intervals.
         for subset in compares.chunks(7) {
             let subset: Vec<&pb::Compare> = subset.iter().collect();
             let expected: Vec<bool> = subset.iter().map(|compare| evaluate(data.reader(), compare)).collect();

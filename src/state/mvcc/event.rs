@@ -1,19 +1,19 @@
-//! What a command changed, in the form that history, watchers and the checkpoint share.
+//! Revisions and change events, in the form shared by the history, watchers and the checkpoint.
 
 use std::sync::Arc;
 
 use crate::proto::Record;
 
-/// A point of MVCC time: `main` is one changing command, `sub` the change's place within it.
+/// An MVCC revision, as in etcd: `main` identifies a write command, and `sub` a change within it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
-    /// One more with each changing command; the first is 2.
+    /// Increases with each command that changes keys. The first such command gets 2.
     pub main: i64,
-    /// From 0 within one command.
+    /// The position of the change within its command, starting at 0.
     pub sub: i64,
 }
 
-/// Whether a change wrote or removed its key.
+/// The type of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     /// The key was written.
@@ -22,28 +22,28 @@ pub enum ChangeKind {
     Delete,
 }
 
-/// One change of one key. Its sub-revision is its place in [`EventBatch::changes`].
+/// A change to one key. Its sub-revision is its index in [`EventBatch::changes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Write or removal.
+    /// Put or delete.
     pub kind: ChangeKind,
     /// The record after the change.
     pub record: Record,
-    /// The record before it; `None` when the key did not exist.
+    /// The record before the change, or `None` if the key did not exist.
     pub previous: Option<Record>,
 }
 
-/// Everything one revision changed, in order. Never split, never empty.
+/// All changes of one main revision. A batch is never split and never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventBatch {
     /// The main revision.
     pub revision: i64,
-    /// In sub-revision order.
+    /// The changes in sub-revision order.
     pub changes: Vec<Change>,
 }
 
 impl EventBatch {
-    /// Each record, when it was written, and whether it is a tombstone.
+    /// Yields each change's revision, tombstone flag and record.
     pub fn records(&self) -> impl Iterator<Item = (Revision, bool, &Record)> {
         let revision_of = |sub| Revision { main: self.revision, sub };
         self.changes
@@ -53,5 +53,5 @@ impl EventBatch {
     }
 }
 
-/// A batch as everybody holds it.
+/// A reference-counted event batch.
 pub type SharedBatch = Arc<EventBatch>;

@@ -1,26 +1,31 @@
-//! The blocks that a pass over many records has looked at. What is read of a file counts as memory until it is given back, so a
-//! hash or a snapshot gives back what is behind it, and takes a few megabytes however much it reads. Used by `order` and `settle`.
+//! Evicts mapped pages that a sequential scan has finished with.
+//!
+//! Mapped pages count towards the resident set until they are evicted. Evicting as it goes limits a
+//! hash or snapshot to a few megabytes, however much it reads. Used by `revision_iter` and `flush`.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use crate::proto::Block;
 
-/// A pass has about so much in memory. Whoever else reads in these blocks pays a fault for each [`AROUND_BYTES`], once.
+/// The approximate amount that a scan keeps resident. After an eviction, other readers of the same
+/// blocks pay one page fault per [`FAULT_AROUND_BYTES`].
 const WINDOW_BYTES: usize = 4 << 20;
-/// What one look brings, with the pages around it.
+/// The window that one page fault maps, including neighbouring pages.
 const FAULT_AROUND_BYTES: usize = 64 << 10;
 
-/// See the module. The rest is given back when it is dropped.
+/// Tracks the blocks that a scan has touched. Evicts them when the window is full, and on drop.
 #[derive(Default)]
 pub struct EvictBehind<'a> {
-    /// With the end of the last look at each; a few may take turns, where their revisions do. `len <= TRAIL_BYTES / AROUND_BYTES`.
+    /// Each touched block with the end offset of its last access. Accesses alternate between blocks
+    /// whose revisions interleave. Holds at most `WINDOW_BYTES / FAULT_AROUND_BYTES` entries.
     blocks: Vec<(&'a Block, usize)>,
     bytes: usize,
 }
 
 impl<'a> EvictBehind<'a> {
-    /// Notes where the record lies that is read next, if that is in a block; those before it have been.
+    /// Registers the location of the next record to be read, or `None` for a heap record. The
+    /// caller must have finished reading all earlier records.
     #[inline]
     pub fn record_access(&mut self, location: Option<(&'a Arc<Block>, Range<usize>)>) {
         let Some((block, range)) = location else { return };
@@ -60,7 +65,7 @@ mod tests {
     use crate::proto::{Record, etcdserverpb as pb};
     use crate::state::{BlobBuilder, Command, RecordAccess, Store};
 
-    /// Files that count how often they are given back.
+    /// Mock mapped files that count their evictions.
     #[derive(Default)]
     struct MockFiles(Vec<(MappedRegion, Arc<AtomicUsize>)>);
 
@@ -76,13 +81,14 @@ mod tests {
             bytes
         }
 
-        /// Since the last call.
+        /// Returns each file's evictions since the last call.
         fn take_eviction_counts(&self) -> Vec<usize> {
             self.0.iter().map(|(_, count)| count.swap(0, Ordering::Relaxed)).collect()
         }
     }
 
-    /// Behind a compaction, whose hash reads everything, a member had twice its usual memory.
+    /// The compaction hash reads every record, and would double a member's memory use without
+    /// eviction.
     #[test]
     fn scan_evicts_blocks_it_has_read() {
         let (store, mut files) = (Store::new(), MockFiles::default());

@@ -1,5 +1,9 @@
-//! Putting records away: from where each lies alone on the heap into volumes, and from volumes that are mostly garbage into
-//! new ones. Called by the checkpoint, which knows what is durable and where a volume's bytes may lie.
+//! Flushing and blob garbage collection. A flush moves records from the heap into blob files.
+//! Garbage collection rewrites the live records of mostly dead blob files into new ones.
+//!
+//! The `prepare_*` methods build a file's content, and the `install_*` methods point the store at
+//! the written file. Called by the checkpoint, which knows which revisions are durable and where to
+//! put the files.
 
 use super::blob_file::{BlobBuilder, BlobFile, BlobItem};
 use super::event::ChangeKind;
@@ -9,31 +13,33 @@ use super::history::ReadLimits;
 use super::key_index::{KeyIndex, VersionRef};
 use super::store::Store;
 
-/// Revisions that are read, and versions whose place is changed, under one lock.
+/// Revisions read, and versions relocated, per lock acquisition.
 const REVISIONS_PER_LOCK: usize = 1024;
 const ITEMS_PER_LOCK: usize = 256;
 
 impl Store {
-    /// The oldest revisions whose records lie on the heap, to be put away; none newer than `up_to`. `None` while the history
-    /// on the heap, which is what is read most, would then take less than `heap_bytes`.
+    /// Collects the oldest unflushed revisions, up to `up_to`. Returns `None` if flushing them
+    /// would leave less than `heap_bytes` of history on the heap, because recent history is read
+    /// most often.
     pub fn prepare_flush(&self, up_to: i64, heap_bytes: usize, blob_file_bytes: usize) -> Option<BlobBuilder> {
         if self.history_heap_bytes() < heap_bytes + blob_file_bytes {
             return None;
         }
-        // What is not durable yet may leave too little for a volume of its own.
+        // Too few revisions may be durable to justify a file of their own.
         Some(self.prepare_flush_after(0, up_to, blob_file_bytes))
             .filter(|builder| builder.as_bytes().len() >= blob_file_bytes / 2)
     }
 
-    /// About what the history takes on the heap.
+    /// Returns the approximate heap size of the unflushed history.
     pub fn history_heap_bytes(&self) -> usize {
         self.data.read().history.bytes()
     }
 
-    /// Revisions after `after` whose records lie on the heap, up to `up_to` and to about `volume_bytes`.
+    /// Collects about `blob_file_bytes` of unflushed revisions with `after < revision <= up_to`.
     pub fn prepare_flush_after(&self, mut after: i64, up_to: i64, blob_file_bytes: usize) -> BlobBuilder {
         let mut builder = BlobBuilder::default();
-        // Grown step by step it would be copied, each time to pages that the system has to clear first. The heads of the last items go beyond.
+        // Reserve up front, because each reallocation would copy into pages that the kernel must
+        // zero first. The extra sixteenth covers the headers of the last items.
         let expected_bytes = blob_file_bytes.min(self.history_heap_bytes());
         builder.reserve(expected_bytes + expected_bytes / 16);
         while let Some(remaining) = blob_file_bytes.checked_sub(builder.as_bytes().len() + 1) {
@@ -51,13 +57,14 @@ impl Store {
         builder
     }
 
-    /// Versions from before main revision `before` whose records lie on the heap: what compaction took out of the history before it
-    /// was put away.
+    /// Collects the heap records older than main revision `before`. These are *survivors*: versions
+    /// that are still needed, but whose history was compacted before it was flushed.
     pub fn prepare_survivors(&self, before: i64, blob_file_bytes: usize) -> impl Iterator<Item = BlobBuilder> {
         prepare_heap_versions(&self.view().index, &|revision| revision.main < before, blob_file_bytes)
     }
 
-    /// What is left in volumes that are mostly garbage and hold no history, to be put together elsewhere.
+    /// Collects the live records of blob files that are mostly garbage and hold no history, to be
+    /// rewritten into one new file.
     pub fn prepare_gc(&self, blob_file_bytes: usize) -> Option<BlobBuilder> {
         let (sparse, view) = {
             let data = self.data.read();
@@ -92,18 +99,22 @@ impl Store {
         (!builder.is_empty()).then_some(builder)
     }
 
-    /// Whether revisions after `after` were put away, so that [`Store::pack_after`] does not have them.
+    /// Returns true if a revision after `after` has been flushed, in which case
+    /// [`Store::prepare_flush_after`] no longer includes it.
     pub fn has_flushed_after(&self, after: i64) -> bool {
         self.data.read().history.blob_file_after(after, i64::MAX).is_some()
     }
 
-    /// Reads from a volume, from now on, whatever lies in it: all changes of its revisions. `replacements` is what
-    /// [`Store::replacements`] was before it was packed; if the state has been replaced since, nothing is done.
+    /// Points the index and the history at `blob_file`, which must hold all changes of its
+    /// revisions. `generation` is the value of [`Store::generation`] from before the file was
+    /// prepared. Does nothing if the state has been replaced since.
     pub fn install_flushed(&self, blob_file: BlobFile, generation: u64) {
         self.install_blob_file(blob_file, generation, true);
     }
 
-    /// The same of [`Store::pack_left`] and [`Store::repack`], where some changes of its revisions lie, and not their history.
+    /// Like [`Store::install_flushed`], for a file from [`Store::prepare_survivors`] or
+    /// [`Store::prepare_gc`]. Such a file holds only some changes of its revisions, so it does not
+    /// serve as history.
     pub fn install_survivors(&self, blob_file: BlobFile, generation: u64) {
         self.install_blob_file(blob_file, generation, false);
     }
@@ -115,7 +126,8 @@ impl Store {
             if chunk.is_empty() {
                 break;
             }
-            // Before the locks, for pages may have to come from the disk: each head has been read by now, but a key may end on the next one.
+            // Page in the keys before taking the locks. Each item's header has been read, but its
+            // key may extend into the next page.
             std::hint::black_box(chunk.iter().fold(0, |xor, item| xor ^ item.record.key().last().unwrap_or(&0)));
             let _writer = self.writer.lock();
             let mut data = self.data.write();
@@ -138,11 +150,13 @@ impl Store {
         let empty = data.take_empty_blob_files();
         let pruned_log = data.index.trim_key_count_log();
         drop((data, writer));
-        // Freeing them keeps nobody waiting: a disk may take a tenth of a second to remove the files that a compaction has emptied.
+        // Drop these outside the locks: deleting the files that a compaction has emptied can take
+        // 100 ms.
         drop((batches, empty, pruned_log));
     }
 
-    /// Puts all records away that still lie on the heap, in volumes of about `volume_bytes`; `false` when `keep` gave none.
+    /// Flushes all heap records into files of about `blob_file_bytes`. Returns false if `flush`
+    /// fails to produce a file.
     pub fn flush_all(&self, blob_file_bytes: usize, flush: &mut dyn FnMut(BlobBuilder) -> Option<BlobFile>) -> bool {
         let generation = self.generation();
         let mut after = 0;
@@ -162,17 +176,17 @@ impl Store {
         true
     }
 
-    /// The volumes in which all records lie.
+    /// Returns all blob files.
     pub fn blob_files(&self) -> Vec<BlobFile> {
         self.data.read().blob_files.clone()
     }
 
-    /// Bytes of all records that were put away, garbage among them.
+    /// Returns the total size of the records in blob files, including garbage.
     pub fn flushed_bytes(&self) -> u64 {
         self.data.read().blob_files.iter().map(BlobFile::record_bytes).sum()
     }
 
-    /// Forgets volumes in which nothing is left.
+    /// Drops the blob files that hold neither live records nor history.
     pub fn drop_empty_blob_files(&self) {
         let writer = self.writer.lock();
         let empty = self.data.write().take_empty_blob_files();
@@ -180,7 +194,8 @@ impl Store {
     }
 }
 
-/// The versions of an index that are wanted and whose records lie on the heap, in order, in volumes of about `volume_bytes`.
+/// Collects the selected heap records of `index` in revision order, in builders of about
+/// `blob_file_bytes` each.
 pub(super) fn prepare_heap_versions(
     index: &KeyIndex,
     is_selected: &dyn Fn(Revision) -> bool,
@@ -209,7 +224,8 @@ pub(super) fn prepare_heap_versions(
 }
 
 impl super::store::StoreData {
-    /// The caller holds the writer's lock: a long command would put an index here that has them still.
+    /// Removes and returns the unused blob files. The caller must hold the writer lock; otherwise a
+    /// large command could swap in an index that still refers to them.
     fn take_empty_blob_files(&mut self) -> Vec<BlobFile> {
         let compacted = self.compact_revision;
         let is_empty = |blob_file: &mut BlobFile| blob_file.live_bytes() == 0 && blob_file.last_revision() < compacted;
@@ -230,7 +246,7 @@ mod tests {
     use crate::proto::etcdserverpb as pb;
     use crate::state::Command;
 
-    /// Says when it is removed whether a command could be applied meanwhile.
+    /// Reports on drop whether the store's locks were free.
     struct MockFile {
         bytes: Vec<u8>,
         store: Weak<Store>,
@@ -251,7 +267,7 @@ mod tests {
         }
     }
 
-    /// Puts waited for 100 ms behind a compaction.
+    /// Deleting files under the locks would stall puts for 100 ms after a compaction.
     #[test]
     fn empty_blob_file_is_deleted_outside_the_locks() {
         let (store, (removed, was_unlocked)) = (Arc::new(Store::new()), sync_channel(1));
@@ -259,7 +275,7 @@ mod tests {
         let builder = store.prepare_flush_after(0, put(), 1 << 20);
         let file = MockFile { bytes: builder.as_bytes().to_vec(), store: Arc::downgrade(&store), removed };
         store.install_flushed(builder.finish_mapped(Bytes::from_owner(file)), store.generation());
-        // The history keeps what the batch at the compacted revision has replaced.
+        // Write twice, because the batch at the compacted revision retains its previous record.
         let (_, revision) = (put(), put());
         store.apply(&Command::Compact(pb::CompactionRequest { revision, physical: false }));
         while !store.compact_slice(revision, 100).done {}

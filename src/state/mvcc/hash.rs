@@ -1,4 +1,5 @@
-//! etcd's `HashKV`: one number for what is kept, the same on every member and the same as etcd's for the same content.
+//! etcd's `HashKV`: a checksum of the retained versions. For the same content, it is equal on every
+//! member and equal to etcd's.
 
 use super::event::Revision;
 use super::key_index::{KeyIndex, KeyRange, VersionRef};
@@ -6,28 +7,32 @@ use super::revision_iter::{RecordAccess, VersionedRecord, iter_by_revision};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 
-/// etcd's hash over what is kept.
+/// The result of a `HashKV` computation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     /// CRC-32C, computed as etcd does.
     pub hash: u32,
     /// Compacted revision; -1 when the store was never compacted, as etcd reports it.
     pub compact_revision: i64,
-    /// The revision up to which was hashed.
+    /// The highest revision included in the hash.
     pub revision: i64,
 }
 
-/// CRC-32C over `key` and then, in revision order, each kept revision up to `at`: its key in etcd's bucket and its encoded
-/// KeyValue. Of what lies at or before the compacted revision only the versions still current at `at` count, and no
-/// tombstones, for etcd's versions differ in whether they keep one at the compacted revision. Where no key is left at `at`,
-/// etcd takes its empty list of current versions for none at all, and all that the compaction kept counts.
+/// Computes a CRC-32C over the bucket name `key`, followed by the bucket key and encoded `KeyValue`
+/// of each retained version up to `at_rev`, in revision order.
+///
+/// A version at or before the compacted revision is included only if it is visible at `at_rev` and
+/// is not a tombstone, because etcd releases differ in whether they keep a tombstone at the
+/// compacted revision. If no key exists at `at_rev`, etcd treats its empty keep set as no filter,
+/// so everything that the compaction retained is included.
 pub fn hash_kv(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
     let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0 && !planted(Mutant::HashOfEmpty);
     hash(index, compact_revision, at_rev, if is_empty { compact_revision } else { at_rev })
 }
 
-/// The same as etcd computes it while it compacts to `at`. The list is that of what this compaction keeps then, which has the last
-/// change, were it a deletion, and is never empty.
+/// Computes the hash that etcd records while compacting to `at_rev`. The keep set is then that of
+/// this compaction. It is never empty, because it includes the last change even if that is a
+/// deletion.
 pub fn hash_before_compaction(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
     hash(index, compact_revision, at_rev, at_rev)
 }
@@ -50,14 +55,15 @@ fn hash(index: &KeyIndex, compact_revision: i64, at_rev: i64, visible_at: i64) -
 fn hash_version(hash: u32, revision: Revision, tombstone: bool, record: &Record) -> u32 {
     let bucket_key = bucket_key(revision, tombstone);
     if tombstone {
-        // etcd's own record of a deletion is the bare key.
+        // etcd stores a tombstone as a `KeyValue` with only the key set.
         let key_only = Record::tombstone(record.key(), 0);
         return crc32c::crc32c_append(crc32c::crc32c_append(hash, &bucket_key), key_only.as_bytes());
     }
     crc32c::crc32c_append(crc32c::crc32c_append(hash, &bucket_key[..17]), record.as_bytes())
 }
 
-/// The versions that compaction at `compact_revision` keeps, up to `at`, in revision order.
+/// Iterates in revision order over the versions up to `at_rev` that survive a compaction at
+/// `compact_revision`.
 pub fn retained_versions(
     index: &KeyIndex,
     compact_revision: i64,
@@ -76,8 +82,8 @@ pub fn retained_versions(
     })
 }
 
-/// A revision as a key of etcd's bucket: main and sub as big-endian numbers with `_` between them, `t` behind a
-/// tombstone's.
+/// Encodes a revision as a key of etcd's `key` bucket: big-endian main revision, `_`, big-endian
+/// sub-revision, and `t` for a tombstone.
 fn bucket_key(revision: Revision, tombstone: bool) -> [u8; 18] {
     let mut key = [b'_'; 18];
     key[..8].copy_from_slice(&revision.main.to_be_bytes());

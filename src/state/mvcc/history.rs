@@ -1,5 +1,5 @@
-//! The batches since the compacted revision, oldest first: the newest in memory, older ones as [`Volume`]s, from which they are
-//! made anew for whoever asks.
+//! The event history since the compacted revision, read by unsynced watchers and the checkpoint.
+//! Recent batches are kept in memory. Older ones are rebuilt on demand from [`BlobFile`]s.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,58 +10,60 @@ use super::image_codec::{ImageReader, ImageWriter};
 use super::key_index::KeyIndex;
 use crate::proto::Record;
 
-/// Batches in one segment. Segments keep growth from ever moving the whole history under the lock.
+/// Batches per segment. With segments, growing the history never reallocates all of it under the
+/// lock.
 const SEGMENT_LEN: usize = 1024;
 
-/// Revisions whose previous records are asked of the disk together, when memory is short.
+/// The most revisions whose previous records are prefetched at once while memory is oversubscribed.
 const PREFETCH_REVISIONS_MAX: usize = 1000;
 
-/// What a batch with one change takes beside the record.
+/// The memory used by a batch with one change, excluding its record.
 const BATCH_OVERHEAD_BYTES: usize = 144;
 
-/// Batches that are looked at to say what all of them take.
+/// The number of batches sampled to estimate memory usage.
 const SAMPLED_BATCHES_MAX: usize = 256;
 
-/// Batches in revision order.
+/// Event batches in revision order.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Those before the batches in memory.
+    /// The flushed history, which precedes `segments`.
     blob_files: VecDeque<BlobFile>,
-    /// The last revision that was ever put away.
+    /// The highest revision ever flushed.
     flushed_revision: i64,
-    /// None is empty.
+    /// The unflushed batches. No segment is empty.
     segments: VecDeque<VecDeque<SharedBatch>>,
-    /// About what they take.
+    /// The approximate size of `segments`.
     bytes: usize,
-    /// Changes in them.
+    /// The number of changes in `segments`.
     change_count: usize,
 }
 
-/// How much of the history is wanted, from its oldest on; but at least one batch, when there is one.
+/// Bounds one read of the history. A read returns at least one batch if any is in range.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
-    /// The last revision.
+    /// The highest revision to return.
     pub up_to: i64,
-    /// Batches.
+    /// The most batches to return.
     pub revisions_max: usize,
-    /// About so many bytes of records.
+    /// A soft limit on the total record size.
     pub bytes_max: usize,
 }
 
 impl History {
-    /// That of a store which is rebuilt and lies in these volumes, from main revision `first` on.
+    /// Creates the history of a restored store, starting at main revision `first`.
     pub fn from_blob_files(blob_files: &[BlobFile], first: i64) -> Self {
         let flushed_revision = blob_files.last().map_or(0, BlobFile::last_revision);
         let blob_files = blob_files.iter().filter(|blob_file| blob_file.last_revision() >= first).cloned().collect();
         Self { blob_files, flushed_revision, ..Self::default() }
     }
 
-    /// That part of it which lies in volumes.
+    /// Returns a copy of the flushed part of the history.
     pub fn without_batches(&self) -> Self {
         Self { blob_files: self.blob_files.clone(), flushed_revision: self.flushed_revision, ..Self::default() }
     }
 
-    /// Writes which of a store's volumes are history from main revision `first` on, where no batch is in memory any more.
+    /// Writes to an index image which blob files hold history from main revision `first` on. All
+    /// batches must have been flushed.
     pub fn write_to(&self, first: i64, output: &mut ImageWriter<'_>) {
         let blob_files = self.blob_files.iter().skip_while(|blob_file| blob_file.last_revision() < first);
         output.write_varint(self.flushed_revision as u64);
@@ -69,7 +71,8 @@ impl History {
         blob_files.for_each(|blob_file| output.write_block_id(blob_file.block()));
     }
 
-    /// The history of which that was written; `all` volumes of the store in their order.
+    /// Reads the output of [`History::write_to`]. `all` holds all of the store's blob files, in
+    /// order.
     pub fn read_from(all: &[BlobFile], input: &mut ImageReader<'_>) -> Option<Self> {
         let flushed_revision = input.read_varint()? as i64;
         let blob_files =
@@ -91,32 +94,34 @@ impl History {
         }
     }
 
-    /// About what the batches in memory take, in bytes.
+    /// Returns the approximate size of the unflushed batches.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// About what they take without the records that the index has, too. Of a previous record that was put away since, they alone keep
-    /// the copy on the heap.
+    /// Estimates the memory used by the unflushed batches, excluding records shared with the index.
+    /// A previous record that has been flushed is included, because only its batch keeps the heap
+    /// copy alive.
     pub fn overhead_bytes(&self) -> u64 {
         let batches: usize = self.segments.iter().map(VecDeque::len).sum();
         let step = batches.div_ceil(SAMPLED_BATCHES_MAX).clamp(1, SEGMENT_LEN);
         let sampled = self.segments.iter().flat_map(|segment| segment.iter().step_by(step));
         let previous = sampled.flat_map(|batch| &batch.changes).filter_map(|change| change.previous.as_ref());
-        // One in a file is not looked at.
+        // Check the block first, to avoid paging in a file-backed record.
         let is_history_only =
             |record: &&Record| record.block().is_none() && record.mod_revision() <= self.flushed_revision;
         let history_only_bytes: usize = previous.filter(is_history_only).map(Record::heap_bytes).sum();
         (batches * BATCH_OVERHEAD_BYTES + self.change_count * size_of::<Change>() + history_only_bytes * step) as u64
     }
 
-    /// The volume that has the first revision after `after`, if it is not in memory and not after `up_to`.
+    /// Returns the blob file with the first revision after `after`, unless that revision is
+    /// unflushed or above `up_to`.
     pub fn blob_file_after(&self, after: i64, up_to: i64) -> Option<&BlobFile> {
         let position = self.blob_files.partition_point(|blob_file| blob_file.last_revision() <= after);
         self.blob_files.get(position).filter(|blob_file| blob_file.first_revision() <= up_to)
     }
 
-    /// Batches in memory that are newer than `after`, oldest first.
+    /// Returns the unflushed batches newer than `after`, oldest first.
     pub fn slice(&self, after: i64, limits: ReadLimits) -> Vec<SharedBatch> {
         let is_before = |segment: &VecDeque<SharedBatch>| segment.back().is_some_and(|last| last.revision <= after);
         let first = self.segments.partition_point(is_before);
@@ -135,8 +140,8 @@ impl History {
         batches
     }
 
-    /// Puts a volume in the place of the batches that it holds, which are given back. One with revisions that were put away
-    /// before is not history, and nothing is done.
+    /// Replaces the batches that `blob_file` holds with the file, and returns them. Ignores a file
+    /// with already flushed revisions, because such a file is not history.
     pub fn install(&mut self, blob_file: &BlobFile) -> Vec<SharedBatch> {
         if blob_file.first_revision() <= self.flushed_revision {
             return Vec::new();
@@ -146,7 +151,8 @@ impl History {
         self.drop_batches(blob_file.last_revision() + 1, usize::MAX)
     }
 
-    /// Takes out batches with `revision < before`, at most about `max`, and all volumes without others.
+    /// Removes and returns up to about `max` batches with `revision < before`, and all blob files
+    /// that hold only such revisions.
     pub fn drop_before(&mut self, before: i64, max: usize) -> (Vec<SharedBatch>, Vec<BlobFile>) {
         let blob_files =
             std::iter::from_fn(|| self.blob_files.pop_front_if(|blob_file| blob_file.last_revision() < before))
@@ -179,8 +185,8 @@ impl ReadLimits {
     }
 }
 
-/// The batches of a volume that are newer than `after`, oldest first. The index, which has every version since the
-/// compacted revision, says what each change replaced.
+/// Rebuilds the batches in `blob_file` that are newer than `after`, oldest first. Previous records
+/// come from `index`, which has every version since the compacted revision.
 pub fn read_batches(blob_file: &BlobFile, index: &KeyIndex, after: i64, limits: ReadLimits) -> Vec<SharedBatch> {
     let mut batches = Vec::new();
     let mut bytes = 0;
@@ -192,7 +198,8 @@ pub fn read_batches(blob_file: &BlobFile, index: &KeyIndex, after: i64, limits: 
                 .for_each(|record| record.prefetch());
         }
     }
-    // What each key has after the changes so far: the index finds old versions slowly where there are very many.
+    // Cache each key's latest record, because looking up an old version in the index is slow for a
+    // key with very many.
     let mut latest: BTreeMap<Vec<u8>, Option<Record>> = BTreeMap::new();
     let mut items = blob_file.items(after).take_while(|item| item.revision.main <= limits.up_to).peekable();
     while let Some(revision) = items.peek().map(|item| item.revision.main) {
@@ -223,7 +230,7 @@ pub fn read_batches(blob_file: &BlobFile, index: &KeyIndex, after: i64, limits: 
     batches
 }
 
-/// Bytes of a batch's records.
+/// Returns the total size of a batch's records.
 pub fn batch_bytes(batch: &EventBatch) -> usize {
     batch.changes.iter().map(|change| change.record.size()).sum()
 }

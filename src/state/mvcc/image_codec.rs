@@ -1,5 +1,6 @@
-//! The encoding of numbers, bytes and record positions in an [index image](super::image). Heads,
-//! positions and revisions are delta-encoded, because neighbours are often alike.
+//! The encoding of integers, byte strings and record locations in an [index
+//! image](super::index_image). Key heads, offsets and revisions are delta-encoded, because
+//! neighbouring values are often close.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +10,16 @@ use prost::encoding::{decode_varint, encode_varint};
 use super::event::Revision;
 use crate::proto::{Block, Record};
 
-/// So much is handed on at a time.
+/// The buffer size at which output is passed to the sink.
 const CHUNK_BYTES: usize = if cfg!(test) { 64 } else { 1 << 20 };
 
-/// Takes what is written, some at a time; `false` when there is to be no more.
+/// Receives the output in chunks. Returns false to abort the write.
 pub type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> bool;
 
-/// Gives what a sink has taken, in the same parts; `None` when there is no more.
+/// Yields the chunks that a sink received, with the same boundaries, and then `None`.
 pub type Source<'a> = &'a mut dyn FnMut() -> Option<Vec<u8>>;
 
-/// What was written last of each kind.
+/// The previous value of each delta-encoded kind.
 #[derive(Default)]
 struct DeltaBase {
     word: u64,
@@ -26,23 +27,25 @@ struct DeltaBase {
     main: i64,
 }
 
-/// Where a store is written to.
+/// Encodes an index image into a [`Sink`].
 pub struct ImageWriter<'a> {
     sink: Sink<'a>,
     bytes: Vec<u8>,
     has_failed: bool,
-    /// The number of each block, by where it lies.
+    /// Block IDs by address.
     blocks: BTreeMap<*const Block, u64>,
-    /// The one that was written last; neighbours lie in one.
+    /// Caches the last block lookup, because neighbouring records usually share a block.
     last_block: Option<(*const Block, u64)>,
     copies: &'a [(Revision, Record)],
     previous: DeltaBase,
 }
 
-/// What a store is read from.
+/// Decodes an index image from a [`Source`]. All read methods return `None` on truncated or
+/// malformed input.
 pub struct ImageReader<'a> {
     source: Source<'a>,
-    /// The part at hand, and how much of it was read. Neither a word nor bytes stand first in one.
+    /// The current chunk, consumed up to `offset`. A chunk never starts with a word or with the
+    /// content of a byte string.
     chunk: Vec<u8>,
     offset: usize,
     blocks: &'a [Arc<Block>],
@@ -50,7 +53,8 @@ pub struct ImageReader<'a> {
 }
 
 impl<'a> ImageWriter<'a> {
-    /// Records that are written have to lie in these blocks, or their `copies` do, which are sorted by revision.
+    /// Creates a writer. Every record written must be stored in one of `blocks`, or have an entry
+    /// in `copies` that is. `copies` must be sorted by revision.
     pub fn new<'b>(
         sink: Sink<'a>,
         blocks: impl Iterator<Item = &'b Arc<Block>>,
@@ -68,31 +72,31 @@ impl<'a> ImageWriter<'a> {
         }
     }
 
-    /// A number, the shorter the smaller it is.
+    /// Writes an unsigned varint.
     #[inline]
     pub fn write_varint(&mut self, value: u64) {
         encode_varint(value, &mut self.bytes);
     }
 
-    /// A number that may be negative, the shorter the nearer it is to 0.
+    /// Writes a signed, zigzag-encoded varint.
     #[inline]
     fn write_zigzag(&mut self, delta: i64) {
         self.write_varint(((delta << 1) ^ (delta >> 63)) as u64);
     }
 
-    /// Eight bytes.
+    /// Writes the difference from the previous word as eight bytes.
     pub fn write_word(&mut self, word: u64) {
         let previous = std::mem::replace(&mut self.previous.word, word);
         self.bytes.extend_from_slice(&word.wrapping_sub(previous).to_le_bytes());
     }
 
-    /// Any bytes.
+    /// Writes a length-prefixed byte string.
     pub fn write_bytes(&mut self, bytes: &[u8]) {
         self.write_varint(bytes.len() as u64);
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Which block it is. One that is none of them ends the writing.
+    /// Writes the ID of `block`. An unknown block fails the write.
     pub fn write_block_id(&mut self, block: &Arc<Block>) {
         let address = Arc::as_ptr(block);
         if self.last_block.is_none_or(|(last_address, _)| last_address != address) {
@@ -104,7 +108,8 @@ impl<'a> ImageWriter<'a> {
         }
     }
 
-    /// Where the record of a revision lies, and the main revision. One that lies in no such block ends the writing.
+    /// Writes the location of `record` and its main revision. A record outside the known blocks
+    /// fails the write.
     #[inline]
     pub fn write_location(&mut self, record: &Record, revision: Revision) {
         let copies = self.copies;
@@ -120,7 +125,8 @@ impl<'a> ImageWriter<'a> {
         (self.previous.start, self.previous.main) = (range.start as i64, revision.main);
     }
 
-    /// Whether to go on; to be asked now and then, for only then something is handed on.
+    /// Passes the buffer to the sink if it is full. Callers must call this periodically, because no
+    /// write method flushes. Returns false if the write has failed.
     pub fn flush_if_full(&mut self) -> bool {
         if self.bytes.len() >= CHUNK_BYTES {
             self.flush();
@@ -128,7 +134,7 @@ impl<'a> ImageWriter<'a> {
         !self.has_failed
     }
 
-    /// Hands on what is left; whether everything was written.
+    /// Flushes the remaining output. Returns true if everything was written.
     pub fn finish(mut self) -> bool {
         self.flush();
         !self.has_failed
@@ -141,12 +147,12 @@ impl<'a> ImageWriter<'a> {
 }
 
 impl<'a> ImageReader<'a> {
-    /// From all that was written, with the blocks that there were.
+    /// Creates a reader. `blocks` must match the blocks given to the writer.
     pub fn new(source: Source<'a>, blocks: &'a [Arc<Block>]) -> Self {
         Self { source, chunk: Vec::new(), offset: 0, blocks, previous: DeltaBase::default() }
     }
 
-    /// What [`Output::number`] wrote; as of everything here, `None` when there is no such thing.
+    /// Reads a value written by [`ImageWriter::write_varint`].
     #[inline]
     pub fn read_varint(&mut self) -> Option<u64> {
         match self.chunk.get(self.offset) {
@@ -173,13 +179,14 @@ impl<'a> ImageReader<'a> {
         self.read_varint().map(|value| (value >> 1) as i64 ^ -((value & 1) as i64))
     }
 
-    /// A number of things for each of which at least a byte follows in the same part.
+    /// Reads an element count, and checks that the current chunk has at least one byte left per
+    /// element.
     pub fn read_count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.read_varint()?).ok()?;
         (count <= self.chunk.len() - self.offset).then_some(count)
     }
 
-    /// What [`Output::word`] wrote.
+    /// Reads a value written by [`ImageWriter::write_word`].
     pub fn read_word(&mut self) -> Option<u64> {
         let delta = *self.chunk[self.offset..].first_chunk()?;
         self.previous.word = self.previous.word.wrapping_add(u64::from_le_bytes(delta));
@@ -187,20 +194,20 @@ impl<'a> ImageReader<'a> {
         Some(self.previous.word)
     }
 
-    /// What [`Output::bytes`] wrote.
+    /// Reads a byte string written by [`ImageWriter::write_bytes`].
     pub fn read_bytes(&mut self) -> Option<&[u8]> {
         let len = self.read_count()?;
         self.offset += len;
         Some(&self.chunk[self.offset - len..self.offset])
     }
 
-    /// The number of the block that [`Output::block`] wrote.
+    /// Reads an ID written by [`ImageWriter::write_block_id`].
     #[inline]
     pub fn read_block_id(&mut self) -> Option<usize> {
         usize::try_from(self.read_varint()?).ok().filter(|id| *id < self.blocks.len())
     }
 
-    /// The record and the main revision that [`Output::place`] wrote.
+    /// Reads the record and main revision written by [`ImageWriter::write_location`].
     #[inline]
     pub fn read_location(&mut self) -> Option<(Record, i64)> {
         let (id, len) = (self.read_block_id()?, usize::try_from(self.read_varint()?).ok()?);

@@ -1,9 +1,9 @@
-//! The store's part of an index image: everything but the records, in the form in which it is
-//! used, so that loading it reads no record and compares no key. Called by `raft::image`, whose
-//! format number covers these bytes.
+//! The store's part of an index image: everything except the records, laid out as it is used in
+//! memory. Loading it therefore reads no records and compares no keys. Called by
+//! `persist::index_image`, whose format version covers these bytes.
 //!
 //! ```text
-//! store := leases volume* history sizes index
+//! store := leases blob_file* history sizes index
 //! ```
 
 use std::sync::Arc;
@@ -23,27 +23,30 @@ use crate::state::auth::Auth;
 use crate::state::lease::Leases;
 use crate::state::meta::Meta;
 
-/// A store at one instant. While it lives, the writer copies what it changes, as for a view.
+/// A point-in-time copy of a store. As with a view, the writer copies the nodes it changes while
+/// the image exists.
 pub struct StoreImage {
     meta: Meta,
-    /// The keys that are attached to leases, as they are written.
+    /// The keys attached to leases, already encoded.
     lease_keys: Vec<u8>,
     blob_files: Vec<BlobFile>,
-    /// Without the batches on the heap.
+    /// The flushed part of the history.
     history: History,
     sizes: Sizes,
     index: KeyIndex,
-    /// Where copies lie of records that the index has on the heap, by revision.
+    /// Blob file copies of the records that `index` holds on the heap, sorted by revision.
     copies: Vec<(Revision, Record)>,
 }
 
 impl Store {
-    /// How many keys are attached to leases: [`Store::image`] copies them, and nothing else that takes long.
+    /// Returns the number of keys attached to leases. Copying them is the only expensive part of
+    /// [`Store::image`].
     pub fn attached_key_count(&self) -> usize {
         self.leases.read().attached_key_count()
     }
 
-    /// The store as it is now. The caller sees to it that no command is applied during this call.
+    /// Captures the current state. The caller must ensure that no command is applied during the
+    /// call.
     pub fn image(&self) -> StoreImage {
         let meta = self.meta();
         let _writer = self.writer.lock();
@@ -67,7 +70,8 @@ impl Store {
         }
     }
 
-    /// The store that was written; `None` when these are not the bytes of one. `found` are its volumes' bytes.
+    /// Loads a store from an image. `mappings` holds the bytes of its blob files. Returns `None` if
+    /// the image is malformed.
     pub fn from_image(meta: Meta, mappings: Vec<Bytes>, source: Source<'_>) -> Option<Self> {
         let blocks: Vec<Arc<Block>> = mappings.into_iter().map(Block::new).collect();
         let mut input = ImageReader::new(source, &blocks);
@@ -94,13 +98,15 @@ impl Store {
 }
 
 impl StoreImage {
-    /// Copies the records on the heap into volumes of about `volume_bytes`, which `flush` stores.
-    /// The oldest history is already in the volumes that are `waiting` to be
-    /// [settled](Store::settle). Since [`Store::image`], the store may have been written to, but
-    /// not compacted physically, flushed or replaced.
+    /// Copies the image's heap records into files of about `blob_file_bytes`, which `flush` writes.
+    /// `pending` yields the files that already hold the oldest history and are waiting to be
+    /// [installed](Store::install_flushed).
+    ///
+    /// Since [`Store::image`], the store may have been written to, but not physically compacted,
+    /// flushed or replaced.
     ///
     /// # Errors
-    /// Those of `flush`.
+    /// Propagates errors from `flush`.
     pub fn flush_heap_records<'a, E>(
         &mut self,
         store: &Store,
@@ -137,13 +143,15 @@ impl StoreImage {
         &self.meta
     }
 
-    /// The volumes in which its records lie.
+    /// Returns the blob files that hold the image's records.
     pub fn blob_files(&self) -> &[BlobFile] {
         &self.blob_files
     }
 
-    /// Writes what belongs to its meta and its volumes; `false` when that was not written to its end, or a record lies in none of them.
-    /// Somebody may still ask for the history behind main revision `after`, though it was compacted.
+    /// Writes the image, excluding its metadata and the blob files' content. History newer than
+    /// main revision `after` is included even if it was compacted, because it may still be read.
+    ///
+    /// Returns false if the sink aborts or a record is in none of the blob files.
     pub fn write(&self, after: i64, sink: Sink<'_>) -> bool {
         if !sink(&self.lease_keys) {
             return false;

@@ -1,24 +1,25 @@
-//! How much memory the state takes, and for what. Called by whoever shows it.
+//! Estimates the store's memory usage by component, for memory reports.
 
 use super::blob_file::BlobFile;
 use super::store::Store;
 
-/// Bytes of memory. Those of records in files are not among them: the system decides what of these is in memory.
+/// Memory usage in bytes. Records in mapped files are excluded, because the kernel decides how many
+/// of them are resident.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// Where each version of each key lies, the checksums of files, and when keys came and went.
+    /// The key index, including its key count log, and the checksums of blob files.
     pub index_bytes: u64,
     /// Keys and values that are not in files.
     pub record_bytes: u64,
-    /// Batches of changes, without the records that the index has, too.
+    /// Event batches, excluding records shared with the index.
     pub history_bytes: u64,
-    /// Leases and the keys attached to them, of which only the number is looked at.
+    /// Leases and their keys, estimated from their counts.
     pub lease_bytes: u64,
 }
 
 impl Store {
-    /// Walks over the index, or a part of it if it is large: a millisecond for a million keys, for which nobody waits but the
-    /// caller.
+    /// Estimates memory usage by scanning the index, or a sample of a large one. The scan takes
+    /// about a millisecond per million keys and holds no lock.
     pub fn memory_usage(&self) -> MemoryUsage {
         let lease_bytes = self.leases.read().estimated_bytes();
         let (index, history_bytes, blob_file_bytes, checksum_bytes) = {
@@ -49,7 +50,7 @@ mod tests {
     fn flush_trims_the_key_count_log() {
         const KEYS: u64 = 1000;
         let store = Store::new();
-        // Neighbours in time share nothing.
+        // Consecutive keys share no prefix, so the log does not compress.
         (0..KEYS).for_each(|key| put(&store, format!("{:016x}", key.wrapping_mul(0x9e37_79b9_7f4a_7c15))));
         let before = store.memory_usage().index_bytes;
         assert!(store.flush_all(1 << 14, &mut |builder| Some(builder.finish_in_memory())));
@@ -61,7 +62,8 @@ mod tests {
         }
     }
 
-    /// Each key came before the last one of its leaf, which was split in halves that stayed so.
+    /// Each key sorts before the last key of its leaf, so splitting in the middle would leave every
+    /// leaf half empty.
     #[test]
     fn sequential_inserts_fill_leaves_in_the_middle_of_the_keyspace() {
         let bytes = |other: &str| {
@@ -74,7 +76,7 @@ mod tests {
         assert!(in_middle < at_end + at_end / 20, "{at_end} at the end, {in_middle} between others");
     }
 
-    /// A member that encrypts has all of its records there after a restart, and they were nobody's.
+    /// With encryption enabled, all records are in in-memory blob files after a restart.
     #[test]
     fn in_memory_blob_files_count_as_record_bytes() {
         let store = Store::new();
@@ -93,7 +95,8 @@ mod tests {
         assert_eq!(in_files.memory_usage().record_bytes, 0);
     }
 
-    /// Where keys are written again and again, as much as the newest history takes was nobody's.
+    /// When keys are overwritten repeatedly, these records use as much memory as the unflushed
+    /// history itself.
     #[test]
     fn previous_records_held_only_by_history_count_as_history_bytes() {
         let store = Store::new();

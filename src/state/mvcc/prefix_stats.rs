@@ -1,5 +1,5 @@
-//! Where the keys are: how many there are, and of how many bytes, below each directory such as `/registry/pods`. Found by
-//! jumping through the index, which knows sums; nothing is counted for it when keys are written.
+//! Key counts and sizes per key prefix, such as `/registry/pods`. They are computed on demand by
+//! skipping through the index with its subtree statistics, so writes pay nothing for them.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -9,49 +9,53 @@ use bytes::Bytes;
 use super::key_index::{KeyRange, NEWEST};
 use super::view::View;
 
-/// Directories and single keys that are looked at in one directory; the rest of it counts as one.
+/// The most sub-prefixes and single keys visited under one top-level prefix. The remainder is
+/// attributed to the top-level prefix.
 const VISITS_PER_PREFIX_MAX: u32 = 512;
-/// The same over all of them.
+/// The most visits in total. The remainder is attributed to the empty prefix.
 const VISITS_MAX: u32 = 4096;
 
-/// Keys that have the beginning of their names in common.
+/// Totals for the keys under one prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixStats {
-    /// Without a slash at its end; empty for keys in no directory, and for what is beyond the limits above.
+    /// The prefix, without a trailing slash. Empty for keys that have no prefix and for those
+    /// beyond the visit limit.
     pub name: Bytes,
-    /// Keys that exist.
+    /// The number of live keys.
     pub keys: u64,
-    /// Bytes of their records.
+    /// The total size of their records.
     pub bytes: u64,
 }
 
-/// The directory that a key is counted in: the first two parts of its name, or one if that is all there is before the last.
+/// Returns the prefix that `key` is counted under: at most its first two path segments, and never
+/// its last.
 pub fn prefix_of(key: &[u8]) -> &[u8] {
     let (outer, inner) = split_prefixes(key);
     inner.unwrap_or(outer)
 }
 
 fn split_prefixes(key: &[u8]) -> (&[u8], Option<&[u8]>) {
-    // A slash at the very beginning ends no part.
+    // A leading slash does not end a segment.
     let mut ends = (1..key.len()).filter(|&pos| key[pos] == b'/');
     let outer = ends.next().unwrap_or(0);
     (&key[..outer], ends.next().map(|end| &key[..end]))
 }
 
-/// The first key behind a directory; `None` behind the one that has no name.
+/// Returns the first key after all keys under `prefix`, or `None` for the empty prefix.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     (!prefix.is_empty()).then(|| [prefix, &[b'/' + 1]].concat())
 }
 
 impl View {
-    /// All directories, by name.
+    /// Returns the totals of every prefix, sorted by name.
     pub fn prefix_stats(&self) -> Vec<PrefixStats> {
         let mut totals = BTreeMap::<Vec<u8>, (u64, u64)>::new();
         let mut visits = BTreeMap::<Vec<u8>, u32>::new();
         let mut next = Some(Vec::new());
         let mut total_visits = 0;
         while let Some(from) = next.take() {
-            // Keys that stand beside each other in one directory are added up on the way; what is below another is jumped over.
+            // Add up the keys directly under a top-level prefix while scanning. Stop at a
+            // sub-prefix, to sum it and skip over it.
             let stop = self.index.scan(KeyRange::Span { start: &from, end: None }, NEWEST, |entry| {
                 let Some(record) = entry.live() else { return ControlFlow::Continue(()) };
                 let (outer, inner) = split_prefixes(record.key());
@@ -79,7 +83,7 @@ impl View {
     }
 }
 
-/// The value of a name, made if it is new; nothing is copied for those that are there.
+/// Like `entry(name).or_default()`, but copies `name` only if it is new.
 fn get_or_insert_default<'a, V: Default>(values: &'a mut BTreeMap<Vec<u8>, V>, name: &[u8]) -> &'a mut V {
     if !values.contains_key(name) {
         values.insert(name.to_vec(), V::default());

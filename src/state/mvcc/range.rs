@@ -1,5 +1,5 @@
-//! Range requests on an index: etcd's rules for limits, sorting and filters. Called by `view`, and by `draft` for the
-//! ranges inside a transaction.
+//! Executes range requests against the index, with etcd's rules for limits, sorting and filters.
+//! Called by `view`, and by `write_txn` for ranges inside a transaction.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -13,28 +13,31 @@ use crate::proto::etcdserverpb as pb;
 use crate::state::error::Error;
 use pb::range_request::{SortOrder, SortTarget};
 
-/// Records that are brought before it is looked again whether somebody still waits for them, and what that costs.
+/// The records paged in between two cancellation checks, and the budget steps charged for such a
+/// batch.
 const PAGE_IN_BATCH: usize = 64;
 const STEPS_PER_PAGE_IN: u64 = 10_000;
 
-/// What a read sees.
+/// The state that a read runs against.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
-    /// The keys.
+    /// The key index.
     pub index: &'a KeyIndex,
     /// The newest revision.
     pub revision: i64,
     /// The compacted revision.
     pub compact_revision: i64,
-    /// What the reads may cost, `None` whatever they cost. What is answered when it is spent is worth nothing.
+    /// Limits the cost of reads; `None` is unlimited. If the budget is exhausted, the result is
+    /// incomplete and must be discarded.
     pub budget: Option<&'a ReadBudget>,
 }
 
 impl Reader<'_> {
-    /// The revision for the index: [`NEWEST`] for `revision <= 0`.
+    /// Validates a requested revision and returns the revision to read the index at. A
+    /// `revision <= 0` means [`NEWEST`].
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn resolve_revision(&self, revision: i64) -> Result<i64, Error> {
         match revision {
             ..=0 => Ok(NEWEST),
@@ -45,11 +48,12 @@ impl Reader<'_> {
         }
     }
 
-    /// Checks the revision of a range inside a transaction. Only 0 stands for the newest there: a negative one is
-    /// taken as it is and lies before the compacted revision, which etcd has at -1 before the first compaction.
+    /// Validates the revision of a range inside a transaction, where only 0 means the latest. As in
+    /// etcd, a negative revision is compared with the compacted revision, which is -1 before the
+    /// first compaction.
     ///
     /// # Errors
-    /// As [`Reader::at`].
+    /// See [`Reader::resolve_revision`].
     pub fn check_txn_revision(&self, revision: i64) -> Result<(), Error> {
         let compacted = if self.compact_revision == 0 { -1 } else { self.compact_revision };
         if revision != 0 && revision < compacted {
@@ -58,11 +62,12 @@ impl Reader<'_> {
         self.resolve_revision(revision).map(drop)
     }
 
-    /// Keys that answering a range request looks at, at most about; more where it is not worth finding out, and where they
-    /// are sorted, which takes longer than to find them.
+    /// Estimates an upper bound on the keys that a range request reads. Overestimates where a
+    /// precise figure is expensive. Sorting counts as extra keys, because it costs more than the
+    /// scan.
     pub fn estimate_keys_read(&self, request: &pb::RangeRequest) -> u64 {
         let range @ KeyRange::Span { .. } = KeyRange::new(&request.key, &request.range_end) else { return 1 };
-        // Even the count of an older revision may take a walk.
+        // At an older revision, even counting may need a scan.
         if request.revision > 0 && request.revision < self.revision {
             return u64::MAX;
         }
@@ -79,16 +84,17 @@ impl Reader<'_> {
         }
     }
 
-    /// Answers a range request; the header is absent.
+    /// Executes a range request. The response has no header.
     ///
     /// # Errors
-    /// As [`Reader::at`].
+    /// See [`Reader::resolve_revision`].
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         let response = self.execute(request)?;
         if let Some(budget) = self.budget {
             budget.charge_records(response.kvs.len());
             if budget.may_block() && Record::may_be_paged_out() {
-                // Whoever sends them may not wait.
+                // Page the records in here, because the thread that sends the response must not
+                // block.
                 let mut batches = response.kvs.chunks(PAGE_IN_BATCH);
                 batches.by_ref().take_while(|_| self.charge(STEPS_PER_PAGE_IN)).for_each(Record::page_in);
             }
@@ -121,7 +127,7 @@ impl Reader<'_> {
         if request.count_only || count == 0 {
             return Ok(response);
         }
-        // 0 and less mean no limit.
+        // A limit of 0 or less means no limit.
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let order = SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None);
         let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
@@ -130,7 +136,7 @@ impl Reader<'_> {
             (response.kvs, response.more) = self.collect_in_key_order(request, range, at_rev, count, limit, descending);
             return Ok(response);
         }
-        // etcd takes the limit before it sorts when no order is named, though it then sorts all the same.
+        // Without a sort order, etcd applies the limit first but still sorts afterwards.
         let fetch_limit =
             if order == SortOrder::None && !has_filters(request) { limit.saturating_add(1) } else { usize::MAX };
         let mut records = self.collect(request, range, at_rev, count, fetch_limit);
@@ -148,7 +154,7 @@ impl Reader<'_> {
         Ok(response)
     }
 
-    /// Up to `limit` records from either end of the range, and whether more remain.
+    /// Returns up to `limit` records from either end of the range, and whether more remain.
     fn collect_in_key_order(
         &self,
         request: &pb::RangeRequest,
@@ -188,7 +194,7 @@ impl Reader<'_> {
         (records, more)
     }
 
-    /// Up to `fetch` records of the range in key order, values included.
+    /// Returns up to `fetch_limit` records in key order, including their values.
     fn collect(
         &self,
         request: &pb::RangeRequest,
@@ -218,14 +224,15 @@ impl Reader<'_> {
         records
     }
 
-    /// Whether the records of a range can be read at once. If not, and whoever asks may not wait for a disk, the budget is spent.
+    /// Returns true if the read may proceed. If it must not block and the records may be paged out,
+    /// exhausts the budget and returns false.
     pub fn check_residency(&self, range: KeyRange<'_>, at_rev: i64) -> bool {
         let Some(budget) = self.budget.filter(|budget| Record::may_be_paged_out() && !budget.may_block()) else {
             return true;
         };
         let is_resident = match range {
             KeyRange::One(key) => self.index.records_needed_to_read(key, at_rev).all(|record| record.is_resident()),
-            // To ask for each takes longer than to let somebody else read them.
+            // Checking every record costs more than retrying the read on the blocking pool.
             KeyRange::Span { .. } => false,
         };
         if !is_resident {
@@ -234,23 +241,25 @@ impl Reader<'_> {
         is_resident
     }
 
-    /// Takes steps from the budget; returns whether it goes on.
+    /// Charges `steps` to the budget. Returns false if it is exhausted.
     pub fn charge(&self, steps: u64) -> bool {
         self.budget.is_none_or(|budget| budget.charge(steps))
     }
 
-    /// Whether the budget has so many steps left; it is spent if not. They are taken as they are done.
+    /// Returns true if the budget has `steps` left, and exhausts it otherwise. The steps are
+    /// charged later, as the work is done.
     fn require_budget(&self, steps: usize) -> bool {
         self.budget.is_none_or(|budget| budget.remaining() >= steps as u64 || budget.charge(steps as u64))
     }
 }
 
-/// As many keys as can be looked at while so many are sorted, by so many bytes.
+/// Returns the cost, in key reads, of sorting `keys` records by fields that total `bytes`.
 fn sort_cost(keys: u64, bytes: u64) -> u64 {
     if keys > 1 { read_budget::sort_steps(keys as usize, bytes as usize) } else { keys }
 }
 
-/// How many records to make room for: exact without filters, as few as possible with.
+/// Returns the number of records to allocate for: the exact number without filters, and 0 with
+/// them.
 fn initial_capacity(request: &pb::RangeRequest, count: u64, limit: usize) -> usize {
     if has_filters(request) { 0 } else { usize::try_from(count).unwrap_or(usize::MAX).min(limit) }
 }
@@ -276,7 +285,7 @@ fn matches_filters(request: &pb::RangeRequest, record: &Record) -> bool {
         && within(fields.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Sorts by anything but the key; what is equal stays in key order.
+/// Sorts by a target other than the key. The sort is stable, so ties stay in key order.
 fn sort(records: &mut [Record], target: SortTarget, descend: bool) {
     let directed = |order: Ordering| if descend { order.reverse() } else { order };
     let field: fn(&Record) -> i64 = match target {

@@ -1,37 +1,39 @@
-//! How much a read may do where others wait for it. A read that needs more is cut short, what it found is thrown away,
-//! and it is done again where nobody waits. Called by `range`, `txn` and `view`; commands have no budget.
+//! Limits the work that a read may do on a latency-sensitive thread. A read that exceeds its budget
+//! is aborted, and the caller discards the partial result and retries on the blocking pool. Used by
+//! `range`, `txn` and `view`; commands have no budget.
 //!
-//! One step is about what it takes to pass from one key to the next, 40 ns. A budget is spent as the work is done or, where
-//! that is known, before: nobody can look more expensive or cheaper than he is.
+//! One step is about 40 ns, the time to advance from one key to the next. Steps are charged as the
+//! work is done, or in advance if its cost is known. The charge therefore reflects the actual work,
+//! not how expensive the request looks.
 
 use std::cell::Cell;
 use std::sync::{Arc, Weak};
 
-/// Steps to look a key up, or to count a range.
+/// The cost of looking up a key or counting a range.
 pub const LOOKUP_STEPS: u64 = 16;
-/// Bytes that can be compared in the time of a step.
+/// Bytes compared per step.
 const COMPARED_BYTES_PER_STEP: usize = 1024;
-/// Steps after which a read looks whether it is still waited for.
+/// Steps between two checks that the caller is still waiting.
 const STEPS_PER_CANCEL_CHECK: u64 = 10_000;
 
-/// Steps that are left.
+/// The remaining allowance of one read.
 #[derive(Debug)]
 pub struct ReadBudget {
     remaining: Cell<Option<u64>>,
-    /// While somebody holds it there is always more.
+    /// The budget refills for as long as this token is alive.
     waiter: Option<Weak<WaiterToken>>,
-    /// Whether the read may wait for a disk.
+    /// True if the read may block on disk I/O.
     may_block: bool,
-    /// Records that the answer may still have; `None` once it had more.
+    /// The records that the response may still take, or `None` once the limit was exceeded.
     remaining_records: Cell<Option<u64>>,
 }
 
-/// Held by whoever waits for a read.
+/// Held by the caller that waits for a read. Dropping it cancels the read.
 #[derive(Debug)]
 pub struct WaiterToken;
 
 impl ReadBudget {
-    /// So many steps.
+    /// Creates a budget of `steps` for a read that must not block.
     pub fn new(steps: u64) -> Self {
         Self {
             remaining: Cell::new(Some(steps)),
@@ -41,17 +43,17 @@ impl ReadBudget {
         }
     }
 
-    /// As many steps as it takes, until whoever waits has gone.
+    /// Creates a budget that allows blocking and is unlimited until `waiter` is dropped.
     pub fn until_cancelled(waiter: &Arc<WaiterToken>) -> Self {
         Self { waiter: Some(Arc::downgrade(waiter)), ..Self::new(STEPS_PER_CANCEL_CHECK).allow_blocking() }
     }
 
-    /// The same for a read that may wait for a disk.
+    /// Allows the read to block on disk I/O.
     pub fn allow_blocking(self) -> Self {
         Self { may_block: true, ..self }
     }
 
-    /// Takes steps; returns whether there were so many left. If not, there are none any more.
+    /// Charges `steps`. If too few remain, exhausts the budget and returns false.
     pub fn charge(&self, steps: u64) -> bool {
         let remaining =
             self.remaining.get().and_then(|remaining| remaining.checked_sub(steps).or_else(|| self.refill()));
@@ -63,12 +65,12 @@ impl ReadBudget {
         self.waiter.as_ref().filter(|waiter| waiter.strong_count() > 0).map(|_| STEPS_PER_CANCEL_CHECK)
     }
 
-    /// Lets the answer have so many records, of all ranges together.
+    /// Limits the number of records in the response, across all ranges.
     pub fn limit_records(&self, records: u64) {
         self.remaining_records.set(Some(records));
     }
 
-    /// Counts records that the answer has. More than it may have spend the budget.
+    /// Counts records added to the response. Exceeding the limit exhausts the budget.
     pub fn charge_records(&self, records: usize) {
         let remaining = self.remaining_records.get().and_then(|remaining| remaining.checked_sub(records as u64));
         self.remaining_records.set(remaining);
@@ -77,39 +79,39 @@ impl ReadBudget {
         }
     }
 
-    /// Whether it was spent by an answer that is too long.
+    /// Returns true if the response exceeded its record limit.
     pub fn exceeded_record_limit(&self) -> bool {
         self.remaining_records.get().is_none()
     }
 
-    /// Whether the read may wait for a disk.
+    /// Returns true if the read may block on disk I/O.
     pub fn may_block(&self) -> bool {
         self.may_block
     }
 
-    /// Leaves nothing.
+    /// Exhausts the budget.
     pub fn exhaust(&self) {
         self.remaining.set(None);
     }
 
-    /// Steps that are left.
+    /// Returns the remaining steps.
     pub fn remaining(&self) -> u64 {
         self.remaining.get().unwrap_or(0)
     }
 
-    /// Whether more was wanted than there was: what was found is incomplete.
+    /// Returns true if the budget ran out, in which case the read's result is incomplete.
     pub fn is_exhausted(&self) -> bool {
         self.remaining.get().is_none()
     }
 }
 
-/// Steps to sort so many items, each comparison of which looks at so many bytes at worst.
+/// Returns the cost of sorting `items` by fields that total `bytes`.
 pub fn sort_steps(items: usize, bytes: usize) -> u64 {
     let depth = u64::from(items.max(1).ilog2()) + 1;
     (items + bytes / COMPARED_BYTES_PER_STEP) as u64 * depth
 }
 
-/// Steps to compare so many bytes.
+/// Returns the cost of comparing `bytes` bytes.
 pub fn compare_steps(bytes: usize) -> u64 {
     1 + (bytes / COMPARED_BYTES_PER_STEP) as u64
 }
@@ -124,7 +126,7 @@ mod tests {
 
     const KEYS: usize = 2_000;
 
-    /// Keys of which the second half was removed.
+    /// Builds a store with `KEYS` keys and deletes the second half.
     fn store() -> Store {
         let store = Store::new();
         for n in 0..KEYS {

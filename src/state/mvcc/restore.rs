@@ -1,7 +1,8 @@
-//! Rebuilding a store from its records and its [`Meta`].
+//! Rebuilds a store from its records and its [`Meta`].
 //!
-//! An index is made quickest of versions that are sorted by key, but these take more memory meanwhile than it does itself. So that is done
-//! with the first ones only, and all further ones are written to it as they come.
+//! Bulk-loading versions sorted by key is the fastest way to build the index, but the sort needs
+//! more memory than the index itself. Only the first versions, up to a memory budget, are therefore
+//! bulk-loaded. The rest are inserted one by one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,40 +19,40 @@ use crate::state::auth::Auth;
 use crate::state::lease::{LeaseMove, Leases};
 use crate::state::meta::{Meta, RestoreError};
 
-/// Bytes of a volume in which restored records lie.
+/// The target size of the blob files that a restore writes.
 const BLOB_FILE_BYTES: usize = if cfg!(test) { 64 } else { 4 << 20 };
 
-/// What a version takes while they are sorted.
+/// The memory used per version during the sort.
 const SORT_BYTES_PER_VERSION: usize = 52;
 
-/// Stores a volume's bytes, or fails the restore.
+/// Writes a blob file. An error fails the restore.
 pub type FlushFn = Box<dyn FnMut(BlobBuilder) -> io::Result<BlobFile> + Send>;
 
-/// A store that is being rebuilt, record by record.
+/// Rebuilds a store record by record.
 pub struct StoreBuilder {
     meta: Meta,
     flush: FlushFn,
     builder: BlobBuilder,
     blob_files: Vec<BlobFile>,
-    /// In revision order, as long as there is no index.
+    /// Versions in revision order, buffered until the index is bulk-loaded.
     versions: Vec<Version>,
     state: Option<PartialState>,
     last_revision: Option<Revision>,
-    /// Whether a record came that is newer than the state to be rebuilt.
+    /// True once a record newer than `meta.revision` has been seen.
     reached_target: bool,
 }
 
 impl StoreBuilder {
-    /// Nothing but [`Store::meta`]. The records will lie where `keep` puts them.
+    /// Starts a restore from the result of [`Store::meta`]. `flush` stores the records.
     pub fn new(meta: Meta, flush: FlushFn) -> Self {
         let (builder, blob_files, versions) = Default::default();
         Self { meta, flush, builder, blob_files, versions, state: None, last_revision: None, reached_target: false }
     }
 
-    /// Adds the next record in revision order; those newer than `meta.revision` are ignored.
+    /// Adds the next record in revision order. Records newer than `meta.revision` are ignored.
     ///
     /// # Errors
-    /// When it is out of order or its revision is none, and those of `keep`.
+    /// Fails if the revision is invalid or out of order, or if `flush` fails.
     pub fn push<E>(&mut self, revision: Revision, tombstone: bool, record: Record) -> Result<(), RestoreError<E>> {
         if self.reached_target {
             return Ok(());
@@ -66,14 +67,14 @@ impl StoreBuilder {
             self.reached_target = true;
             return Ok(());
         }
-        // etcd's own record of a deletion is the bare key.
+        // etcd stores a tombstone as a `KeyValue` with only the key set, so add the revision.
         let record = if tombstone { Record::tombstone(record.key(), revision.main) } else { record };
-        // The changes of one revision are not parted: history is read volume by volume.
+        // Never split a revision across files, because history is read one file at a time.
         if self.builder.as_bytes().len() >= BLOB_FILE_BYTES
             && self.last_revision.is_some_and(|last| last.main < revision.main)
         {
             self.flush_builder().map_err(RestoreError::Flush)?;
-            // So many come that the next one will be full, too.
+            // A restore that fills one file is likely to fill the next.
             self.builder.reserve(BLOB_FILE_BYTES + BLOB_FILE_BYTES / 64);
         }
         self.builder.push(revision, tombstone, &record);
@@ -81,11 +82,13 @@ impl StoreBuilder {
         Ok(())
     }
 
-    /// Adds records that lie in a volume already, and stay there; `false`, and nothing is done, if the state cannot be read from
-    /// it: something there is newer than the state, or is not among these records though it belongs to the history.
+    /// Adds `items` from an existing blob file without copying them.
+    ///
+    /// Returns false and does nothing if the file cannot be reused: it is out of order, has
+    /// revisions newer than the state, or has history that is missing from `items`.
     ///
     /// # Errors
-    /// Those of `keep`.
+    /// Propagates errors from `flush`.
     pub fn push_blob_file(&mut self, blob_file: &BlobFile, items: &[BlobItem]) -> io::Result<bool> {
         let Meta { revision, compact_revision, .. } = self.meta;
         let is_next = self.last_revision.is_none_or(|last| last.main < blob_file.first_revision())
@@ -103,10 +106,10 @@ impl StoreBuilder {
         Ok(true)
     }
 
-    /// The store.
+    /// Flushes the remaining records and returns the store.
     ///
     /// # Errors
-    /// Those of `keep`.
+    /// Propagates errors from `flush`.
     pub fn finish(mut self) -> io::Result<Store> {
         self.flush_builder()?;
         let Self { meta, blob_files, versions, state, .. } = self;
@@ -137,7 +140,7 @@ impl StoreBuilder {
     }
 
     fn index_blob_file(&mut self, blob_file: &BlobFile, items: impl Iterator<Item = BlobItem>) {
-        // The state is the same, however many that are.
+        // This limit may differ between members, because it does not affect the resulting state.
         let sorted_max = if cfg!(any(test, feature = "simulation")) {
             16
         } else {
@@ -161,11 +164,11 @@ impl StoreBuilder {
 }
 
 impl Store {
-    /// Rebuilds a store from [`Store::meta`] and all kept records in revision order; those newer than `meta.revision`
-    /// are ignored.
+    /// Rebuilds an in-memory store from [`Store::meta`] and all retained records in revision order.
+    /// Records newer than `meta.revision` are ignored.
     ///
     /// # Errors
-    /// What the iterator yields, or records out of order or with a revision that is none.
+    /// Fails if `records` yields an error, or a revision is invalid or out of order.
     pub fn restore<E>(
         meta: Meta,
         records: impl Iterator<Item = Result<(Revision, bool, Record), E>>,
@@ -173,10 +176,10 @@ impl Store {
         Self::restore_with(meta, Box::new(|builder| Ok(builder.finish_in_memory())), records)
     }
 
-    /// As [`Store::restore`], with the records where `keep` puts them.
+    /// Like [`Store::restore`], but stores the records through `flush`.
     ///
     /// # Errors
-    /// The same.
+    /// See [`Store::restore`]. Also propagates errors from `flush`.
     pub fn restore_with<E>(
         meta: Meta,
         flush: FlushFn,
@@ -191,7 +194,7 @@ impl Store {
     }
 }
 
-/// What follows from the versions so far.
+/// The state derived from the versions seen so far.
 struct PartialState {
     index: KeyIndex,
     leases: Leases,
@@ -199,7 +202,7 @@ struct PartialState {
 }
 
 impl PartialState {
-    /// Of versions in revision order.
+    /// Builds the state from `versions`, which must be in revision order.
     fn bulk_load(meta: &Meta, versions: &[Version]) -> Self {
         let mut loader = BulkLoader {
             index: IndexBuilder::default(),
@@ -249,15 +252,15 @@ impl PartialState {
     }
 }
 
-/// What is gathered while going through all versions by key.
+/// Accumulates the index, leases and sizes from versions in key order.
 struct BulkLoader {
     index: IndexBuilder,
     leases: Leases,
     sizes: Sizes,
-    /// The key at hand, with the main revision at which it was last created or removed, as far as is known: a creation
-    /// that compaction dropped lies before the first version left.
+    /// The current key's versions, and the last known main revision that created or deleted it. If
+    /// the creation was compacted, the first retained version serves as an upper bound.
     current: Option<(Versions, i64)>,
-    /// Whether each version created or removed its key.
+    /// For each version, true if it created or deleted its key.
     changes_count: Vec<bool>,
 }
 
@@ -297,9 +300,11 @@ impl BulkLoader {
     }
 }
 
-/// The places of versions by key, then by revision. Comparing whole keys that are alike for most of their length, each
-/// somewhere else in memory, takes seconds for a million of them; so they are sorted by eight bytes at a time, and only
-/// what these leave equal is sorted by the next eight.
+/// Returns the positions of `versions`, sorted by key and then by revision.
+///
+/// Comparing full keys takes seconds per million, because they share long prefixes and are
+/// scattered in memory. This sorts by eight bytes at a time instead, and only sorts ties by the
+/// next eight.
 fn sort_by_key_and_revision(versions: &[Version]) -> Vec<u32> {
     let key = |pos: u32| versions[pos as usize].record().key();
     let mut items: Vec<(u64, u32)> = (0..versions.len() as u32).map(|pos| (0, pos)).collect();
@@ -312,7 +317,7 @@ fn sort_by_key_and_revision(versions: &[Version]) -> Vec<u32> {
             longest = longest.max(key(*pos).len());
         }
         if longest <= depth {
-            // Equal but for zeros at the end, which the heads do not tell from nothing.
+            // These keys differ only in trailing zero bytes, which heads cannot tell from padding.
             items.sort_unstable_by_key(|(_, pos)| (key(*pos).len(), *pos));
             continue;
         }

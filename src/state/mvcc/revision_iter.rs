@@ -1,7 +1,9 @@
-//! Versions in the order of their revisions, as snapshots, hashes and the checkpoint want them, from an index that has them by key.
+//! Iterates over versions in revision order, which snapshots, hashes and the checkpoint need. The
+//! index itself is ordered by key.
 //!
-//! To sort all at once takes as much memory again as the index does. So they are gathered a *run* of revisions at a time, each by a walk
-//! over the whole index; a sample says where runs end.
+//! Sorting all versions at once would need as much memory again as the index. They are instead
+//! collected and sorted one *run* of revisions at a time, with a full index scan per run. A sample
+//! determines the run boundaries.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -12,30 +14,33 @@ use super::evict_behind::EvictBehind;
 use super::key_index::{Entry, KeyIndex, PREFETCH_BATCH, VersionRef, prefetch_records};
 use crate::proto::{Block, Record};
 
-/// A run has about so many versions, at 32 bytes each, …
+/// The target number of versions per run, at 32 bytes each.
 const RUN_VERSIONS: usize = if cfg!(test) { 6 } else { 1 << 19 };
-/// … or more, where there would be more runs than this: the time grows no faster than the index, and the memory is 2 bytes a version.
+/// The most runs. Beyond this, runs grow instead, so that the time stays linear in the index size
+/// and the memory is 2 bytes per version.
 const RUNS_MAX: usize = 16;
-/// One version in so many is in the sample. A prime, so that it does not keep step with how keys were written.
+/// One version in this many is sampled. It is prime, to avoid aliasing with periodic write
+/// patterns.
 const SAMPLE_INTERVAL: usize = if cfg!(test) { 3 } else { 1021 };
-/// When memory is short, the disk is asked for so many bytes of records at a time, while those before are read.
+/// Record bytes prefetched from disk at a time while memory is oversubscribed. The I/O overlaps
+/// with reading the previous records.
 const READAHEAD_BYTES: usize = 2 << 20;
-/// Records that lie no further apart than this are asked for as one.
+/// Records at most this far apart are prefetched as one range.
 const GAP_BYTES_MAX: usize = 16 << 10;
 
-/// A record at its place in MVCC time; the flag says whether it is a tombstone.
+/// A revision, a tombstone flag and the record.
 pub type VersionedRecord<'a> = (Revision, bool, Cow<'a, Record>);
 
-/// What is done with the records.
+/// Declares which parts of the records the caller will read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordAccess {
-    /// They are read, and so are fetched ahead, and given back behind.
+    /// The full content. Records are prefetched before use and evicted afterwards.
     Bytes,
-    /// Only their lengths count, and the keys of tombstones.
+    /// Only the sizes, and the keys of tombstones.
     Sizes,
 }
 
-/// The versions for which holds what `select` gives for their entry, oldest first.
+/// Iterates over versions, oldest first. `select` returns the filter for each entry's versions.
 pub fn iter_by_revision<'a, F: Fn(VersionRef<'a>) -> bool>(
     index: &'a KeyIndex,
     access: RecordAccess,
@@ -67,13 +72,15 @@ pub fn iter_by_revision<'a, F: Fn(VersionRef<'a>) -> bool>(
     })
 }
 
-/// In the same order, and compared without a branch; `0 <= sub`.
+/// Maps a revision to an integer with the same order, for branch-free comparison. Requires
+/// `sub >= 0`.
 #[inline]
 fn sort_key(revision: Revision) -> i128 {
     i128::from(revision.main) << i64::BITS | i128::from(revision.sub as u64)
 }
 
-/// The revisions of each run, without gaps, and about how many versions one has.
+/// Returns the contiguous revision ranges of the runs, and the approximate number of versions per
+/// run.
 fn plan_runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
     let (mut sample, mut versions) = (Vec::new(), 0_usize);
     index.for_each(|entry| {
@@ -92,14 +99,14 @@ fn plan_runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
     (bounds.windows(2).map(|pair| pair[0]..pair[1]).collect(), versions / runs)
 }
 
-/// Sorted versions.
+/// An iterator over the sorted versions of one run.
 struct Run<'a> {
     versions: Vec<VersionRef<'a>>,
     access: RecordAccess,
     next: usize,
-    /// The disk was asked for those before this one, …
+    /// Readahead has been started for the versions before this position.
     prefetched_end: usize,
-    /// … and is asked for more when it is the turn of this one.
+    /// The position that triggers the next readahead.
     next_prefetch_at: usize,
 }
 
@@ -119,7 +126,8 @@ impl<'a> Iterator for Run<'a> {
 impl Run<'_> {
     fn prefetch(&mut self) {
         if self.next.is_multiple_of(PREFETCH_BATCH) {
-            // In a block one follows the other, which the processor finds out by itself.
+            // Only heap records need this. Blocks are read sequentially, which the hardware
+            // prefetcher handles.
             prefetch_records(
                 self.versions[self.next..].iter().take(PREFETCH_BATCH).filter_map(|version| version.heap_record()),
             );
@@ -131,7 +139,8 @@ impl Run<'_> {
     }
 }
 
-/// Asks the disk for the first of these; how many that were.
+/// Starts readahead for the first [`READAHEAD_BYTES`] of `versions`, and returns how many versions
+/// that covers.
 fn start_readahead(versions: &[VersionRef<'_>]) -> usize {
     let mut bytes = 0;
     let is_in_window = |version: &&VersionRef<'_>| {
@@ -146,7 +155,7 @@ fn start_readahead(versions: &[VersionRef<'_>]) -> usize {
     window.len()
 }
 
-/// Places, of which those that follow each other closely are one.
+/// Merges consecutive ranges that are close together in the same block.
 fn coalesce<'a>(
     ranges: impl Iterator<Item = (&'a Arc<Block>, Range<usize>)>,
 ) -> impl Iterator<Item = (&'a Arc<Block>, Range<usize>)> {
@@ -167,7 +176,8 @@ mod tests {
     use super::*;
     use crate::state::mvcc::key_index::Version;
 
-    /// Some keys with many versions, and revisions with many keys, which have nothing to do with their order.
+    /// Builds an index with many versions per key and many keys per revision. Key order and
+    /// revision order are unrelated.
     fn index(versions: i64) -> (KeyIndex, Vec<Revision>) {
         let mut index = KeyIndex::default();
         let revisions: Vec<Revision> =
@@ -191,7 +201,7 @@ mod tests {
         }
     }
 
-    /// All were in one list, which for thirty million keys was longer than the index.
+    /// For thirty million keys, a single sorted list would be larger than the index.
     #[test]
     fn each_run_holds_a_small_fraction_of_the_versions() {
         let (index, revisions) = index(3000);

@@ -1,10 +1,15 @@
-//! The store: one writer applies commands, many readers take views. Called by `raft`, `watch`, `rpc`, `lessor`,
-//! `compactor` and the checkpoint; knows none of them.
+//! The MVCC store: one writer applies commands, and any number of readers take views. Called by
+//! `raft`, `watch`, `api::grpc`, the lessor, the compactor and the checkpoint, and depends on none
+//! of them.
 //!
-//! Locks. Only who holds `writer` takes both others, so their order does not matter:
-//! - `writer`: held by whoever changes anything, for as long as it takes. No reader wants it.
-//! - `leases`: the lease table, apart from the rest because no range needs it.
-//! - `data`: what views are made of. Held for one small command or a swap of roots, never for a long walk.
+//! # Locks
+//!
+//! - `writer` serializes all changes and is held for their full duration. Readers never take it.
+//! - `leases` guards the lease table. It is separate because range reads do not need it.
+//! - `data` guards the source of views. It is held for a small command or a root swap, never a
+//!   scan.
+//!
+//! Only the holder of `writer` takes both other locks, so their order does not matter.
 
 use std::collections::BTreeMap;
 
@@ -29,53 +34,54 @@ use crate::state::error::Error;
 use crate::state::lease::{LeaseInfo, Leases};
 use crate::state::meta::{FORMAT, FORMAT_WITH_AUTH, Meta};
 
-/// The history asked for lies before the compacted revision, which is given.
+/// The requested history has been compacted. Holds the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("compacted at revision {0}")]
 pub struct CompactedAt(pub i64);
 
-/// How much the store holds.
+/// The store's key count and logical size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// Keys that exist at the newest revision.
     pub keys: u64,
-    /// Bytes of their records.
+    /// The total size of the live keys' records.
     pub live_bytes: u64,
     /// Bytes of superseded records and tombstones, which compaction frees.
     pub history_bytes: u64,
-    /// Bytes of all records written by puts since the process began; never falls.
+    /// The total size of the records written by puts since the process started. Never decreases.
     pub put_bytes: u64,
 }
 
-/// The replicated state of one member. Everything is locked inside; see the file's head.
+/// The replicated state of one member. It is internally synchronized; the module documentation
+/// describes the locks.
 #[derive(Debug)]
 pub struct Store {
     pub(in crate::state) writer: Mutex<CompactionCursor>,
     pub(in crate::state) leases: RwLock<Leases>,
     pub(in crate::state) data: RwLock<StoreData>,
-    /// Changed by who holds `writer`, read without a lock.
+    /// Replaced under `writer`, and read without a lock.
     pub(in crate::state) auth: AuthStore,
 }
 
-/// What readers share with the writer.
+/// The state that readers share with the writer.
 #[derive(Debug)]
 pub(crate) struct StoreData {
     pub index: KeyIndex,
     /// The newest revision; 1 before the first change.
     pub revision: i64,
-    /// 0 = never compacted.
+    /// The compacted revision, or 0 if never compacted.
     pub compact_revision: i64,
-    /// At least every batch with `revision >= compact_revision`.
+    /// Holds at least every batch with `revision >= compact_revision`.
     pub history: History,
-    /// Where the records lie that are not on the heap.
+    /// The files that hold all flushed records.
     pub blob_files: Vec<BlobFile>,
-    /// `keys` is not kept here, the index knows it.
+    /// `sizes.keys` is not maintained here; it comes from the index.
     pub sizes: Sizes,
     pub alarms: Alarms,
     pub members: BTreeMap<u64, pb::Member>,
-    /// The older release of etcd that the cluster acts as.
+    /// The downgrade target version, if a downgrade is enabled.
     pub downgrade: Option<String>,
-    /// How often [`Store::replace`] put another state here.
+    /// The number of calls to [`Store::replace`].
     pub generation: u64,
 }
 
@@ -86,7 +92,7 @@ impl Default for Store {
 }
 
 impl Store {
-    /// An empty store at revision 1.
+    /// Creates an empty store at revision 1.
     pub fn new() -> Self {
         let data = StoreData {
             index: KeyIndex::default(),
@@ -108,12 +114,12 @@ impl Store {
         Self { writer: Mutex::default(), leases, data, auth: AuthStore::new(auth) }
     }
 
-    /// Puts another state in the place of this one: whoever takes a lock next sees all of it and nothing of the old
-    /// one. Views keep what they pinned, batches handed out stay as they are, and bytes put are counted on. Gives the
-    /// old state back, for freeing it may take long and nobody should wait for that.
+    /// Atomically replaces the state with `other`, as when installing a snapshot. Existing views
+    /// and batches are unaffected, and `put_bytes` carries over. Returns the old state, so that the
+    /// caller can free it in the background.
     ///
     /// # Panics
-    /// When the other state is older: clients would see revisions go back.
+    /// Panics if `other` is older, because clients would see revisions go backwards.
     #[must_use = "freeing the old state is slow; drop it in the background"]
     pub fn replace(&self, other: Self) -> Self {
         let (other_cursor, other_leases, mut other_data) =
@@ -133,7 +139,7 @@ impl Store {
         other_data.sizes.put_bytes = data.sizes.put_bytes;
         other_data.generation = data.generation + 1;
         let auth = AuthStore::new(Auth::clone(&self.auth.load()));
-        // Before anybody sees what the new users may not.
+        // Install the new permissions before the new data becomes visible.
         self.auth.store(other_auth.with_account_ages(&self.auth.load()).into());
         Self {
             writer: Mutex::new(std::mem::replace(&mut *cursor, other_cursor)),
@@ -143,32 +149,33 @@ impl Store {
         }
     }
 
-    /// How often the state was replaced. Who reads it in several steps looks at this after each: as long as it has not
-    /// changed, the steps were of one state.
+    /// Returns the number of times the state has been replaced. A multi-step reader checks after
+    /// each step that this is unchanged, to know that all steps saw the same state.
     pub fn generation(&self) -> u64 {
         self.data.read().generation
     }
 
-    /// A pinned, consistent view of the newest state.
+    /// Returns a consistent view of the latest state.
     pub fn view(&self) -> View {
         self.data.read().view()
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     pub fn revision(&self) -> i64 {
         self.data.read().revision
     }
 
-    /// The compacted revision; 0 when never compacted.
+    /// Returns the compacted revision, or 0 if never compacted.
     pub fn compact_revision(&self) -> i64 {
         self.data.read().compact_revision
     }
 
-    /// Batches with `after < revision <= up_to`, oldest first; at most `revisions_max` and about `bytes_max` bytes of
-    /// records, but at least one when there is one.
+    /// Returns the batches with `after < revision <= up_to`, oldest first. The result has at most
+    /// `revisions_max` batches and about `bytes_max` bytes of records, but at least one batch if
+    /// any is in range.
     ///
     /// # Errors
-    /// [`CompactedAt`] when `after + 1` lies before the compacted revision.
+    /// Returns [`CompactedAt`] if `after + 1` is below the compacted revision.
     pub fn history(
         &self,
         after: i64,
@@ -179,15 +186,16 @@ impl Store {
         self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, |data| data.compact_revision)
     }
 
-    /// As [`Store::history`] without an upper bound, but for the checkpoint, which must get every batch once: those that
-    /// the compacted revision has passed are still given, because [`Store::compact_slice`] does not drop what is newer than
-    /// the checkpoint.
+    /// Like [`Store::history`] without an upper bound, for the checkpoint, which must see every
+    /// batch once. It also returns batches below the compacted revision, which
+    /// [`Store::compact_slice`] keeps until they are checkpointed.
     pub fn backlog(&self, after: i64, revisions_max: usize, bytes_max: usize) -> Vec<SharedBatch> {
         let limits = ReadLimits { up_to: i64::MAX, revisions_max, bytes_max };
         self.batches_after(after, limits, |_| 0).expect("no revision is below 0")
     }
 
-    /// See [`Store::history`]; `first` says before which revision nothing may be asked for.
+    /// Implements [`Store::history`]. `oldest_readable` returns the lowest revision that may be
+    /// requested.
     fn batches_after(
         &self,
         mut after: i64,
@@ -210,72 +218,76 @@ impl Store {
             if !batches.is_empty() {
                 return Ok(batches);
             }
-            // Of a state that was restored, revisions may be missing.
+            // A restored state may have gaps in its revisions, so try the next file.
             after = blob_file.last_revision();
         }
     }
 
-    /// How much the store holds.
+    /// Returns the key count and logical size.
     pub fn sizes(&self) -> Sizes {
         let data = self.data.read();
         Sizes { keys: data.index.live_keys(), ..data.sizes }
     }
 
-    /// A lease with its keys. These may be a million, and whoever changes a lease waits while they are copied.
+    /// Returns a lease with its keys. There may be a million keys, and lease changes block while
+    /// they are copied.
     pub fn lease(&self, id: i64) -> Option<LeaseInfo> {
         self.leases.read().info(id)
     }
 
-    /// What a lease was granted, in seconds; `None` when there is no such lease.
+    /// Returns a lease's granted TTL in seconds, or `None` if it does not exist.
     pub fn lease_ttl(&self, id: i64) -> Option<i64> {
         self.leases.read().ttl(id)
     }
 
-    /// How many keys are attached to a lease.
+    /// Returns the number of keys attached to a lease.
     pub fn lease_key_count(&self, id: i64) -> usize {
         self.leases.read().key_count(id)
     }
 
-    /// How many leases there are.
+    /// Returns the number of leases.
     pub fn lease_count(&self) -> usize {
         self.leases.read().len()
     }
 
-    /// All leases as (id, ttl in seconds), by id.
+    /// Returns the ID and TTL in seconds of every lease, in ID order.
     pub fn leases(&self) -> Vec<(i64, i64)> {
         self.leases.read().meta().iter().map(|lease| (lease.id, lease.ttl)).collect()
     }
 
-    /// As [`Store::leases`], from an id on and so many at most: for whoever must not hold up others with all of them.
+    /// Like [`Store::leases`], but returns at most `max` leases starting at `id`, to bound the time
+    /// under the lock.
     pub fn leases_from(&self, id: i64, max: usize) -> Vec<(i64, i64)> {
         self.leases.read().page(id, max)
     }
 
-    /// Users, roles and what they permit.
+    /// Returns the users, roles and permissions.
     pub fn auth(&self) -> &AuthStore {
         &self.auth
     }
 
-    /// Whether a caller may have a command done, as far as is known now; asked again when it is applied.
+    /// Checks that `caller` may run `command` in the current state. The check is repeated when the
+    /// command is applied.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns [`Error::Auth`] if the caller is not authenticated or lacks a permission.
     pub fn authorize(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Error> {
         Ok(permission::check(&self.auth.load(), caller, command, &self.leases)?)
     }
 
-    /// As [`Store::check`], for a transaction that only reads.
+    /// Like [`Store::authorize`], for a read-only transaction.
     ///
     /// # Errors
-    /// Why not.
+    /// See [`Store::authorize`].
     pub fn authorize_txn(&self, caller: Option<&Caller>, request: &pb::TxnRequest) -> Result<(), Error> {
         Ok(permission::check_txn(&self.auth.load(), caller, request, &self.leases)?)
     }
 
-    /// Whether a caller may read what `needs` asks of his [`Guard`](super::Guard).
+    /// Authorizes a read by running `check` on the caller's
+    /// [`Authorizer`](crate::state::Authorizer).
     ///
     /// # Errors
-    /// Why not.
+    /// See [`Store::authorize`].
     pub fn authorize_with(
         &self,
         caller: Option<&Caller>,
@@ -285,36 +297,38 @@ impl Store {
         Ok(check(permission::Authorizer::new(&auth, caller, &self.leases)?)?)
     }
 
-    /// Raised alarms.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.data.read().alarms.list()
     }
 
-    /// Which release of etcd the cluster acts as, and which can take its snapshots over: see [`Meta::cluster_version`].
+    /// Returns the etcd version that the cluster presents and writes snapshots for; see
+    /// [`Meta::cluster_version`].
     pub fn cluster_version(&self) -> String {
         self.data.read().cluster_version()
     }
 
-    /// The release to which somebody wants to go back, if anybody does.
+    /// Returns the downgrade target version, if a downgrade is enabled.
     pub fn downgrade(&self) -> Option<String> {
         self.data.read().downgrade.clone()
     }
 
-    /// Members as they published themselves, by id.
+    /// Returns the published member attributes, in ID order.
     pub fn members(&self) -> Vec<pb::Member> {
         self.data.read().members.values().cloned().collect()
     }
 
-    /// Hashes what is kept up to `revision` (0 = newest), as etcd does. Works on a view, so that the writer goes on.
+    /// Computes etcd's `HashKV` up to `revision`, where 0 means the latest. Runs on a view, so it
+    /// does not block the writer.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         self.view().hash_kv(revision)
     }
 
-    /// The small state that goes with the records into a checkpoint or snapshot; consistent, so it waits for a command
-    /// that is being applied.
+    /// Returns the metadata that accompanies the records in a checkpoint or snapshot. Waits for any
+    /// command in progress, so that the result is consistent.
     pub fn meta(&self) -> Meta {
         let _writer = self.writer.lock();
         let (leases, auth) = (self.leases.read().meta(), self.auth.load().meta());
@@ -343,12 +357,12 @@ impl StoreData {
         self.downgrade.clone().unwrap_or_else(|| ETCD_CLUSTER_VERSION.to_owned())
     }
 
-    /// Reads of the newest state under the lock.
+    /// Returns a reader of the latest state, for use under the lock.
     pub fn reader(&self) -> Reader<'_> {
         Reader { index: &self.index, revision: self.revision, compact_revision: self.compact_revision, budget: None }
     }
 
-    /// Publishes what a command did to the index; returns the revision after it.
+    /// Publishes a command's outcome and returns the resulting revision.
     pub fn publish(&mut self, outcome: &WriteOutcome) -> i64 {
         if let Some(batch) = &outcome.batch {
             self.revision = batch.revision;

@@ -1,5 +1,10 @@
-//! Transactions, as etcd evaluates them: all compares, nested ones too, are decided on the state before the transaction;
-//! then every operation of the taken path is checked; only then is anything done. Called by `apply` and `view`.
+//! Executes transactions in the same three phases as etcd's `txn` package:
+//!
+//! 1. Evaluate all comparisons, including nested ones, against the state before the transaction.
+//! 2. Validate every operation on the chosen path.
+//! 3. Execute those operations.
+//!
+//! Called by `apply` and `view`.
 
 use super::compare;
 use super::key_index::{KeyRange, NEWEST};
@@ -11,30 +16,31 @@ use crate::state::error::Error;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-/// Keys that are compared in the time that it takes to write one.
+/// The number of keys that can be compared in the time of one write.
 const STEPS_PER_WRITE: u64 = 16;
-/// What comparisons may cost one by one, of which one that fails ends the search; those of nearly every transaction cost
-/// less. Little in tests, so that they meet both ways.
+/// The budget for evaluating comparisons sequentially, stopping at the first failure. Almost every
+/// transaction fits. It is small in tests, so that they exercise both strategies.
 const SEQUENTIAL_STEPS_MAX: u64 = if cfg!(test) { 8 } else { 20_000 };
-/// Comparing all keys with many things at once takes so many times as long as with one.
+/// The cost of batch evaluation relative to a single comparison over the same keys.
 const BATCH_COST_FACTOR: u64 = 4;
 
-/// Which branch each transaction of a nest takes, in the order in which they are met.
+/// The branch that a transaction and each of its nested transactions take, in execution order.
 type TxnPath = Vec<bool>;
 
-/// Executes a transaction. The response's own header is absent; those inside carry the revision only, or nothing in a
-/// nested response, as in etcd.
+/// Executes a transaction. The top-level response has no header. As in etcd, each operation's
+/// header carries only the revision, and a nested transaction's header is empty.
 ///
 /// # Errors
-/// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::LeaseNotFound`], [`Error::KeyNotFound`]; then nothing was
-/// done.
+/// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::LeaseNotFound`] or
+/// [`Error::KeyNotFound`]. Nothing has been written in that case.
 pub fn execute(write_txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
     let path = choose_path(write_txn.reader(), request);
     validate(write_txn, request, &mut path.iter().copied())?;
     execute_path(write_txn, request, &mut path.into_iter())
 }
 
-/// The work of a transaction at most, see [`super::Store::work`], whichever branches are taken.
+/// Returns an upper bound on a transaction's cost over all branches; see
+/// [`crate::state::Store::estimate_cost`].
 pub fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
     let cost = cost_breakdown(reader, request);
     let mut compare_steps = cost.compare_steps;
@@ -42,21 +48,21 @@ pub fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
         let full_scan = compare::estimate_steps(reader, KeyRange::Span { start: &[], end: None }, cost.operand_bytes);
         compare_steps = compare_steps.min(BATCH_COST_FACTOR.saturating_mul(full_scan).max(SEQUENTIAL_STEPS_MAX));
     }
-    // What is beyond that is read later.
+    // Reads beyond this limit are deferred until after the transaction is applied.
     let steps = compare_steps.saturating_add(cost.keys_read.min(INLINE_KEYS_READ_MAX));
     (steps / STEPS_PER_WRITE).saturating_add(cost.op_count)
 }
 
-/// What a transaction has to do.
+/// The components of a transaction's cost.
 #[derive(Clone, Copy, Default)]
 struct TxnCost {
-    /// Keys compared, one by one; long values count as several.
+    /// The cost of sequential evaluation: one step per key, and more for large values.
     compare_steps: u64,
-    /// The longest that values are compared with.
+    /// The length of the longest value operand.
     operand_bytes: usize,
-    /// Keys that ranges look at.
+    /// The number of keys that ranges read.
     keys_read: u64,
-    /// Keys written or removed, and one for each comparison and each range.
+    /// The number of keys written or deleted, plus one per comparison and range.
     op_count: u64,
 }
 
@@ -90,7 +96,7 @@ fn cost_breakdown(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnCost {
     })
 }
 
-/// Calls `visit` with each key, and with the first of each range, that a transaction may look at to be done.
+/// Calls `visit` with every key and range start in a transaction, in all branches.
 pub fn for_each_key(request: &pb::TxnRequest, visit: &mut impl FnMut(&[u8])) {
     request.compare.iter().for_each(|compare| visit(&compare.key));
     for op in request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref()) {
@@ -103,7 +109,7 @@ pub fn for_each_key(request: &pb::TxnRequest, visit: &mut impl FnMut(&[u8])) {
     }
 }
 
-/// Whether a transaction contains a put in either branch, nested ones included.
+/// Returns true if either branch contains a put, at any depth.
 pub fn has_put(request: &pb::TxnRequest) -> bool {
     let ops = request.success.iter().chain(&request.failure);
     ops.filter_map(|op| op.request.as_ref()).any(|op| match op {
@@ -123,11 +129,13 @@ fn branch_ops(request: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item =
     ops.iter().map(|op| op.request.as_ref())
 }
 
-/// Finds the path. Comparisons are decided one by one until that turns out to be long, and then all at once.
+/// Evaluates the comparisons and returns the path. Starts sequentially, and switches to batch
+/// evaluation if that proves expensive.
 fn choose_path(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnPath {
     let budget = ReadBudget::new(SEQUENTIAL_STEPS_MAX).allow_blocking();
     let mut path = TxnPath::new();
-    // Whoever has a budget of its own does a long transaction again without one.
+    // A caller with its own budget retries an expensive transaction itself, so use that budget
+    // instead.
     choose_path_sequentially(Reader { budget: reader.budget.or(Some(&budget)), ..reader }, request, &mut path);
     if budget.is_exhausted() {
         path.clear();
@@ -147,7 +155,8 @@ fn choose_path_sequentially(reader: Reader<'_>, request: &pb::TxnRequest, path: 
     }
 }
 
-/// All comparisons of a nest, those of branches that are not taken included, in the order in which [`decide_by`] meets them.
+/// Collects the comparisons of all branches, taken or not, in the order in which
+/// [`choose_path_from_results`] consumes their results.
 fn collect_compares<'a>(request: &'a pb::TxnRequest, compares: &mut Vec<&'a pb::Compare>) {
     compares.extend(&request.compare);
     for nested in [true, false].into_iter().flat_map(|succeeded| nested_txns(request, succeeded)) {
@@ -161,7 +170,7 @@ fn choose_path_from_results(
     is_taken: bool,
     path: &mut TxnPath,
 ) {
-    // Each is taken from the verdicts, whichever fails first.
+    // Do not short-circuit: all of this transaction's results must be consumed.
     let succeeded = results.take(request.compare.len()).fold(true, |all, holds| all & holds);
     if is_taken {
         path.push(succeeded);

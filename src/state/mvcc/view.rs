@@ -1,4 +1,4 @@
-//! Reads at a pinned state. A view never changes and takes no lock; called by `rpc`.
+//! Lock-free reads of an immutable snapshot of the store. Called by `api::grpc`.
 
 use std::ops::ControlFlow;
 
@@ -16,17 +16,17 @@ use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 use crate::state::error::Error;
 
-/// A slice of a range; see [`View::page`].
+/// One page of a range; see [`View::page`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page {
-    /// In key order.
+    /// The records in key order.
     pub records: Vec<Record>,
-    /// Where to go on; `None` at the end.
+    /// The first key of the next page, or `None` on the last page.
     pub next: Option<Bytes>,
 }
 
-/// The state as it was when the view was taken. It costs little to take, but while it lives the writer copies what it
-/// changes: long reads take a view for each slice.
+/// A snapshot of the store. A view is cheap to take, but while it exists the writer copies the
+/// nodes it changes. Long reads should therefore take a new view per page.
 #[derive(Clone, Debug)]
 pub struct View {
     pub(in crate::state) index: KeyIndex,
@@ -35,28 +35,29 @@ pub struct View {
 }
 
 impl View {
-    /// The newest revision in the view.
+    /// Returns the view's revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The compacted revision when the view was taken; 0 when never compacted.
+    /// Returns the compacted revision when the view was taken, or 0 if never compacted.
     pub fn compact_revision(&self) -> i64 {
         self.compact_revision
     }
 
-    /// Answers a range request; the header is absent.
+    /// Executes a range request. The response has no header.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.reader(None).range(request)
     }
 
-    /// The same within a budget: if that is spent then, the answer is worth nothing.
+    /// Like [`View::range`], within `budget`. If the budget is exhausted afterwards, the response
+    /// must be discarded.
     ///
     /// # Errors
-    /// As [`View::range`].
+    /// See [`View::range`].
     pub fn range_with_budget(
         &self,
         request: &pb::RangeRequest,
@@ -65,18 +66,19 @@ impl View {
         self.reader(Some(budget)).range(request)
     }
 
-    /// Answers a transaction that only reads; what one would write is not kept.
+    /// Executes a read-only transaction. Any writes are discarded.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.execute(request, None)
     }
 
-    /// The same within a budget: if that is spent then, the answer is worth nothing.
+    /// Like [`View::txn`], within `budget`. If the budget is exhausted afterwards, the response
+    /// must be discarded.
     ///
     /// # Errors
-    /// As [`View::txn`].
+    /// See [`View::txn`].
     pub fn txn_with_budget(&self, request: &pb::TxnRequest, budget: &ReadBudget) -> Result<pb::TxnResponse, Error> {
         self.execute(request, Some(budget))
     }
@@ -87,16 +89,17 @@ impl View {
         txn::execute(&mut write_txn.with_budget(budget), request)
     }
 
-    /// Number of keys in a range at the newest revision.
+    /// Counts the keys in a range at the view's revision.
     pub fn count(&self, key: &[u8], range_end: &[u8]) -> i64 {
         self.index.count(KeyRange::new(key, range_end), NEWEST) as i64
     }
 
-    /// Up to `keys_max` records and about `bytes_max` bytes (at least one record) of a request's range at its revision;
-    /// its order, limit and filters are not looked at. If the budget is spent then, the page is worth nothing.
+    /// Returns the first page of a request's range at its revision: at most `keys_max` records and
+    /// about `bytes_max` bytes, but at least one record. The request's sort order, limit and
+    /// filters are ignored. If the budget is exhausted afterwards, the page must be discarded.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn page(
         &self,
         request: &pb::RangeRequest,
@@ -127,46 +130,48 @@ impl View {
         });
         page.next = flow.break_value();
         if Record::may_be_paged_out() && budget.is_none_or(ReadBudget::may_block) {
-            // Whoever sends them may not wait.
+            // Page the records in here, because the thread that sends the response must not block.
             Record::page_in(&page.records);
         }
         Ok(page)
     }
 
-    /// Every record that is kept, tombstones included, in revision order: what a snapshot holds. Independent of how far
-    /// physical compaction has come. It takes 19 MB of memory, or 2.3 bytes for each if that is more.
+    /// Iterates over a snapshot's content: all retained records, including tombstones, in revision
+    /// order. The result does not depend on the progress of physical compaction. Uses 19 MB of
+    /// memory or 2.3 bytes per record, whichever is more.
     pub fn iter_by_revision(&self, access: RecordAccess) -> impl Iterator<Item = VersionedRecord<'_>> {
         hash::retained_versions(&self.index, self.compact_revision, self.revision, access)
     }
 
-    /// The same all at once, at 40 bytes each: for tests, which compare them.
+    /// Collects [`View::iter_by_revision`], at 40 bytes per record. Intended for tests.
     pub fn records(&self) -> Vec<(Revision, bool, Record)> {
         self.iter_by_revision(RecordAccess::Sizes)
             .map(|(revision, tombstone, record)| (revision, tombstone, record.into_owned()))
             .collect()
     }
 
-    /// Hashes what is kept up to `revision` (0 = the view's newest), as etcd does.
+    /// Computes etcd's `HashKV` up to `revision`, where 0 means the view's revision.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
         self.hash(revision, hash::hash_kv)
     }
 
-    /// The hash that etcd remembers of a compaction to `revision`, in a view from before it.
+    /// Computes the hash that etcd records for a compaction to `revision`. The view must predate
+    /// that compaction.
     ///
     /// # Errors
-    /// As [`View::hash_kv`].
+    /// See [`View::hash_kv`].
     pub fn hash_before_compaction(&self, revision: i64) -> Result<HashKv, Error> {
         self.hash(revision, hash::hash_before_compaction)
     }
 
     fn hash(&self, revision: i64, hash: fn(&KeyIndex, i64, i64) -> u32) -> Result<HashKv, Error> {
-        // Before a negative revision, which etcd takes as it is, there is nothing to hash.
+        // etcd takes a negative revision literally, so the hash covers no records.
         let at_rev =
             if revision < 0 { revision } else { self.reader(None).resolve_revision(revision)?.min(self.revision) };
-        // etcd's is -1 before the first compaction.
+        // etcd reports -1 before the first compaction.
         let compact_revision = if self.compact_revision == 0 { -1 } else { self.compact_revision };
         Ok(HashKv { hash: hash(&self.index, self.compact_revision, at_rev), compact_revision, revision: at_rev })
     }

@@ -1,5 +1,6 @@
-//! One command being executed on an index: everything it writes gets the same main revision. Nothing is visible before
-//! `apply` publishes the index it worked on. Called by `apply`, and by `view` for transactions that only read.
+//! The write transaction that executes one command against an index, like `TxnWrite` in etcd's
+//! `mvcc`. All its writes get the same main revision, and none is visible until `apply` publishes
+//! the index. Called by `apply`, and by `view` for read-only transactions.
 
 use std::sync::Arc;
 
@@ -16,23 +17,24 @@ use crate::state::error::Error;
 use crate::state::lease::{LeaseMove, Leases};
 use crate::state::response::{DeferredRange, ResponseMode};
 
-/// Keys that the ranges of one transaction may read while it is applied; longer ones are read after it. Few in tests, so
-/// that they meet both.
+/// The most keys that a transaction's ranges read while it is applied. Larger ranges are deferred.
+/// It is small in tests, so that they exercise both paths.
 pub const INLINE_KEYS_READ_MAX: u64 = if cfg!(test) { 3 } else { 1000 };
 
-/// Ranges of one transaction that may be read after it. Each keeps what the next write copies, some 10 kB.
+/// The most deferred ranges per transaction. Each pins the nodes that the next write copies, about
+/// 10 kB.
 const DEFERRED_RANGES_MAX: usize = 4096;
 
-/// The command's working state.
+/// The working state of one command.
 #[derive(Debug)]
 pub struct WriteTxn<'a> {
     index: &'a mut KeyIndex,
-    /// The newest revision before the command.
+    /// The store's revision before the command.
     base_revision: i64,
     compact_revision: i64,
-    /// Tells which leases exist; without it there are none.
+    /// The lease table. If `None`, no lease exists.
     leases: Option<&'a RwLock<Leases>>,
-    /// What its reads may cost.
+    /// Limits the cost of reads.
     budget: Option<&'a ReadBudget>,
     changes: Vec<Change>,
     moves: Vec<LeaseMove>,
@@ -40,12 +42,13 @@ pub struct WriteTxn<'a> {
     operations: OpCounts,
     response_mode: ResponseMode,
     keys_read: u64,
-    /// `None` once there were too many.
+    /// Ranges to read after the command is applied, or `None` once there were too many.
     deferred: Option<Vec<DeferredRange>>,
 }
 
-/// Operations that a command carried out, those of its transactions included, as etcd's `mvcc` counts them: a range
-/// deletion is one however many keys it removes, but the end of a lease one for each of its keys.
+/// The operations that a command executed, including those in transactions. As in etcd's `mvcc`, a
+/// range delete counts once however many keys it removes, but revoking a lease counts one delete
+/// per key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpCounts {
     /// Keys written.
@@ -56,32 +59,32 @@ pub struct OpCounts {
     pub ranges: u64,
 }
 
-/// How a command changed the store's size; see [`super::Sizes`].
+/// A command's effect on the store's [`Sizes`](crate::state::Sizes).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ByteDelta {
-    /// Of live records.
+    /// The change in live bytes.
     pub live: i64,
-    /// Of superseded records and tombstones.
+    /// The change in bytes of superseded records and tombstones.
     pub history: i64,
-    /// Of records written.
+    /// The bytes written by puts.
     pub put: i64,
 }
 
-/// What a command did.
+/// The result of a finished [`WriteTxn`].
 #[derive(Debug)]
 pub struct WriteOutcome {
-    /// Its changes, when there are any.
+    /// The key changes, if any.
     pub batch: Option<SharedBatch>,
     /// Keys that changed their lease, in order.
     pub moves: Vec<LeaseMove>,
-    /// Bytes gained and lost.
+    /// The change in the store's size.
     pub bytes: ByteDelta,
-    /// How many of what.
+    /// The number of operations of each kind.
     pub operations: OpCounts,
 }
 
 impl<'a> WriteTxn<'a> {
-    /// Before the command: the state it starts from.
+    /// Begins a transaction on `index`, which is at `base_revision`.
     pub fn new(
         index: &'a mut KeyIndex,
         base_revision: i64,
@@ -106,17 +109,17 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// What to answer; everything, unless this says otherwise.
+    /// Sets how much of the response is built. The default is [`ResponseMode::Full`].
     pub fn set_response_mode(&mut self, response_mode: ResponseMode) {
         self.response_mode = response_mode;
     }
 
-    /// The same for a transaction that only reads, and whose reads have a budget.
+    /// Sets the budget of a read-only transaction.
     pub fn with_budget(self, budget: Option<&'a ReadBudget>) -> Self {
         Self { budget, ..self }
     }
 
-    /// After it: what it did.
+    /// Ends the transaction and returns its outcome.
     pub fn finish(mut self) -> WriteOutcome {
         let revision = self.base_revision + 1;
         self.changes.shrink_to_fit();
@@ -124,21 +127,22 @@ impl<'a> WriteTxn<'a> {
         WriteOutcome { batch, moves: self.moves, bytes: self.bytes, operations: self.operations }
     }
 
-    /// The revision as seen from inside the command: one more from its first change on.
+    /// Returns the revision seen inside the transaction, which advances with the first change.
     pub fn revision(&self) -> i64 {
         self.base_revision + i64::from(!self.changes.is_empty())
     }
 
-    /// What reads inside the command see: its own writes too.
+    /// Returns a reader that sees the transaction's own writes.
     pub fn reader(&self) -> Reader<'_> {
         let (revision, compact_revision) = (self.revision(), self.compact_revision);
         Reader { index: self.index, revision, compact_revision, budget: self.budget }
     }
 
-    /// A range read inside the command.
+    /// Executes a range request. Returns an empty placeholder if the response mode skips or defers
+    /// the read.
     ///
     /// # Errors
-    /// [`Error::Compacted`], [`Error::FutureRevision`].
+    /// [`Error::Compacted`] or [`Error::FutureRevision`].
     pub fn range(&mut self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.operations.ranges += 1;
         let reader = self.reader();
@@ -150,7 +154,7 @@ impl<'a> WriteTxn<'a> {
         }
         let keys = reader.estimate_keys_read(request);
         let keys_read = self.keys_read.saturating_add(keys);
-        // One key is read for less than a late range keeps.
+        // Never defer a single key, because reading it is cheaper than pinning the index.
         let may_block = Record::may_be_paged_out() && !request.range_end.is_empty() && !request.count_only;
         if keys <= 1 || keys_read <= INLINE_KEYS_READ_MAX && !may_block {
             let response = reader.range(request);
@@ -172,15 +176,15 @@ impl<'a> WriteTxn<'a> {
         Ok(pb::RangeResponse::default())
     }
 
-    /// The ranges that are still to be read; `None` when they are more than anybody reads.
+    /// Takes the deferred ranges. Returns `None` if there were too many.
     pub fn take_deferred(&mut self) -> Option<Vec<DeferredRange>> {
         self.deferred.replace(Vec::new())
     }
 
-    /// Whether a put would be accepted.
+    /// Validates a put without executing it.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`], [`Error::KeyNotFound`].
+    /// [`Error::LeaseNotFound`] or [`Error::KeyNotFound`].
     pub fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
         if request.lease != 0 && !self.leases.is_some_and(|leases| leases.read().contains(request.lease)) {
             return Err(Error::LeaseNotFound);
@@ -192,8 +196,9 @@ impl<'a> WriteTxn<'a> {
         Ok(())
     }
 
-    /// Writes a key. The request was checked; should it ignore the value or lease of a key that does not exist after
-    /// all, these are empty.
+    /// Writes a key. The request must have passed [`WriteTxn::check_put`]. If the key has been
+    /// deleted since that check, `ignore_value` and `ignore_lease` leave the value and the lease
+    /// empty.
     pub fn put(&mut self, request: &pb::PutRequest) -> pb::PutResponse {
         self.operations.puts += 1;
         let revision = self.next_revision();
@@ -213,7 +218,7 @@ impl<'a> WriteTxn<'a> {
             };
             if let Some((old, fields)) = &old {
                 put.create_revision = fields.create_revision;
-                // A file may say any version; the last one there is stays.
+                // Saturate, because a restored file can contain any version.
                 put.version = fields.version.saturating_add(1);
                 put.value = if request.ignore_value { &old.as_bytes()[fields.value.clone()] } else { put.value };
                 put.lease = if request.ignore_lease { fields.lease } else { put.lease };
@@ -236,14 +241,15 @@ impl<'a> WriteTxn<'a> {
         }
         let prev_kv = previous.clone().filter(|_| request.prev_kv);
         if self.changes.is_empty() {
-            // Most commands are one put: their batch, which history keeps, is to hold no more than that.
+            // Most commands are a single put, and the history retains their batch, so avoid spare
+            // capacity.
             self.changes.reserve_exact(1);
         }
         self.changes.push(Change { kind: ChangeKind::Put, record, previous });
         pb::PutResponse { header: None, prev_kv }
     }
 
-    /// Removes every key in a range.
+    /// Executes a delete request and builds its response.
     pub fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
         let first = self.changes.len();
         self.delete(KeyRange::new(&request.key, &request.range_end));
@@ -256,7 +262,7 @@ impl<'a> WriteTxn<'a> {
         pb::DeleteRangeResponse { header: None, deleted: deleted.len() as i64, prev_kvs }
     }
 
-    /// Removes every key in a range, in key order.
+    /// Deletes every key in `range`, in key order.
     pub fn delete(&mut self, range: KeyRange<'_>) {
         self.operations.deletes += 1;
         let Self { index, changes, moves, bytes, base_revision, .. } = self;

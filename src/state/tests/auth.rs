@@ -1,4 +1,4 @@
-//! Users and roles, and what they may do to the rest of the state.
+//! Tests of users, roles and permission checks.
 
 use super::*;
 use crate::proto::authpb;
@@ -60,7 +60,7 @@ fn change_password(name: &str) -> Change {
     })
 }
 
-/// Each change with what it must come to; a revision for those that are accepted.
+/// Applies each change and asserts its result: the new auth revision, or the error.
 fn apply_changes(auth: Auth, changes: &[(Change, Result<u64, Error>)]) -> Auth {
     changes.iter().fold(auth, |auth, (change, expected)| {
         let after = auth.apply(change).map(|next| next.unwrap_or_else(|| auth.clone()));
@@ -138,7 +138,8 @@ fn login_is_invalidated_by_password_change_deletion_or_disabling() {
     assert!(!reenabled.is_login_valid(ROOT, 4) && reenabled.is_login_valid(ROOT, 5));
 }
 
-/// A store with the keys a, b and c, a lease on c, and a user who reads from a to c and writes a.
+/// Builds a store with keys `a`, `b` and `c`, a lease on `c`, and a user who may read `a..c` and
+/// write `a`.
 fn store_with_auth() -> Store {
     let store = Store::new();
     let changes = [
@@ -254,7 +255,7 @@ fn users_and_roles_survive_a_restart() {
     assert!(empty.auth().is_enabled(), "installing a snapshot replaces the auth state");
 }
 
-/// What this version writes is read by all that follow.
+/// All later versions must be able to read this encoding.
 #[test]
 fn auth_encoding_is_stable() {
     let auth = apply_changes(

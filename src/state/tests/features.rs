@@ -1,4 +1,5 @@
-//! One feature a test. What is expected was measured on etcd 3.7.3 unless said otherwise.
+//! One test per feature. Unless noted otherwise, the expected results were recorded from etcd
+//! 3.7.3.
 
 use super::*;
 use pb::request_op::Request;
@@ -45,7 +46,7 @@ fn run_txn(store: &Store, command: &Command) -> pb::TxnResponse {
     }
 }
 
-/// `kind(header revision): content` of every response, nested ones in brackets.
+/// Formats each response as `kind(header revision): content`, with nested transactions in brackets.
 fn format_txn(response: &pb::TxnResponse) -> String {
     let parts = response.responses.iter().map(|op| match op.response.as_ref().unwrap() {
         OpResponse::ResponseRange(r) => format!("range({}): {}", r.header.unwrap().revision, format_records(&r.kvs)),
@@ -92,7 +93,7 @@ fn comparison_cost_grows_with_operand_and_value_size() {
     assert!(cost(1_000_000) < 2 * cost(10_000), "{}: the stored values bound the cost", cost(1_000_000));
 }
 
-/// Thousands of them are applied one after the other, while nobody else has the thread.
+/// Reads must count, because thousands of transactions are applied without yielding the thread.
 #[test]
 fn txn_cost_includes_reads() {
     let store = Store::new();
@@ -100,7 +101,7 @@ fn txn_cost_includes_reads() {
         apply_ok(&store, &put(key, ""));
     }
     let range_op = |request| pb::RequestOp { request: Some(Request::RequestRange(request)) };
-    // Sixteen keys are looked at in the time that it takes to write one.
+    // Reading sixteen keys costs as much as writing one.
     let compare = vec![pb::Compare { key: "a".into(), ..Default::default() }; 13];
     let cost = |request| {
         let (compare, success) = (compare.clone(), vec![range_op(request)]);
@@ -291,7 +292,7 @@ fn limit_applies_before_sorting_without_a_sort_order() {
     assert_eq!((response.kvs.len(), response.more, response.count), (0, false, 3));
 }
 
-/// etcd 3.7 leaves the lease out; that is an allowed difference.
+/// etcd 3.7 also omits the lease. This is an accepted difference.
 #[test]
 fn keys_only_keeps_everything_but_the_value() {
     let store = Store::new();
@@ -324,7 +325,7 @@ fn compacted_revision_only_advances() {
     let store = Store::new();
     apply_ok(&store, &put("a", "1"));
     assert_eq!(apply_err(&store, &compact(3)), Error::FutureRevision);
-    // etcd accepts 0 once, on a fresh store; an allowed difference.
+    // etcd accepts 0 once on a new store. This is an accepted difference.
     assert_eq!(apply_err(&store, &compact(0)), Error::Compacted);
     apply_ok(&store, &compact(2));
     assert_eq!(apply_err(&store, &compact(2)), Error::Compacted);
@@ -382,7 +383,7 @@ fn history_is_read_in_bounded_slices() {
     assert_eq!(revisions(3001, i64::MAX, usize::MAX, usize::MAX), (None, 0));
 }
 
-/// What a client may ask for is checked before; a peer, the log and a snapshot may hold anything.
+/// Client requests are validated earlier, but a peer, the log or a snapshot can supply any TTL.
 #[test]
 fn lease_ttl_is_clamped_on_grant_and_restore() {
     let store = Store::new();
@@ -528,7 +529,7 @@ fn restore_ignores_newer_records_and_rejects_invalid_ones() {
     assert_eq!(restored.lease(5).unwrap().keys, [bytes("a")]);
     let out_of_order = Store::restore(Meta { revision: 9, ..meta.clone() }, source().chain(source())).unwrap_err();
     assert!(matches!(out_of_order, RestoreError::Order { .. }), "{out_of_order}");
-    // Found by fuzzing: a sub-revision of more than 32 bits was a broken invariant.
+    // A sub-revision wider than 32 bits must be an error, not a panic.
     let (_, tombstone, record) = records[0].clone();
     let invalid = (Revision { main: 1, sub: 1 << 32 }, tombstone, record);
     let invalid = Store::restore(meta.clone(), std::iter::once(Ok::<_, &str>(invalid))).unwrap_err();
@@ -542,15 +543,16 @@ fn meta_with_unknown_format_or_invalid_revision_is_rejected() {
     let other = Meta { format: 3, ..Store::new().meta() };
     assert!(matches!(Meta::decode(&other.encode()), Err(MetaError::Format(3))));
     assert!(matches!(Meta::decode(b"\xff"), Err(MetaError::Bytes(_))));
-    // Found by fuzzing: the next change counted on from the last number there is.
+    // Restoring `i64::MAX` would make the next write overflow the revision.
     for (revision, compact_revision) in [(i64::MAX, 0), (meta::REVISION_MAX + 1, 0), (-1, 0), (5, 6), (5, -1)] {
         let meta = Meta { format: meta::FORMAT, revision, compact_revision, ..Meta::default() };
         assert!(matches!(Meta::decode(&meta.encode()), Err(MetaError::Revision { .. })), "{meta:?}");
     }
 }
 
-/// Lines recorded from etcd 3.7.3: what was done, and what it then answered to HashKV (revision asked for, hash, compacted
-/// revision, revision hashed). At the compacted revision itself etcd answers what it found when it compacted.
+/// Replays a trace recorded from etcd 3.7.3: operations, and `HashKV` responses (requested
+/// revision, hash, compacted revision, hashed revision). At the compacted revision itself, etcd
+/// returns the hash that it computed while compacting.
 #[test]
 fn hash_kv_matches_etcd() {
     let store = Store::new();
@@ -587,7 +589,7 @@ fn flush_handles_a_revision_that_spans_list_chunks() {
     let store = Store::new();
     apply_ok(&store, &put("k", "v"));
     for _ in 0..300 {
-        // One block of versions ends between these two.
+        // In some iteration, a chunk of the version list ends between these two changes.
         let nested = |request| op(txn(vec![op(request)]));
         apply_ok(&store, &txn(vec![nested(put("k", "t")), nested(delete("k", ""))]));
     }

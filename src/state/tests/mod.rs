@@ -1,4 +1,5 @@
-//! Tests of the state as a whole, by commands and requests alone.
+//! Tests of the whole state machine, driven only by commands and requests, and their shared
+//! helpers.
 
 mod auth;
 mod features;
@@ -11,7 +12,6 @@ use super::*;
 use crate::proto::Record;
 use crate::proto::etcdserverpb as pb;
 
-/// What the store must answer, in a form that is short to write.
 fn put(key: &str, value: &str) -> Command {
     Command::Put(pb::PutRequest { key: bytes(key), value: bytes(value), ..pb::PutRequest::default() })
 }
@@ -44,14 +44,14 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Applies what must be accepted; returns the revision after it.
+/// Applies a command that must succeed, and returns the resulting revision.
 fn apply_ok(store: &Store, command: &Command) -> i64 {
     let (applied, _) = store.apply(command);
     assert!(applied.response.is_ok(), "{command:?}: {:?}", applied.response);
     applied.revision
 }
 
-/// Compacts physically to the end; returns everything dropped.
+/// Runs physical compaction to completion, and returns the dropped versions in order.
 fn compact_fully(store: &Store, up_to: i64) -> Vec<(Revision, bool)> {
     let mut dropped = Vec::new();
     loop {
@@ -64,20 +64,20 @@ fn compact_fully(store: &Store, up_to: i64) -> Vec<(Revision, bool)> {
     }
 }
 
-/// The store rebuilt from what a snapshot would hold.
+/// Rebuilds the store from the content of a snapshot.
 fn restore_from_snapshot(store: &Store) -> Store {
     let meta = Meta::decode(&store.meta().encode()).unwrap();
     let records = store.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
     Store::restore(meta, records).unwrap()
 }
 
-/// The same store in the next process, after this one has ended in good order.
+/// Simulates a graceful restart: flushes all records, then loads an index image.
 fn restart_gracefully(store: &Store) -> Store {
     assert!(store.flush_all(200, &mut |builder| Some(builder.finish_in_memory())));
     from_image(&store.image())
 }
 
-/// The same after it was killed, when it had gone on after an image.
+/// Simulates a crash: loads an index image that was written while the store kept changing.
 fn restart_after_crash(store: &Store) -> Store {
     let mut image = store.image();
     let pending = Some(store.prepare_flush_after(0, store.revision() / 2, 100)).filter(|builder| !builder.is_empty());
@@ -98,7 +98,7 @@ fn from_image(image: &StoreImage) -> Store {
     Store::from_image(Meta::decode(&image.meta().encode()).unwrap(), mappings, &mut || chunks.pop_front()).unwrap()
 }
 
-/// `key=value@mod_revision` of each record, to compare with.
+/// Formats each record as `key=value@mod_revision`.
 fn format_records(records: &[Record]) -> String {
     let formatted = records.iter().map(|record| {
         let fields = record.fields();

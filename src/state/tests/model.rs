@@ -1,4 +1,5 @@
-//! The state written down as plainly as possible: a full map for every revision. The property tests compare with it.
+//! A naive reference model of the state machine, with a full map for every revision. The property
+//! tests compare the store against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -19,19 +20,19 @@ pub struct Kv {
     pub lease: i64,
 }
 
-/// (is a put, key, state after it, state before it).
+/// `(is_put, key, new state, previous state)`.
 pub type ModelEvent = (bool, Vec<u8>, Option<Kv>, Option<Kv>);
 
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// `states[r]` is the state at revision `r`; revision 0 is never asked for.
+    /// `states[r]` is the state at revision `r`. Revision 0 is never read.
     pub states: Vec<Rc<Map>>,
     pub events: BTreeMap<i64, Vec<ModelEvent>>,
     pub compact_revision: i64,
     pub leases: BTreeMap<i64, i64>,
 }
 
-/// A command under way.
+/// The working state of a command in progress.
 struct PendingWrite {
     map: Map,
     base_revision: i64,
@@ -198,7 +199,8 @@ impl Model {
         }
     }
 
-    /// Revisions of the versions that compaction must keep, with tombstones and where they are: (main, key) pairs.
+    /// Returns the main revision and key of every version that compaction must retain, including
+    /// tombstones.
     pub fn retained(&self) -> BTreeSet<(i64, Vec<u8>)> {
         let mut retained = BTreeSet::new();
         let compacted = self.compact_revision.max(1);

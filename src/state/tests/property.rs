@@ -1,4 +1,4 @@
-//! Random command sequences against the model.
+//! Property tests that run random command sequences against both the store and the reference model.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -10,8 +10,8 @@ use super::*;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 
-/// Keys are few, so that they meet, but enough for a tree of several levels: some are prefixes of others, some hold zero
-/// bytes, some are long.
+/// Few enough keys that operations collide, but enough for a tree of several levels. Some are
+/// prefixes of others, some contain zero bytes, and some are long.
 const KEYS: u8 = 90;
 
 fn key(number: u8) -> Bytes {
@@ -32,23 +32,24 @@ fn key(number: u8) -> Bytes {
 #[derive(Clone, Debug)]
 enum Op {
     Command(Command),
-    /// Compact at this part of what may be compacted, in 1/100.
+    /// Compacts at a percentage of the current revision.
     Compact(u8),
-    /// A slice with the checkpoint at this part of history, and keys at most.
+    /// Runs a compaction slice with the checkpoint at a percentage of the history, and with a key
+    /// limit.
     Slice(u8, usize),
-    /// Records are put away up to this part of history, in volumes of so many bytes.
+    /// Flushes up to a percentage of the history, into blob files of the given size.
     Flush(u8, usize),
-    /// A range at this part of history; more than 100 = the newest.
+    /// Reads a range at a percentage of the history. Above 110, reads the latest revision.
     Range(pb::RangeRequest, u8),
     Page(Bytes, Bytes, u8, usize, bool),
     ReadTxn(pb::TxnRequest),
     Pin,
     Restore,
-    /// A store that has fallen behind is given the state of the one under test, and is under test from now on.
+    /// Installs the current state in a lagging store, which becomes the store under test.
     Replace,
-    /// The process ends in good order, and the next one goes on.
+    /// Shuts down gracefully and restarts.
     Restart,
-    /// It is killed, and the next one goes on with a still.
+    /// Crashes and restarts from an index image.
     Crash,
 }
 
@@ -69,7 +70,7 @@ fn any_range() -> impl Strategy<Value = (Bytes, Bytes)> {
 fn any_put() -> impl Strategy<Value = pb::PutRequest> {
     let lease = prop_oneof![3 => Just(0_i64), 1 => 1..4_i64];
     let rarely = || prop::bool::weighted(0.15);
-    // Some keys get so many versions that these are packed in every form.
+    // A few hot keys get enough versions to use every packed representation.
     let keys = prop_oneof![3 => any_key(), 1 => (3..5_u8).prop_map(key)];
     (keys, 0..4_u8, lease, any::<bool>(), rarely(), rarely()).prop_map(
         |(key, value, lease, prev_kv, ignore_value, ignore_lease)| pb::PutRequest {
@@ -130,11 +131,13 @@ fn any_compare() -> impl Strategy<Value = pb::Compare> {
     })
 }
 
-/// Includes transactions that `rpc` would refuse (a key put twice), for the state must stand those too.
+/// Includes transactions that `api::grpc` would reject, such as two puts of one key, because the
+/// state machine must handle those too.
 fn any_txn() -> impl Strategy<Value = pb::TxnRequest> {
     let leaf = prop_oneof![
         4 => any_put().prop_map(|mut put| {
-            // Whether the key exists is checked before, and then must not change within the transaction.
+            // These flags need a key that exists at validation and is not deleted within the
+            // transaction.
             (put.ignore_lease, put.ignore_value) = (false, false);
             Request::RequestPut(put)
         }),
@@ -188,20 +191,20 @@ fn any_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// The store under test, what it must be, and what was seen of it.
+/// The store under test, its model, and the observations so far.
 struct Harness {
     store: Store,
     /// Gets the same commands but is never compacted physically.
     uncompacted: Store,
-    /// What was under test before the last replacement, and has stood still since.
+    /// The store that was under test before the last replacement. It has not changed since.
     lagging: Store,
     model: Model,
-    /// The `up_to` of the last slice; it never falls.
+    /// The `up_to` of the last slice. Never decreases.
     checkpoint: i64,
     pins: Vec<(View, Model)>,
     /// Revisions dropped by compaction slices.
     dropped: std::collections::BTreeSet<Revision>,
-    /// Where each revision that was ever written belongs: its key.
+    /// The key written by each revision.
     written: std::collections::BTreeMap<Revision, Vec<u8>>,
 }
 
@@ -267,7 +270,7 @@ impl Harness {
         }
     }
 
-    /// What a snapshot leaves out counts as dropped.
+    /// Counts the versions that a snapshot omits as dropped.
     fn mark_omitted_as_dropped(&mut self) {
         let retained: std::collections::BTreeSet<_> =
             self.store.view().records().iter().map(|(revision, ..)| *revision).collect();
@@ -285,7 +288,7 @@ impl Harness {
         let expected = ApplyResult { revision: self.model.revision(), response };
         let (applied, effects) = self.store.apply(command);
         assert_eq!(applied, expected, "{command:?}");
-        // The twin is a member on which nobody waits, or somebody who reads what is long by himself.
+        // The second store alternates between the two partial response modes.
         let mode = if before % 2 == 0 { ResponseMode::Deferred } else { ResponseMode::StatusOnly };
         let (other_result, other_effects) = self.uncompacted.apply_with_mode(command, mode);
         assert_eq!(other_result.revision, expected.revision);
@@ -309,7 +312,7 @@ impl Harness {
         }
     }
 
-    /// Pages through a range until its end.
+    /// Pages through a range and compares the result with the model.
     fn check_paging(&self, key: &Bytes, end: &Bytes, at: i64, keys_max: usize, keys_only: bool) {
         let view = self.store.view();
         let all = pb::RangeRequest {
@@ -340,7 +343,7 @@ impl Harness {
         assert_eq!(Ok(actual), expected);
     }
 
-    /// Everything that must hold at any time.
+    /// Asserts the invariants that must hold after every step.
     fn check(&self) {
         let (store, model) = (&self.store, &self.model);
         assert_eq!(store.revision(), model.revision());
@@ -385,7 +388,7 @@ impl Harness {
         assert_eq!(expected.keys, self.model.newest().len() as u64);
     }
 
-    /// A volume counts as live exactly what the index has of it, and those without that go.
+    /// Asserts that each blob file's live bytes match the index, and that unused files are dropped.
     fn check_blob_files(&self) {
         self.store.drop_empty_blob_files();
         for blob_file in &self.store.data.read().blob_files {
@@ -405,7 +408,7 @@ impl Harness {
         }
     }
 
-    /// All history after a revision, as a watcher reads it.
+    /// Reads all history after a revision, as a watcher does.
     fn history(&self, mut after: i64) -> Vec<SharedBatch> {
         let mut all = Vec::new();
         loop {
@@ -455,7 +458,8 @@ impl Harness {
         }
     }
 
-    /// After full compaction exactly what must be kept is kept, and everything else was reported as dropped once.
+    /// Asserts that a full compaction retains exactly the required versions, and reports every
+    /// other version as dropped once.
     fn finish(mut self) {
         self.check();
         let uncompacted_sizes = self.uncompacted.sizes();
@@ -500,7 +504,7 @@ fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {
     assert_eq!(batch.changes, expected.collect::<Vec<_>>(), "revision {}", batch.revision);
 }
 
-/// Otherwise the test below would say nothing of them.
+/// Guards the coverage of `store_matches_the_model`.
 #[test]
 fn generated_sequences_cover_every_packed_representation() {
     let mut runner = TestRunner::deterministic();

@@ -1,6 +1,8 @@
-//! Small numbers for the blocks in which [packed](super::packed) versions lie, so that each of these need not hold a pointer.
+//! Assigns small IDs to blocks, so that a [packed](super::packed) version does not need a full
+//! pointer.
 //!
-//! The numbers are those of one index and never leave the process. Clones share the table, which changes once for each volume.
+//! IDs are local to one index and are never persisted. Clones share the table, which is copied on
+//! write and changes once per blob file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,11 +10,11 @@ use std::sync::Arc;
 
 use crate::proto::Block;
 
-/// Keeps every block alive that has a number.
+/// Maps between blocks and IDs, and keeps every block with an ID alive.
 #[derive(Clone, Default)]
 pub struct BlockTable(Arc<Inner>);
 
-/// `by_number[numbers[address]]` lies at `address`, and all others are `None`.
+/// Invariant: `by_id[ids[address]]` is the block at `address`, and all other slots are `None`.
 #[derive(Clone, Default)]
 struct Inner {
     by_id: Vec<Option<Arc<Block>>>,
@@ -20,7 +22,7 @@ struct Inner {
 }
 
 impl BlockTable {
-    /// The number of a block; the least that is free, if it has none yet.
+    /// Returns the ID of `block`, assigning the lowest free ID if it has none.
     pub fn intern(&mut self, block: &Arc<Block>) -> u32 {
         if let Some(id) = self.0.ids.get(&address(block)) {
             return *id;
@@ -36,13 +38,13 @@ impl BlockTable {
         id
     }
 
-    /// The block of a number.
+    /// Returns the block with the given ID.
     #[inline]
     pub fn get(&self, id: u32) -> &Arc<Block> {
         self.0.by_id[id as usize].as_ref().expect("a block keeps its ID while a version refers to it")
     }
 
-    /// Lets go of a block in which no version of the index lies; another will get its number.
+    /// Removes a block that no version refers to. Its ID will be reused.
     pub fn remove(&mut self, block: &Arc<Block>) {
         if let Some(&id) = self.0.ids.get(&address(block)) {
             let Inner { by_id, ids } = Arc::make_mut(&mut self.0);
@@ -51,14 +53,14 @@ impl BlockTable {
         }
     }
 
-    /// All that have a number.
+    /// Iterates over all blocks in the table.
     #[cfg(test)]
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Block>> {
         self.0.by_id.iter().flatten()
     }
 }
 
-/// Not their bytes.
+/// Prints only the count, not the blocks' content.
 impl fmt::Debug for BlockTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} blocks", self.0.ids.len())

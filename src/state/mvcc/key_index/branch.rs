@@ -1,4 +1,4 @@
-//! A branch: subtrees with separators between them.
+//! Branch (internal) nodes of the key index: child subtrees with separator keys between them.
 
 use std::sync::Arc;
 
@@ -8,28 +8,29 @@ use super::separators::Separators;
 use super::sparse::take_exact;
 use super::stats::{Bounds, Stats};
 
-/// Children of a branch at most; few in tests, as with leaves.
+/// The most children per branch. Small in tests, like the leaf size.
 pub const BRANCH_MAX: usize = if cfg!(test) { 4 } else { 64 };
 
-/// As with leaves, neighbours are merged when together they fill three quarters.
+/// As with leaves, siblings are merged if the result is at most three quarters full.
 pub const MERGED_BRANCH_MAX: usize = BRANCH_MAX / 4 * 3;
 
 /// Subtrees of one height, in key order, with separators between them.
 #[derive(Clone, Debug)]
 pub struct Branch {
-    /// One less than children.
+    /// One fewer than there are children.
     pub separators: Arc<Separators>,
-    /// At least one, but while entries are being removed.
+    /// Never empty, except temporarily during compaction.
     pub children: Vec<Subtree>,
 }
 
 impl Branch {
-    /// The sum of its children's.
+    /// Returns the sum of the children's statistics.
     pub fn stats(&self) -> Stats {
         self.children.iter().fold(Stats::default(), |sum, child| sum.plus(&child.stats))
     }
 
-    /// Children that may hold keys in `bounds`, by position, each with what is left of the bounds.
+    /// Yields the position of each child that may hold keys in `bounds`, with the bounds that still
+    /// apply to that child.
     pub fn positions<'a>(&self, bounds: Bounds<'a>) -> impl DoubleEndedIterator<Item = (usize, Bounds<'a>)> + use<'a> {
         let first = bounds.lower.map_or(0, |key| self.separators.child_position(key));
         let last =
@@ -42,7 +43,7 @@ impl Branch {
         })
     }
 
-    /// As [`Branch::positions`], with the children themselves.
+    /// Like [`Branch::positions`], but yields the children.
     pub fn children_in<'s, 'b>(
         &'s self,
         bounds: Bounds<'b>,
@@ -50,7 +51,8 @@ impl Branch {
         self.positions(bounds).map(|(pos, bounds)| (&self.children[pos], bounds))
     }
 
-    /// Puts the right half of child `at` beside it; moves the own right half out when there is one child too many.
+    /// Inserts the right half of the split child `pos`. If this branch then overflows, splits it
+    /// too and returns its right half.
     pub fn insert(&mut self, pos: usize, split: Split) -> Option<RightHalf<Self>> {
         self.separators = Arc::new(self.separators.with_inserted(pos, &split.separator));
         if self.children.len() == self.children.capacity() {
@@ -69,7 +71,7 @@ impl Branch {
         Some((separator, right))
     }
 
-    /// Drops empty children and merges small neighbours. May leave no child at all.
+    /// Drops empty children and merges small siblings. May leave the branch empty.
     pub fn merge_small_children(&mut self) {
         let can_merge = |pair: &[Subtree]| pair[0].can_merge_with(&pair[1]);
         if !self.children.iter().any(Subtree::is_empty) && !self.children.windows(2).any(can_merge) {
@@ -82,7 +84,8 @@ impl Branch {
             if child.is_empty() {
                 continue;
             }
-            // Any separator between two kept children will do; the one just before the right of them is one.
+            // Any separator between two kept children is valid. Use the one just before the right
+            // child.
             let separator = if pos == 0 { &[][..] } else { separators.get(pos - 1) };
             match kept.last_mut() {
                 Some(left) if left.can_merge_with(&child) => left.merge(separator, child),

@@ -1,4 +1,5 @@
-//! The entries of a leaf, in as few bytes as most of them need: one version. What only some have beside that lies apart.
+//! The entries of a leaf. The layout is optimized for the common case of one version per key; older
+//! versions are kept in sparse side arrays.
 
 use std::ops::Range;
 
@@ -11,43 +12,48 @@ use super::versions::{Garbage, PACKED_UNDER_LOCK_MAX, Version, VersionRef, Versi
 use crate::proto::Record;
 use crate::state::mvcc::event::Revision;
 
-/// While a key has further versions on the heap, so many of those that were put away are packed at a time.
+/// While a key has more versions on the heap, its flushed versions are packed in batches of this
+/// size.
 const PACK_BATCH: usize = if cfg!(test) { 2 } else { 8 };
 
-/// In key order; at most 64, for each has one bit in a word. Where `blocks` are asked for, they are those of the index.
+/// A leaf's entries in key order. There are at most 64, because each has one bit in the bitmaps.
+/// All `blocks` parameters must be the owning index's table.
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
     newest: Vec<NewestVersion>,
-    /// Bit `i` says whether entry `i` exists at the newest revision, so that counting need not look at entries.
+    /// Bit `i` is set if entry `i` exists at the latest revision, so that counting is a popcount.
     live: u64,
-    /// None is empty.
+    /// Invariant: no element is empty.
     overflow: SparseArray<Overflow>,
-    /// The oldest versions. None is empty.
+    /// Each key's oldest versions. Invariant: no element is empty.
     packed: SparseArray<PackedVersions>,
 }
 
-/// The newest version of a key. Whether it is a tombstone is said by `live`.
+/// The newest version of a key. The `live` bitmap says whether it is a tombstone.
 #[derive(Clone, Debug)]
 struct NewestVersion {
     record: Record,
     packed_revision: PackedRevision,
 }
 
-/// A main revision; or, negated bit by bit, one with a sub-revision in its lowest bits. Whoever loads a store does it in transactions.
+/// A revision in one word. A non-negative value is just the main revision. A negative value is the
+/// bitwise complement of `main << SUB_BITS | sub`. Non-zero sub-revisions are common, because bulk
+/// loads use transactions.
 #[derive(Clone, Copy, Debug)]
 struct PackedRevision(i64);
 
 const SUB_BITS: u32 = 16;
 
 impl PackedRevision {
-    /// With the sub-revision if there is no room for it here, else with 0.
+    /// Packs a revision. Also returns the sub-revision if it does not fit, and 0 otherwise.
     fn new(main: i64, sub: u32) -> (Self, u32) {
         debug_assert!(main >= 0, "main revision {main}");
         let fits = sub != 0 && sub >> SUB_BITS == 0 && main <= i64::MAX >> SUB_BITS;
         if fits { (Self(!(main << SUB_BITS | i64::from(sub))), 0) } else { (Self(main), sub) }
     }
 
-    /// Main revision and sub-revision, given what [`When::new`] had left of the latter.
+    /// Returns the main revision and the sub-revision. `overflow_sub` is the second result of
+    /// [`PackedRevision::new`].
     #[inline]
     fn unpack(self, overflow_sub: u32) -> (i64, u32) {
         if self.0 < 0 { (!self.0 >> SUB_BITS, !self.0 as u32 & ((1 << SUB_BITS) - 1)) } else { (self.0, overflow_sub) }
@@ -56,17 +62,18 @@ impl PackedRevision {
 
 const _: () = assert!(size_of::<NewestVersion>() == 24, "must stay small: there is one per key");
 
-/// What else belongs to an entry.
+/// The fields that most entries do not need.
 #[derive(Clone, Debug, Default)]
 struct Overflow {
-    /// Between the packed versions and the newest. Unless there is none, the record of at least one lies on the heap, or they
-    /// were more than are packed at a time.
+    /// The versions between the packed ones and the newest. If there are any, either one of their
+    /// records is on the heap, or there were too many to pack at once.
     loose: List<Version>,
-    /// Sub-revision of the newest version, where [`When`] does not have it.
+    /// The newest version's sub-revision, if it does not fit in [`PackedRevision`].
     sub: u32,
-    /// Whether the oldest of them was left on the heap while a later one was put away, as a compaction may bring about. Until it goes
-    /// there is nothing to pack, and to look would cost a step for each block of the list. So it is done once a block; also while
-    /// those that waited behind it are worked off.
+    /// True if the oldest loose version stayed on the heap while a later one was flushed, which a
+    /// compaction can cause. Nothing can be packed until that version goes, and each attempt walks
+    /// every chunk of the list. Packing is therefore tried only once per chunk, until the backlog
+    /// is cleared.
     is_blocked: bool,
 }
 
@@ -77,70 +84,70 @@ impl Overflow {
 }
 
 impl Entries {
-    /// None, with room for so many.
+    /// Creates an empty collection with capacity for `len` entries.
     pub fn with_capacity(len: usize) -> Self {
         Self { newest: Vec::with_capacity(len), ..Self::default() }
     }
 
-    /// How many there are.
+    /// Returns the number of entries.
     #[inline]
     pub fn len(&self) -> usize {
         self.newest.len()
     }
 
-    /// Whether there is none.
+    /// Returns true if there are no entries.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.newest.is_empty()
     }
 
-    /// For how many there is room.
+    /// Returns the number of entries that fit without reallocating.
     #[inline]
     pub fn capacity(&self) -> usize {
         self.newest.capacity()
     }
 
-    /// Makes room for so many more, and for no others.
+    /// Reserves capacity for exactly `additional` more entries.
     pub fn reserve_exact(&mut self, additional: usize) {
         self.newest.reserve_exact(additional);
     }
 
-    /// What they take in memory, but for records and for older versions that lie elsewhere.
+    /// Returns the memory used, excluding records and separately allocated older versions.
     pub fn bytes(&self) -> usize {
         self.newest.capacity() * size_of::<NewestVersion>() + self.overflow.bytes() + self.packed.bytes()
     }
 
-    /// One bit for each, set if it exists at the newest revision.
+    /// Returns a bitmap of the entries that exist at the latest revision.
     #[inline]
     pub fn live_bitmap(&self) -> u64 {
         self.live
     }
 
-    /// The key of one.
+    /// Returns the key of entry `pos`.
     #[inline]
     pub fn key(&self, pos: usize) -> &[u8] {
         self.newest[pos].record.key()
     }
 
-    /// The newest record of one.
+    /// Returns the newest record of entry `pos`.
     #[inline]
     pub fn record(&self, pos: usize) -> &Record {
         &self.newest[pos].record
     }
 
-    /// Its main revision.
+    /// Returns the main revision of the newest version of entry `pos`.
     #[inline]
     pub fn main_revision(&self, pos: usize) -> i64 {
         self.newest[pos].packed_revision.unpack(0).0
     }
 
-    /// Whether it is no tombstone.
+    /// Returns true if the newest version of entry `pos` is not a tombstone.
     #[inline]
     pub fn is_live(&self, pos: usize) -> bool {
         is_bit_set(self.live, pos)
     }
 
-    /// The newest version of one.
+    /// Returns the newest version of entry `pos`.
     #[inline]
     pub fn newest(&self, pos: usize) -> VersionRef<'_> {
         let NewestVersion { record, packed_revision } = &self.newest[pos];
@@ -148,40 +155,42 @@ impl Entries {
         VersionRef::new(record, main, sub, !self.is_live(pos))
     }
 
-    /// Its loose versions, if there are any.
+    /// Returns the loose versions of entry `pos`, if any.
     #[inline]
     pub fn loose(&self, pos: usize) -> Option<&List<Version>> {
         self.overflow.get(pos).map(|overflow| &overflow.loose).filter(|loose| !loose.is_empty())
     }
 
-    /// Its packed versions, if there are any.
+    /// Returns the packed versions of entry `pos`, if any.
     #[inline]
     pub fn packed(&self, pos: usize) -> Option<&PackedVersions> {
         self.packed.get(pos)
     }
 
-    /// Whether compaction may have something to do with one.
+    /// Returns true if entry `pos` is deleted or has older versions, so that compaction may reclaim
+    /// something.
     #[inline]
     pub fn is_stale(&self, pos: usize) -> bool {
         is_bit_set(!self.live | self.packed.bits(), pos) || self.loose(pos).is_some()
     }
 
-    /// Bytes of the newest records of those at `places` that exist.
+    /// Returns the total size of the live records at `positions`.
     pub fn live_bytes(&self, positions: Range<usize>) -> u64 {
         positions.filter(|pos| self.is_live(*pos)).map(|pos| self.record(pos).size() as u64).sum()
     }
 
-    /// The newest records of those at `places`.
+    /// Iterates over the newest records at `positions`.
     pub fn records(&self, positions: Range<usize>) -> impl Iterator<Item = &Record> + Clone {
         self.newest[positions].iter().map(|newest| &newest.record)
     }
 
-    /// Fetches those of these records that lie alone, which have their count of references beside them.
+    /// Loads the heap records at `positions` into the CPU cache, along with their adjacent
+    /// reference counts.
     pub fn prefetch_heap_records(&self, positions: Range<usize>) {
         prefetch_records(self.records(positions).filter(|record| record.block().is_none()));
     }
 
-    /// Adds a key with one version before what is at `at` now.
+    /// Inserts a key with a single version at `pos`, shifting later entries.
     pub fn insert(&mut self, pos: usize, version: Version) {
         let Version { record, main, sub, tombstone } = version;
         let (packed_revision, sub) = PackedRevision::new(main, sub);
@@ -194,7 +203,7 @@ impl Entries {
         }
     }
 
-    /// Adds a key behind all others.
+    /// Appends a key, which must sort after all others.
     pub fn push(&mut self, versions: Versions) {
         let Versions { newest: Version { record, main, sub, tombstone }, loose, packed } = versions;
         let pos = self.len();
@@ -209,13 +218,13 @@ impl Entries {
         }
     }
 
-    /// Adds the keys of a leaf that lies behind this one.
+    /// Appends the entries of the right sibling.
     pub fn append(&mut self, other: Self) {
         self.newest.reserve_exact(other.len());
         other.into_versions().for_each(|versions| self.push(versions));
     }
 
-    /// Gives a key its newest version.
+    /// Makes `version` the newest version of entry `pos`.
     pub fn write(&mut self, pos: usize, version: Version, blocks: &mut BlockTable) {
         debug_assert!(version.revision() > self.newest(pos).revision(), "{version:?} follows {:?}", self.record(pos));
         let Version { record, main, sub, tombstone } = version;
@@ -237,8 +246,9 @@ impl Entries {
         self.overflow.remove_if(pos, Overflow::is_empty);
     }
 
-    /// Lets the version of a key that was written at `revision` be read from a block where the same bytes lie. Returns the record
-    /// that is of no more use: the one that it had, or this one if there is no such version.
+    /// Points the version of entry `pos` written at `revision` to `record`, an identical copy in a
+    /// block. Returns the record that is no longer needed: the old one, or `record` if there is no
+    /// such version.
     pub fn relocate(&mut self, pos: usize, revision: Revision, record: Record, blocks: &mut BlockTable) -> Record {
         if self.newest(pos).revision() == revision {
             return replace_record(&mut self.newest[pos].record, record);
@@ -254,7 +264,8 @@ impl Entries {
             return record;
         }
         let old = replace_record(&mut versions[offset].record, record);
-        // It may wait only for one whose turn is still to come.
+        // Defer packing only if the next version has yet to be flushed, because that flush retries
+        // it.
         let can_defer = versions.get(offset + 1).is_some_and(|next| next.record.block().is_none());
         let is_due = if *is_blocked { offset == 0 } else { !can_defer || (offset + 1).is_multiple_of(PACK_BATCH) };
         if is_due {
@@ -278,7 +289,7 @@ impl Entries {
         old
     }
 
-    /// Takes out those from `at` on.
+    /// Removes and returns the entries from `pos` on.
     pub fn split_off(&mut self, pos: usize) -> Self {
         let (overflow, packed) = (self.overflow.split_off(pos), self.packed.split_off(pos));
         let right = Self { newest: self.newest.split_off(pos), live: bits_from(self.live, pos), overflow, packed };
@@ -287,7 +298,8 @@ impl Entries {
         right
     }
 
-    /// Compacts each; see [`Versions::compact`]. Returns one bit for each that there was, set if it is still there.
+    /// Compacts every entry; see [`Versions::compact`]. Returns a bitmap, by old position, of the
+    /// entries that remain.
     pub fn compact(&mut self, at_rev: i64, blocks: &mut BlockTable, garbage: &mut Garbage) -> u64 {
         let old = std::mem::take(self);
         let removed = (0..old.len()).filter(|pos| old.newest(*pos).is_tombstone_before(at_rev)).count();
@@ -313,7 +325,7 @@ impl Entries {
         })
     }
 
-    /// Asserts what holds of them.
+    /// Asserts the invariants of the entries.
     #[cfg(test)]
     pub fn check_invariants(&self) {
         assert!(self.newest.is_sorted_by(|a, b| a.record.key() < b.record.key()));
@@ -333,9 +345,9 @@ impl Entries {
     }
 }
 
-/// Puts the same record from elsewhere in a record's place; returns the one that was there.
+/// Replaces the record in `slot` with an identical copy stored elsewhere, and returns the old one.
 fn replace_record(slot: &mut Record, record: Record) -> Record {
-    // Not its value, which may have to be read from a disk, while everybody waits.
+    // Do not compare the values, which could cause disk I/O under the store's lock.
     debug_assert_eq!((slot.key(), slot.size()), (record.key(), record.size()), "a relocated record must be identical");
     #[cfg(test)]
     assert_eq!(*slot, record, "a relocated record must be identical");
@@ -352,10 +364,10 @@ mod tests {
     use crate::state::mvcc::key_index::Entry;
     use crate::state::mvcc::key_index::tests::copy_to_block;
 
-    /// More than nodes have in tests: as many as there are bits.
+    /// Uses every bit of the bitmaps, unlike the small leaves of other tests.
     const KEYS: usize = 64;
 
-    /// Revisions of a key's versions, newest first, and whether each is a tombstone.
+    /// The revision and tombstone flag of each version of a key, newest first.
     type VersionLog = Vec<(Revision, bool)>;
 
     fn key_bytes(key: usize) -> Vec<u8> {
@@ -374,7 +386,7 @@ mod tests {
         std::ptr::eq(a.unverified_bytes(), b.unverified_bytes())
     }
 
-    /// What compaction is to leave of a key.
+    /// The reference model of compacting one key.
     fn compact(history: &mut VersionLog, at_rev: i64) {
         if let Some(survivor) = history.iter().position(|(revision, _)| revision.main <= at_rev) {
             let (revision, tombstone) = history[survivor];
@@ -461,7 +473,8 @@ mod tests {
                         model.retain(|_, history| !history.is_empty());
                     }
                     2 | 3 => {
-                        // All of them or some, and the newest first, which is not how they are packed.
+                        // Relocate all or some versions, newest first, which is the reverse of the
+                        // packing order.
                         for (revision, _) in model.get(&key).into_iter().flatten().step_by(1 + sub / 3) {
                             let record = copy_to_block(version(key, *revision, false).record());
                             let old = entries.relocate(pos, *revision, record.clone(), &mut blocks);

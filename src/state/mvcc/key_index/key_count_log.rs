@@ -1,8 +1,9 @@
-//! When keys came and went since the compacted revision, so that a count at an older revision need not look at every key.
-//! Once it would take longer to follow than the keys, it is [shortened](Reshapings::shorten).
+//! A log of key creations and deletions since the compacted revision. It lets the index derive a
+//! count at an old revision from the current count, without visiting every key. The log is
+//! [trimmed](KeyCountLog::trim) once replaying it would be slower than a scan.
 //!
-//! There may be one item for each key, so it has to be small: keys that were created one after the other are mostly alike, and
-//! each is kept as what it does not share with the one before.
+//! There can be an item for every key, so items must be small. Keys created in succession tend to
+//! be similar, so each is prefix-compressed against its predecessor.
 
 use std::sync::Arc;
 
@@ -11,29 +12,33 @@ use prost::encoding::{decode_varint, encode_varint};
 use super::list::{HasRevision, List};
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
-/// Items of a run: few enough to be copied when a view holds it.
+/// Items per run: few enough to copy cheaply when a view shares the run.
 const RUN_MAX: usize = if cfg!(test) { 4 } else { 128 };
 
-/// Creations and removals of keys, in the order in which they happened.
+/// Key creations and deletions in revision order.
 #[derive(Clone, Debug, Default)]
 pub struct KeyCountLog {
-    /// Whatever is newer than this main revision is here.
+    /// The log is complete for main revisions above this one.
     since: i64,
-    /// The newest, which is not full.
+    /// The newest run, which is still being appended to.
     open: Arc<Run>,
     full: List<Arc<Run>>,
 }
 
+/// A sequence of prefix-compressed items.
+///
 /// ```text
-/// item := shared:varint  rest:varint  created:1 later:63 (varint)  rest's bytes
+/// item := shared:varint  suffix_len:varint  (main_delta << 1 | created):varint  suffix
 /// ```
-/// `shared` bytes are those of the key before; `later` is how much newer the main revision is than that before.
+///
+/// `shared` is the length of the prefix shared with the previous key. `main_delta` is the increase
+/// in main revision since the previous item.
 #[derive(Clone, Debug, Default)]
 struct Run {
     len: usize,
-    /// Main revision of the newest.
+    /// The main revision of the newest item.
     main: i64,
-    /// Of the newest, while the run grows.
+    /// The key of the newest item. Only needed while the run is open.
     last_key: Vec<u8>,
     bytes: Vec<u8>,
 }
@@ -45,7 +50,8 @@ impl HasRevision for Arc<Run> {
 }
 
 impl KeyCountLog {
-    /// Adds that a key came, or went, at a main revision that is not before any other.
+    /// Logs that `key` was created or deleted at revision `main`, which must not precede any logged
+    /// revision.
     pub fn push(&mut self, key: &[u8], main: i64, created: bool) {
         if self.open.len == RUN_MAX {
             let mut full = std::mem::take(&mut self.open);
@@ -58,7 +64,7 @@ impl KeyCountLog {
         Arc::make_mut(&mut self.open).push(key, main, created);
     }
 
-    /// Writes all of it.
+    /// Writes the log to an index image.
     pub fn write_to(&self, output: &mut ImageWriter<'_>) {
         output.write_varint(self.since as u64);
         let full: Vec<&Arc<Run>> = self.full.iter().collect();
@@ -66,7 +72,7 @@ impl KeyCountLog {
         full.into_iter().rev().chain([&self.open]).for_each(|run| run.write_to(output));
     }
 
-    /// What was written.
+    /// Reads the output of [`KeyCountLog::write_to`].
     pub fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
         let (since, mut full) = (input.read_varint()? as i64, List::default());
         for _ in 0..input.read_count()? {
@@ -75,18 +81,19 @@ impl KeyCountLog {
         Some(Self { since, open: Arc::new(Run::read_from(input)?), full })
     }
 
-    /// About what it takes in memory.
+    /// Returns the approximate memory used.
     pub fn bytes(&self) -> usize {
         let runs = self.full.iter().map(|run| size_of::<Run>() + run.bytes.capacity());
         self.full.bytes() + self.open.bytes.capacity() + runs.sum::<usize>()
     }
 
-    /// Whether all are here that are newer than main revision `at`.
+    /// Returns true if the log has every item newer than `at_rev`.
     pub fn covers(&self, at_rev: i64) -> bool {
         self.since <= at_rev
     }
 
-    /// At most about how many are newer than main revision `at`. Above `max` it counts no further.
+    /// Returns the number of items newer than `at_rev`, rounded up to whole runs. Stops counting
+    /// above `max`.
     pub fn count_newer(&self, at_rev: i64, max: u64) -> usize {
         if self.open.main <= at_rev {
             return 0;
@@ -94,8 +101,8 @@ impl KeyCountLog {
         self.open.len + self.full.count_newer(at_rev, max / RUN_MAX as u64) * RUN_MAX
     }
 
-    /// How many more keys came than went after main revision `at`, which is [reached](Self::reaches), of those for which `is_in`
-    /// holds.
+    /// Returns creations minus deletions after `at_rev`, among the keys that satisfy `is_selected`.
+    /// The log must [cover](Self::covers) `at_rev`.
     pub fn net_created_since(&self, at_rev: i64, is_selected: impl Fn(&[u8]) -> bool) -> i64 {
         let newer = self.full.iter().take_while(|run| run.main > at_rev);
         let mut net_created = 0;
@@ -109,15 +116,15 @@ impl KeyCountLog {
         net_created
     }
 
-    /// Forgets runs that lie wholly at or before main revision `at`; the result is to be dropped outside any lock.
+    /// Removes the runs that are entirely at or before `at_rev`. Drop the result outside any lock.
     #[must_use]
     pub fn prune(&mut self, at_rev: i64) -> impl Sized + use<> {
         self.since = self.since.max(at_rev);
         self.full.remove_up_to(at_rev, |_| false)
     }
 
-    /// Forgets the oldest, but for about `max`: more than so many are newer than any revision that is not reached then. The result
-    /// is to be dropped outside any lock.
+    /// Removes all but about the newest `max` items. Any revision that this leaves uncovered has
+    /// more than `max` newer items. Drop the result outside any lock.
     #[must_use]
     pub fn trim(&mut self, max: u64) -> impl Sized + use<> {
         let runs = max.div_ceil(RUN_MAX as u64) as usize;

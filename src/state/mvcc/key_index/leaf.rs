@@ -1,4 +1,4 @@
-//! A leaf: entries in key order, found by their heads.
+//! Leaf nodes of the key index: entries in key order, searched by their [heads](super::search).
 
 use std::ops::Range;
 
@@ -12,48 +12,48 @@ use super::versions::{Garbage, Version, Versions};
 use crate::state::mvcc::event::Revision;
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
-/// Entries of a leaf at most. Tests take small nodes, so that a few keys make a high tree.
+/// The most entries per leaf. Tests use small nodes, so that a few keys make a deep tree.
 pub const LEAF_MAX: usize = if cfg!(test) { 8 } else { 64 };
 const _: () = assert!(LEAF_MAX <= u64::BITS as usize, "a leaf has one bit for each entry");
 
-/// Neighbours are merged when together they fill no more than three quarters of a leaf, so that the next insert does not
-/// split it again.
+/// Siblings are merged if the result is at most three quarters full, so that the next insert does
+/// not split it again.
 pub const MERGED_LEAF_MAX: usize = LEAF_MAX / 4 * 3;
 
-/// Entries, or children, by which a node's memory grows.
+/// The number of entries or children by which a node's capacity grows.
 pub const GROWTH_STEP: usize = 8;
 
-/// Among no more entries than these a version is sought by its revision.
+/// The most candidate entries among which a version is searched by revision rather than by key.
 const REVISION_SEARCH_MAX: usize = LEAF_MAX / 4;
 
-/// The right half of a node that was split, after the separator before it.
+/// The separator and the right half of a split node.
 pub type RightHalf<N> = (Box<[u8]>, N);
 
-/// Entries in key order.
+/// A leaf node.
 #[derive(Debug, Default)]
 pub struct Leaf {
-    /// Bytes that all keys share.
+    /// The length of a prefix that all keys share.
     pub prefix_len: usize,
-    /// `heads[i]` belongs to entry `i`.
+    /// `heads[i]` is the head of entry `i`'s key.
     pub heads: Vec<u64>,
-    /// By key.
+    /// The entries in key order.
     pub entries: Entries,
 }
 
 impl Leaf {
-    /// Of sorted entries.
+    /// Creates a leaf from sorted entries.
     pub fn new(entries: Entries) -> Self {
         let prefix_len = match entries.len().checked_sub(1) {
             Some(last) => common_prefix_len(entries.key(0), entries.key(last)),
             None => 0,
         };
-        // Both grow together.
+        // `heads` and `entries` grow together, so give them the same capacity.
         let mut heads = Vec::with_capacity(entries.capacity());
         heads.extend(entries.records(0..entries.len()).map(|record| head(record.key(), prefix_len)));
         Self { prefix_len, heads, entries }
     }
 
-    /// Writes it without its records.
+    /// Writes the leaf, without its records, to an index image.
     pub fn write_to(&self, blocks: &BlockTable, output: &mut ImageWriter<'_>) {
         output.write_varint(self.prefix_len as u64);
         output.write_varint(self.entries.len() as u64);
@@ -61,7 +61,7 @@ impl Leaf {
         self.entries.iter(blocks).for_each(|entry| entry.write_to(output));
     }
 
-    /// The leaf that was written; no record is looked at.
+    /// Reads the output of [`Leaf::write_to`] without touching any record.
     pub fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable) -> Option<Self> {
         let prefix_len = usize::try_from(input.read_varint()?).ok()?;
         let len = input.read_count().filter(|len| *len <= LEAF_MAX)?;
@@ -75,14 +75,16 @@ impl Leaf {
         Some(Self { prefix_len, heads, entries })
     }
 
-    /// `Ok` with the place of a key, or `Err` with the place it would take.
+    /// Returns `Ok` with the position of `key`, or `Err` with its insertion point.
     #[inline]
     pub fn find(&self, key: &[u8]) -> Result<usize, usize> {
         find(&self.heads, self.prefix_len, |pos| self.entries.key(pos), key)
     }
 
-    /// The only place that may have what was written to a key at a revision. Mostly no record is looked at: the newest ones of all the
-    /// keys in an old volume lie in all the others.
+    /// Returns the only position that can hold the version of `key` written at `revision`.
+    ///
+    /// This usually reads no record. Comparing keys would read their newest records, and for the
+    /// keys of one old blob file those are scattered over all other files.
     pub fn position_of_version(&self, key: &[u8], revision: Revision, blocks: &BlockTable) -> Option<usize> {
         let mut positions = self.candidates(key);
         match positions.len() {
@@ -94,7 +96,8 @@ impl Leaf {
         }
     }
 
-    /// Places of the entries whose keys are looked at to write this one: all, where a new key splits a full leaf.
+    /// Returns the positions whose keys are read when writing `key`. That is all of them if a new
+    /// key splits a full leaf.
     pub fn write_candidates(&self, key: &[u8]) -> Range<usize> {
         let key_head = head(key, self.prefix_len);
         let will_split =
@@ -102,26 +105,26 @@ impl Leaf {
         if will_split { 0..self.entries.len() } else { self.candidates(key) }
     }
 
-    /// Places of the entries whose keys are looked at to find this one.
+    /// Returns the positions whose keys are read when searching for `key`.
     pub fn candidates(&self, key: &[u8]) -> Range<usize> {
         let key_head = head(key, self.prefix_len);
         let first = self.heads.partition_point(|head| *head < key_head).min(self.heads.len().saturating_sub(1));
-        // Without an equal head, one key shows whether this one shares the prefix.
+        // If no head matches, one key is still read to check the shared prefix.
         let equal = self.heads[first..].iter().take_while(|head| **head == key_head).count().max(1);
         first..self.entries.len().min(first + equal)
     }
 
-    /// Its first key.
+    /// Returns the smallest key.
     pub fn first_key(&self) -> Option<&[u8]> {
         (!self.entries.is_empty()).then(|| self.entries.key(0))
     }
 
-    /// Its last key.
+    /// Returns the largest key.
     pub fn last_key(&self) -> Option<&[u8]> {
         self.entries.len().checked_sub(1).map(|last| self.entries.key(last))
     }
 
-    /// Places of the entries in `bounds`.
+    /// Returns the positions of the entries in `bounds`.
     pub fn positions_in(&self, bounds: Bounds<'_>) -> Range<usize> {
         let pos = |key| self.find(key).unwrap_or_else(|pos| pos);
         let start = bounds.lower.map_or(0, pos);
@@ -129,7 +132,8 @@ impl Leaf {
         start..end.max(start)
     }
 
-    /// Exact, but for `reshaped`, which entries do not tell.
+    /// Computes the leaf's statistics. `count_changed_at` is 0, because it cannot be derived from
+    /// the entries.
     pub fn stats(&self) -> Stats {
         Stats {
             live: u64::from(self.entries.live_bitmap().count_ones()),
@@ -139,7 +143,8 @@ impl Leaf {
         }
     }
 
-    /// Gives a key the version that `make` makes of its entry so far; may split the leaf.
+    /// Adds a version to `key`. `make_version` builds it from the key's existing entry, if any.
+    /// Returns the change in statistics and, if the leaf split, its right half.
     pub fn write(
         &mut self,
         key: &[u8],
@@ -169,7 +174,8 @@ impl Leaf {
 
     fn insert(&mut self, pos: usize, version: Version) {
         let (key, len) = (version.record().key(), self.entries.len());
-        // Between two keys that share the prefix a key shares it too; at the ends it may share less.
+        // A key inserted between two others shares their prefix. A new first or last key may
+        // shorten it.
         let shared = match pos {
             _ if len == 0 => key.len(),
             0 => common_prefix_len(self.entries.key(0), key).min(self.prefix_len),
@@ -191,8 +197,9 @@ impl Leaf {
         self.entries.insert(pos, version);
     }
 
-    /// Inserts into a full leaf; moves the right half out. Keys that come in order leave full leaves behind them, also where others lie
-    /// behind theirs: then it is split where they come.
+    /// Inserts into a full leaf and returns the right half. Sequential inserts split at the
+    /// insertion point rather than in the middle, so that they leave full leaves even when other
+    /// keys sort after them.
     fn insert_and_split(&mut self, pos: usize, version: Version) -> RightHalf<Self> {
         let middle = self.entries.len() / 2;
         let mut right = Self::default();
@@ -212,7 +219,8 @@ impl Leaf {
         (separator, right)
     }
 
-    /// Whether the key at `at` was created by the last write here. One that is written again and again says nothing of those behind it.
+    /// Returns true if the most recent write to this leaf created the key at `pos`. An update does
+    /// not count, because a hot key is no sign of sequential inserts.
     fn is_latest_insert(&self, pos: usize) -> bool {
         let newest = self.entries.newest(pos).revision();
         (0..self.entries.len()).all(|other| self.entries.newest(other).revision() <= newest)
@@ -228,7 +236,7 @@ impl Leaf {
     }
 }
 
-/// Copied only while a view holds it.
+/// A leaf is only cloned when it is modified while a view shares it.
 impl Clone for Leaf {
     fn clone(&self) -> Self {
         self.entries.prefetch_heap_records(0..self.entries.len());

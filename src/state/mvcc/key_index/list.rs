@@ -1,31 +1,32 @@
-//! A list of dated items, newest first, unrolled into blocks: pushing is cheap, also while views hold the list, and
-//! clones share the blocks.
+//! A persistent, unrolled linked list of items in revision order, newest first. Clones share their
+//! chunks, and pushing stays cheap while views hold the list. Used for a key's older versions and
+//! for the key count log.
 
 use std::sync::Arc;
 
-/// Items a block holds at most.
+/// The most items per chunk.
 const CHUNK_MAX: usize = 256;
 
-/// A block that a view holds is copied for a push while it is not longer than this; else a new block goes before it.
-/// So a push copies little, and the list does not become a chain of single items.
+/// A push copies a shared chunk of up to this length, and starts a new chunk otherwise. This bounds
+/// the copying without degrading the list into single-item chunks.
 const COPY_MAX: usize = 8;
 
-/// Something that happened at a main revision.
+/// An item that belongs to a main revision.
 pub trait HasRevision {
-    /// Its main revision.
+    /// Returns the item's main revision.
     fn main_revision(&self) -> i64;
 }
 
-/// Items in the order of their revisions. As small as a pointer, for many keys have one.
+/// Items in revision order. The list is one pointer wide, because many keys have one.
 #[derive(Clone, Debug)]
 pub struct List<T> {
     head: Option<Arc<Chunk<T>>>,
 }
 
-/// A run of items; the blocks of a list go from newer to older.
+/// Consecutive items of a list. Chunks are linked from newer to older.
 #[derive(Clone, Debug)]
 struct Chunk<T> {
-    /// Never empty; oldest first, so that a push goes to the end.
+    /// Never empty. Oldest first, so that a push appends.
     items: Vec<T>,
     older: Option<Arc<Chunk<T>>>,
 }
@@ -37,46 +38,47 @@ impl<T> Default for List<T> {
 }
 
 impl<T: Clone> List<T> {
-    /// Whether there is no item.
+    /// Returns true if the list has no items.
     pub fn is_empty(&self) -> bool {
         self.head.is_none()
     }
 
-    /// What its blocks take in memory.
+    /// Returns the memory used by the chunks.
     pub fn bytes(&self) -> usize {
-        // With the two counts of an `Arc`.
+        // Include the two reference counts of the `Arc`.
         let overhead = size_of::<[usize; 2]>() + size_of::<Chunk<T>>();
         self.chunks().map(|chunk| overhead + chunk.items.capacity() * size_of::<T>()).sum()
     }
 
-    /// All items, newest first.
+    /// Iterates over the items, newest first.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.chunks().flat_map(|chunk| chunk.items.iter().rev())
     }
 
-    /// All items, oldest first.
+    /// Iterates over the items, oldest first.
     pub fn iter_oldest_first(&self) -> impl Iterator<Item = &T> {
-        // Most lists have one block, for which nothing is allocated.
+        // This does not allocate for a list with one chunk, which is the common case.
         let older: Vec<&Chunk<T>> = self.chunks().skip(1).collect();
         older.into_iter().rev().chain(self.head.as_deref()).flat_map(|chunk| &chunk.items)
     }
 
-    /// The newest of those items for which `is_old` holds, as it does for all that are older than one of them.
+    /// Returns the newest item that satisfies `is_old`. If `is_old` holds for an item, it must hold
+    /// for all older ones.
     pub fn find_newest(&self, is_old: impl Fn(&T) -> bool) -> Option<&T> {
         let chunk = self.chunks().find(|chunk| is_old(&chunk.items[0]))?;
         chunk.items.get(chunk.items.partition_point(is_old).checked_sub(1)?)
     }
 
-    /// As [`List::newest_of`], to be changed in what does not make it older or newer: the items of its block, oldest first, and
-    /// its place among them.
+    /// Like [`List::find_newest`], but returns the item's chunk (oldest first) and its position
+    /// there. The caller must not change the items' revision order.
     pub fn find_newest_mut(&mut self, is_old: impl Fn(&T) -> bool) -> Option<(&mut [T], usize)> {
         let chunk = Arc::make_mut(Self::find_link(&mut self.head, &is_old).as_mut()?);
         let pos = chunk.items.partition_point(is_old).checked_sub(1)?;
         Some((&mut chunk.items, pos))
     }
 
-    /// How many items are newer than main revision `at`; about as costly as one step a block. Above `max` it counts no
-    /// further.
+    /// Counts the items newer than `at_rev`, in about one step per chunk. Stops counting above
+    /// `max`.
     pub fn count_newer(&self, at_rev: i64, max: u64) -> usize
     where
         T: HasRevision,
@@ -114,7 +116,8 @@ impl<T: Clone> List<T> {
         self.head = Some(Arc::new(Chunk { items: vec![item], older: self.head.take() }));
     }
 
-    /// Takes out the items at or before main revision `at`, but for the newest of them if `keep` says so.
+    /// Removes the items at or before `at_rev`. The newest of them stays if `keep` returns true for
+    /// it.
     pub fn remove_up_to(&mut self, at_rev: i64, keep: impl FnOnce(&T) -> bool) -> RemovedItems<T>
     where
         T: HasRevision,
@@ -122,7 +125,8 @@ impl<T: Clone> List<T> {
         self.remove_old(|item| item.main_revision() <= at_rev, keep)
     }
 
-    /// The same of the items for which `is_old` holds, as for [`List::newest_of`].
+    /// Like [`List::remove_up_to`], for the items that satisfy `is_old` (see
+    /// [`List::find_newest`]).
     pub fn remove_old(&mut self, is_old: impl Fn(&T) -> bool, keep: impl FnOnce(&T) -> bool) -> RemovedItems<T> {
         let link = Self::find_link(&mut self.head, &is_old);
         let mut removed = RemovedItems::default();
@@ -140,7 +144,7 @@ impl<T: Clone> List<T> {
         removed
     }
 
-    /// The link to the newest block with an item that is old.
+    /// Returns the link to the newest chunk with an item that satisfies `is_old`.
     fn find_link(mut link: &mut Option<Arc<Chunk<T>>>, is_old: impl Fn(&T) -> bool) -> &mut Option<Arc<Chunk<T>>> {
         while link.as_ref().is_some_and(|chunk| !is_old(&chunk.items[0])) {
             let chunk = link.as_mut().expect("checked by the loop condition");
@@ -154,7 +158,7 @@ impl<T: Clone> List<T> {
     }
 }
 
-/// Items taken out of a list; to be freed outside any lock, for they may be many.
+/// Items removed from a list. There may be many, so drop them outside any lock.
 #[derive(Debug)]
 pub struct RemovedItems<T> {
     items: Vec<T>,
@@ -168,23 +172,23 @@ impl<T> Default for RemovedItems<T> {
 }
 
 impl<T: Clone> RemovedItems<T> {
-    /// All of a list.
+    /// Treats all of `list` as removed.
     pub fn from_list(list: List<T>) -> Self {
         Self { items: Vec::new(), rest: list }
     }
 
-    /// Whether nothing was taken out.
+    /// Returns true if nothing was removed.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty() && self.rest.is_empty()
     }
 
-    /// What was taken out, in no order.
+    /// Iterates over the removed items in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.items.iter().chain(self.rest.iter())
     }
 }
 
-/// A list of a million items is freed in a loop, not by nested drops.
+/// Frees the chain iteratively, because recursive drops of a long list would overflow the stack.
 impl<T> Drop for Chunk<T> {
     fn drop(&mut self) {
         let mut next = self.older.take();
@@ -207,7 +211,7 @@ mod tests {
         }
     }
 
-    /// A list of 1 to `to`; a clone is held at every `pin`-th push.
+    /// Builds the list `1..=to`, holding a clone at every `pin`-th push.
     fn list(to: i64, pin: i64) -> List<TestItem> {
         let mut list = List::default();
         let mut pinned = List::default();
@@ -253,7 +257,7 @@ mod tests {
     #[test]
     fn long_list_is_dropped_without_recursion() {
         let mut long = list(1, 2);
-        // Every push meets a shared, long block, so that every block holds few items.
+        // Frequent clones force pushes to start new chunks, so that every chunk is short.
         for at_rev in 2..2_000_000 {
             let _pinned = (at_rev % 10 == 0).then(|| long.clone());
             long.push(TestItem(at_rev));

@@ -1,8 +1,9 @@
-//! The ordered index of all keys with all their versions: a persistent B+tree.
+//! The ordered index of all keys and their versions: a persistent (copy-on-write) B+tree. It has
+//! the role of etcd's `treeIndex`.
 //!
-//! Cloning it is one reference count and pins its state; the writer then copies only the nodes it changes. So a reader
-//! walks a clone without any lock. It knows revisions, but neither leases nor requests. Called by `apply`, `view`,
-//! `compaction`, `restore`.
+//! A clone costs a few reference counts and pins the current state; the writer then copies only the
+//! nodes it changes. Readers therefore scan a clone without locks. The index knows about revisions,
+//! but not about leases or requests. Called by `apply`, `view`, `compaction` and `restore`.
 
 mod blob_table;
 mod branch;
@@ -44,54 +45,58 @@ use super::event::Revision;
 use super::image_codec::{ImageReader, ImageWriter};
 use crate::proto::{Block, Record};
 
-/// Main revision that stands for the newest state.
+/// A sentinel main revision that selects the latest state.
 pub const NEWEST: i64 = i64::MAX;
 
-/// No index is higher.
+/// An upper bound on the tree's height.
 const HEIGHT_MAX: usize = 64;
 
-/// Nodes built from sorted entries are filled to three quarters, so that the first inserts do not split them all.
+/// Bulk-loaded nodes are three quarters full, so that the first inserts do not split them all.
 const FILL_QUARTERS: usize = 3;
 
-/// Looking through one leaf costs about as much as this many steps in the log of creations and removals (measured).
+/// Scanning one leaf costs about as much as replaying this many items of the key count log
+/// (measured).
 const LOG_ITEMS_PER_LEAF: usize = 8;
 
-/// Following that log costs so many steps from one key to the next for each entry, or a leaf for eight of them.
+/// Read budget steps per replayed item of the key count log. Eight items cost as much as a leaf.
 const STEPS_PER_LOG_ITEM: u64 = 4;
 
-/// Leaves have about so many entries at least, on average. Those of tests have fewer, so that counts there take every way.
+/// An approximate lower bound on the mean number of entries per leaf. Leaves in tests are smaller,
+/// so that counting exercises every strategy.
 const ENTRIES_PER_LEAF_MIN: u64 = 32;
 
-/// With more keys than this, one leaf of so many is looked at for the memory that all take.
+/// Above this many keys, memory usage is estimated from one leaf in every `LEAF_SAMPLE_INTERVAL`.
 const UNSAMPLED_KEYS_MAX: u64 = if cfg!(test) { 2000 } else { 1 << 16 };
 const LEAF_SAMPLE_INTERVAL: usize = 16;
 
-/// The keys a request is about.
+/// The keys that a request selects.
 #[derive(Clone, Copy, Debug)]
 pub enum KeyRange<'a> {
     /// One key.
     One(&'a [u8]),
-    /// `start <= key < end`; no end = all that follow. Empty when `start >= end`.
+    /// The keys with `start <= key < end`. Empty if `start >= end`.
     Span {
-        /// First key.
+        /// The inclusive lower bound.
         start: &'a [u8],
-        /// First key behind the range.
+        /// The exclusive upper bound, or `None` if unbounded.
         end: Option<&'a [u8]>,
     },
 }
 
-/// All keys by order, each with its versions.
+/// An ordered map from each key to its versions.
 #[derive(Clone, Debug)]
 pub struct KeyIndex {
     root: Subtree,
-    /// Every creation and removal since the compacted revision.
+    /// Key creations and deletions since the compacted revision.
     key_count_log: KeyCountLog,
-    /// Every block in which a packed version lies, until it is [forgotten](KeyIndex::forget_block).
+    /// The blocks that packed versions refer to. Each stays here until it is
+    /// [released](KeyIndex::release_block).
     blocks: BlockTable,
 }
 
 impl<'a> KeyRange<'a> {
-    /// By the API's convention: no `range_end` = one key, a zero byte = all from `key` on.
+    /// Follows the etcd API's convention: an empty `range_end` selects one key, and a zero byte
+    /// selects all keys from `key` on.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::One(key),
@@ -107,13 +112,13 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    /// `None` when the range is empty whatever is stored.
+    /// Returns the scan bounds, or `None` if the range cannot contain any key.
     fn bounds(start: &'a [u8], end: Option<&'a [u8]>) -> Option<Bounds<'a>> {
         end.is_none_or(|end| start < end).then_some(Bounds { lower: Some(start), upper: end })
     }
 }
 
-/// Makes an index of sorted entries, bottom up.
+/// Bulk-loads an index bottom-up from sorted entries.
 #[derive(Debug, Default)]
 pub struct IndexBuilder {
     leaves: Vec<Subtree>,
@@ -124,7 +129,8 @@ pub struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// Adds a key that follows all those before; it was not created or removed after `reshaped`.
+    /// Appends a key, which must sort after all earlier ones. It must not have been created or
+    /// deleted after main revision `count_changed_at`.
     pub fn push(&mut self, mut versions: Versions, count_changed_at: i64) {
         if self.entries.len() == LEAF_MAX / 4 * FILL_QUARTERS {
             self.finish_leaf();
@@ -139,7 +145,7 @@ impl IndexBuilder {
         self.count_changed_at = self.count_changed_at.max(count_changed_at);
     }
 
-    /// The index.
+    /// Builds the branches and returns the index.
     pub fn finish(mut self) -> KeyIndex {
         self.finish_leaf();
         let mut level = self.leaves;
@@ -172,25 +178,25 @@ impl Default for KeyIndex {
 }
 
 impl KeyIndex {
-    /// Writes it without its records.
+    /// Writes the index, without its records, to an index image.
     pub fn write_to(&self, output: &mut ImageWriter<'_>) {
         self.key_count_log.write_to(output);
         self.root.write_to(&self.blocks, output);
     }
 
-    /// The index that was written.
+    /// Reads the output of [`KeyIndex::write_to`].
     pub fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
         let (key_count_log, mut blocks) = (KeyCountLog::read_from(input)?, BlockTable::default());
         Some(Self { root: Subtree::read_from(input, &mut blocks, HEIGHT_MAX)?, key_count_log, blocks })
     }
 
-    /// Keys that exist at the newest revision.
+    /// Returns the number of keys that exist at the latest revision.
     pub fn live_keys(&self) -> u64 {
         self.root.stats.live
     }
 
-    /// About what it takes in memory, and what the records do that lie on the heap. Looks at every entry, or at some when they
-    /// are many.
+    /// Estimates the bytes used by the index and by heap records, in that order. Visits every entry
+    /// of a small index, and a sample of a large one.
     pub fn memory_usage(&self) -> (u64, u64) {
         let mut size = IndexMemory { index: self.key_count_log.bytes(), records: 0 };
         let step = if self.live_keys() > UNSAMPLED_KEYS_MAX { LEAF_SAMPLE_INTERVAL } else { 1 };
@@ -198,18 +204,19 @@ impl KeyIndex {
         (size.index as u64, size.records as u64)
     }
 
-    /// The entry of a key, which may be a removed one.
+    /// Returns the entry for `key`, even if the key has been deleted.
     pub fn get(&self, key: &[u8]) -> Option<Entry<'_>> {
         self.root.get(key, &self.blocks)
     }
 
-    /// The version that was written at a revision, if it is kept; it was one of this key.
+    /// Returns the version written at `revision`, if it is still retained. That revision must have
+    /// written `key`.
     pub fn get_version(&self, key: &[u8], revision: Revision) -> Option<VersionRef<'_>> {
         let leaf = self.root.find_leaf(key);
         leaf.entries.get(leaf.position_of_version(key, revision, &self.blocks)?, &self.blocks).written_at(revision)
     }
 
-    /// Records that are looked at to find the one of a key at main revision `at`, that one included.
+    /// Returns the records that a lookup of `key` at `at_rev` reads, including the result.
     pub fn records_needed_to_read(&self, key: &[u8], at_rev: i64) -> impl Iterator<Item = Cow<'_, Record>> {
         let leaf = self.root.find_leaf(key);
         leaf.entries.range(leaf.candidates(key), &self.blocks).flat_map(move |entry| {
@@ -219,14 +226,17 @@ impl KeyIndex {
         })
     }
 
-    /// The same to write a key.
+    /// Returns the records that a write to `key` reads.
     pub fn records_needed_to_write(&self, key: &[u8]) -> impl Iterator<Item = &Record> {
         let leaf = self.root.find_leaf(key);
         leaf.entries.records(leaf.write_candidates(key))
     }
 
-    /// Keys in `range` that existed at main revision `at`. At the newest revision O(log n). At an older one it walks the
-    /// leaves in which keys were created or removed since, or follows the log of that, whichever is less.
+    /// Counts the keys in `range` that existed at `at_rev`.
+    ///
+    /// This takes O(log n) at the latest revision. At an older revision, it either scans the leaves
+    /// where keys have since been created or deleted, or replays the key count log, whichever is
+    /// cheaper.
     pub fn count(&self, range: KeyRange<'_>, at_rev: i64) -> u64 {
         let bounds = match range {
             KeyRange::One(key) => return u64::from(self.get(key).is_some_and(|entry| entry.exists_at(at_rev))),
@@ -248,7 +258,8 @@ impl KeyIndex {
         self.root.count(bounds).strict_add_signed(-net_created)
     }
 
-    /// Keys in `range` that exist, and the bytes of their records, without looking at each.
+    /// Returns the number of live keys in `range` and the total size of their records, using the
+    /// subtree statistics.
     pub fn count_and_bytes(&self, range: KeyRange<'_>) -> (u64, u64) {
         match range {
             KeyRange::One(key) => {
@@ -260,8 +271,8 @@ impl KeyIndex {
         }
     }
 
-    /// What [`KeyIndex::count`] costs at worst at main revision `at`, in steps of a walk from key to key; once it is more
-    /// than `max`, something above that.
+    /// Returns the worst-case cost of [`KeyIndex::count`] at `at_rev`, in read budget steps.
+    /// Results above `max` are not exact.
     pub fn count_steps(&self, at_rev: i64, max: u64) -> u64 {
         if self.root.stats.count_changed_at <= at_rev {
             0
@@ -272,13 +283,15 @@ impl KeyIndex {
         }
     }
 
-    /// To follow more creations and removals than this takes longer than to look through all leaves.
+    /// Returns the length above which replaying the key count log is slower than scanning all
+    /// leaves.
     fn useful_log_len(&self) -> u64 {
         let Stats { live, stale, .. } = self.root.stats;
         (live + stale) / ENTRIES_PER_LEAF_MIN * LOG_ITEMS_PER_LEAF as u64
     }
 
-    /// Visits the entries in `range` in key order, at least all that existed at main revision `at`.
+    /// Visits the entries in `range` in key order. Visits every key that existed at `at_rev`, and
+    /// possibly others.
     pub fn scan<'a, B>(
         &'a self,
         range: KeyRange<'_>,
@@ -296,7 +309,7 @@ impl KeyIndex {
         }
     }
 
-    /// As [`KeyIndex::scan`], from the last key to the first.
+    /// Like [`KeyIndex::scan`], in descending key order.
     pub fn scan_reverse<'a, B>(
         &'a self,
         range: KeyRange<'_>,
@@ -314,12 +327,12 @@ impl KeyIndex {
         }
     }
 
-    /// Visits every entry, removed keys included.
+    /// Visits every entry, including deleted keys.
     pub fn for_each<'a>(&'a self, mut visit: impl FnMut(Entry<'a>)) {
         self.root.for_each(&self.blocks, &mut visit);
     }
 
-    /// Gives `key` the version that `make` makes of its entry so far.
+    /// Adds a version to `key`. `make_version` builds it from the key's existing entry, if any.
     pub fn write(&mut self, key: &[u8], make_version: impl FnOnce(Option<Entry<'_>>) -> Version) {
         let Self { root, key_count_log, blocks } = self;
         let split = root.write(key, blocks, |entry| {
@@ -334,7 +347,7 @@ impl KeyIndex {
         }
     }
 
-    /// Gives every key in `range` that exists the tombstone that `make` makes for it, in key order.
+    /// Adds a tombstone, built by `make_version`, to every live key in `range`, in key order.
     pub fn delete_range(&mut self, range: KeyRange<'_>, mut make_version: impl FnMut(Entry<'_>) -> Version) {
         match range {
             KeyRange::One(key) => {
@@ -354,42 +367,43 @@ impl KeyIndex {
         }
     }
 
-    /// Lets the version of a key that was written at `revision` be read from a block, where the same record lies.
-    /// Nothing is done when there is no such version any more.
+    /// Points the version written at `revision` to `record`, an identical copy in a block. Does
+    /// nothing if that version no longer exists.
     pub fn relocate(&mut self, revision: Revision, record: Record) {
         record.mark_live();
         self.root.relocate(revision, record, &mut self.blocks).mark_dead();
     }
 
-    /// Lets go of a block in which nothing counts as live, and so no version lies. Until then the index may keep it alive.
+    /// Drops the index's reference to `block`, which must have no live records. Until then, the
+    /// index may keep the block alive.
     pub fn release_block(&mut self, block: &Arc<Block>) {
         self.blocks.remove(block);
     }
 
-    /// Says of an index made by a [`Builder`] that `version` created or removed its key; to be called in
-    /// revision order for all that did since the compacted revision.
+    /// Records that `version` created or deleted its key, in an index built by [`IndexBuilder`].
+    /// Must be called in revision order for every such version since the compacted revision.
     pub fn log_count_change(&mut self, version: &Version) {
         self.key_count_log.push(version.record().key(), version.revision().main, !version.is_tombstone());
     }
 
-    /// Forgets creations and removals up to main revision `at`; counts at older revisions are no longer asked for. The
-    /// result is to be dropped outside any lock.
+    /// Prunes the key count log up to `at_rev`, below which counts are no longer requested. Drop
+    /// the result outside any lock.
     #[must_use]
     pub fn prune_key_count_log(&mut self, at_rev: i64) -> impl Sized + use<> {
         self.key_count_log.prune(at_rev)
     }
 
-    /// Forgets creations and removals that no count would follow, for there are so many after them. The result is to be dropped
-    /// outside any lock.
+    /// Trims the key count log to the length that is worth replaying. Drop the result outside any
+    /// lock.
     #[must_use]
     pub fn trim_key_count_log(&mut self) -> impl Sized + use<> {
         let max = self.useful_log_len();
         self.key_count_log.trim(max)
     }
 
-    /// Drops versions that nobody may ask for when nothing before `at` may be read, from key `from` on, until about
-    /// `keys_max` entries with something to drop, or neighbours of such, were visited. Returns where to go on, `None`
-    /// at the end.
+    /// Moves the versions that a compaction at `at_rev` makes unreachable into `garbage`. Starts at
+    /// key `from`, and stops after visiting about `keys_max` entries in leaves that have stale
+    /// entries. Returns the key to resume from, or `None` when finished.
     pub fn compact(
         &mut self,
         from: Option<&[u8]>,
@@ -415,13 +429,13 @@ impl KeyIndex {
         self.root.check_invariants(&self.blocks, Bounds::default());
     }
 
-    /// The blocks that it keeps alive for packed versions.
+    /// Returns the blocks that are kept alive for packed versions.
     #[cfg(test)]
     pub fn blocks(&self) -> impl Iterator<Item = &Arc<Block>> {
         self.blocks.iter()
     }
 
-    /// How many keys have packed versions in their leaf, in one run, and in many.
+    /// Counts the keys whose packed versions are inline, in one run, and in several runs.
     #[cfg(test)]
     pub fn packed_keys(&self) -> [usize; 3] {
         let mut keys = [0; 3];

@@ -1,7 +1,8 @@
-//! The nodes of the index, leaves and branches, behind `Arc`.
+//! The recursive B+tree operations of the key index.
 //!
-//! Whoever changes a node does it through `Arc::make_mut`: in place while nobody else holds the node, else on a copy. A
-//! copy shares everything below it. All leaves are equally deep, so recursion goes as deep as the tree is high.
+//! Nodes are reference-counted and modified through `Arc::make_mut`: in place if unshared, and
+//! otherwise on a copy that shares all its children. All leaves are at the same depth, so recursion
+//! is bounded by the tree's height.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -20,19 +21,19 @@ use crate::proto::Record;
 use crate::state::mvcc::event::Revision;
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
-/// A node with its statistics. Where `blocks` are asked for, they are those of its index.
+/// A node with its statistics. All `blocks` parameters must be the owning index's table.
 #[derive(Clone, Debug)]
 pub struct Subtree {
-    /// Of everything below.
+    /// Totals over all entries in the subtree.
     pub stats: Stats,
     node: Arc<Node>,
 }
 
-/// The right half of a node that became too large, and the separator before it.
+/// The result of splitting an overfull node.
 pub struct Split {
-    /// At or before all keys on the right, after all on the left.
+    /// Greater than every key on the left, and at most the first key on the right.
     pub separator: Box<[u8]>,
-    /// What was moved out.
+    /// The new right sibling.
     pub right: Subtree,
 }
 
@@ -43,19 +44,20 @@ enum Node {
 }
 
 impl Subtree {
-    /// No key at all.
+    /// Creates an empty leaf.
     pub fn empty() -> Self {
         Self::from_node(Node::Leaf(Leaf::default()))
     }
 
-    /// Sorted entries, at most [`super::leaf::LEAF_MAX`]; `reshaped` as in [`Stats`].
+    /// Creates a leaf from at most [`super::leaf::LEAF_MAX`] sorted entries. See [`Stats`] for
+    /// `count_changed_at`.
     pub fn leaf(entries: Entries, count_changed_at: i64) -> Self {
         let mut subtree = Self::from_node(Node::Leaf(Leaf::new(entries)));
         subtree.stats.count_changed_at = count_changed_at;
         subtree
     }
 
-    /// Sorted subtrees of one height, 1 to [`super::branch::BRANCH_MAX`] of them.
+    /// Creates a branch from 1 to [`BRANCH_MAX`] sorted subtrees of equal height.
     pub fn branch(children: Vec<Subtree>) -> Self {
         let separators: Vec<Box<[u8]>> = children
             .windows(2)
@@ -68,7 +70,8 @@ impl Subtree {
         Self::from_node(Node::Branch(Branch { separators, children }))
     }
 
-    /// Writes it without its records, unless the output wants no more.
+    /// Writes the subtree, without its records, to an index image. Stops early if the write has
+    /// failed.
     pub fn write_to(&self, blocks: &BlockTable, output: &mut ImageWriter<'_>) {
         output.write_varint(self.stats.count_changed_at as u64);
         match &*self.node {
@@ -89,7 +92,8 @@ impl Subtree {
         }
     }
 
-    /// The subtree that was written, if it is no higher than `height_max`.
+    /// Reads the output of [`Subtree::write_to`]. Returns `None` if it is malformed or higher than
+    /// `height_max`.
     pub fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable, height_max: usize) -> Option<Self> {
         let (count_changed_at, width) = (input.read_varint()? as i64, input.read_count()?);
         let node = if width == 0 {
@@ -108,13 +112,13 @@ impl Subtree {
         Some(subtree)
     }
 
-    /// A root over the two halves of the old root.
+    /// Creates a new root above the two halves of a split root.
     pub fn grow(self, split: Split) -> Self {
         let separators = Arc::new(Separators::new(std::iter::once(&*split.separator)));
         Self::from_node(Node::Branch(Branch { separators, children: vec![self, split.right] }))
     }
 
-    /// The only child, when there is but one: a root that became too high.
+    /// Returns the child of a branch that has exactly one. Used to collapse the root.
     pub fn only_child(&self) -> Option<Self> {
         match &*self.node {
             Node::Branch(branch) if branch.children.len() == 1 => Some(branch.children[0].clone()),
@@ -126,7 +130,7 @@ impl Subtree {
         Self { stats: node.stats(), node: Arc::new(node) }
     }
 
-    /// Adds what it takes in memory; one leaf in `step` stands for those beside it.
+    /// Adds the subtree's memory usage to `size`, extrapolating from every `step`-th leaf.
     pub fn measure(&self, blocks: &BlockTable, size: &mut IndexMemory, step: usize) {
         size.index += size_of::<Node>();
         match &*self.node {
@@ -150,13 +154,13 @@ impl Subtree {
         }
     }
 
-    /// The entry of a key.
+    /// Returns the entry for `key`.
     pub fn get<'a>(&'a self, key: &[u8], blocks: &'a BlockTable) -> Option<Entry<'a>> {
         let leaf = self.find_leaf(key);
         leaf.find(key).ok().map(|pos| leaf.entries.get(pos, blocks))
     }
 
-    /// Where a key is or would be.
+    /// Returns the leaf that holds or would hold `key`.
     pub fn find_leaf(&self, key: &[u8]) -> &Leaf {
         let mut node = &*self.node;
         loop {
@@ -167,7 +171,7 @@ impl Subtree {
         }
     }
 
-    /// Keys in `bounds` that exist.
+    /// Counts the live keys in `bounds`.
     pub fn count(&self, bounds: Bounds<'_>) -> u64 {
         if bounds.is_unbounded() {
             return self.stats.live;
@@ -178,7 +182,7 @@ impl Subtree {
         }
     }
 
-    /// As [`Subtree::count`], with the bytes of their records.
+    /// Like [`Subtree::count`], but also returns the total size of the keys' records.
     pub fn count_and_bytes(&self, bounds: Bounds<'_>) -> (u64, u64) {
         if bounds.is_unbounded() {
             return (self.stats.live, self.stats.bytes);
@@ -196,8 +200,9 @@ impl Subtree {
         }
     }
 
-    /// Keys in `bounds` that existed at main revision `at`. Walks the leaves where keys were created or removed since;
-    /// `None` when these are more than `leaves_max`.
+    /// Counts the keys in `bounds` that existed at `at_rev`, by scanning the leaves where keys have
+    /// since been created or deleted. Returns `None` if there are more than `leaves_max` such
+    /// leaves.
     pub fn count_at(
         &self,
         bounds: Bounds<'_>,
@@ -221,7 +226,7 @@ impl Subtree {
         }
     }
 
-    /// Visits every entry in key order. Unlike a scan, it looks at no record that lies in a block.
+    /// Visits every entry in key order. Unlike a scan, this touches no records in blocks.
     pub fn for_each<'a>(&'a self, blocks: &'a BlockTable, visit: &mut impl FnMut(Entry<'a>)) {
         match &*self.node {
             Node::Leaf(leaf) => prefetch_batches(0..leaf.entries.len()).for_each(|positions| {
@@ -232,7 +237,8 @@ impl Subtree {
         }
     }
 
-    /// Visits the entries in `bounds` in key order; subtrees for which `skip` holds are left out.
+    /// Visits the entries in `bounds` in key order, omitting subtrees for which `skip` returns
+    /// true.
     pub fn scan<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
@@ -254,7 +260,7 @@ impl Subtree {
         }
     }
 
-    /// As [`Subtree::scan`], from the last key to the first.
+    /// Like [`Subtree::scan`], in descending key order.
     pub fn scan_reverse<'a, B>(
         &'a self,
         bounds: Bounds<'_>,
@@ -277,7 +283,8 @@ impl Subtree {
         }
     }
 
-    /// Gives `key` the version that `make` makes of its entry so far.
+    /// Adds a version to `key`. `make_version` builds it from the key's existing entry, if any.
+    /// Returns the split if this node overflowed.
     pub fn write(
         &mut self,
         key: &[u8],
@@ -315,8 +322,8 @@ impl Subtree {
         (delta, split)
     }
 
-    /// Lets the version of a record's key that was written at `revision` be read from there. Returns the record that is of no
-    /// more use: the one that it had, or this one if there is no such version.
+    /// Points the version written at `revision` to `record`, an identical copy in a block. Returns
+    /// the record that is no longer needed: the old one, or `record` if there is no such version.
     pub fn relocate(&mut self, revision: Revision, record: Record, blocks: &mut BlockTable) -> Record {
         match Arc::make_mut(&mut self.node) {
             Node::Leaf(leaf) => {
@@ -330,7 +337,7 @@ impl Subtree {
         }
     }
 
-    /// Gives every key in `bounds` that exists the tombstone that `make` makes for it, in key order.
+    /// Adds a tombstone, built by `make_version`, to every live key in `bounds`, in key order.
     pub fn delete_range(
         &mut self,
         bounds: Bounds<'_>,
@@ -361,8 +368,9 @@ impl Subtree {
         }
     }
 
-    /// Compacts entries from `lower` on (see [`Versions::compact`](super::versions::Versions::compact)), whole leaves, until
-    /// at least `budget` entries were visited. Returns the key to go on from, `None` at the end.
+    /// Compacts whole leaves from key `lower` on, until at least `budget` entries have been
+    /// visited; see [`Versions::compact`](super::versions::Versions::compact). Returns the key to
+    /// resume from, or `None` when finished.
     pub fn compact(
         &mut self,
         lower: Option<&[u8]>,
@@ -377,7 +385,7 @@ impl Subtree {
         if matches!(*self.node, Node::Leaf(_)) {
             return self.compact_leaf(lower, at_rev, budget, blocks, garbage);
         }
-        // A branch is not copied for a view's sake before something below it has to change; but by then most have.
+        // A shared branch is only copied if it has stale entries, and most such branches do change.
         let Node::Branch(branch) = Arc::make_mut(&mut self.node) else { return None };
         let mut next = None;
         for (position, bounds) in branch.positions(Bounds { lower, upper: None }) {
@@ -404,7 +412,7 @@ impl Subtree {
             return None;
         }
         *budget = budget.saturating_sub(leaf.entries.len());
-        // Only then is the key looked at, which may have to come from a disk.
+        // Read the key only when it is needed, because that may cause disk I/O.
         let next = if *budget == 0 { leaf.last_key().map(|last| [last, &[0]].concat()) } else { None };
         if leaf.entries.iter(blocks).any(|entry| entry.has_garbage(at_rev))
             && let Node::Leaf(leaf) = Arc::make_mut(&mut self.node)
@@ -415,7 +423,7 @@ impl Subtree {
         next
     }
 
-    /// Whether there is no entry at all.
+    /// Returns true if the subtree has no entries.
     pub fn is_empty(&self) -> bool {
         match &*self.node {
             Node::Leaf(leaf) => leaf.entries.is_empty(),
@@ -430,13 +438,13 @@ impl Subtree {
         }
     }
 
-    /// Whether it and its right neighbour would leave room in one node.
+    /// Returns true if this node and its right sibling fit in one node with space to spare.
     pub fn can_merge_with(&self, right: &Self) -> bool {
         let max = if matches!(*self.node, Node::Leaf(_)) { MERGED_LEAF_MAX } else { MERGED_BRANCH_MAX };
         self.width() + right.width() <= max
     }
 
-    /// Takes over what its right neighbour holds; `separator` stood between them.
+    /// Merges the right sibling into this node. `separator` is the key between them in the parent.
     pub fn merge(&mut self, separator: &[u8], right: Self) {
         match (Arc::make_mut(&mut self.node), Arc::unwrap_or_clone(right.node)) {
             (Node::Leaf(left), Node::Leaf(right)) => {
@@ -468,7 +476,7 @@ impl Subtree {
         }
     }
 
-    /// Asserts everything that holds of a tree; returns its height.
+    /// Asserts the subtree's invariants and returns its height.
     #[cfg(test)]
     pub fn check_invariants(&self, blocks: &BlockTable, bounds: Bounds<'_>) -> usize {
         let exact = self.node.stats();
@@ -516,7 +524,8 @@ impl Subtree {
 }
 
 impl Node {
-    /// Exact, but for `reshaped` of a leaf, which its entries do not tell.
+    /// Computes the node's statistics. A leaf's `count_changed_at` is 0, because it cannot be
+    /// derived from the entries.
     fn stats(&self) -> Stats {
         match self {
             Self::Leaf(leaf) => leaf.stats(),
@@ -525,7 +534,7 @@ impl Node {
     }
 }
 
-/// Places by runs, whose records are fetched together.
+/// Splits `positions` into batches whose records are prefetched together.
 fn prefetch_batches(positions: Range<usize>) -> impl DoubleEndedIterator<Item = Range<usize>> {
     let end = positions.end;
     positions.step_by(PREFETCH_BATCH).map(move |start| start..end.min(start + PREFETCH_BATCH))

@@ -1,12 +1,15 @@
-//! Superseded versions of one key whose records lie in blocks, at about nine bytes each. They are most of an index that is seldom
-//! compacted, and are seldom read. Only in memory: what a store writes of its index does not say which were packed.
+//! A compact encoding, about nine bytes each, for a key's superseded versions whose records are in
+//! blocks. These versions are rarely read, but make up most of an index that is rarely compacted.
+//! The encoding is only used in memory; an index image does not record which versions were packed.
 //!
 //! ```text
-//! run  := item*                                                               newest first
-//! item := main  start:62 has_sub:1 tombstone:1  [sub]  block  len             all varints
+//! run  := item*                                                     newest first
+//! item := main  start:62 has_sub:1 tombstone:1  [sub]  block  len   all varints
 //! ```
-//! `main` is the main revision in the first item, and in the others how much older they are than the one before. `block` is a number
-//! of [`Blocks`](super::blocks::Blocks). `len > 0`, so no item ends with a zero byte.
+//!
+//! In the first item, `main` is the main revision. In later items it is the distance from the
+//! previous item's. `block` is an ID from the [`BlockTable`](super::blob_table::BlockTable).
+//! Because `len > 0`, no item ends in a zero byte.
 
 use std::sync::Arc;
 
@@ -17,46 +20,49 @@ use triomphe::ThinArc;
 use super::list::{List, RemovedItems};
 use crate::state::mvcc::event::Revision;
 
-/// A run that is no longer than this needs no allocation. Tests take short runs, so that a few versions have every form.
+/// The longest run that is stored inline. Tests use short runs, so that a few versions exercise
+/// every representation.
 const INLINE_BYTES: usize = if cfg!(test) { 6 } else { 15 };
-/// A run that is so long takes no more. It is read from its start, and copied to be changed.
+/// The length at which a run is full. Runs are decoded from the start and copied on every change.
 const RUN_BYTES: usize = if cfg!(test) { 9 } else { 336 };
-/// By so much an item makes a run longer at most: itself, and the `main` of the next.
+/// The most that one item adds to a run: its own encoding, and the re-encoded `main` of the next
+/// item.
 const GROWTH_BYTES_MAX: usize = 10 + 4 * 5 + 10;
 
-/// One version.
+/// One decoded item of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackedVersion {
     /// Main revision.
     pub main: i64,
     /// Sub-revision.
     pub sub: u32,
-    /// Whether it says that the key was removed.
+    /// True if the version marks a deletion.
     pub tombstone: bool,
-    /// The number of the block in which its record lies.
+    /// The ID of the block that holds the record.
     pub block: u32,
-    /// Where the record begins there.
+    /// The record's offset in the block.
     pub start: u32,
-    /// Bytes of the record; `len > 0`.
+    /// The record's size. Never 0.
     pub len: u32,
 }
 
-/// Items in the order of their revisions. Clones share what is long.
+/// A key's packed versions in revision order. Clones share heap-allocated runs.
 ///
-/// Wherever an `is_old` is asked for, it has to hold for all revisions before one for which it holds.
+/// Every `is_old` predicate must be monotonic: if it holds for a revision, it holds for all older
+/// ones.
 #[derive(Clone, Debug)]
 pub enum PackedVersions {
-    /// A run, with zeros behind it. Mostly one item; none by default.
+    /// A short, zero-padded run, typically of one item. The default is empty.
     Inline([u8; INLINE_BYTES]),
-    /// A run that is too long for that.
+    /// A single heap-allocated run.
     One(Run),
-    /// More than one.
+    /// Several runs.
     Many(Arc<Runs>),
 }
 
 const _: () = assert!(size_of::<PackedVersions>() == 16, "must stay small: there is one per overwritten key");
 
-/// Never empty, and never changed.
+/// An immutable, non-empty encoded run.
 type Run = ThinArc<(), u8>;
 
 /// The runs of a key with many versions.
@@ -67,14 +73,15 @@ pub struct Runs {
     full: List<FullRun>,
 }
 
-/// A run that is found without a look at its bytes.
+/// A full run with its oldest revision, so that a search can skip it without decoding.
 #[derive(Clone, Debug)]
 struct FullRun {
     oldest: Revision,
     run: Run,
 }
 
-/// Items that were [cut](Packed::cut); to be read and freed outside any lock, for they may be many.
+/// Versions [removed](PackedVersions::remove_old) by compaction. There may be many, so read and
+/// drop them outside any lock.
 #[derive(Debug, Default)]
 pub struct DroppedVersions {
     items: Vec<PackedVersion>,
@@ -82,13 +89,13 @@ pub struct DroppedVersions {
 }
 
 impl PackedVersion {
-    /// When it was written.
+    /// Returns the revision that wrote this version.
     #[inline]
     pub fn revision(self) -> Revision {
         Revision { main: self.main, sub: i64::from(self.sub) }
     }
 
-    /// Writes it behind the item of main revision `newer`, if there is one.
+    /// Encodes the item. `newer` is the main revision of the previous item in the run, if any.
     fn encode(self, newer: Option<i64>, out: &mut impl BufMut) {
         debug_assert!(self.len > 0, "{self:?}");
         encode_varint(newer.map_or(self.main, |newer| newer.wrapping_sub(self.main)) as u64, out);
@@ -108,14 +115,14 @@ impl Default for PackedVersions {
 }
 
 impl PackedVersions {
-    /// Whether there is no item.
+    /// Returns true if there are no versions.
     pub fn is_empty(&self) -> bool {
         self.newest_run().is_empty()
     }
 
-    /// What it takes in memory beside itself.
+    /// Returns the heap memory used.
     pub fn bytes(&self) -> usize {
-        // Two words stand before a run, and before what an `Arc` holds.
+        // Both a run and an `Arc` have a two-word header.
         let run_bytes = |run: &Run| size_of::<[usize; 2]>() + run.slice.len();
         match self {
             Self::Inline(_) => 0,
@@ -127,20 +134,21 @@ impl PackedVersions {
         }
     }
 
-    /// Those that are old, newest first.
+    /// Iterates over the versions that satisfy `is_old`, newest first.
     pub fn iter(&self, is_old: impl Fn(Revision) -> bool + Copy) -> impl Iterator<Item = PackedVersion> {
         let full = self.full_runs().into_iter().flat_map(List::iter).skip_while(move |full| !is_old(full.oldest));
         let runs = std::iter::once(self.newest_run()).chain(full.map(|full| &full.run.slice));
         runs.flat_map(decode_run).skip_while(move |item| !is_old(item.revision()))
     }
 
-    /// The newest of those that are old. Reads two runs at most.
+    /// Returns the newest version that satisfies `is_old`. Decodes at most two runs.
     pub fn find_newest(&self, is_old: impl Fn(Revision) -> bool) -> Option<PackedVersion> {
         let find = |run| decode_run(run).find(|item| is_old(item.revision()));
         find(self.newest_run()).or_else(|| find(&self.full_runs()?.find_newest(|full| is_old(full.oldest))?.run.slice))
     }
 
-    /// Adds newer ones, oldest first, up to the first `None`. A run is copied once for all that go into it.
+    /// Adds newer versions, given oldest first, until the iterator first returns `None`. Each run
+    /// is copied once, however many items it receives.
     pub fn extend(&mut self, items: impl IntoIterator<Item = PackedVersion>) {
         let mut items = items.into_iter().fuse().peekable();
         while items.peek().is_some() {
@@ -156,7 +164,8 @@ impl PackedVersions {
         }
     }
 
-    /// Puts an item in the place of the one that has its revision, and returns that; nothing is done if there is none.
+    /// Replaces the version that has `item`'s revision and returns it. Does nothing if there is no
+    /// such version.
     pub fn replace(&mut self, item: PackedVersion) -> Option<PackedVersion> {
         let revision = item.revision();
         if let Some((replaced, run)) = replace_in_run(self.newest_run(), item) {
@@ -170,7 +179,7 @@ impl PackedVersions {
         Some(replaced)
     }
 
-    /// Takes out those that are old.
+    /// Moves the versions that satisfy `is_old` into `dropped`.
     pub fn remove_old(&mut self, is_old: impl Fn(Revision) -> bool, dropped: &mut DroppedVersions) {
         if let Some((kept, _)) = dropped.take_old(self.newest_run(), &is_old) {
             let old = std::mem::replace(self, Self::from_run(&self.newest_run()[..kept]));
@@ -182,7 +191,8 @@ impl PackedVersions {
             return;
         }
         let Runs { newest, full } = Arc::make_mut(runs);
-        // Of one run a part may stay; then none of that is old, and whatever run has something old goes whole.
+        // Truncate the run that straddles the cutoff. After that, every run with an old item is
+        // entirely old.
         if let Some((full, pos)) = full.find_newest_mut(|full| is_old(full.oldest))
             && decode_run(&full[pos].run.slice).next().is_some_and(|newest| !is_old(newest.revision()))
             && let Some((kept, Some(oldest))) = dropped.take_old(&full[pos].run.slice, &is_old)
@@ -222,7 +232,7 @@ impl PackedVersions {
         }
     }
 
-    /// The newest run is full, and this one follows it.
+    /// Moves the newest run to the list of full runs, and makes `run` the newest.
     fn begin_run(&mut self, run: &[u8]) {
         let mut runs = match std::mem::take(self) {
             Self::Inline(_) => unreachable!("a full run does not fit inline"),
@@ -237,13 +247,14 @@ impl PackedVersions {
 }
 
 impl DroppedVersions {
-    /// All of them, in no order.
+    /// Iterates over the dropped versions in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = PackedVersion> {
         let runs = self.runs.iter().flat_map(RemovedItems::iter);
         self.items.iter().copied().chain(runs.flat_map(|full| decode_run(&full.run.slice)))
     }
 
-    /// Adds what is old in a run. If there is any, returns how many bytes lie before it, and the oldest revision there.
+    /// Collects the items of `run` that satisfy `is_old`. If there are any, returns the byte length
+    /// and the oldest revision of the remaining prefix.
     fn take_old(&mut self, run: &[u8], is_old: impl Fn(Revision) -> bool) -> Option<(usize, Option<Revision>)> {
         let (mut items, mut kept) = (decode_run(run), (0, None));
         while let Some(item) = items.next() {
@@ -257,7 +268,7 @@ impl DroppedVersions {
     }
 }
 
-/// A run that is being written, at the end of these bytes.
+/// Builds a run backwards from the end of a buffer, because the newest item comes first.
 struct RunBuilder {
     bytes: [u8; RUN_BYTES + GROWTH_BYTES_MAX],
     start: usize,
@@ -268,13 +279,13 @@ impl RunBuilder {
         &self.bytes[self.start..]
     }
 
-    /// Adds the newest item to a run that is not full.
+    /// Prepends the newest item. The run must not be full.
     fn push(&mut self, item: PackedVersion) {
         let mut encoded = [0; GROWTH_BYTES_MAX];
         let (mut free, mut older) = (&mut encoded[..], self.as_bytes());
         item.encode(None, &mut free);
         if !older.is_empty() {
-            // The one that was first has its main revision as a step from now on.
+            // Re-encode the former first item's main revision as a delta.
             encode_varint(item.main.wrapping_sub(read_varint(&mut older) as i64) as u64, &mut free);
         }
         let len = GROWTH_BYTES_MAX - free.len();
@@ -288,10 +299,10 @@ impl RunBuilder {
     }
 }
 
-/// Reads a run.
+/// Decodes the items of a run.
 struct RunIter<'a> {
     rest: &'a [u8],
-    /// Main revision of the one before.
+    /// The main revision of the previous item.
     newer: Option<i64>,
 }
 
@@ -333,7 +344,7 @@ fn alloc_run(run: &[u8]) -> Run {
     ThinArc::from_header_and_slice((), run)
 }
 
-/// The item of a run that has the revision of `new`, and the run with `new` in its place.
+/// Returns the item with `new`'s revision, and a copy of `run` in which `new` replaces it.
 fn replace_in_run(run: &[u8], new: PackedVersion) -> Option<(PackedVersion, Vec<u8>)> {
     let replaced = decode_run(run).find(|item| item.revision() == new.revision())?;
     let (mut changed, mut newer) = (Vec::with_capacity(run.len() + GROWTH_BYTES_MAX), None);
@@ -350,7 +361,7 @@ mod tests {
 
     use super::*;
 
-    /// Mostly of one byte, so that a run has several items.
+    /// Generates mostly one-byte varints, so that a run holds several items.
     fn any_number() -> impl Strategy<Value = u32> {
         prop_oneof![12 => 0..3_u32, 1 => any::<u32>(), 1 => Just(u32::MAX)]
     }

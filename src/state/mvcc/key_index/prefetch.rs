@@ -1,12 +1,14 @@
-//! Reading many records at once instead of one after the other.
+//! Batched prefetching of records into the CPU cache, to hide memory latency during scans.
 
 use crate::proto::Record;
 
-/// Records to fetch together: enough to keep memory busy, few enough to still be in the cache when they are used.
+/// Records per batch: enough to keep the memory bus busy, and few enough to stay cached until they
+/// are used.
 pub const PREFETCH_BATCH: usize = 16;
 
-/// Reads a byte of each record. Records lie all over the heap; met one by one, with a reference counted between, each
-/// costs a whole trip to memory, but asked for together they arrive together.
+/// Touches the first byte of each record. Records are scattered over the heap. When they are
+/// accessed one at a time, with a reference count update in between, each costs a full cache miss.
+/// Touching them back to back overlaps the misses.
 pub fn prefetch_records<'a>(records: impl Iterator<Item = &'a Record> + Clone) {
     if Record::may_be_paged_out() {
         records.clone().for_each(Record::prefetch);

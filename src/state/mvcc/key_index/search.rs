@@ -1,15 +1,15 @@
-//! Finding a key among sorted keys by eight of its bytes.
+//! Searches the sorted keys of a node by their heads.
 //!
-//! A node keeps for each key a *head*: the eight bytes after the prefix that all its keys share, as a big-endian number
-//! padded with zeros. A binary search over heads touches one short array; the keys themselves lie all over the heap, and
-//! only those whose heads are equal are looked at.
+//! A key's *head* is the eight bytes after the prefix that all keys in the node share, read as a
+//! zero-padded big-endian integer. A binary search over the heads touches one short array. The full
+//! keys are scattered over the heap, and are only read to break ties.
 
 use std::cmp::Ordering;
 
-/// Bytes of a key in a head.
+/// The number of key bytes in a head.
 pub const HEAD_BYTES: usize = 8;
 
-/// The head of a key in a node whose keys share `skip` bytes.
+/// Returns the head of `key` in a node whose keys share `prefix_len` bytes.
 #[inline]
 pub fn head(key: &[u8], prefix_len: usize) -> u64 {
     let rest = key.get(prefix_len..).unwrap_or_default();
@@ -21,13 +21,13 @@ pub fn head(key: &[u8], prefix_len: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// How many bytes two keys share at their start.
+/// Returns the length of the longest common prefix of two keys.
 pub fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// `Ok` with the place of `key`, or `Err` with the place it would take. `heads[i]` is the head of `key_at(i)`, and all
-/// those keys share `skip` bytes.
+/// Returns `Ok` with the position of `key`, or `Err` with its insertion point. `heads[i]` must be
+/// the head of `key_at(i)`, and all those keys must share `prefix_len` bytes.
 #[inline]
 pub fn find<'a>(
     heads: &[u64],
@@ -55,7 +55,8 @@ pub fn find<'a>(
     if prefix_len == 0 {
         return Err(low);
     }
-    // The heads say nothing when the key does not share the prefix: then it lies before or after all of them.
+    // Heads are meaningless if `key` lacks the shared prefix. It then sorts before or after all
+    // keys.
     let prefix = &key_at(first.min(heads.len() - 1))[..prefix_len];
     match key[..prefix_len.min(key.len())].cmp(prefix) {
         Ordering::Less => Err(0),

@@ -1,21 +1,22 @@
-//! The keys between the children of a branch. Immutable and shared, so that copying a branch for a pinned view does not
-//! copy them.
+//! The separator keys of a branch. They are immutable and shared, so that copying a branch that a
+//! view has pinned does not copy them.
 
 use super::search::{common_prefix_len, find, head};
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
-/// Sorted separators in one block of bytes; child `i` of a branch holds the keys `separator(i - 1) <= key < separator(i)`.
+/// Sorted separators in one buffer. Child `i` of a branch holds the keys with
+/// `get(i - 1) <= key < get(i)`.
 #[derive(Debug, Default)]
 pub struct Separators {
     prefix_len: usize,
     heads: Box<[u64]>,
-    /// Where each separator ends in `bytes`.
+    /// The end offset of each separator in `bytes`.
     ends: Box<[usize]>,
     bytes: Box<[u8]>,
 }
 
 impl Separators {
-    /// From sorted keys.
+    /// Creates separators from sorted keys.
     pub fn new<'a>(keys: impl Iterator<Item = &'a [u8]> + Clone) -> Self {
         let first = keys.clone().next().unwrap_or_default();
         let last = keys.clone().last().unwrap_or_default();
@@ -34,42 +35,42 @@ impl Separators {
         }
     }
 
-    /// Writes them.
+    /// Writes the separators to an index image.
     pub fn write_to(&self, output: &mut ImageWriter<'_>) {
         output.write_varint(self.len() as u64);
         self.iter().for_each(|key| output.write_bytes(key));
     }
 
-    /// Those that were written.
+    /// Reads the output of [`Separators::write_to`].
     pub fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
         let keys =
             (0..input.read_count()?).map(|_| input.read_bytes().map(<[u8]>::to_vec)).collect::<Option<Vec<_>>>()?;
         Some(Self::new(keys.iter().map(Vec::as_slice)))
     }
 
-    /// What they take in memory.
+    /// Returns the memory used.
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(&*self.heads) + size_of_val(&*self.ends) + self.bytes.len()
     }
 
-    /// How many there are.
+    /// Returns the number of separators.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// The separator before child `at + 1`.
+    /// Returns the separator between children `pos` and `pos + 1`.
     #[inline]
     pub fn get(&self, pos: usize) -> &[u8] {
         let start = if pos == 0 { 0 } else { self.ends[pos - 1] };
         &self.bytes[start..self.ends[pos]]
     }
 
-    /// All of them, in order.
+    /// Iterates over the separators in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         (0..self.len()).map(|pos| self.get(pos))
     }
 
-    /// The child that holds `key`.
+    /// Returns the position of the child that holds `key`.
     #[inline]
     pub fn child_position(&self, key: &[u8]) -> usize {
         match find(&self.heads, self.prefix_len, |pos| self.get(pos), key) {
@@ -78,19 +79,19 @@ impl Separators {
         }
     }
 
-    /// With one more, before what is at `at` now.
+    /// Returns a copy with `key` inserted at `pos`.
     pub fn with_inserted(&self, pos: usize, key: &[u8]) -> Self {
         let before = (0..pos).map(|i| self.get(i));
         Self::new(before.chain(std::iter::once(key)).chain((pos..self.len()).map(|i| self.get(i))))
     }
 
-    /// Those in `range`.
+    /// Returns a copy of the separators in `range`.
     pub fn slice(&self, range: std::ops::Range<usize>) -> Self {
         Self::new(range.map(|pos| self.get(pos)))
     }
 }
 
-/// A short key `s` with `left < s <= right`.
+/// Returns the shortest prefix `s` of `right` with `left < s <= right`.
 pub fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     &right[..(common_prefix_len(left, right) + 1).min(right.len())]
 }

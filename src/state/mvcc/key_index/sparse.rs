@@ -1,41 +1,42 @@
-//! What only some entries of a leaf have: one bit for each entry, and an item for each bit that is set.
+//! A bitmap-indexed sparse array, for data that only some entries of a leaf have. It stores one bit
+//! per entry and one item per set bit.
 
 use std::ops::Range;
 
-/// Items at some of the places `0..64`, with room for no others.
+/// Items at some of the positions `0..64`, stored without spare capacity.
 #[derive(Clone, Debug, Default)]
 pub struct SparseArray<T> {
-    /// `bits.count_ones() == items.len()`.
+    /// Invariant: `bits.count_ones() == items.len()`.
     bits: u64,
-    /// In the order of their places.
+    /// The items in position order.
     items: Box<[T]>,
 }
 
 impl<T: Default> SparseArray<T> {
-    /// One bit for each place, set if something is there.
+    /// Returns the bitmap of occupied positions.
     #[inline]
     pub fn bits(&self) -> u64 {
         self.bits
     }
 
-    /// What the items take where they stand.
+    /// Returns the size of the item array, excluding memory that the items point to.
     pub fn bytes(&self) -> usize {
         size_of_val(&*self.items)
     }
 
-    /// What is at a place.
+    /// Returns the item at `pos`.
     #[inline]
     pub fn get(&self, pos: usize) -> Option<&T> {
         is_bit_set(self.bits, pos).then(|| &self.items[self.rank(pos)])
     }
 
-    /// The same, to be changed.
+    /// Returns the item at `pos` mutably.
     pub fn get_mut(&mut self, pos: usize) -> Option<&mut T> {
         let rank = self.rank(pos);
         is_bit_set(self.bits, pos).then(|| &mut self.items[rank])
     }
 
-    /// The same; where there was nothing, the default is from now on.
+    /// Returns the item at `pos`, first inserting the default if there is none.
     pub fn get_or_default(&mut self, pos: usize) -> &mut T {
         let rank = self.rank(pos);
         if !is_bit_set(self.bits, pos) {
@@ -48,7 +49,7 @@ impl<T: Default> SparseArray<T> {
         &mut self.items[rank]
     }
 
-    /// Leaves nothing at a place if what is there is of no use.
+    /// Removes the item at `pos` if it satisfies `predicate`.
     pub fn remove_if(&mut self, pos: usize, predicate: impl FnOnce(&T) -> bool) {
         if self.get(pos).is_some_and(predicate) {
             self.bits &= !(1 << pos);
@@ -58,12 +59,12 @@ impl<T: Default> SparseArray<T> {
         }
     }
 
-    /// Moves what is at `at` and behind it one place on; nothing is at the last.
+    /// Shifts the items from `pos` on up by one position. The last position must be vacant.
     pub fn insert_gap(&mut self, pos: usize) {
         self.bits = with_gap(self.bits, pos);
     }
 
-    /// Takes out what is at `at` and behind it, with places that begin there.
+    /// Removes and returns the items from `pos` on, with positions relative to `pos`.
     pub fn split_off(&mut self, pos: usize) -> Self {
         let mut items = std::mem::take(&mut self.items).into_vec();
         let right = Self { bits: bits_from(self.bits, pos), items: items.split_off(self.rank(pos)).into() };
@@ -71,45 +72,46 @@ impl<T: Default> SparseArray<T> {
         right
     }
 
-    /// What is at each place; the default where there is nothing.
+    /// Yields a value for every position, using the default for vacant ones.
     pub fn into_dense(self) -> impl Iterator<Item = T> {
         let (bits, mut items) = (self.bits, self.items.into_iter());
         (0..u64::BITS as usize)
             .map(move |pos| if is_bit_set(bits, pos) { items.next() } else { None }.unwrap_or_default())
     }
 
-    /// How many items are at places before `at`.
+    /// Returns the number of items before `pos`.
     #[inline]
     fn rank(&self, pos: usize) -> usize {
         (self.bits & mask(0..pos)).count_ones() as usize
     }
 }
 
-/// The bits of `places`.
+/// Returns a mask with the bits in `positions` set.
 #[inline]
 pub fn mask(positions: Range<usize>) -> u64 {
     let below = |end: usize| if end >= 64 { u64::MAX } else { (1 << end) - 1 };
     below(positions.end) & !below(positions.start)
 }
 
-/// Whether bit `at` is set.
+/// Returns true if bit `pos` is set.
 #[inline]
 pub fn is_bit_set(bits: u64, pos: usize) -> bool {
     bits >> pos & 1 == 1
 }
 
-/// With room for one more bit at `at`.
+/// Inserts a zero bit at `pos`, shifting the higher bits up.
 pub fn with_gap(bits: u64, pos: usize) -> u64 {
     let below = mask(0..pos);
     bits & below | (bits & !below) << 1
 }
 
-/// The bits from `at` on, which is the lowest then.
+/// Returns the bits from `pos` on, shifted down to position 0.
 pub fn bits_from(bits: u64, pos: usize) -> u64 {
     bits.checked_shr(pos as u32).unwrap_or(0)
 }
 
-/// The same items, with room for no others. Allocators shrink nothing to its half, so they go to a place of their own.
+/// Moves `items` into a new, exactly sized allocation. `shrink_to_fit` is not enough, because
+/// allocators keep the old allocation when it is only halved.
 pub fn take_exact<T>(items: &mut Vec<T>) -> Vec<T> {
     let mut exact = Vec::with_capacity(items.len());
     exact.append(items);

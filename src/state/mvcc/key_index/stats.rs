@@ -1,51 +1,53 @@
-//! What is known of a subtree without looking at it, and the bounds of a walk.
+//! Per-subtree statistics, which let counts, scans and compaction skip whole subtrees, and the key
+//! bounds of a scan.
 
 use super::entry::Entry;
 use super::versions::Version;
 
-/// What a subtree holds; kept beside the pointer to it, so that it can be skipped unseen.
+/// Totals for a subtree. They are stored next to its pointer, so that skipping it does not load the
+/// node.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stats {
-    /// Keys that exist at the newest revision.
+    /// The number of keys that exist at the latest revision.
     pub live: u64,
-    /// Bytes of their newest records.
+    /// The total size of the live keys' newest records.
     pub bytes: u64,
-    /// Entries where compaction may have something to do.
+    /// The number of entries that are deleted or have older versions.
     pub stale: u64,
-    /// No key was created or removed here after this main revision: `live` is exact from there on. It may be too high
-    /// after a split, never too low.
+    /// No key in the subtree was created or deleted after this main revision, so `live` is exact
+    /// from it on. It may be too high after a split, but is never too low.
     pub count_changed_at: i64,
 }
 
-/// How a write changed the statistics of everything above it.
+/// The change that a write makes to the statistics of its leaf and all ancestors.
 #[derive(Clone, Copy, Default)]
 pub struct StatsDelta {
-    /// Keys gained or lost.
+    /// The change in live keys.
     pub live: i64,
-    /// Bytes gained or lost by them.
+    /// The change in live bytes.
     pub bytes: i64,
-    /// Entries that became stale.
+    /// The change in stale entries.
     pub stale: i64,
-    /// When a key was created or removed; 0 when none was.
+    /// The write's main revision if it created or deleted a key, and 0 otherwise.
     pub count_changed_at: i64,
 }
 
-/// Bounds of a walk: `lower <= key < upper`; `None` = unbounded.
+/// The bounds of a scan: `lower <= key < upper`. `None` is unbounded.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bounds<'a> {
-    /// First key that may be met.
+    /// The inclusive lower bound.
     pub lower: Option<&'a [u8]>,
-    /// First key that may not.
+    /// The exclusive upper bound.
     pub upper: Option<&'a [u8]>,
 }
 
 impl Stats {
-    /// Whether no key existed here at `at`, nor since.
+    /// Returns true if the subtree has had no live keys from `at_rev` on.
     pub fn is_dead_at(&self, at_rev: i64) -> bool {
         self.live == 0 && self.count_changed_at <= at_rev
     }
 
-    /// After a write.
+    /// Updates the statistics after a write.
     pub fn apply(&mut self, delta: StatsDelta) {
         self.live = self.live.strict_add_signed(delta.live);
         self.bytes = self.bytes.strict_add_signed(delta.bytes);
@@ -53,7 +55,7 @@ impl Stats {
         self.count_changed_at = self.count_changed_at.max(delta.count_changed_at);
     }
 
-    /// Of two subtrees together.
+    /// Returns the combined statistics of two subtrees.
     pub fn plus(&self, other: &Self) -> Self {
         Self {
             live: self.live + other.live,
@@ -64,7 +66,7 @@ impl Stats {
     }
 }
 
-/// What one entry adds to the statistics.
+/// One entry's contribution to [`Stats`].
 #[derive(Clone, Copy)]
 pub struct EntryStats {
     is_live: bool,
@@ -73,14 +75,14 @@ pub struct EntryStats {
 }
 
 impl EntryStats {
-    /// As the entry is.
+    /// Returns the current contribution of `entry`.
     pub fn of(entry: Entry<'_>) -> Self {
         Self { is_live: entry.live().is_some(), is_stale: entry.is_stale(), bytes: entry.live_bytes().cast_signed() }
     }
 }
 
 impl StatsDelta {
-    /// From no entry to one with this version.
+    /// Returns the delta for inserting an entry whose first version is `version`.
     pub fn for_new_entry(version: &Version) -> Self {
         if version.is_tombstone() {
             return Self { stale: 1, ..Self::default() };
@@ -88,7 +90,7 @@ impl StatsDelta {
         Self { live: 1, bytes: version.record().size() as i64, stale: 0, count_changed_at: version.revision().main }
     }
 
-    /// From what an entry was to what it is.
+    /// Returns the delta from `before` to the current state of `entry`.
     pub fn between(before: EntryStats, entry: Entry<'_>) -> Self {
         let after = EntryStats::of(entry);
         Self {
@@ -101,7 +103,7 @@ impl StatsDelta {
 }
 
 impl Bounds<'_> {
-    /// Whether every key lies within.
+    /// Returns true if neither bound is set.
     pub fn is_unbounded(&self) -> bool {
         self.lower.is_none() && self.upper.is_none()
     }

@@ -1,4 +1,4 @@
-//! Random changes of an index against a map for each revision.
+//! Property tests that compare the index with a model holding one map per revision.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,26 @@ use crate::proto::Put;
 
 const KEYS: u8 = 64;
 
-/// Keys with the main revision that wrote each.
+/// Maps each key to the main revision that last wrote it.
 type State = BTreeMap<Vec<u8>, i64>;
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// All in one revision.
+    /// Writes these keys in one revision.
     Put(Vec<u8>),
-    /// From a key to another.
+    /// Deletes the range between two keys.
     Delete(u8, u8),
-    /// At this part of history, in 1/100, in steps of about so many keys.
+    /// Compacts at a percentage of the history, in slices of about the given number of keys.
     Compact(i64, usize),
-    /// Of the versions up to this part of history, in 1/100, one in so many goes to a new block.
+    /// Moves every n-th version, up to a percentage of the history, to a new block.
     Flush(i64, usize),
-    /// What counts do not follow is forgotten.
+    /// Trims the key count log.
     TrimLog,
-    /// The index is cloned, as for a reader.
+    /// Clones the index, as a reader does.
     Pin,
 }
 
-/// An index, what it was at each revision from 0 on, and where it was compacted.
+/// An index, its expected state at every revision from 0 on, and its compacted revision.
 #[derive(Clone, Default)]
 struct Harness {
     index: KeyIndex,
@@ -37,7 +37,8 @@ struct Harness {
     compacted: i64,
 }
 
-/// Some are prefixes of others, one is empty, and some share more than any node keeps of a key.
+/// Returns a test key. Some keys are prefixes of others, one is empty, and some share a prefix
+/// longer than a head.
 fn key(number: u8) -> Vec<u8> {
     let variant = usize::from(number / 8);
     match number % 8 {
@@ -52,7 +53,7 @@ fn key(number: u8) -> Vec<u8> {
     }
 }
 
-/// The same record in a block of its own, and not at its start.
+/// Copies `record` into a new block, at a varying offset.
 pub fn copy_to_block(record: &Record) -> Record {
     let start = record.size() % 7;
     Record::from_block(
@@ -124,7 +125,7 @@ impl Harness {
         self.states.push(state);
     }
 
-    /// So their numbers are used again, while clones have them still.
+    /// Causes block IDs to be reused while clones still hold the old ones.
     fn release_empty_blocks(&mut self) {
         let empty: Vec<_> = self.index.blocks().filter(|block| block.live_bytes() == 0).cloned().collect();
         empty.iter().for_each(|block| self.index.release_block(block));
@@ -179,7 +180,8 @@ proptest! {
     }
 }
 
-/// To put together what was left in one volume brought all the others into memory, for the newest versions of its keys lie there.
+/// Otherwise garbage-collecting one blob file would page in all others, which hold the newest
+/// versions of its keys.
 #[test]
 fn get_version_does_not_read_the_newest_record() {
     let mut index = KeyIndex::default();
@@ -190,7 +192,7 @@ fn get_version_does_not_read_the_newest_record() {
         index.write(key, |_| Version::new(Record::put(Put { key, ..Put::default() }), revision(main), false));
     }
     for (key, main) in keys.into_iter().zip(5..) {
-        // Whoever looks at it takes it for another key's.
+        // The wrong key makes any lookup that reads this record fail.
         let misleading = Record::put(Put { key: b"\0", ..Put::default() });
         index.write(key, |_| Version::new(misleading, revision(main), false));
     }

@@ -1,5 +1,5 @@
-//! The versions of one key: the newest in the leaf itself, older ones *loose* in a list while their records lie on the heap, and
-//! [packed](super::packed) from then on.
+//! The versions of one key. The newest is stored in the leaf. Older ones are *loose* in a list
+//! while their records are on the heap, and are [packed](super::packed) once flushed.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -13,11 +13,12 @@ use crate::proto::{Block, Record};
 use crate::state::mvcc::event::Revision;
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
-/// Versions of one key that are packed at a time while others wait. One that was left on the heap may have had millions wait behind it;
-/// these follow with the key's further versions, faster than those come, for this is twice a block of their list.
+/// The most versions of one key that are packed at once under the store's lock. A version left on
+/// the heap can block millions of later ones. That backlog is packed as further versions are
+/// flushed, and it shrinks because this limit is twice the list's chunk size.
 pub const PACKED_UNDER_LOCK_MAX: usize = 512;
 
-/// Bytes of memory.
+/// The memory usage of an index, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IndexMemory {
     /// Nodes, entries and lists of versions.
@@ -29,17 +30,17 @@ pub struct IndexMemory {
 /// One version of a key.
 #[derive(Clone, Debug)]
 pub struct Version {
-    /// Key and value; for a tombstone the key.
+    /// The key and value, or only the key for a tombstone.
     pub record: Record,
     /// Main revision.
     pub main: i64,
     /// Sub-revision.
     pub sub: u32,
-    /// Whether it says that the key was removed.
+    /// True if the version marks a deletion.
     pub tombstone: bool,
 }
 
-/// One version of a key where it lies in the index.
+/// A borrowed version of a key in the index.
 #[derive(Clone, Copy, Debug)]
 pub struct VersionRef<'a> {
     record: RecordRef<'a>,
@@ -50,77 +51,78 @@ pub struct VersionRef<'a> {
 
 const _: () = assert!(size_of::<VersionRef<'_>>() == 32, "must stay small: millions are sorted at once");
 
-/// How the index has a record.
+/// A reference to a record, or a packed version's location in a block.
 #[derive(Clone, Copy, Debug)]
 enum RecordRef<'a> {
     Direct(&'a Record),
     Packed { block: &'a Arc<Block>, start: u32, len: u32 },
 }
 
-/// All versions of a key, on their way into a leaf or out of one.
+/// All versions of a key in owned form, for moving them into or out of a leaf.
 #[derive(Clone, Debug)]
 pub struct Versions {
-    /// The newest.
+    /// The newest version.
     pub newest: Version,
-    /// Those before it.
+    /// The superseded versions that have not been packed.
     pub(super) loose: List<Version>,
-    /// Those before these.
+    /// The oldest versions.
     pub(super) packed: PackedVersions,
 }
 
-/// What compaction took out of the index, to be counted and freed outside any lock.
+/// The versions that compaction removed from the index, to be counted and freed outside any lock.
 #[derive(Debug, Default)]
 pub struct Garbage {
     removed: Vec<Version>,
     loose: Vec<RemovedItems<Version>>,
     packed: DroppedVersions,
-    /// Those of the index, which forgets none while something in it counts as live.
+    /// A clone of the index's table. It resolves all of `packed`, because a block is not released
+    /// while it has records marked live.
     pub(super) blocks: BlockTable,
 }
 
 impl Version {
-    /// A version written at `revision`; its sub-revision must fit 32 bits.
+    /// Creates a version written at `revision`, whose sub-revision must fit in 32 bits.
     pub fn new(record: Record, revision: Revision, tombstone: bool) -> Self {
         let sub = u32::try_from(revision.sub).expect("one command changes fewer than 2^32 keys");
         Self { record, main: revision.main, sub, tombstone }
     }
 
-    /// Counts its record as live.
+    /// Reads a version from an index image and marks its record live.
     fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
         let ((record, main), sub_and_flag) = (input.read_location()?, input.read_varint()?);
         record.mark_live();
         Some(Self { record, main, sub: u32::try_from(sub_and_flag >> 1).ok()?, tombstone: sub_and_flag & 1 == 1 })
     }
 
-    /// To be read where it lies.
+    /// Borrows the version.
     #[inline]
     pub fn as_ref(&self) -> VersionRef<'_> {
         let Self { record, main, sub, tombstone } = self;
         VersionRef::new(record, *main, *sub, *tombstone)
     }
 
-    /// To be packed; `None` while its record lies on the heap.
+    /// Returns the packed form, or `None` if the record is on the heap.
     pub(super) fn pack(&self, blocks: &mut BlockTable) -> Option<PackedVersion> {
         let Self { main, sub, tombstone, .. } = *self;
         let (block, range) = self.record.block_range()?;
-        // No block has 4 GiB.
+        // Blocks are smaller than 4 GiB, so these casts are lossless.
         let (start, len) = (range.start as u32, range.len() as u32);
         Some(PackedVersion { main, sub, tombstone, block: blocks.intern(block), start, len })
     }
 
-    /// Its record.
+    /// Returns the record.
     #[inline]
     pub fn record(&self) -> &Record {
         &self.record
     }
 
-    /// When it was written.
+    /// Returns the revision that wrote this version.
     #[inline]
     pub fn revision(&self) -> Revision {
         self.as_ref().revision()
     }
 
-    /// Whether it says that the key was removed.
+    /// Returns true if the version marks a deletion.
     #[inline]
     pub fn is_tombstone(&self) -> bool {
         self.tombstone
@@ -128,26 +130,27 @@ impl Version {
 }
 
 impl<'a> VersionRef<'a> {
-    /// A version of which the parts lie apart.
+    /// Creates a reference from separately stored parts.
     #[inline]
     pub fn new(record: &'a Record, main: i64, sub: u32, tombstone: bool) -> Self {
         Self { record: RecordRef::Direct(record), main, sub, tombstone }
     }
 
-    /// One that is packed, in the index that has these blocks.
+    /// Resolves a packed version against its index's block table.
     #[inline]
     pub(super) fn unpack(item: PackedVersion, blocks: &'a BlockTable) -> Self {
         let PackedVersion { main, sub, tombstone, block, start, len } = item;
         Self { record: RecordRef::Packed { block: blocks.get(block), start, len }, main, sub, tombstone }
     }
 
-    /// Writes it without its record.
+    /// Writes the version, without its record, to an index image.
     pub(super) fn write_to(self, output: &mut ImageWriter<'_>) {
         output.write_location(&self.record(), self.revision());
         output.write_varint(u64::from(self.sub) << 1 | u64::from(self.tombstone));
     }
 
-    /// Its record. That of a packed version is made for the caller, which costs as much as a clone.
+    /// Returns the record. For a packed version this creates a [`Record`], which costs as much as a
+    /// clone.
     #[inline]
     pub fn record(self) -> Cow<'a, Record> {
         match self.record {
@@ -156,7 +159,7 @@ impl<'a> VersionRef<'a> {
         }
     }
 
-    /// Its record, if that lies alone on the heap.
+    /// Returns the record if it is on the heap.
     #[inline]
     pub fn heap_record(self) -> Option<&'a Record> {
         match self.record {
@@ -165,7 +168,7 @@ impl<'a> VersionRef<'a> {
         }
     }
 
-    /// As [`Record::in_block`].
+    /// See [`Record::block_range`].
     #[inline]
     pub fn block_range(self) -> Option<(&'a Arc<Block>, Range<usize>)> {
         match self.record {
@@ -174,7 +177,7 @@ impl<'a> VersionRef<'a> {
         }
     }
 
-    /// As [`Record::size`].
+    /// See [`Record::size`].
     #[inline]
     pub fn size(self) -> usize {
         match self.record {
@@ -183,19 +186,20 @@ impl<'a> VersionRef<'a> {
         }
     }
 
-    /// When it was written.
+    /// Returns the revision that wrote this version.
     #[inline]
     pub fn revision(self) -> Revision {
         Revision { main: self.main, sub: i64::from(self.sub) }
     }
 
-    /// Whether it says that the key was removed.
+    /// Returns true if the version marks a deletion.
     #[inline]
     pub fn is_tombstone(self) -> bool {
         self.tombstone
     }
 
-    /// A tombstone from before `at`. One at `at` itself counts as younger, because a watcher may start there.
+    /// Returns true for a tombstone strictly before `at_rev`. A tombstone at `at_rev` must survive
+    /// compaction, because a watcher may start there.
     pub fn is_tombstone_before(self, at_rev: i64) -> bool {
         self.tombstone && self.main < at_rev
     }
@@ -209,12 +213,12 @@ impl HasRevision for Version {
 }
 
 impl Versions {
-    /// A key with one version.
+    /// Creates the versions of a new key.
     pub fn new(newest: Version) -> Self {
         Self { newest, loose: List::default(), packed: PackedVersions::default() }
     }
 
-    /// Those that [`Entry::write_to`](super::Entry::write_to) wrote.
+    /// Reads the output of [`Entry::write_to`](super::Entry::write_to).
     pub(super) fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable) -> Option<Self> {
         let mut versions = Self::new(Version::read_from(input)?);
         let (count, mut read) = (input.read_count()?, 0);
@@ -231,9 +235,14 @@ impl Versions {
         self.loose.push(std::mem::replace(&mut self.newest, version));
     }
 
-    /// Drops what nobody may ask for when nothing before `at` may be read: all but the newest version at or before
-    /// `at`, and that one too if it is a tombstone from before `at`; a tombstone at `at` itself stays until the next
-    /// compaction. Returns whether the whole entry is to be removed; then only its newest version is left.
+    /// Moves the versions that a compaction at `at_rev` makes unreachable into `garbage`, like
+    /// etcd's `keyIndex.compact`.
+    ///
+    /// Of the versions at or before `at_rev`, only the newest is kept, and not even that if it is a
+    /// tombstone before `at_rev`. A tombstone at `at_rev` stays until the next compaction.
+    ///
+    /// Returns true if the whole entry must be removed. Only its newest version is left in that
+    /// case.
     pub(super) fn compact(&mut self, at_rev: i64, blocks: &mut BlockTable, garbage: &mut Garbage) -> bool {
         let Self { newest, loose, packed } = self;
         if newest.main <= at_rev {
@@ -246,7 +255,7 @@ impl Versions {
         if loose.find_newest(|version| version.main <= at_rev).is_some() {
             garbage.add_loose(loose.remove_up_to(at_rev, |survivor| is_kept(survivor.as_ref())));
             packed.remove_old(|_| true, &mut garbage.packed);
-            // What kept the others from being packed may be gone.
+            // The heap version that blocked packing may have just been dropped.
             pack_flushed(loose, packed, blocks, PACKED_UNDER_LOCK_MAX);
         } else if let Some(survivor) = packed.find_newest(|revision| revision.main <= at_rev) {
             let (last, is_kept) = (survivor.revision(), is_kept(VersionRef::unpack(survivor, blocks)));
@@ -262,7 +271,7 @@ impl Garbage {
         self.removed.push(versions.newest);
     }
 
-    /// Everything dropped.
+    /// Iterates over all dropped versions.
     pub fn versions(&self) -> impl Iterator<Item = VersionRef<'_>> {
         let unpacked = self.removed.iter().chain(self.loose.iter().flat_map(RemovedItems::iter)).map(Version::as_ref);
         unpacked.chain(self.packed.iter().map(|item| VersionRef::unpack(item, &self.blocks)))
@@ -275,7 +284,8 @@ impl Garbage {
     }
 }
 
-/// Packs the oldest loose versions of a key, up to the first whose record lies on the heap, and `count_max` at most.
+/// Packs up to `count_max` of a key's oldest loose versions, stopping at the first whose record is
+/// on the heap.
 pub fn pack_flushed(loose: &mut List<Version>, packed: &mut PackedVersions, blocks: &mut BlockTable, count_max: usize) {
     let mut last = None;
     let items = loose.iter_oldest_first().take(count_max).map_while(|version| version.pack(blocks));
