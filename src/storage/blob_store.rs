@@ -1,9 +1,10 @@
 //! Blob store: immutable, memory-mapped files that hold cold records, and the index image that
-//! names them. Never the only copy of anything. Called by the checkpoint and by a start.
+//! refers to them. The content can always be rebuilt from other files. Used by the checkpoint and
+//! by startup.
 //!
-//! A blob file is deleted when its last reference is dropped and the [`IMAGE`] does not name it.
-//! Opening the store and reading from it change nothing: the files of the previous process stay
-//! until [`Shelf::sweep`].
+//! A blob file is deleted when its last reference is dropped, unless the [`IMAGE`] refers to it.
+//! Opening and reading the store do not modify the disk: files inherited from the previous process
+//! remain until [`BlobStore::sweep`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,71 +19,73 @@ use super::fs::{self, Disk, File, Mapping, OpenMode};
 use crate::base::blocking::DropQueue;
 use crate::base::mmap::{self, MappedRegion};
 
-/// The index image. It is deleted when a blob file is found corrupt.
+/// File name of the index image. The image is deleted if a blob file is found to be corrupt.
 pub const IMAGE: &str = "image";
-/// The next image until it is durable.
+/// Temporary name of an image that is being written.
 const NEW_IMAGE: &str = "image.new";
 /// A sparse file whose length counts the starts from an image since the last graceful stop.
 const STARTS: &str = "starts";
 
-/// Fewer bytes than this may stay in memory.
+/// Pages are not evicted while fewer than this many bytes are mapped.
 const EVICT_BYTES_MIN: u64 = 32 << 20;
-/// Bytes written at a time. Linux caches what one call writes as one piece of up to 2 MiB, all of which a look at one record then keeps in memory.
+/// Size of each write. Linux caches one write as a single folio of up to 2 MiB, and reading one
+/// record then keeps the entire folio resident.
 const WRITE_CHUNK_BYTES: usize = 64 << 10;
-/// Bytes read at a time from a file that is not mapped yet.
+/// Buffer size for reading a file without mapping it.
 const READ_CHUNK_BYTES: usize = 256 << 10;
 
-/// The blob store.
+/// Creates, maps and deletes the blob files in one directory.
 pub struct BlobStore {
     blob_dir: Arc<BlobDir>,
     next_number: AtomicU64,
-    // Guards what was given out, by the address where it lies; held to add one, and to go through all.
+    // Mapped files by base address. Locked only to insert, look up or iterate.
     files: Mutex<BTreeMap<usize, Weak<MappedFile>>>,
     written_bytes: AtomicU64,
-    /// As all files know it.
+    /// The memory pressure state that the read-ahead advice of all files reflects.
     under_pressure: AtomicBool,
-    // Held while all files are told how they are read, so that the last word is that of `was_crowded`.
+    // Serializes `madvise` passes, so that the final advice matches `under_pressure`.
     advice_lock: Mutex<()>,
-    /// Where files go that nobody reads any more.
+    /// Drops unreferenced files in the background.
     drop_queue: DropQueue<Arc<MappedFile>>,
 }
 
 struct BlobDir {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    // Not held during disk calls.
+    // Never held during disk I/O.
     retention: Mutex<Retention>,
     has_dir: AtomicBool,
-    /// Whether a file was found that is not as it was written.
+    /// Set once any blob file is found to be corrupt.
     is_corrupt: AtomicBool,
 }
 
-/// The files that must not be deleted with their last reference.
+/// The files that must outlive their last reference.
 #[derive(Default)]
 struct Retention {
-    /// The files of the previous process, until they are adopted or swept.
+    /// Files left by the previous process, until they are adopted or swept.
     inherited: BTreeSet<String>,
-    /// The blob files that the image names.
+    /// Blob files that the image refers to.
     pinned: BTreeSet<u64>,
-    /// Those of them that have no reference left, with their sizes in bytes.
+    /// Pinned files that have no in-memory reference left, with their sizes in bytes.
     retained: BTreeMap<u64, u64>,
 }
 
-/// A blob file as an image names it.
+/// Identifies a blob file in an index image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobMeta {
-    /// Its name.
+    /// The file number, which is also the file name.
     pub number: u64,
-    /// The CRC-32 of its bytes.
+    /// CRC-32 of the content.
     pub crc: u32,
-    /// Its length, if known.
+    /// The file length, if known.
     pub bytes: Option<u64>,
 }
 
-/// What holds a mapped file for as long as its bytes are held.
+/// A mapped blob file, kept alive by the [`Bytes`] that point into it.
 struct MappedFile {
     map: Arc<dyn Mapping>,
-    /// What it is called here, until nobody holds it. One that is somebody else's as well may have no name of ours.
+    /// The file's directory and number, used to delete it on drop. `None` for a shared file that
+    /// could not be hard-linked into the blob store.
     link: Option<(Arc<BlobDir>, u64)>,
     crc: u32,
     _mapped: MappedRegion,
@@ -101,18 +104,19 @@ impl Drop for MappedFile {
     }
 }
 
-/// A file from which somebody reads, to be compared with what was put there.
+/// A weak handle to a mapped blob file, used for scrubbing.
 pub struct BlobHandle(Weak<MappedFile>);
 
 impl BlobHandle {
-    /// Verifies the file's checksum and returns its size in bytes, or 0 if it is gone. Blocks.
+    /// Verifies the file's checksum and returns its size in bytes, or 0 if the file has been
+    /// dropped. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] when it is corrupt or unreadable.
+    /// Returns [`io::ErrorKind::InvalidData`] if the file is corrupt or unreadable.
     pub fn verify(&self) -> io::Result<u64> {
         let Some(file) = self.0.upgrade() else { return Ok(0) };
         let bytes = file.map.bytes();
-        // Through the mapping, an unreadable or truncated file would raise SIGBUS.
+        // Prefer `read` to the mapping, where an unreadable or truncated file raises SIGBUS.
         let opened = file
             .link
             .as_ref()
@@ -133,9 +137,11 @@ impl BlobHandle {
     }
 }
 
-/// Whoever lets go of the last bytes may serve clients: any read that is under way while a compaction empties files holds them all.
+/// The owner of a blob file's [`Bytes`]. Defers dropping the file, because the last reference may
+/// be released on a thread that serves clients: a read that is in flight during a compaction holds
+/// every file that the compaction empties.
 struct MappedBytes {
-    /// Until it is dropped.
+    /// Always `Some` until dropped.
     file: Option<Arc<MappedFile>>,
     drop_queue: DropQueue<Arc<MappedFile>>,
 }
@@ -163,7 +169,7 @@ impl BlobDir {
         self.disk.remove(&self.path(number))
     }
 
-    /// Deletes a file that nothing needs. If that fails, the next start sweeps it.
+    /// Deletes an unneeded file. On failure, the next startup sweeps it.
     fn discard(&self, name: &str) {
         match self.disk.remove(&self.dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -199,16 +205,17 @@ impl BlobDir {
 }
 
 impl BlobStore {
-    /// Opens the blob store in a directory of its own, without changing the disk. A missing
+    /// Opens the blob store in its dedicated directory, without modifying the disk. A missing
     /// directory is created by the first write.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the directory cannot be listed.
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> io::Result<Self> {
         let has_dir = disk.exists(&dir)?;
         let inherited: BTreeSet<String> =
             if has_dir { disk.read_dir(&dir)?.into_iter().collect() } else { BTreeSet::new() };
-        // Whoever still holds a file of theirs, in this process, may remove its name later.
+        // Do not reuse numbers. An earlier instance in this process may still hold a file and
+        // unlink it later.
         let next_number = inherited.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
         let retention = Mutex::new(Retention { inherited, ..Retention::default() });
         let blob_dir = Arc::new(BlobDir { disk, dir, retention, has_dir: has_dir.into(), is_corrupt: false.into() });
@@ -224,19 +231,19 @@ impl BlobStore {
         })
     }
 
-    /// Deletes the files of the previous process that were not [adopted](Shelf::adopt_image). An
-    /// image is deleted durably.
+    /// Deletes the inherited files that were not [adopted](BlobStore::adopt_image). The deletion of
+    /// an image is durable.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if a file cannot be deleted, or the directory cannot be created or synced.
     pub fn sweep(&self) -> io::Result<()> {
         self.blob_dir.create_dir()?;
         let inherited = std::mem::take(&mut self.blob_dir.retention.lock().inherited);
         let has_image = inherited.iter().any(|name| name.parse::<u64>().is_err());
-        // Names sort after numbers, so an image goes before its blob files.
+        // Letters sort after digits, so reverse order deletes an image before its blob files.
         inherited.into_iter().rev().try_for_each(|name| {
             match self.blob_dir.disk.remove(&self.blob_dir.dir.join(name)) {
-                // Whoever still held it in this process was faster.
+                // An earlier instance in this process has already deleted the file.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                 removed => removed,
             }
@@ -244,23 +251,24 @@ impl BlobStore {
         if has_image { self.blob_dir.disk.sync_dir(&self.blob_dir.dir) } else { Ok(()) }
     }
 
-    /// Whether the previous process left a file of this name.
+    /// Returns true if the previous process left a file with this name.
     pub fn has_inherited(&self, name: &str) -> bool {
         self.blob_dir.retention.lock().inherited.contains(name)
     }
 
-    /// Opens such a file for reading.
+    /// Opens a file left by the previous process for reading.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be opened.
     pub fn open_inherited(&self, name: &str) -> io::Result<Arc<dyn File>> {
         self.blob_dir.disk.open(&self.blob_dir.dir.join(name), OpenMode::Read)
     }
 
-    /// Makes such a file the current [`IMAGE`], pins its blob files and counts a start.
+    /// Makes the inherited file `name` the current [`IMAGE`], pins its blob files and increments
+    /// the start count.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be renamed.
     pub fn adopt_image(&self, name: &str, blobs: &[u64]) -> io::Result<()> {
         let BlobDir { disk, dir, .. } = &*self.blob_dir;
         if name != IMAGE {
@@ -277,7 +285,7 @@ impl BlobStore {
         Ok(())
     }
 
-    /// The number of starts from an image since the last graceful stop; 0 if that is unknown.
+    /// Returns the number of starts from an image since the last graceful stop, or 0 if unknown.
     pub fn start_count(&self) -> u64 {
         self.open_inherited(STARTS).and_then(|file| file.len()).unwrap_or(0)
     }
@@ -287,12 +295,12 @@ impl BlobStore {
         self.blob_dir.discard(STARTS);
     }
 
-    /// Replaces the [`IMAGE`] with the file that `write` fills and syncs. The caller holds a
-    /// reference to each of `blobs`. The old image and its blob files stay until the new one is
+    /// Replaces the [`IMAGE`] with the file that `write` fills and syncs. The caller must hold a
+    /// reference to each of `blobs`. The old image and its blob files remain until the new image is
     /// durable.
     ///
     /// # Errors
-    /// The file system's, and those of `write`.
+    /// Returns I/O errors, including those from `write`.
     pub fn replace_image<T>(
         &self,
         blobs: &[BlobMeta],
@@ -302,7 +310,7 @@ impl BlobStore {
         self.blob_dir.create_dir()?;
         let numbers: BTreeSet<u64> = blobs.iter().map(|blob| blob.number).collect();
         let replaced = disk.open(&dir.join(NEW_IMAGE), OpenMode::Create).and_then(write).and_then(|written| {
-            // The names of the blob files are durable before an image that needs them.
+            // The blob files' directory entries must be durable before the image is.
             disk.sync_dir(dir)?;
             disk.rename(&dir.join(NEW_IMAGE), &dir.join(IMAGE))?;
             // Until the next sync, a power cut may leave either image.
@@ -319,54 +327,54 @@ impl BlobStore {
         replaced
     }
 
-    /// Deletes the [`IMAGE`] and the blob files that only it retains. Not durable: a start rejects
-    /// an image that is invalid or lacks a blob file.
+    /// Deletes the [`IMAGE`] and the blob files that only it retains. The deletion need not be
+    /// durable, because startup rejects an image that is invalid or lacks a blob file.
     pub fn remove_image(&self) {
         self.blob_dir.discard(IMAGE);
         self.blob_dir.pin(BTreeSet::new());
     }
 
-    /// Bytes of the blob files that only the image retains.
+    /// Returns the total size of the blob files that only the image retains.
     pub fn retained_bytes(&self) -> u64 {
         self.blob_dir.retention.lock().retained.values().sum()
     }
 
-    /// Bytes that [`Shelf::put`] has written so far.
+    /// Returns the total bytes written by [`BlobStore::put`].
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Puts bytes into a file and gives them back as they lie there. They are on the disk by then: where that fails the
-    /// caller still has his own.
+    /// Writes `bytes` to a new blob file, syncs it and returns its mapping.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be written or mapped. The caller can keep using its own copy.
     pub fn put(&self, bytes: &[u8]) -> io::Result<Bytes> {
         let number = self.allocate_number()?;
         let file = self.blob_dir.disk.create_new(&self.blob_dir.path(number))?;
         let mapped = self.write_and_map(&*file, bytes, Some((self.blob_dir.clone(), number)));
         self.written_bytes.fetch_add(mapped.as_ref().map_or(0, |put| put.len() as u64), Ordering::Relaxed);
         if mapped.is_err() {
-            // It would take the room that was lacking.
+            // The disk may be full, so free the partial file's space.
             self.blob_dir.remove(number)?;
         }
         mapped
     }
 
-    /// As [`Shelf::put`], in a file that is the caller's and keeps its name; to make that durable is his, too.
+    /// Like [`BlobStore::put`], but creates the file at `path`. The caller owns that path, and must
+    /// sync its directory.
     ///
     /// # Errors
-    /// The file system's; then no file was created. An existing file is never overwritten.
+    /// Fails like [`BlobStore::put`], leaving no new file. An existing file is never overwritten.
     pub fn put_at(&self, path: &Path, bytes: &[u8]) -> io::Result<Bytes> {
         let number = self.allocate_number()?;
         // Truncating a file that is mapped would raise SIGBUS in its readers.
         let file = self.blob_dir.disk.create_new(path)?;
-        // Not every file system can.
+        // Not every file system supports hard links.
         let is_linked = self.blob_dir.disk.link(path, &self.blob_dir.path(number)).is_ok();
         let mapped = self.write_and_map(&*file, bytes, is_linked.then(|| (self.blob_dir.clone(), number)));
         if mapped.is_err() {
             self.blob_dir.disk.remove(path)?;
-            // It would take the room that was lacking.
+            // The disk may be full, so free the partial file's space.
             if is_linked {
                 self.blob_dir.remove(number)?;
             }
@@ -374,14 +382,14 @@ impl BlobStore {
         mapped
     }
 
-    /// The bytes of such a file that is there already. All of it is read before it is mapped: at a place that the disk cannot read,
-    /// a look at the map would end the process, and each one after it that finds the file.
+    /// Maps an existing file that the caller owns. The entire file is read first, because touching
+    /// a bad sector through the mapping would kill this process, and every restart too.
     ///
-    /// The system maps only so many files for a process (`vm.max_map_count`). What is beyond that lies on the heap, as whatever cannot be
-    /// [put](Shelf::put) here, or no start would succeed any more.
+    /// If the process has reached `vm.max_map_count`, the file is read onto the heap, where records
+    /// also stay after a failed [`BlobStore::put`]. Otherwise the member could never start again.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be read or mapped.
     pub fn map_shared(&self, path: &Path) -> io::Result<Bytes> {
         let file = self.blob_dir.disk.open(path, OpenMode::Read)?;
         let crc = file_crc(&*file)?;
@@ -397,33 +405,36 @@ impl BlobStore {
         Ok(self.register(map, is_linked.then(|| (self.blob_dir.clone(), number)), crc))
     }
 
-    /// Bytes of files that have no name here, and are copied for an image.
+    /// Returns the total size of the files that have no link in the blob store. Writing an image
+    /// has to copy them.
     pub fn unlinked_bytes(&self) -> u64 {
         let files: Vec<_> = self.files.lock().values().filter_map(Weak::upgrade).collect();
         files.iter().filter(|file| file.link.is_none()).map(|file| file.map.bytes().len() as u64).sum()
     }
 
-    /// Whether so much can be written, and as much room stays for others; as far as anybody can tell.
+    /// Returns true if writing `bytes` would leave at least as much space free, or if the disk does
+    /// not report its free space.
     pub fn has_free_space(&self, bytes: u64) -> bool {
         let space = self.blob_dir.create_dir().and_then(|()| self.blob_dir.disk.space(&self.blob_dir.dir));
         space.is_ok_and(|space| space.is_none_or(|space| space.free_bytes / 2 >= bytes))
     }
 
-    /// See [`Disk::life`].
+    /// See [`Disk::boot_id`].
     pub fn boot_id(&self) -> Option<String> {
         self.blob_dir.disk.boot_id()
     }
 
-    /// The blob file that is mapped at these bytes, if it has a name here.
+    /// Returns the blob file whose mapping starts at `bytes`, if it has a link in the blob store.
     pub fn meta_of(&self, bytes: &[u8]) -> Option<BlobMeta> {
         let file = self.files.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade)?;
         Some(BlobMeta { number: file.link.as_ref()?.1, crc: file.crc, bytes: Some(file.map.bytes().len() as u64) })
     }
 
-    /// Maps a blob file of the previous process. With `verifies`, checks its checksum first.
+    /// Maps a blob file left by the previous process. Checks its checksum first if `verify` is set.
     ///
     /// # Errors
-    /// The file is missing, unreadable or not the one described. The error names it.
+    /// Fails if the file is missing, unreadable or does not match `blob`. The error includes the
+    /// path.
     pub fn map_inherited(&self, blob: BlobMeta, verify: bool) -> io::Result<Bytes> {
         let (BlobMeta { number, crc, bytes }, path) = (blob, self.blob_dir.path(blob.number));
         let map = self.blob_dir.disk.open(&path, OpenMode::Read).and_then(|file| {
@@ -438,21 +449,22 @@ impl BlobStore {
         Ok(self.register(map, Some((self.blob_dir.clone(), number)), crc))
     }
 
-    /// Compares the file at whose beginning these bytes lie, if there is one, with what was put there. Blocks.
+    /// Verifies the checksum of the file whose mapping starts at `bytes`, if there is one. Blocks
+    /// on disk I/O.
     ///
     /// # Errors
-    /// As [`Held::check`].
+    /// See [`BlobHandle::verify`].
     pub fn verify(&self, bytes: &[u8]) -> io::Result<()> {
         let file = self.files.lock().get(&bytes.as_ptr().addr()).cloned();
         file.map_or(Ok(0), |file| BlobHandle(file).verify()).map(drop)
     }
 
-    /// All files from which somebody reads.
+    /// Returns a handle to each mapped file.
     pub fn handles(&self) -> Vec<BlobHandle> {
         self.files.lock().values().cloned().map(BlobHandle).collect()
     }
 
-    /// The name of a new blob file, in a directory that exists.
+    /// Allocates a file number, creating the directory if necessary.
     fn allocate_number(&self) -> io::Result<u64> {
         self.blob_dir.create_dir().map(|()| self.next_number.fetch_add(1, Ordering::Relaxed))
     }
@@ -481,8 +493,8 @@ impl BlobStore {
         Bytes::from_owner(MappedBytes { file: Some(file), drop_queue: self.drop_queue.clone() })
     }
 
-    /// Finds out whether the memory holds all files, and has the system read them accordingly. To be called now and then, when
-    /// whoever started has read everything.
+    /// Checks whether all files fit in memory, and disables read-ahead if they do not. Call
+    /// periodically, once startup has finished reading.
     pub fn update_read_ahead(&self) {
         let under_pressure = mmap::update_oversubscribed();
         if self.under_pressure.swap(under_pressure, Ordering::Relaxed) != under_pressure {
@@ -497,19 +509,20 @@ impl BlobStore {
         }
     }
 
-    /// Lets go of the memory that reading has taken, if that may be much; what is read again comes from the system's cache or
-    /// from the disk.
+    /// Evicts the resident pages of all files, unless little is mapped. Later reads come from the
+    /// page cache or the disk.
     pub fn evict(&self) {
         self.evict_pages();
         self.update_read_ahead();
     }
 
-    /// Whether there is enough for that to be done between its usual times; not where the system has to choose among the pages anyway.
+    /// Returns true if enough is mapped to justify evicting ahead of schedule. Returns false under
+    /// memory pressure, where the kernel reclaims pages itself.
     pub fn should_evict_early(&self) -> bool {
         !self.under_pressure.load(Ordering::Relaxed) && mmap::mapped_bytes() >= EVICT_BYTES_MIN
     }
 
-    /// Whether [`Shelf::forget`] has anything to give back.
+    /// Returns true if [`BlobStore::evict`] has anything to release.
     pub fn should_evict(&self) -> bool {
         self.under_pressure.load(Ordering::Relaxed) || mmap::mapped_bytes() >= EVICT_BYTES_MIN
     }
@@ -524,8 +537,11 @@ impl BlobStore {
     }
 }
 
-/// Gives back a file's pages so that the system learns which of them were read. It keeps those of which it hears that twice before those
-/// that a list or a snapshot has passed once. But Linux, since 6.3, takes no note of reads in a file around which it is not to read.
+/// Evicts a file's pages from the process, which tells the kernel which pages were accessed. The
+/// page cache then favours repeatedly used pages over those that a list or snapshot touched once.
+///
+/// Since Linux 6.3, accesses are not recorded for a mapping with read-ahead disabled, so read-ahead
+/// is enabled during the call.
 fn evict_map(map: &dyn Mapping, under_pressure: bool) {
     if under_pressure {
         map.set_read_ahead(true);
@@ -536,7 +552,7 @@ fn evict_map(map: &dyn Mapping, under_pressure: bool) {
     }
 }
 
-/// Fills an empty file.
+/// Writes `bytes` to an empty file in chunks of [`WRITE_CHUNK_BYTES`].
 fn write_chunked(file: &dyn File, bytes: &[u8]) -> io::Result<()> {
     bytes
         .chunks(WRITE_CHUNK_BYTES)
@@ -544,7 +560,7 @@ fn write_chunked(file: &dyn File, bytes: &[u8]) -> io::Result<()> {
         .try_for_each(|(chunk, offset)| file.write_at(offset, chunk))
 }
 
-/// The checksum of a file.
+/// Reads the entire file and returns its CRC-32.
 fn file_crc(file: &dyn File) -> io::Result<u32> {
     let (mut hasher, mut buffer, mut offset) = (crc32fast::Hasher::new(), vec![0; READ_CHUNK_BYTES], 0);
     loop {
@@ -627,7 +643,7 @@ mod tests {
         assert!(disk.read_dir(dir).unwrap().is_empty());
     }
 
-    /// Through the mapping, the truncated file would raise SIGBUS.
+    /// Reading the truncated file through its mapping would raise SIGBUS.
     #[test]
     fn verify_detects_corruption_or_truncation_and_deletes_image() {
         for is_truncated in [false, true] {
@@ -657,7 +673,7 @@ mod tests {
         }
     }
 
-    /// Kilobytes of the file that lies in these bytes which count as this process's memory.
+    /// Returns the RSS of the mapping that starts at `bytes`, in kB.
     fn resident_kilobytes(bytes: &[u8]) -> u64 {
         let (maps, start) = (std::fs::read_to_string("/proc/self/smaps").unwrap(), bytes.as_ptr().addr());
         let mut lines = maps.lines().skip_while(|line| !line.starts_with(&format!("{start:08x}-")));
@@ -665,7 +681,7 @@ mod tests {
         resident.trim_end_matches("kB").trim().parse().unwrap()
     }
 
-    /// The scrub, and each snapshot, left all files in memory.
+    /// A scrub or snapshot must not leave every file resident.
     #[test]
     fn verified_or_evicted_file_is_not_resident() {
         let dir = tempfile::tempdir().unwrap();
@@ -680,7 +696,8 @@ mod tests {
         assert!(put == on_heap, "eviction preserves both mapped and heap data");
     }
 
-    /// In a crowd the system never heard which pages were in use, and one pass over everything took them all from the memory.
+    /// Under memory pressure the kernel must learn which pages are hot, or one full scan displaces
+    /// them all.
     #[test]
     fn eviction_temporarily_enables_read_ahead() {
         #[derive(Default)]
@@ -722,7 +739,8 @@ mod tests {
         check_put_and_cleanup(Arc::new(SimDisk::new()), Path::new("/blobs"));
     }
 
-    /// A start needs as many maps as the process before had, and each one failed.
+    /// Startup needs as many mappings as the previous process had, so hitting the limit must not be
+    /// fatal.
     #[test]
     fn unmappable_file_is_read_onto_the_heap() {
         let disk = SimDisk::new();
@@ -734,8 +752,8 @@ mod tests {
         assert_eq!(blob_store.map_shared(path).unwrap(), [7; 9000][..]);
     }
 
-    /// A checkpoint has such files. The member died of one bad sector, and again at each start, though snapshot and log had all that
-    /// it held.
+    /// One bad sector in a checkpoint's blob file must not cause a crash loop, because the snapshot
+    /// and the WAL hold the same data.
     #[test]
     fn unreadable_file_is_rejected_before_mapping() {
         let disk = SimDisk::new();

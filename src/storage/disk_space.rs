@@ -1,8 +1,9 @@
-//! What a member's file systems have left, and the reserve of it that the member keeps for itself.
+//! Monitors the free space on a member's file systems against a reserve.
 //!
-//! The last bytes of a disk are for what makes room again: deletions, compactions, the snapshot behind which the log is
-//! purged. So writes of clients end while there is still a reserve (`crate::reserve` raises the alarm), and the
-//! log waits for room instead of failing where there is none at all.
+//! The reserve is kept for operations that free space: deletes, compactions, and the snapshot that
+//! allows the WAL to be purged. Client writes are rejected once free space drops below the reserve
+//! (`maintenance::space_alarm` raises NOSPACE). If the disk fills up completely, the WAL waits for
+//! space instead of failing.
 
 use std::fmt;
 use std::io;
@@ -14,11 +15,11 @@ use super::fs::{Disk, Space};
 use crate::base::mutants::{Mutant, planted};
 use crate::config::DiskReserve;
 
-/// The reserve, unless the operator chose another: this, or a part of a small file system.
+/// Default reserve. On a small file system it is capped at `1 / RESERVE_DIVISOR` of the capacity.
 const RESERVE_BYTES: u64 = 64 << 20;
 const RESERVE_DIVISOR: u64 = 8;
 
-/// A reserve in bytes, on a file system.
+/// Returns the size of the configured reserve on a file system.
 pub fn reserve_size_bytes(reserve: DiskReserve, space: Space) -> u64 {
     match reserve {
         DiskReserve::Usual => RESERVE_BYTES.min(space.total_bytes / RESERVE_DIVISOR),
@@ -27,14 +28,14 @@ pub fn reserve_size_bytes(reserve: DiskReserve, space: Space) -> u64 {
     }
 }
 
-/// A file system with too little left.
+/// Describes a file system that has too little free space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// A directory on it.
+    /// A directory on the file system.
     pub dir: PathBuf,
-    /// What is left.
+    /// Available space.
     pub free_bytes: u64,
-    /// What there should be.
+    /// Required space.
     pub needed_bytes: u64,
 }
 
@@ -58,10 +59,11 @@ impl From<Shortage> for io::Error {
     }
 }
 
-/// Looks for `bytes` on the file system of a directory; nothing is missing where nobody can tell.
+/// Checks that the file system of `dir` has `bytes` free. Succeeds if the disk does not report its
+/// free space.
 ///
 /// # Errors
-/// [`io::ErrorKind::StorageFull`] with a [`Shortage`]; the disk's.
+/// Returns [`io::ErrorKind::StorageFull`] describing the [`Shortage`], or the error of the query.
 pub fn require_free_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
     match disk.space(dir)? {
         Some(Space { free_bytes, .. }) if free_bytes < bytes => {
@@ -71,26 +73,26 @@ pub fn require_free_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result
     }
 }
 
-/// The room of one member.
+/// Tracks whether a member is low on disk space.
 pub struct DiskSpace {
     disk: Arc<dyn Disk>,
-    /// Those that may be on file systems of their own.
+    /// The member's directories, which may be on different file systems.
     dirs: Vec<PathBuf>,
     reserve: DiskReserve,
-    /// As of the last look.
+    /// Result of the last poll.
     is_low: AtomicBool,
-    /// See [`Room::set_tmpfs_short`].
+    /// See [`DiskSpace::set_tmpfs_low`].
     is_tmpfs_low: AtomicBool,
 }
 
 impl DiskSpace {
-    /// Of a member with files in these directories.
+    /// Creates a monitor for the file systems of `dirs`.
     pub fn new(disk: Arc<dyn Disk>, dirs: Vec<PathBuf>, reserve: DiskReserve) -> Self {
         Self { disk, dirs, reserve, is_low: AtomicBool::new(false), is_tmpfs_low: AtomicBool::new(false) }
     }
 
-    /// Looks whether the reserve is touched, and where. One that was touched must be there again with a quarter of it
-    /// more, lest it is touched and whole by turns.
+    /// Returns the first file system whose free space is below the reserve. To avoid flapping, a
+    /// shortage clears only at 125% of the reserve.
     pub fn poll(&self) -> Option<Shortage> {
         let was_low = self.is_low.load(Ordering::Acquire);
         let shortage = self.dirs.iter().find_map(|dir| {
@@ -110,12 +112,13 @@ impl DiskSpace {
         shortage
     }
 
-    /// What each file system has, by a directory on it; none where nobody can tell.
+    /// Returns each directory with the space on its file system, omitting those for which it is
+    /// unknown.
     pub fn spaces(&self) -> Vec<(PathBuf, Space)> {
         self.dirs.iter().filter_map(|dir| Some((dir.clone(), self.disk.space(dir).ok()??))).collect()
     }
 
-    /// Bytes of the smallest of the file systems; `None` where nobody can tell.
+    /// Returns the capacity of the smallest file system, or `None` if unknown.
     pub fn total_bytes(&self) -> Option<u64> {
         self.dirs.iter().filter_map(|dir| Some(self.disk.space(dir).ok()??.total_bytes)).min()
     }
@@ -126,7 +129,8 @@ impl DiskSpace {
         self.is_tmpfs_low.store(is_low, Ordering::Release);
     }
 
-    /// Returns whether the free space was below the reserve at the last poll.
+    /// Returns true if free space was below the reserve at the last poll, or tmpfs is short of
+    /// memory.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Acquire) || self.is_tmpfs_low.load(Ordering::Acquire)
     }

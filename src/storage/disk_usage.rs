@@ -1,6 +1,8 @@
-//! What the files of a member take on the disk, as `du` counts it: blocks, and once for a file with two names. Called by `raft/disk_usage`.
+//! Measures a member's disk usage like `du`: by allocated blocks, counting hard links once. Called
+//! by `maintenance::disk_usage`.
 //!
-//! It is not what the quota counts: files hold records compressed, or twice, or not yet.
+//! The result differs from the size that the quota counts, because records on disk may be
+//! compressed, duplicated or not yet written.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,32 +12,33 @@ use std::path::Path;
 
 use super::data_dir::{checkpoint_path, snapshot_path, state_path, wal_path};
 
-/// The unit of `st_blocks`, whatever the file system's own.
+/// The unit of `st_blocks`, regardless of the file system's block size.
 const BLOCK_BYTES: u64 = 512;
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Bytes on the disk.
+/// A member's disk usage by component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The checkpoint and the files of records, with their garbage and with what was set aside.
+    /// The checkpoint and all blob files, including garbage and quarantined data.
     pub state_bytes: u64,
-    /// The checkpoint alone, with the files of records that it names.
+    /// The checkpoint and the blob files that it refers to.
     pub checkpoint_bytes: u64,
-    /// The member's own snapshots, also one that is being written.
+    /// Local snapshots, including one that is being written.
     pub snapshot_bytes: u64,
-    /// The log, with the segments that are prepared.
+    /// The WAL, including preallocated segments.
     pub wal_bytes: u64,
 }
 
 impl Usage {
-    /// Looks at every file of a member, which may run meanwhile; blocks.
+    /// Walks the files of a member, which may be running. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns I/O errors other than a missing file or permission.
     pub fn measure(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<Self> {
         let mut seen = BTreeSet::new();
-        // From the innermost on: snapshots lie below the state, and `--wal-dir` may be anywhere.
+        // Count the innermost directories first. Snapshots are inside the state directory, and
+        // `--wal-dir` can be anywhere.
         let snapshot_bytes = allocated_bytes(&snapshot_path(data_dir), &mut seen)?;
         let checkpoint_bytes = allocated_bytes(&checkpoint_path(data_dir), &mut seen)?;
         let state_bytes = checkpoint_bytes + allocated_bytes(&state_path(data_dir), &mut seen)?;
@@ -48,7 +51,7 @@ impl Usage {
 /// these to the cgroup, and cannot reclaim them without swap.
 ///
 /// # Errors
-/// The file system's.
+/// Fails if the directories cannot be inspected.
 pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<u64> {
     let (mut bytes, mut seen) = (0, BTreeSet::new());
     for dir in [state_path(data_dir), wal_path(data_dir, wal_dir)] {
@@ -59,8 +62,8 @@ pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Resul
     Ok(bytes)
 }
 
-/// Bytes of a file, or of a directory and all below it, but for what was seen before, by device and inode. Links are followed, for a
-/// directory may have been moved to another disk.
+/// Returns the allocated size of a file or directory tree, skipping the `(device, inode)` pairs in
+/// `seen`. Follows symbolic links, because a directory may have been moved to another disk.
 fn allocated_bytes(path: &Path, seen: &mut BTreeSet<(u64, u64)>) -> io::Result<u64> {
     let mut count = || {
         let metadata = fs::metadata(path)?;
@@ -76,7 +79,8 @@ fn allocated_bytes(path: &Path, seen: &mut BTreeSet<(u64, u64)>) -> io::Result<u
         io::Result::Ok(bytes)
     };
     match count() {
-        // It has gone meanwhile, or is not ours, as the `lost+found` of a disk that the log has for itself.
+        // The file was deleted concurrently, or belongs to another user, like `lost+found` on a
+        // dedicated WAL disk.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(0),
         result => result,
     }

@@ -1,4 +1,8 @@
-//! Bytes on disk. Knows no clients, no Raft and no meaning of what it keeps; `state` and `raft` use it.
+//! On-disk storage: the WAL, the backend, blob files, the data directory, encryption at rest and
+//! etcd's file formats.
+//!
+//! This layer is independent of clients and of the Raft protocol. It is used by `state`, `persist`
+//! and `raft`.
 
 pub mod backend;
 pub mod blob_store;

@@ -1,5 +1,7 @@
-//! Directories for what lasts no longer than the process, where the system has its temporary files. One that was left behind, because
-//! its process was killed, goes when the next is made.
+//! Temporary directories for data that must not outlive the process.
+//!
+//! A killed process cannot clean up. Each directory therefore holds a lock file, and creating a
+//! directory removes any siblings that are no longer locked.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,58 +9,61 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-/// How the directories' names begin.
+/// Name prefix of all scratch directories.
 const PREFIX: &str = "kelson-scratch-";
-/// A file in each of them, which is locked for as long as somebody uses the directory.
+/// A file that stays locked while its directory is in use.
 const LOCK_FILE: &str = "in-use";
-/// Its name until it is locked: without the other one the directory is nobody's to remove.
+/// The name of the lock file until it is locked. A directory without [`LOCK_FILE`] is never removed
+/// as stale.
 const UNLOCKED_FILE: &str = "in-use.new";
 
-/// A directory that goes, with all that is in it, when this is dropped.
+/// A temporary directory that is removed recursively on drop.
 pub struct ScratchDir {
-    // Dropped first, so that nobody else removes it at the same time.
+    // Dropped before the lock, so that no other process removes the directory concurrently.
     directory: TempDir,
     _lock: File,
 }
 
 impl ScratchDir {
-    /// A new one.
+    /// Creates a directory under the system's temporary directory.
     ///
     /// # Errors
-    /// When there is no room, or no right to write there.
+    /// Fails if the disk is full or the parent is not writable.
     pub fn create() -> io::Result<Self> {
         Self::create_in(&std::env::temp_dir())
     }
 
-    /// A new one in `place`.
+    /// Creates a directory under `parent`.
     ///
     /// # Errors
-    /// As [`Scratch::make`].
+    /// See [`ScratchDir::create`].
     pub fn create_in(parent: &Path) -> io::Result<Self> {
         remove_stale(parent);
         let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;
         let unlocked = directory.path().join(UNLOCKED_FILE);
         let lock = File::create_new(&unlocked)?;
-        // Where the file system knows no locks, nobody can tell who uses what, and nothing is removed.
+        // If the file system does not support locks, stale directories cannot be identified and are
+        // never removed.
         if lock.try_lock().is_ok() {
             fs::rename(unlocked, directory.path().join(LOCK_FILE))?;
         }
         Ok(Self { directory, _lock: lock })
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
 }
 
-/// Removes what nobody uses any more. What cannot be removed, such as another user's, does no harm here.
+/// Removes the scratch directories that are no longer locked. Failures are harmless: a directory
+/// may belong to another user.
 fn remove_stale(parent: &Path) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
         let lock = entry.path().join(LOCK_FILE);
         if entry.file_name().to_string_lossy().starts_with(PREFIX)
-            // To open a pipe, which anybody may put there, could take for ever.
+            // Any user could put a FIFO here, and opening it would block forever.
             && fs::symlink_metadata(&lock).is_ok_and(|lock| lock.is_file())
             && let Ok(lock) = File::open(lock)
             && lock.try_lock().is_ok()
@@ -73,7 +78,7 @@ fn remove_stale(parent: &Path) {
 mod tests {
     use super::*;
 
-    /// A process that is killed runs no destructors, but lets go of its locks.
+    /// Simulates a killed process, which releases its locks but runs no destructors.
     fn abandon(scratch: ScratchDir) {
         let ScratchDir { directory, _lock: lock } = scratch;
         fs::write(directory.keep().join("snapshot"), "many bytes").unwrap();
@@ -85,7 +90,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let used = ScratchDir::create_in(parent.path()).unwrap();
         abandon(ScratchDir::create_in(parent.path()).unwrap());
-        // Another build's, perhaps, which locks nothing.
+        // A directory without a regular lock file, which may belong to another build.
         let foreign = parent.path().join(format!("{PREFIX}strange"));
         fs::create_dir(&foreign).unwrap();
         rustix::fs::mknodat(

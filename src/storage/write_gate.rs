@@ -1,30 +1,32 @@
-//! Who changes a member's files on a thread that may outlive the member.
+//! A gate that keeps background threads from changing a member's files after the member has
+//! stopped.
 //!
-//! Helper threads finish what they have begun, whoever waited for it: a snapshot is written to its end, its name takes the place of
-//! the one before, a KMS answers and the list of keys is written. The directory may be another member's by then, in the same
-//! process. So each of them [enters](Workplace::enter) before it changes anything, and the lock on the directory is kept until all
-//! have left ([`Workplace::close`]).
+//! A blocking task runs to completion even if its caller is gone: it may finish a snapshot and
+//! rename it, or write the key list after a KMS response. By then another member in the same
+//! process could own the directory. Each task therefore [enters](WriteGate::enter) the gate before
+//! changing anything, and the directory stays locked until [`WriteGate::close`] returns.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{RwLock, RwLockReadGuard};
 
-/// The files of one member.
+/// Guards writes to one member's files.
 #[derive(Debug, Default)]
 pub struct WriteGate {
     is_closed: AtomicBool,
-    // Shared by those who work there; taken alone by nobody but who waits for them.
+    // Each writer holds a shared lock. `close` takes the exclusive lock to wait for them.
     writers: RwLock<()>,
 }
 
 impl WriteGate {
-    /// Lets a thread change files until what this gives is dropped; it may enter once more meanwhile.
+    /// Allows the calling thread to change files until the guard is dropped. Reentrant.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Interrupted`]: the member has ended.
+    /// Returns [`io::ErrorKind::Interrupted`] if the member has stopped.
     pub fn enter(&self) -> io::Result<RwLockReadGuard<'_, ()>> {
-        // Not held up by whoever waits for all to leave, for that one may wait for this thread.
+        // Do not queue behind `close`, which may be waiting for a guard that this thread already
+        // holds.
         let guard = self.writers.read_recursive();
         match self.is_closed.load(Ordering::Acquire) {
             true => Err(io::Error::new(io::ErrorKind::Interrupted, "the member has stopped")),
@@ -32,7 +34,7 @@ impl WriteGate {
         }
     }
 
-    /// Lets nobody in any more, and waits until all have left. Blocks.
+    /// Rejects new writers and blocks until the current ones have finished.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         drop(self.writers.write());

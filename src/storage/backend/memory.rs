@@ -1,21 +1,21 @@
-//! [`Engine`] in memory: for members that keep nothing on disk, and for tests, which can [`MemoryEngine::crash`] it.
-//! What was written but not flushed is known and can be lost, as in a power cut.
+//! In-memory [`Backend`] for diskless members and for tests. It tracks unflushed writes so that
+//! [`MemoryBackend::crash`] can simulate a power failure.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use super::{Backend, Error, Visitor, WriteBatch, assert_key};
 
-/// See the module.
+/// A [`Backend`] stored in a `BTreeMap`.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryBackend {
     entries: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// For each key changed since the last flush, what it was then.
+    /// Undo log: the last flushed value of each key that has changed since.
     unsynced: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 impl MemoryBackend {
-    /// Forgets every batch since the last flush.
+    /// Discards every batch written since the last flush.
     pub fn crash(&mut self) {
         for (key, old) in std::mem::take(&mut self.unsynced) {
             set(&mut self.entries, &key, old);

@@ -1,17 +1,20 @@
-//! The checkpoint store behind the log: a contract ([`Engine`]), what is written to it ([`WriteBatch`]), and how its
-//! keys are laid out ([`RevisionKey`], [`PageKey`], [`meta_key`]).
+//! The backend: the key-value store that holds checkpoints of the applied state. This module
+//! defines the [`Backend`] trait, its [`WriteBatch`], and the key layout ([`RevisionKey`],
+//! [`PageKey`], [`meta_key`]).
 //!
-//! Not on any request's path and never the only copy of anything: what is lost here comes back from a snapshot file
-//! and the log. The checkpoint thread of `raft` is the only writer.
+//! The backend is not on the request path. A lost backend is rebuilt from a snapshot file and the
+//! WAL. The only writer is the checkpoint thread in `persist::checkpoint`.
 //!
 //! ```text
-//! meta      := 00 00 00 00 00 00 00 00  'm'  name
-//! engine's  := 00 00 00 00 00 00 00 00  [ff ...]                  (reserved, see is_reserved)
-//! revision  := main:u64be  '_'  sub:u64be  ['t' = tombstone]      main >= 1, as etcd's `mvcc` writes it
-//! page      := last:u64be  'p'                                    small records of PAGE_REVISIONS main revisions
+//! meta     := 00 00 00 00 00 00 00 00  'm'  name
+//! reserved := 00 00 00 00 00 00 00 00  [ff ...]               internal, see is_reserved
+//! revision := main:u64be  '_'  sub:u64be  ['t' = tombstone]   main >= 1, as in etcd's mvcc
+//! page     := last:u64be  'p'                                 small records of PAGE_REVISIONS
+//!                                                             main revisions
 //! ```
-//! Revisions sort last and grow, so that a tree-shaped engine only ever fills its right edge; the few meta keys, which
-//! change with every batch, lie together at the left.
+//!
+//! Revision keys sort last and only increase, so a B-tree inserts only at its right edge. The few
+//! meta keys, which change in every batch, are clustered at the left edge.
 
 pub mod memory;
 pub mod open;
@@ -21,218 +24,230 @@ pub mod sled;
 use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 
-/// Why an engine could not do what it was asked. After any of these but [`Error::Visitor`] and [`Error::NoRoom`] the
-/// engine refuses everything with [`Error::Failed`]: what it holds is no longer known, and its owner must open it anew.
+/// A backend failure. Any error other than [`Error::Visitor`] and [`Error::NoSpace`] poisons the
+/// backend: its content is unknown, and every call returns [`Error::Poisoned`] until the owner
+/// reopens it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// A file system call failed.
     #[error("{what} {path}: {source}", path = path.display())]
     Io {
-        /// The thing tried, as a verb.
+        /// The failed operation, as a verb.
         what: &'static str,
-        /// On this file or directory.
+        /// The affected file or directory.
         path: PathBuf,
-        /// The system's own words.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The bytes are not what was written.
+    /// Stored data failed validation.
     #[error("{path}: {reason}", path = path.display())]
     Corrupt {
-        /// The file or directory.
+        /// The corrupt file or directory.
         path: PathBuf,
-        /// What does not fit.
+        /// A description of the corruption.
         reason: String,
     },
-    /// The library below panicked.
+    /// The underlying storage library panicked.
     #[error("the backend panicked during {what}: {message}")]
     Panicked {
-        /// The thing tried, as a verb.
+        /// The failed operation, as a verb.
         what: &'static str,
-        /// The panic's text.
+        /// The panic message.
         message: String,
     },
-    /// It did not answer in time.
+    /// The backend did not respond in time.
     #[error("{path}: timed out after {seconds} s", path = path.display())]
     Deadline {
-        /// The directory.
+        /// The backend directory.
         path: PathBuf,
-        /// How long was waited.
+        /// The timeout that expired.
         seconds: u64,
     },
-    /// The member is about to end, and nobody waits for the store.
+    /// The operation was abandoned because the member is shutting down.
     #[error("the member is shutting down")]
     Ending,
     /// An earlier call failed.
     #[error("the backend is unusable after an earlier error")]
     Failed,
-    /// The disk is too full; nothing was tried, and the engine is as good as before.
+    /// There is too little free disk space. Nothing was written, and the backend remains usable.
     #[error("disk full: the file system of {path} has {free} bytes left, {needed} are needed", path = path.display())]
     NoRoom {
-        /// The directory.
+        /// The backend directory.
         path: PathBuf,
-        /// What is left.
+        /// Available space in bytes.
         free: u64,
-        /// What it would take.
+        /// Required space in bytes.
         needed: u64,
     },
-    /// The visitor of a scan stopped it with an error of its own; the engine is as good as before.
+    /// A scan's visitor returned its own error. The backend remains usable.
     #[error("{0}")]
     Visitor(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl Error {
-    /// Whether the disk is full: as was seen before anything was tried, or since then.
+    /// Returns true if the disk is full, whether the free-space check or the operating system
+    /// reported it.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::NoRoom { .. })
             || matches!(self, Self::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull)
     }
 }
 
-/// What [`Engine::scan`] calls for each entry: key, value; it may stop the scan.
+/// Callback that [`Backend::scan`] invokes with each key and value. Returns `Break` to stop the
+/// scan.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Error> + 'a;
 
-/// The same for [`Engine::scan_unread`].
+/// Callback for [`Backend::scan_lazy`].
 pub type LazyVisitor<'a> = dyn FnMut(&[u8], LazyValue<'_>) -> Result<ControlFlow<()>, Error> + 'a;
 
-/// The value of an entry.
+/// A value as seen by [`Backend::scan_lazy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LazyValue<'a> {
-    /// It.
+    /// The value's bytes.
     Inline(&'a [u8]),
-    /// Where it lies. Whoever reads it there has to look at its checksum.
+    /// A reference into a blob file. The caller must verify the checksum when it reads the value.
     Blob(BlobRef),
 }
 
-/// A sorted byte-key store with one writer.
+/// An ordered key-value store with a single writer.
 ///
-/// The contract:
-/// - **Order.** Keys are compared as bytes. No caller writes a key that [`is_reserved`], nor an empty one.
-/// - **Atomic.** After a crash all of a [`WriteBatch`] is there, or none of it; and if batch n is there, so are all
-///   before it.
-/// - **Durable.** When [`Engine::flush`] returned `Ok`, every batch written before survives a power cut. Without a
-///   flush a batch may survive or not; an engine may flush earlier than asked.
-/// - **Visible.** A batch is seen by [`Engine::get`] and [`Engine::scan`] as soon as `write` returned.
-/// - **Honest.** What was flushed is either read back as written, or the next opening fails: never silently older.
-/// - One caller at a time; engines are `Send`, not necessarily `Sync`.
+/// # Contract
+/// - **Ordering.** Keys compare as bytes. Callers never write an empty key or a key for which
+///   [`is_reserved`] is true.
+/// - **Atomicity.** After a crash, a [`WriteBatch`] is present entirely or not at all. If a batch
+///   is present, so are all earlier batches.
+/// - **Durability.** Once [`Backend::flush`] returns `Ok`, all earlier batches survive a power
+///   failure. Unflushed batches may also survive, because a backend is free to flush early.
+/// - **Visibility.** [`Backend::get`] and [`Backend::scan`] see a batch once `write` returns.
+/// - **Integrity.** Either flushed data reads back as written, or the next open fails. A backend
+///   never silently rolls back.
+/// - **Threading.** There is one caller at a time. Backends are `Send` but need not be `Sync`.
 pub trait Backend: Send {
-    /// The value of a key.
+    /// Returns the value of `key`.
     ///
     /// # Errors
-    /// [`Error`]; a failed read is never an absent key.
+    /// A failed read returns an [`Error`], never `None`.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
 
-    /// Visits `from <= key < to` in ascending order.
+    /// Visits the keys in `from..to` in ascending order.
     ///
     /// # Errors
-    /// [`Error`], also the visitor's own.
+    /// Fails if a read fails or the visitor returns an error.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error>;
 
-    /// As [`Engine::scan`], but values that lie in [files](Engine::begin_file) are not read.
+    /// Like [`Backend::scan`], but yields references to values in [blob
+    /// files](Backend::allocate_blob_file) without reading them.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Backend::scan`].
     fn scan_lazy(&self, from: &[u8], to: &[u8], visit: &mut LazyVisitor<'_>) -> Result<(), Error> {
         self.scan(from, to, &mut |key, value| visit(key, LazyValue::Inline(value)))
     }
 
-    /// Where such a file is.
+    /// Returns the path of a blob file, or `None` if this backend has no blob files.
     fn blob_path(&self, _number: u32) -> Option<PathBuf> {
         None
     }
 
-    /// Applies a batch, atomically, in memory.
+    /// Applies a batch atomically, in memory.
     ///
     /// # Errors
-    /// [`Error`]; whether the batch will be seen after reopening is then unknown.
+    /// After an error, the batch may or may not be present when the backend is reopened.
     fn write(&mut self, batch: &WriteBatch) -> Result<(), Error>;
 
-    /// Makes every batch written so far durable.
+    /// Makes all batches written so far durable.
     ///
     /// # Errors
-    /// [`Error`]; what is durable is then unknown.
+    /// After an error, any unflushed batch may or may not be durable.
     fn flush(&mut self) -> Result<(), Error>;
 
-    /// Records which WAL entry the next flush reaches, in a place that a start can read without
-    /// opening the store. It is only a hint, so a failure is logged and not returned.
+    /// Records the index of the last WAL entry that the next flush covers, so that startup can read
+    /// it without opening the backend. The index is only a hint, so a failure is logged and not
+    /// returned.
     fn set_applied_hint(&mut self, _index: u64) {}
 
-    /// The data key that values are encrypted with; 0 if they are in clear.
+    /// Returns the ID of the data key that encrypts values, or 0 if they are unencrypted.
     fn key_id(&self) -> u64 {
         0
     }
 
-    /// Whether values are not encrypted as they would be in a new store. What [`Engine::write`] adds is as the others are, so the
-    /// store is to be replaced before.
+    /// Returns true if the backend's encryption differs from the current configuration.
+    /// [`Backend::write`] keeps using the old key, so the backend should be replaced before further
+    /// writes.
     fn has_outdated_key(&self) -> bool {
         false
     }
 
-    /// About what the engine holds in memory for what was read and written.
+    /// Returns an estimate of the memory that the backend retains from reads and writes.
     fn cached_bytes(&self) -> u64 {
         0
     }
 
-    /// Where a file of so many bytes is to be written whose parts will be values ([`WriteBatch::put_stored`]): its number and its
-    /// path. It must be durable, all but its name, before a batch says what lies in it; nobody changes it then, and it may lose
-    /// its name while somebody still reads it. `None` from an engine that keeps all values itself.
+    /// Allocates the number and path of a blob file of the given size, for use with
+    /// [`WriteBatch::put_blob`]. Returns `None` if the backend stores all values inline.
+    ///
+    /// The caller writes the file and must fsync it before a batch refers to it. The backend syncs
+    /// the directory. From then on the file is immutable, and may be unlinked while it still has
+    /// readers.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the disk is full or the blob directory cannot be created.
     fn allocate_blob_file(&mut self, _bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
         Ok(None)
     }
 
-    /// Gives disk space back that files take which are mostly garbage.
+    /// Reclaims the disk space of blob files that are mostly garbage.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the live values cannot be read or rewritten.
     fn collect_blob_garbage(&mut self) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Gives memory back that the engine holds for what was read and written, if that is more than so many bytes. May take
-    /// long.
+    /// Releases the memory counted by [`Backend::cached_bytes`] if it exceeds the given limit. May
+    /// be slow.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the backend cannot be flushed or reopened.
     fn trim_cache(&mut self, _cached_bytes_max: u64) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Bytes that the store's files take now; 0 in memory.
+    /// Returns the total size of the backend's files in bytes, or 0 for an in-memory backend.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the files cannot be listed.
     fn size_on_disk(&self) -> Result<u64, Error>;
 }
 
-/// A value that lies in a file which [`Engine::begin_file`] has named.
+/// The location of a value in a blob file from [`Backend::allocate_blob_file`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobRef {
-    /// The file's number.
+    /// Blob file number.
     pub file: u32,
-    /// Where the value begins in it.
+    /// Byte offset of the value in the file.
     pub offset: u32,
-    /// How long it is.
+    /// Length of the value.
     pub bytes: u32,
-    /// Its CRC32.
+    /// CRC32 of the value.
     pub crc: u32,
 }
 
 impl BlobRef {
-    /// Where in the file it lies.
+    /// Returns the value's byte range in the file.
     pub fn range(&self) -> Range<usize> {
         self.offset as usize..self.offset as usize + self.bytes as usize
     }
 
-    /// The value, in the bytes of the file, if it is as it was written.
+    /// Returns the value from the file's content, or `None` if it is out of bounds or fails its
+    /// checksum.
     pub fn read<'a>(&self, file: &'a [u8]) -> Option<&'a [u8]> {
         file.get(self.range()).filter(|value| crc32fast::hash(value) == self.crc)
     }
 }
 
-/// A list of puts and deletes that an engine applies as one. Keys and values are copied into one buffer, which
-/// [`WriteBatch::clear`] keeps for the next batch.
+/// Puts and deletes that a backend applies atomically. Keys and values are copied into a single
+/// buffer, which [`WriteBatch::clear`] retains for reuse.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     bytes: Vec<u8>,
@@ -241,59 +256,61 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// Adds a write; a later change of the same key wins.
+    /// Adds a put. The last change to a key wins.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         let key = self.append(key);
         let value = self.append(value);
         self.changes.push((key, Some(value)));
     }
 
-    /// Adds a write of a value that lies in a file already. The batch has no other change of this key.
+    /// Adds a put whose value is already in a blob file. The batch must contain no other change to
+    /// this key.
     pub fn put_blob(&mut self, key: &[u8], value: BlobRef) {
         let key = self.append(key);
         self.blobs.push((key, value));
     }
 
-    /// Adds a removal; removing what is not there is no error.
+    /// Adds a delete. Deleting a missing key is not an error.
     pub fn delete(&mut self, key: &[u8]) {
         let key = self.append(key);
         self.changes.push((key, None));
     }
 
-    /// How many changes were added.
+    /// Returns the number of changes.
     pub fn len(&self) -> usize {
         self.changes.len() + self.blobs.len()
     }
 
-    /// Whether nothing was added.
+    /// Returns true if the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.blobs.is_empty()
     }
 
-    /// Bytes of keys and values added.
+    /// Returns the total size of the keys and inline values.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Empties the batch and keeps its memory.
+    /// Empties the batch but keeps its allocations.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.changes.clear();
         self.blobs.clear();
     }
 
-    /// The values that lie in files, by key.
+    /// Returns the keys and references added by [`WriteBatch::put_blob`].
     pub fn blobs(&self) -> impl Iterator<Item = (&[u8], &BlobRef)> {
         self.blobs.iter().map(|(key, value)| (&self.bytes[key.clone()], value))
     }
 
-    /// What else the batch comes to: each key once, in ascending order, with its new value or `None`.
+    /// Returns the net inline changes in key order: each key once, with its new value or `None` for
+    /// a delete.
     pub fn changes(&self) -> Vec<(&[u8], Option<&[u8]>)> {
         let slice = |range: &Range<usize>| &self.bytes[range.clone()];
         let mut sorted: Vec<_> =
             self.changes.iter().map(|(key, value)| (slice(key), value.as_ref().map(slice))).collect();
         sorted.sort_by_key(|(key, _)| *key);
-        // The sort is stable: the last of equal keys is the latest, and the one to stay.
+        // The sort is stable, so the last entry for a key is its latest change.
         sorted.dedup_by(|later, kept| {
             let same = later.0 == kept.0;
             if same {
@@ -311,28 +328,30 @@ impl WriteBatch {
     }
 }
 
-/// What lies below every revision key: a main revision of 0, which never happens.
+/// Prefix that sorts before every revision key. Main revision 0 never occurs.
 pub(super) const MAIN_ZERO: [u8; 8] = [0; 8];
-/// Start of all reserved keys but [`MAIN_ZERO`] itself.
+/// Prefix of all reserved keys other than [`MAIN_ZERO`] itself.
 pub(super) const RESERVED: [u8; 9] = [0, 0, 0, 0, 0, 0, 0, 0, 0xff];
 const META: u8 = b'm';
 const TOMBSTONE: u8 = b't';
 
-/// Whether a key is the engine's own: a batch must not hold it, `get` and `scan` do not show it.
+/// Returns true if `key` is internal to the backend. Batches must not contain such keys, and `get`
+/// and `scan` hide them.
 pub fn is_reserved(key: &[u8]) -> bool {
     key == MAIN_ZERO || key.starts_with(&RESERVED)
 }
 
-/// First of the meta keys; with [`META_END`] the bounds of a scan over all of them.
+/// Inclusive lower bound of the meta keys.
 pub const META_START: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, META];
-/// Behind the last of the meta keys.
+/// Exclusive upper bound of the meta keys.
 pub const META_END: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, META + 1];
-/// First of the revision keys; with [`REVISIONS_END`] the bounds of a scan over all of them.
+/// Inclusive lower bound of the revision keys.
 pub const REVISIONS_START: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 1];
-/// Behind the last of the revision keys, for a main revision is positive.
+/// Exclusive upper bound of the revision keys. A main revision is a positive `i64`, so its top bit
+/// is clear.
 pub const REVISIONS_END: &[u8] = &[0x80];
 
-/// Key of a thing that is not a revision, such as the applied state.
+/// Returns the key of a metadata entry, such as the applied state.
 pub fn meta_key(name: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(MAIN_ZERO.len() + 1 + name.len());
     key.extend_from_slice(&MAIN_ZERO);
@@ -341,24 +360,24 @@ pub fn meta_key(name: &str) -> Vec<u8> {
     key
 }
 
-/// Place of one change in MVCC time, and whether it removed its key; etcd's revision bytes.
+/// The revision of one change, with a tombstone flag. Encoded like etcd's revision bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RevisionKey {
     /// Main revision, at least 1.
     pub main: i64,
-    /// From 0 within one main revision.
+    /// Position within the main revision, starting at 0.
     pub sub: i64,
-    /// Whether the change removed its key.
+    /// True if the change deleted its key.
     pub tombstone: bool,
 }
 
 impl RevisionKey {
     const SEPARATOR: u8 = b'_';
-    /// Bytes of a key that is no tombstone.
+    /// Encoded length without the tombstone marker.
     const PUT_BYTES: usize = 17;
     const TOMBSTONE_BYTES: usize = Self::PUT_BYTES + 1;
 
-    /// The bytes; compare as the revisions do.
+    /// Encodes the key. Byte order matches revision order.
     pub fn encode(&self) -> EncodedKey {
         debug_assert!(self.main >= 1 && self.sub >= 0, "revision {self:?}");
         let mut bytes = [0; Self::TOMBSTONE_BYTES];
@@ -369,7 +388,7 @@ impl RevisionKey {
         EncodedKey { bytes, len: if self.tombstone { Self::TOMBSTONE_BYTES } else { Self::PUT_BYTES } }
     }
 
-    /// Reads the bytes; `None` when they are no revision key.
+    /// Decodes a key. Returns `None` if `bytes` is not a revision key.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let tombstone = match bytes.len() {
             Self::PUT_BYTES => false,
@@ -382,7 +401,7 @@ impl RevisionKey {
     }
 }
 
-/// The bytes of a [`RevisionKey`] or [`PageKey`], on the stack.
+/// An encoded [`RevisionKey`] or [`PageKey`], stored inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EncodedKey {
     bytes: [u8; RevisionKey::TOMBSTONE_BYTES],
@@ -397,11 +416,11 @@ impl std::ops::Deref for EncodedKey {
     }
 }
 
-/// Main revisions of one page; a power of two.
+/// Number of main revisions per page. Must be a power of two.
 pub const PAGE_REVISIONS: i64 = 16;
 
-/// Name of the small records of neighbouring revisions, which share an entry. It sorts behind the last of them, so that it
-/// is never below [`REVISIONS_START`].
+/// Key of a page: one entry that packs the small records of consecutive revisions. The key sorts
+/// after the page's last revision, so it is never below [`REVISIONS_START`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageKey(i64);
 
@@ -409,27 +428,28 @@ impl PageKey {
     const TAG: u8 = b'p';
     const BYTES: usize = 9;
 
-    /// The page of a main revision.
+    /// Returns the page that contains the main revision `main`.
     pub fn containing(main: i64) -> Self {
         Self(main | (PAGE_REVISIONS - 1))
     }
 
-    /// The page of the revision that a key begins with, whether it is a page's or a record's own.
+    /// Returns the page for an encoded page key or revision key.
     pub fn for_key(key: &[u8]) -> Option<Self> {
         key.first_chunk::<8>().map(|main| Self::containing(i64::from_be_bytes(*main)))
     }
 
-    /// The least main revision that may lie in it; 0 in the first page, where no record is.
+    /// Returns the page's lowest main revision. For the first page this is 0, which has no record.
     pub fn first_revision(&self) -> i64 {
         self.0 & !(PAGE_REVISIONS - 1)
     }
 
-    /// What lies before the keys of all its revisions and its own, and behind those of the pages before.
+    /// Returns a key that sorts before this page and its revisions, and after all keys of earlier
+    /// pages.
     pub fn lower_bound(&self) -> [u8; 8] {
         self.first_revision().to_be_bytes()
     }
 
-    /// The bytes; compare as the pages do.
+    /// Encodes the key. Byte order matches page order.
     pub fn encode(&self) -> EncodedKey {
         let mut bytes = [0; RevisionKey::TOMBSTONE_BYTES];
         bytes[..8].copy_from_slice(&self.0.to_be_bytes());
@@ -437,7 +457,7 @@ impl PageKey {
         EncodedKey { bytes, len: Self::BYTES }
     }
 
-    /// Reads the bytes; `None` when they are no page's key.
+    /// Decodes a key. Returns `None` if `bytes` is not a page key.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (last, tag) = bytes.split_first_chunk::<8>()?;
         let last = i64::from_be_bytes(*last);
@@ -445,7 +465,7 @@ impl PageKey {
     }
 }
 
-/// Panics when a key is one that no caller may write: a broken invariant of ours.
+/// Panics if `key` is empty or reserved, which indicates a bug in the caller.
 pub(super) fn assert_key(key: &[u8]) {
     assert!(!key.is_empty() && !is_reserved(key), "empty or reserved key {key:?} in a write batch");
 }
@@ -456,7 +476,8 @@ mod tests {
 
     use super::*;
 
-    /// One that became full between the look at its room and the opening of the checkpoint failed the start.
+    /// The disk can fill up between the free-space check and the open. Startup must treat both
+    /// cases alike.
     #[test]
     fn enospc_counts_as_disk_full() {
         let failed = |kind: std::io::ErrorKind| Error::Io { what: "open", path: PathBuf::new(), source: kind.into() };

@@ -1,5 +1,5 @@
-//! Opens the [`Engine`] that a checkpoint has on a disk. The only place that says which one that is: whoever starts, verifies or salvages a
-//! member gets it here, and knows the trait alone. `tests/tidy.rs` keeps it so.
+//! Opens the on-disk [`Backend`]. Only this module names the implementation. Startup, verification
+//! and salvage get their backend here and depend only on the trait, which `tests/tidy.rs` enforces.
 
 use std::io;
 use std::path::Path;
@@ -8,19 +8,22 @@ use super::sled::SledBackend;
 pub use super::sled::SledConfig as Options;
 use super::{Backend, Error};
 
-/// An engine that can be used.
+/// The result of [`open`].
 pub struct OpenedBackend {
-    /// It.
+    /// The backend, ready for use.
     pub backend: Box<dyn Backend>,
-    /// Whether it is an empty one, in the place of one that was damaged or did not fit, and was set aside.
+    /// True if the existing backend was corrupt or failed the check, and was quarantined and
+    /// replaced by an empty backend.
     pub is_replaced: bool,
 }
 
-/// Opens the engine in a directory that no other process has open, or makes an empty one. `check` looks at it, on another thread, and says
-/// what does not fit; what it has read is worth something only if the engine is not replaced.
+/// Opens the backend, or creates an empty one. No other process may have the directory open.
+///
+/// `check` validates the content on another thread. The caller must discard anything that `check`
+/// has read if the backend is replaced.
 ///
 /// # Errors
-/// When the machine is at fault, and not the store.
+/// Returns only environment errors, such as a full disk. Corruption leads to quarantine instead.
 pub fn open(
     options: Options,
     check: impl FnOnce(&dyn Backend) -> Result<(), String> + Send + 'static,
@@ -29,10 +32,11 @@ pub fn open(
     Ok(OpenedBackend { backend: Box::new(backend), is_replaced: quarantined.is_some() })
 }
 
-/// As [`open`], without a check. With `may_renew` an empty one takes the place of one whose values are not encrypted as they would be now.
+/// Like [`open`], without a check. If `may_rotate_key` is set and the backend's encryption differs
+/// from the configuration, the backend is replaced by an empty one.
 ///
 /// # Errors
-/// As there.
+/// See [`open`].
 pub fn reopen(options: &Options, may_rotate_key: bool) -> Result<Box<dyn Backend>, Error> {
     let empty = if may_rotate_key { SledBackend::replace_outdated(options)? } else { None };
     match empty {
@@ -41,10 +45,11 @@ pub fn reopen(options: &Options, may_rotate_key: bool) -> Result<Box<dyn Backend
     }
 }
 
-/// Opens the engine for `check` and closes it. If something is wrong with it, it stays where it is, and `Err` within `Ok` says what.
+/// Opens the backend, runs `check` and closes the backend again. Corruption is reported as
+/// `Ok(Err(reason))`, and nothing is quarantined.
 ///
 /// # Errors
-/// When the machine is at fault.
+/// Returns only environment errors.
 pub fn examine(
     options: Options,
     check: impl FnOnce(&dyn Backend) -> Result<(), String> + Send + 'static,
@@ -52,17 +57,19 @@ pub fn examine(
     SledBackend::examine(options, move |backend| check(backend))
 }
 
-/// The last WAL entry that the engine probably holds, read without opening it.
+/// Returns the index of the last WAL entry that the backend probably holds, without opening the
+/// backend.
 pub fn applied_hint(options: &Options) -> Option<u64> {
     SledBackend::applied_hint(&options.dir)
 }
 
-/// Copies the engine to the new directory `to` and returns the options that open the copy. Opening
-/// an engine writes to it, so read-only callers open a copy. The copy refers to the original's
-/// blob files.
+/// Copies the backend to the new directory `to` and returns the options that open the copy. Opening
+/// a backend writes to it, so read-only callers open a copy. The copy shares the original's blob
+/// files.
 ///
 /// # Errors
-/// Any I/O error but corruption; [`io::ErrorKind::FileTooLarge`] above `bytes_max` bytes.
+/// Returns I/O errors other than corruption, or [`io::ErrorKind::FileTooLarge`] if the copy would
+/// exceed `bytes_max`.
 pub fn copy(options: &Options, to: &Path, bytes_max: u64) -> io::Result<Options> {
     SledBackend::copy(&options.dir, to, bytes_max)?;
     Ok(Options { dir: to.to_owned(), ..options.clone() })

@@ -1,4 +1,5 @@
-//! Why a data directory cannot be used. Each message names the cause and the next step.
+//! Errors from opening or modifying a data directory. Operators see these messages at startup and
+//! in the offline tools.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,13 +7,13 @@ use std::path::{Path, PathBuf};
 use super::{ETCD_DB, FORMAT};
 use crate::storage::encryption;
 
-/// Why a directory cannot be used. Each text says what to do.
+/// The reason a data directory cannot be used. Each message gives the cause and the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The path names something else.
+    /// The path exists but is not a directory.
     #[error("{} is not a directory: choose another --data-dir", .0.display())]
     NotADirectory(PathBuf),
-    /// No permission, or a file system mounted read-only.
+    /// Permission was denied, or the file system is read-only.
     #[error(
         "{} cannot be written ({source}): check its owner and permissions, and that its file system is not mounted \
          read-only",
@@ -21,10 +22,10 @@ pub enum Error {
     NotWritable {
         /// The directory.
         dir: PathBuf,
-        /// The disk's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has it open.
+    /// Another process holds the lock.
     #[error(
         "{} is in use by another process{}: stop that process, or choose another directory",
         .dir.display(), .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
@@ -32,10 +33,10 @@ pub enum Error {
     InUse {
         /// The directory.
         dir: PathBuf,
-        /// Of the other process, if it said so.
+        /// The holder's PID, if the lock file records it.
         pid: Option<u32>,
     },
-    /// An etcd member lives there.
+    /// The directory belongs to an etcd member.
     #[error(
         "{dir} is the data directory of an etcd member. To continue with its data, as the same member of the same \
          cluster, stop etcd and start kelson with --migrate-from-etcd (or KELSON_MIGRATE_FROM_ETCD=true); etcd's \
@@ -44,21 +45,21 @@ pub enum Error {
         dir = .0.display()
     )]
     Etcd(PathBuf),
-    /// A restore has begun and not ended there.
+    /// A restore or migration into the directory has not finished.
     #[error(
         "{} is incomplete. If `kelson migrate` is populating it, complete the migration with --finish. If `kelson \
          snapshot restore` was interrupted, remove the directory and restore again",
         .0.display()
     )]
     Restoring(PathBuf),
-    /// What was damaged is set aside, and what replaces it is not all there.
+    /// A resync quarantined the corrupt data but did not finish replacing it.
     #[error(
         "the data in {} was corrupt, and the resync from the other members did not finish: start with \
          --resync-from-peers again",
         .0.display()
     )]
     Refetching(PathBuf),
-    /// A later version wrote it.
+    /// A newer release wrote the directory.
     #[error(
         "{} has format {found}, this version reads up to {FORMAT}: start the version that wrote it, or save a \
          snapshot with that version and restore it with `kelson snapshot restore`",
@@ -67,17 +68,17 @@ pub enum Error {
     Newer {
         /// The directory.
         dir: PathBuf,
-        /// Its format.
+        /// The directory's format version.
         found: u32,
     },
-    /// The version file holds no number.
+    /// The version file does not contain a valid number.
     #[error(
         "{} does not hold a format number: if the rest of the directory is intact, write \"{FORMAT}\" into the \
          file; otherwise restore a snapshot into a new directory",
         .0.display()
     )]
     BadVersion(PathBuf),
-    /// The member exists, its WAL directory does not.
+    /// The member exists, but its WAL directory does not.
     #[error(
         "{data_dir} has a member whose WAL should be in {log_dir}, but that directory does not exist: check \
          --wal-dir, and that its file system is mounted. If the WAL is lost, `kelson recover` salvages the \
@@ -87,10 +88,10 @@ pub enum Error {
     NoLog {
         /// The data directory.
         data_dir: PathBuf,
-        /// Where the WAL was looked for.
+        /// The expected WAL directory.
         log_dir: PathBuf,
     },
-    /// The member exists, and its WAL directory has no segment.
+    /// The member exists, but its WAL directory has no segments.
     #[error(
         "there is no WAL in {}, but the data directory shows that there was one: check --wal-dir, and that its \
          file system is mounted. If the WAL is lost, `kelson recover` salvages the remaining state",
@@ -103,7 +104,7 @@ pub enum Error {
         .0.display()
     )]
     SameDirectory(PathBuf),
-    /// `--wal-dir` has no WAL, and `member/log` has one.
+    /// The WAL is in `member/log` instead of `--wal-dir`.
     #[error(
         "this member's WAL is in {own}, not in --wal-dir {log_dir} (member/wal is etcd's): move everything in {own} \
          into {log_dir}, or omit --wal-dir",
@@ -128,7 +129,7 @@ pub enum Error {
         /// The value of `--wal-dir`.
         log_dir: PathBuf,
     },
-    /// The WAL directory holds a WAL of kelson, and `member/` has no member of kelson.
+    /// The WAL directory holds a kelson WAL, but `member/` holds no kelson member.
     #[error(
         "{log_dir} holds the WAL of a member that is not in {member}: check --data-dir, or that its file system is \
          mounted. If that member was removed, or replaced by a restore, move its files out of {log_dir}",
@@ -140,7 +141,7 @@ pub enum Error {
         /// The WAL directory.
         log_dir: PathBuf,
     },
-    /// The WAL or the state belongs to another incarnation than `member/`.
+    /// The WAL or the state belongs to a different incarnation than `member/`.
     #[error(
         "{dir} belongs to a different member than {member}, or to the same member before or after a restore: put \
          this member's own directory there, or check --wal-dir and --data-dir",
@@ -179,10 +180,10 @@ pub enum Error {
         data_dir: PathBuf,
         /// The directory of kelson's WAL.
         log_dir: PathBuf,
-        /// How etcd's files differ.
+        /// A description of the difference.
         reason: String,
     },
-    /// etcd's files carry kelson's guard, and kelson's data is gone.
+    /// kelson's guard file is among etcd's files, but kelson's data is missing.
     #[error(
         "kelson has served here since etcd last did, but its WAL and state are missing from {member}: put them \
          back. To continue with etcd's older data instead, remove {guard}",
@@ -201,7 +202,7 @@ pub enum Error {
         dir = .0.display()
     )]
     HalfRemoved(PathBuf),
-    /// `member/snap/db` is all there is.
+    /// The directory contains only `member/snap/db`.
     #[error(
         "{db} is a snapshot or a database without a WAL: check --wal-dir, or move the file elsewhere and run `kelson \
          snapshot restore FILE --data-dir {dir}`, with --skip-hash-check if it is a copy of a database",
@@ -215,38 +216,38 @@ pub enum Error {
         file = .0.display()
     )]
     BadIdentity(PathBuf),
-    /// The directory was to hold a member of kelson, or of etcd for an import, and does not.
+    /// The directory holds no kelson member or, for an import, no etcd member.
     #[error("{} is not a member's data directory", .0.display())]
     NoMember(PathBuf),
-    /// The keys are not there with which the member's files are encrypted.
+    /// The member's encryption keys are unavailable.
     #[error("{}: {source}", .data_dir.display())]
     Encryption {
         /// The member's directory.
         data_dir: PathBuf,
-        /// Which key, and why.
+        /// Identifies the key and the cause.
         source: encryption::Error,
     },
-    /// The disk refused otherwise.
+    /// Any other I/O error.
     #[error("cannot {what} {}: {source}", .path.display())]
     Io {
-        /// What was tried.
+        /// The failed operation, as a verb.
         what: &'static str,
-        /// On which file or directory.
+        /// The affected file or directory.
         path: PathBuf,
-        /// The disk's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl Error {
-    /// Whether a write failed for lack of space.
+    /// Returns true if a write failed for lack of space.
     pub(super) fn is_disk_full(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
     }
 }
 
-/// Adds the operation and the path to an error of the disk.
+/// Returns a `map_err` closure that adds the operation and path to an I/O error.
 pub(super) fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
     move |source| match source.kind() {
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {

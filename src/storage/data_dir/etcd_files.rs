@@ -1,15 +1,17 @@
-//! etcd's files in a data directory: finding them, recording which were imported, and renaming
-//! the imported database so that no backup job takes it for current.
+//! Handles etcd's files in a data directory: finds them, records which were imported, and renames
+//! the imported database so that no backup job mistakes it for current data.
 //!
 //! ```text
-//! member/imported := {"format": 1,
-//!                     "wals": [{"file": newest file, "end": offset after its last record,
-//!                               "crc": CRC-32C of the 4 KiB before and after that offset}],
-//!                     "database": {"bytes", "crc": of its first 64 KiB, "index", "last_key"} or null}
+//! member/imported := {
+//!     "format": 1,
+//!     "wals": [{"file": newest file, "end": offset after its last record,
+//!               "crc": CRC-32C of the 4 KiB before and after that offset}],
+//!     "database": {"bytes", "crc": of its first 64 KiB, "index", "last_key"} or null
+//! }
 //! ```
 //!
-//! Each record of etcd's WAL carries a checksum of all records before it, and etcd appends whenever
-//! it starts a term or accepts a write. So the bytes around the end identify the whole WAL.
+//! Each record in etcd's WAL carries a checksum of all earlier records, and etcd appends whenever
+//! it starts a term or accepts a write. The bytes around the end therefore identify the entire WAL.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,7 +31,7 @@ const WAL_WINDOW_BYTES: u64 = 4096;
 /// Bytes at the start of a database that its fingerprint covers: bbolt's meta pages, which change
 /// with every commit.
 const DATABASE_HEAD_BYTES: usize = 64 << 10;
-/// How many superseded databases are kept in `member/snap`.
+/// Maximum number of superseded databases in `member/snap`.
 const SUPERSEDED_MAX: u32 = 100;
 
 #[derive(Serialize, Deserialize)]
@@ -55,21 +57,21 @@ struct DatabaseFingerprint {
     last_key: Vec<u8>,
 }
 
-/// Which of etcd's files exist.
+/// The etcd files that exist in a data directory.
 pub(super) struct EtcdInventory {
-    /// The newest file of each WAL, that of `--wal-dir` first.
+    /// The newest segment of each WAL, `--wal-dir` first.
     pub wals: Vec<PathBuf>,
-    /// A guard file, if there is any.
+    /// The first guard file found, if any.
     pub guard: Option<PathBuf>,
-    /// `member/snap/db`, unless it is missing or holds nothing.
+    /// Fingerprint of `member/snap/db`, unless the database is missing or empty.
     database: Option<DatabaseFingerprint>,
 }
 
-/// How etcd's files compare with the import record.
+/// The result of comparing etcd's files with the import record.
 pub(super) enum Comparison {
-    /// They are the imported ones, or they are gone.
+    /// The files match the record, or there are none.
     Imported,
-    /// They differ, as the text says.
+    /// The files differ from the record, for the given reason.
     Changed(String),
     /// There is no readable record.
     Unrecorded,
@@ -114,15 +116,16 @@ impl EtcdInventory {
     }
 }
 
-/// What etcd's files say about themselves, to be compared with kelson's state.
+/// A summary of etcd's files, for comparison with kelson's state.
 pub struct EtcdFiles {
     /// The end of each WAL.
     pub wals: Vec<Tail>,
     /// The database, if it is still named `db`.
     pub database: Option<PathBuf>,
-    /// Whether a guard file keeps etcd from starting on these WALs.
+    /// True if every WAL has a guard file that keeps etcd from starting.
     pub is_guarded: bool,
-    /// Whether there is a guard file at all; earlier releases wrote none into some `--wal-dir`s.
+    /// True if there is at least one guard file. Earlier releases omitted it from some `--wal-dir`
+    /// directories.
     pub has_any_guard: bool,
 }
 
@@ -143,7 +146,7 @@ impl EtcdFiles {
     }
 }
 
-/// Records durably that etcd's files, as they are now, are the imported ones.
+/// Durably records etcd's current files as imported.
 pub(super) fn record_import(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     let inventory = EtcdInventory::find(disk, paths)?;
     let mut wals = Vec::new();
@@ -191,8 +194,8 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
             write_record(disk, paths, record)?;
         }
     }
-    // An etcd that the guard file turned away has left a database without data, which its tools
-    // would restore as an empty cluster.
+    // If the guard file stopped etcd from starting, etcd has left an empty database, which its
+    // tools would restore as an empty cluster.
     let has_snapshot = |name: &String| name.ends_with(".snap.db") && !name.starts_with("0000000000000000");
     if !list(disk, &snap)?.iter().any(has_snapshot) {
         return set_marker(disk, &db, false);
@@ -213,7 +216,7 @@ fn keep_superseded(disk: &dyn Disk, path: &Path) -> Result<(), Error> {
     Err(io_error("rename", path)(io::Error::other("too many superseded-*.db files in the same directory; remove them")))
 }
 
-/// Explains that `file` is no backup, if it is the `member/snap/db` of a kelson member.
+/// Returns a warning that `file` is not a backup, if it is the `member/snap/db` of a kelson member.
 pub fn frozen_database_note(disk: &dyn Disk, file: &Path) -> Option<String> {
     let file = std::path::absolute(file).ok()?;
     let member = file.parent()?.parent()?;
@@ -230,7 +233,7 @@ fn tail(disk: &dyn Disk, newest: &Path) -> Result<Tail, Error> {
     etcd_wal::tail(disk, fs::parent_of(newest)).map_err(|error| io_error("read", newest)(io::Error::other(error)))
 }
 
-/// The record; `None` if it is missing or corrupt.
+/// Reads the import record. Returns `None` if it is missing or corrupt.
 fn read_record(disk: &dyn Disk, paths: &Paths) -> Result<Option<ImportRecord>, Error> {
     let path = paths.member.join(IMPORTED);
     if kind(disk, &path)?.is_none() {
@@ -246,7 +249,8 @@ fn write_record(disk: &dyn Disk, paths: &Paths, record: &ImportRecord) -> Result
     fs::replace(disk, &path, &text).map_err(io_error("write", &path))
 }
 
-/// Bytes beyond the end of the file count as zeroes, because etcd preallocates.
+/// Returns the CRC of the bytes around `end`. Bytes past the end of the file count as zeroes,
+/// because etcd preallocates.
 fn wal_crc(disk: &dyn Disk, path: &Path, end: u64) -> Result<u32, Error> {
     let mut window = vec![0; 2 * WAL_WINDOW_BYTES as usize];
     let file = disk.open(path, OpenMode::Read).map_err(io_error("open", path))?;
@@ -254,7 +258,7 @@ fn wal_crc(disk: &dyn Disk, path: &Path, end: u64) -> Result<u32, Error> {
     Ok(crc32c::crc32c(&window))
 }
 
-/// `None` if the file is missing, empty, or a database to which nothing was ever applied.
+/// Returns `None` if the file is missing or empty, or if nothing was ever applied to the database.
 fn database_fingerprint(disk: &dyn Disk, path: &Path) -> Result<Option<DatabaseFingerprint>, Error> {
     if kind(disk, path)?.is_none() {
         return Ok(None);
@@ -267,7 +271,7 @@ fn database_fingerprint(disk: &dyn Disk, path: &Path) -> Result<Option<DatabaseF
     if bytes == 0 || position.as_ref().is_ok_and(|(index, last_key)| *index == 0 && last_key.is_empty()) {
         return Ok(None);
     }
-    // A corrupt database still counts as one.
+    // A corrupt database still counts as present.
     let (index, last_key) = position.unwrap_or_default();
     Ok(Some(DatabaseFingerprint { bytes, crc: crc32c::crc32c(&head), index, last_key }))
 }

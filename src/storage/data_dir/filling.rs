@@ -1,6 +1,6 @@
-//! Filling a directory with data from elsewhere: a restore, `kelson migrate`, or an import from
-//! etcd. A marker is durable before the first byte and is removed after the last, so no member
-//! starts on half of the data.
+//! Populates a data directory from an external source: a restore, `kelson migrate`, or an import
+//! from etcd. A marker is made durable before the first write and removed after the last, so no
+//! member starts on partial data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::storage::fs::{self, Disk, Kind};
 
 /// Prefix of the temporary directory that a restore from backups creates in its target.
 pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
-/// What may be left beside `member/` after that was removed.
+/// Entries that may remain in the data directory after `member/` has been removed.
 const LEFTOVERS: [&str; 6] = [LOST_AND_FOUND, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
 /// The files of an earlier member that an import removes. The keys stay, because the earlier
 /// member's data may have been moved elsewhere and cannot be read without them.
@@ -31,11 +31,11 @@ const REPLACED_BY_IMPORT: [&str; 11] = [
     "rolled-back",
     "origin",
 ];
-/// How deep empty directories, such as mount points, may nest in a vacant directory.
+/// Maximum nesting depth of empty directories, such as mount points, in a vacant directory.
 const VACANT_DEPTH_MAX: u32 = 3;
 
-/// Whether a data directory may be filled: it is missing, a fresh volume, or what is left after
-/// `member/` was removed or emptied.
+/// Returns true if `data_dir` may be populated: it is missing, is a fresh file system, or holds
+/// only leftovers from a removed or emptied `member/`.
 pub fn is_vacant(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     for name in list(disk, data_dir)? {
         let is_leftover = LEFTOVERS.contains(&name.as_str()) || name.starts_with(TEMP_DIR_PREFIX);
@@ -46,12 +46,12 @@ pub fn is_vacant(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// As [`is_vacant`], for a `--wal-dir`.
+/// Like [`is_vacant`], for a `--wal-dir`.
 pub fn is_vacant_for_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<bool, Error> {
     Ok(list(disk, wal_dir)?.iter().all(|name| name == LOST_AND_FOUND || name == LOCK))
 }
 
-/// Whether `path` is a directory with nothing below it but directories.
+/// Returns true if `path` is a directory that contains only directories.
 fn is_empty_tree(disk: &dyn Disk, path: &Path, depth: u32) -> Result<bool, Error> {
     if depth == 0 || kind(disk, path)? != Some(Kind::Dir) {
         return Ok(false);
@@ -64,16 +64,17 @@ fn is_empty_tree(disk: &dyn Disk, path: &Path, depth: u32) -> Result<bool, Error
     Ok(true)
 }
 
-/// Marks a vacant directory as being filled, durably, and creates it if needed. Returns whether it
-/// was created.
+/// Durably marks a vacant directory as the target of a restore. Returns true if the directory had
+/// to be created.
 pub fn begin_restore(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     let is_created = kind(disk, data_dir)?.is_none();
     if is_created {
-        // A new directory appears with its marker. A trailing slash would put `.new` inside it.
+        // Rename the directory into place so that it never exists without its marker. Strip any
+        // trailing slash, which would put `.new` inside it.
         let mut staging = data_dir.components().collect::<PathBuf>().into_os_string();
         staging.push(".new");
         let staging = Path::new(&staging);
-        // An interrupted attempt leaves the marker at most; anything else is the operator's.
+        // An interrupted attempt leaves only the marker. Anything else belongs to the operator.
         if list(disk, staging)?.iter().any(|name| name != RESTORING) {
             let reason = io::Error::other(format!("{} is in the way: move it away", staging.display()));
             return Err(io_error("create", data_dir)(reason));
@@ -100,7 +101,7 @@ pub fn abort_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, i
     for name in [LOCK, VERSION] {
         ignore_not_writable(set_marker(disk, &data_dir.join(name), false))?;
     }
-    // The markers go last, so that what is left never passes for a member.
+    // Remove the markers last, so that partial data is never mistaken for a member.
     set_marker(disk, &paths.member.join(RESTORING), false)?;
     remove_dir_unless_mounted(disk, &paths.member).map_err(io_error("remove", &paths.member))?;
     ignore_not_writable(set_marker(disk, &data_dir.join(RESTORING), false))?;
@@ -109,16 +110,16 @@ pub fn abort_restore(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>, i
 
 impl DataDir {
     pub(super) fn prepare_restore(&mut self) -> Result<(), Error> {
-        // An earlier release has marked only the data directory.
+        // Earlier releases put the marker only next to `member/`.
         self.set_marker(RESTORING, true)?;
         if self.is_new { self.prepare() } else { self.locks.create_files(&*self.disk, &self.paths) }
     }
 
-    /// Ends a restore: a member may start here from now on.
+    /// Completes a restore, after which a member may start here.
     pub fn finish_restore(&mut self) -> Result<(), Error> {
         self.commit()?;
         self.set_marker(UNSTARTED, true)?;
-        // After a restore by root, the service could not write its pid into root's file.
+        // If root ran the restore, the service user could not write its PID to root's lock file.
         for dir in locks::file_dirs(&self.paths) {
             ignore_not_writable(set_marker(&*self.disk, &dir.join(LOCK), false))?;
         }
@@ -126,7 +127,7 @@ impl DataDir {
         self.set_marker(RESTORING, false)
     }
 
-    /// Removes the WAL and state of a directory that is being filled, durably. Both must be closed.
+    /// Durably removes the WAL and state during a restore or import. Both must be closed.
     pub fn clear(&mut self) -> Result<(), Error> {
         let [restoring, importing] =
             [RESTORING, IMPORTING].map(|name| kind(&*self.disk, &self.paths.member.join(name)));
@@ -143,14 +144,14 @@ impl DataDir {
         self.clear()?;
         let (disk, Paths { member, wal, state, .. }) = (&*self.disk, &self.paths);
         remove_where(disk, member, |name| REPLACED_BY_IMPORT.contains(&name))?;
-        // A new incarnation, so that the earlier member's WAL cannot come back.
+        // Start a new incarnation, so that the earlier member's WAL is rejected if it reappears.
         for dir in [wal, state, member] {
             remove_where(disk, dir, pairing::is_label)?;
         }
         self.prepare()
     }
 
-    /// Ends an import: records etcd's files as imported, and commits the member.
+    /// Completes an import: records etcd's files as imported, and commits the member.
     pub fn finish_import(&mut self) -> Result<(), Error> {
         etcd_files::record_import(&*self.disk, &self.paths)?;
         self.has_unrecorded_etcd = false;
@@ -161,7 +162,7 @@ impl DataDir {
     }
 }
 
-/// Removes the entries of `dir` that `is_removed` selects, durably.
+/// Durably removes the entries of `dir` that match `should_remove`.
 fn remove_where(disk: &dyn Disk, dir: &Path, should_remove: impl Fn(&str) -> bool) -> Result<(), Error> {
     let mut names = list(disk, dir)?;
     names.retain(|name| name != LOST_AND_FOUND && should_remove(name));
@@ -171,7 +172,7 @@ fn remove_where(disk: &dyn Disk, dir: &Path, should_remove: impl Fn(&str) -> boo
     if names.is_empty() { Ok(()) } else { disk.sync_dir(dir).map_err(io_error("sync", dir)) }
 }
 
-/// Removes everything in `dir` but the marker and mount points, durably.
+/// Durably removes everything in `dir` except the marker and mount points.
 fn empty_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     for name in disk.read_dir(dir)?.iter().filter(|name| *name != RESTORING && *name != LOST_AND_FOUND) {
         let path = dir.join(name);
@@ -185,7 +186,8 @@ fn empty_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)
 }
 
-/// Removes an emptied directory, unless it is a mount point, a symbolic link or not ours to remove.
+/// Removes an emptied directory, unless it is a mount point or symbolic link, or permission is
+/// denied.
 fn remove_dir_unless_mounted(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     use io::ErrorKind::{DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
     let tolerated = [DirectoryNotEmpty, NotADirectory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy];

@@ -1,4 +1,5 @@
-//! The ids of the member and its cluster, kept twice: nothing else on disk says who the member is.
+//! Stores the member ID and cluster ID. There are two copies, because nothing else on disk
+//! identifies the member.
 //!
 //! ```text
 //! {"member_id": "8e9e05c52164694d", "cluster_id": "cdf818194e3a8c32"}
@@ -10,7 +11,7 @@ use super::error::io_error;
 use super::{DataDir, Error, IDENTITY, Paths, kind};
 use crate::storage::fs::{self, Disk};
 
-/// The ids in hexadecimal, as etcd prints them.
+/// The IDs in hexadecimal, as etcd prints them.
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     member_id: String,
@@ -18,18 +19,18 @@ struct IdentityFile {
 }
 
 impl DataDir {
-    /// The ids of the member and its cluster; `None` before they are decided, and in a directory of
-    /// a release that did not keep them. Writes nothing.
+    /// Returns `(member ID, cluster ID)`, or `None` if they are not assigned yet or the directory
+    /// comes from a release that did not store them. Writes nothing.
     pub fn ids(&self) -> Result<Option<(u64, u64)>, Error> {
         read(&*self.disk, &self.paths)
     }
 
-    /// The first of [`DataDir::ids`].
+    /// Returns the member ID from [`DataDir::ids`].
     pub fn member_id(&self) -> Result<Option<u64>, Error> {
         Ok(self.ids()?.map(|(member_id, _)| member_id))
     }
 
-    /// Records the ids durably.
+    /// Durably records the IDs.
     pub fn set_ids(&self, member_id: u64, cluster_id: u64) -> Result<(), Error> {
         let identity = IdentityFile { member_id: format!("{member_id:x}"), cluster_id: format!("{cluster_id:x}") };
         let text = serde_json::to_vec_pretty(&identity).expect("two strings serialize to JSON");

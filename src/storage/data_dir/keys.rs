@@ -1,4 +1,5 @@
-//! The list of wrapped data keys, which is kept twice because nothing can be read without it.
+//! Stores the list of wrapped data keys. There are two copies, because no encrypted data can be
+//! read without the list.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,12 +13,12 @@ use crate::config::Encryption;
 use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{self, Disk};
 
-/// The two copies, below `member/`.
+/// File names of the two copies, under `member/`.
 const KEY_FILES: [&str; 2] = ["keys", "keys.copy"];
 /// Appended to the names of corrupt copies.
 const QUARANTINE_SUFFIX: &str = ".damaged";
 
-/// Holds back a changed key list until the start is certain. Clones share it.
+/// Buffers a changed key list until startup is committed. Clones share the buffer.
 #[derive(Clone)]
 pub(super) struct DeferredKeys(Arc<Mutex<DeferredState>>);
 
@@ -33,14 +34,14 @@ impl DeferredKeys {
 }
 
 impl DataDir {
-    /// Loads the keys with which the member's files are encrypted, or are to be from now on.
-    /// Blocks, because it may call a KMS.
+    /// Loads the member's encryption keys, creating a data key if necessary. Blocks, because it may
+    /// call a KMS.
     ///
     /// After [`DataDir::open`] on an existing member, a new data key is durable only once
-    /// [`DataDir::seal`] has returned. No WAL segment or checkpoint may be written before that.
+    /// [`DataDir::commit`] has returned. No WAL segment or checkpoint may be written before that.
     ///
     /// # Errors
-    /// [`Error::Encryption`], which names the key that is missing.
+    /// Returns [`Error::Encryption`], which names the missing key.
     pub fn unlock(self, encryption: &Encryption) -> Result<Self, Error> {
         let list = self.read_key_list()?;
         let (disk, paths) = (self.disk.clone(), self.key_files());
@@ -57,7 +58,7 @@ impl DataDir {
         self.unlock_with(encryption, list.as_deref(), Box::new(persist))
     }
 
-    /// Writes the list that [`DataDir::unlock`] held back, and repairs a missing or corrupt copy.
+    /// Writes the list that [`DataDir::unlock`] deferred, and repairs a missing or corrupt copy.
     pub(super) fn write_deferred_keys(&self) -> Result<(), Error> {
         let (paths, mut deferred) = (self.key_files(), self.deferred_keys.0.lock());
         if let Some(list) = &deferred.list {
@@ -71,7 +72,7 @@ impl DataDir {
         KEY_FILES.map(|name| self.paths.member.join(name))
     }
 
-    /// Writes the list of data keys to where it is damaged, behind or missing: one day the other copy may be.
+    /// Restores redundancy by rewriting any copy of the key list that is corrupt, stale or missing.
     fn repair_key_copies(&self) -> Result<(), Error> {
         let Some(list) = self.read_key_list()?.filter(|list| encryption::is_valid_key_list(list)) else {
             return Ok(());
@@ -82,7 +83,7 @@ impl DataDir {
             }
             match fs::replace(&*self.disk, &path, &list) {
                 Ok(()) => tracing::info!(path = %path.display(), "repaired a copy of the data key list"),
-                // On a full disk, say; the next start tries again.
+                // The disk may be full. The next startup retries.
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "cannot repair a copy of the data key list; only one copy remains");
                 }
@@ -91,17 +92,18 @@ impl DataDir {
         Ok(())
     }
 
-    /// As [`DataDir::unlock`], for who only reads what is left of a damaged member. Nothing is written, and a damaged list of keys
-    /// is as none: snapshots have their key with them.
+    /// Like [`DataDir::unlock`], for salvaging a corrupt member. Writes nothing. A corrupt key list
+    /// is treated as absent, because snapshots embed their own wrapped key.
     ///
     /// # Errors
-    /// As [`DataDir::unlock`].
+    /// See [`DataDir::unlock`].
     pub fn unlock_read_only(self, encryption: &Encryption) -> Result<Self, Error> {
         let list = self.read_key_list()?.filter(|list| encryption::is_valid_key_list(list));
         self.unlock_with(encryption, list.as_deref(), Box::new(|_| Ok(())))
     }
 
-    /// Renames the lists of data keys if both are damaged, so that there may be a new one: what they have encrypted is lost here.
+    /// Renames both copies of the key list if neither is intact, so that a new list can be created.
+    /// Local data that depends on the old list is lost.
     pub fn quarantine_corrupt_keys(&self) -> Result<(), Error> {
         if self.read_key_list()?.is_none_or(|list| encryption::is_valid_key_list(&list)) {
             return Ok(());
@@ -116,7 +118,7 @@ impl DataDir {
         self.disk.sync_dir(&self.paths.member).map_err(io_error("sync", &self.paths.member))
     }
 
-    /// The list of data keys, from the copy that is whole; if none is, a damaged one.
+    /// Returns the first intact copy of the key list, or a corrupt copy if neither is intact.
     fn read_key_list(&self) -> Result<Option<Vec<u8>>, Error> {
         let is_intact = |list: Option<&[u8]>| list.is_some_and(encryption::is_valid_key_list);
         let (mut list, mut unreadable): (Option<Vec<u8>>, _) = (None, None);

@@ -1,8 +1,8 @@
-//! The locks that keep two processes out of one member.
+//! File locks that prevent two processes from using the same member.
 //!
-//! `member/` and the WAL directory are locked themselves, so the lock moves with them and needs no
-//! write. Earlier releases lock only the `lock` files of `--data-dir` and `--wal-dir`; these are
-//! locked too, and created once a start is certain.
+//! `member/` and the WAL directory are locked directly, so the lock moves with them and needs no
+//! write. Earlier releases lock only the `lock` files in `--data-dir` and `--wal-dir`. Those are
+//! locked too, and are created when startup is committed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::error::io_error;
 use super::{Error, LOCK, Paths, is_same_dir, kind};
 use crate::storage::fs::{self, Disk, Lock, OpenMode};
 
-/// Attempts at a lock that is held. A child that this process has just forked shares every open
-/// file until it executes its program.
+/// Number of attempts to acquire a held lock. Retries are needed because a forked child shares
+/// every open file until it calls `exec`.
 const ATTEMPTS: u32 = 10;
-/// Attempts when the `lock` file names this process: a stopped member keeps its locks until its
-/// last file is written. That is a minute, and less in tests.
+/// Number of attempts if the `lock` file holds this process's PID. A stopped member keeps its locks
+/// until its last write completes. Amounts to one minute, or less in tests.
 const SAME_PID_ATTEMPTS: u32 = if cfg!(test) { 40 } else { 1200 };
-/// The pause between two attempts.
+/// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Attempts after which the wait is logged.
+/// Number of attempts after which the wait is logged.
 const SILENT_ATTEMPTS: u32 = 20;
 
-/// The locks that are held.
+/// The locks held on one data directory.
 pub(super) struct Locks {
-    /// Readers share their locks with each other.
+    /// True for read-only access, which takes shared locks.
     is_shared: bool,
     held: Vec<(PathBuf, Box<dyn Lock>)>,
 }
@@ -34,7 +34,7 @@ impl Locks {
         Self { is_shared, held: Vec::new() }
     }
 
-    /// Locks whatever exists and is not locked yet. Writes nothing.
+    /// Locks every existing lock file and directory that is not locked yet. Writes nothing.
     pub(super) fn acquire_existing(&mut self, disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         let wal_owner = if paths.has_wal_dir { &paths.wal } else { &paths.root };
         for dir in file_dirs(paths) {
@@ -51,8 +51,8 @@ impl Locks {
         Ok(())
     }
 
-    /// Creates and locks the `lock` files, and writes the pid into them. The member does without a
-    /// file that it has no permission or no space for.
+    /// Creates and locks the `lock` files, and writes the PID to them. Permission and disk-full
+    /// errors are only logged.
     pub(super) fn create_files(&mut self, disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
         for dir in file_dirs(paths) {
             let path = dir.join(LOCK);
@@ -66,7 +66,8 @@ impl Locks {
         Ok(())
     }
 
-    /// Locks an existing `lock` file as far as its permissions allow.
+    /// Locks an existing `lock` file. Falls back to a shared lock, or to none, if permission is
+    /// denied.
     fn acquire_file(&mut self, disk: &dyn Disk, path: &Path, dir: &Path) -> Result<(), Error> {
         super::ignore_not_writable(match self.acquire(disk, path, dir, self.is_shared) {
             Err(Error::NotWritable { .. }) => self.acquire(disk, path, dir, true),
@@ -74,7 +75,7 @@ impl Locks {
         })
     }
 
-    /// Locks `path`, a file or a directory. `dir` has the `lock` file that names the holder.
+    /// Locks the file or directory `path`. The `lock` file in `dir` identifies the holder.
     fn acquire(&mut self, disk: &dyn Disk, path: &Path, dir: &Path, is_shared: bool) -> Result<(), Error> {
         if self.held.iter().any(|(held, _)| is_same_dir(held, path)) {
             return Ok(());
@@ -92,7 +93,7 @@ impl Locks {
                 return Err(Error::InUse { dir: dir.to_owned(), pid });
             }
             if attempts == SILENT_ATTEMPTS {
-                // In another container that may be another process.
+                // A process in another container can have the same PID.
                 tracing::info!(dir = %dir.display(), "waiting for the lock, which is held by a process with the same PID");
             }
             attempts += 1;
@@ -101,7 +102,7 @@ impl Locks {
     }
 }
 
-/// The directories that have a `lock` file.
+/// Returns the directories that have a `lock` file.
 pub(super) fn file_dirs(paths: &Paths) -> impl Iterator<Item = &PathBuf> {
     [Some(&paths.root), paths.has_wal_dir.then_some(&paths.wal)].into_iter().flatten()
 }

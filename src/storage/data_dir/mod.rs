@@ -1,35 +1,35 @@
-//! The data directory: its layout, its locks, and the two phases in which a start opens it.
+//! The data directory: its layout, its locks, and the two-phase open used at startup.
 //!
-//! `member/` is the whole member, as it is for etcd. What a directory holds is decided from
-//! `member/` and the WAL directory, without writing (`survey`).
+//! As in etcd, `member/` contains the entire member. `survey` classifies a directory from the
+//! content of `member/` and the WAL directory, without writing.
 //!
 //! ```text
 //! member/version           format number and a newline; written last when a member is created
 //! member/incarnation-ID    empty; ties this member to its WAL and its state (`pairing`)
-//! member/identity          ids of the member and its cluster; identity.copy is the same
-//! member/keys              wrapped data keys of an encrypted member; keys.copy is the same
+//! member/identity          member ID and cluster ID; duplicated in identity.copy
+//! member/keys              wrapped data keys of an encrypted member; duplicated in keys.copy
 //! member/imported          fingerprint of the etcd files that were imported (`etcd_files`)
 //! member/log/              the WAL, unless --wal-dir names another directory
 //! member/state/            snapshots, checkpoint, blob files and index image
 //! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
-//! member/snap/             an imported etcd database, under another name than `db`
+//! member/snap/             an imported etcd database, renamed from `db`
 //!
 //! member/importing         marker: an import from etcd is incomplete
-//! member/restoring         marker: a restore or `kelson migrate` is filling the directory
+//! member/restoring         marker: a restore or `kelson migrate` is populating the directory
 //! member/unstarted         marker: a restore is complete and no member has started on it
 //! member/restored          marker: the member has not taken part in its cluster since a restore
-//! member/refetching        marker: --resync-from-peers is replacing WAL and state
-//! member/alone             marker: --force-new-cluster has had its effect
+//! member/refetching        marker: --resync-from-peers is replacing the WAL and state
+//! member/alone             marker: --force-new-cluster has been applied
 //! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
 //! member/origin            digest of the snapshot that the cluster was restored from
-//! member/nospace           marker: the disk has raised the NOSPACE alarm (`crate::reserve`)
+//! member/nospace           marker: low disk space raised NOSPACE (`maintenance::space_alarm`)
 //!
-//! lock, version, restoring beside `member/`, for earlier releases; `lock` holds the pid
+//! lock, version, restoring next to `member/`, for earlier releases; `lock` holds the PID
 //! ```
 //!
-//! [`DataDir::open`] locks and reads; it writes only where there is no member yet.
-//! [`DataDir::seal`] is called once the start is certain, and does every deferred write. The
-//! server keeps the [`DataDir`] until every file in it is closed.
+//! [`DataDir::open`] locks and reads, and writes only if there is no member yet.
+//! [`DataDir::commit`] performs all deferred writes once the startup checks have passed. The server
+//! keeps the [`DataDir`] until every file in it is closed.
 
 mod error;
 mod etcd_files;
@@ -60,18 +60,18 @@ use super::fs::{self, Disk, Kind, OpenMode};
 use super::write_gate::WriteGate;
 use crate::storage::encryption::Cipher;
 
-/// Version of the layout. Releases that kept `version` only beside `member/` read the same format.
+/// Layout version. Releases that kept `version` only next to `member/` read the same format.
 pub const FORMAT: u32 = 1;
 /// The database of an etcd member.
 pub const ETCD_DB: &str = "member/snap/db";
 /// The WAL of an etcd member without `--wal-dir`.
 pub const ETCD_WAL: &str = "member/wal";
-/// The directory that a new file system has at its top. Only root can move it or list it.
+/// Present at the root of a new file system. Only root can move or list it.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
 const MEMBER: &str = "member";
 const ETCD_SNAP: &str = "member/snap";
-/// Names below `member/`. `VERSION` and `RESTORING` also exist beside it.
+/// File names under `member/`. `VERSION` and `RESTORING` also exist next to `member/`.
 const VERSION: &str = "version";
 const RESTORING: &str = "restoring";
 const IMPORTING: &str = "importing";
@@ -81,7 +81,7 @@ const RESTORED: &str = "restored";
 const RESYNCING: &str = "refetching";
 const FORCED_NEW_CLUSTER: &str = "alone";
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
-/// In the data directory and in a `--wal-dir`.
+/// The lock file, in both the data directory and a `--wal-dir`.
 const LOCK: &str = "lock";
 
 /// The directories of a member.
@@ -91,7 +91,7 @@ struct Paths {
     member: PathBuf,
     state: PathBuf,
     wal: PathBuf,
-    /// Whether `--wal-dir` named `log`. etcd would look for its WAL there, too.
+    /// True if `wal` comes from `--wal-dir`. etcd would look for its own WAL there too.
     has_wal_dir: bool,
 }
 
@@ -106,7 +106,7 @@ impl Paths {
         }
     }
 
-    /// The directories in which etcd may have its WAL, `--wal-dir` first.
+    /// Returns the directories that may hold etcd's WAL, `--wal-dir` first.
     fn etcd_wal_dirs(&self) -> Vec<PathBuf> {
         let default_dir = self.root.join(ETCD_WAL);
         let from_flag = Some(self.wal.clone()).filter(|wal| self.has_wal_dir && !is_same_dir(wal, &default_dir));
@@ -120,7 +120,7 @@ pub struct DataDir {
     paths: Paths,
     purpose: Purpose,
     is_new: bool,
-    /// Whether etcd's files are there without an import record that vouches for them.
+    /// True if etcd's files are present but there is no import record for them.
     has_unrecorded_etcd: bool,
     cipher: Option<Cipher>,
     deferred_keys: DeferredKeys,
@@ -129,8 +129,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens `data_dir` for a start; the WAL is in `wal_dir` if that is given. An existing member
-    /// is only locked and read. For a new member the directories are created, durably.
+    /// Opens `data_dir` for startup, with the WAL in `wal_dir` if given. An existing member is only
+    /// locked and read. For a new member, the directories are created durably.
     pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Start, disk, data_dir, wal_dir)
     }
@@ -145,20 +145,20 @@ impl DataDir {
         Self::open_for(Purpose::Resync, disk, data_dir, wal_dir)
     }
 
-    /// Opens the directory of a stopped member with the checks of a start. Nothing is written or
-    /// created, so the file system may be read-only.
+    /// Opens the directory of a stopped member, with the same checks as startup. Nothing is written
+    /// or created, so the file system may be read-only.
     pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Read, disk, data_dir, wal_dir)
     }
 
-    /// As [`DataDir::open_to_read`], but the WAL, `version` and `identity` may be missing or
-    /// corrupt. Files of two members are still refused.
+    /// Like [`DataDir::open_read_only`], but the WAL, `version` and `identity` may be missing or
+    /// corrupt. A mix of two members' files is still rejected.
     pub fn open_for_salvage(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Salvage, disk, data_dir, wal_dir)
     }
 
-    /// Opens the directory of an etcd member to import it. The import counts once
-    /// [`DataDir::end_import`] has returned; what an interrupted one wrote is removed here.
+    /// Opens the directory of an etcd member for import, and deletes the output of any interrupted
+    /// import. The import takes effect when [`DataDir::finish_import`] returns.
     pub fn open_for_import(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, Error> {
         Self::open_for(Purpose::Import, disk, data_dir, wal_dir)
     }
@@ -195,29 +195,30 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Readies the directories of a new member for its WAL and state.
+    /// Prepares the directories of a new member for its WAL and state.
     fn prepare(&mut self) -> Result<(), Error> {
         self.locks.create_files(&*self.disk, &self.paths)?;
         self.remove_outer_version()?;
         pairing::pair(&*self.disk, &self.paths)?;
-        // A process that was killed here may have left names that are not durable.
+        // A process killed at this point may have left unsynced directory entries.
         for dir in [&self.paths.root, &self.paths.member] {
             ignore_not_writable(self.disk.sync_dir(dir).map_err(io_error("sync", dir)))?;
         }
         Ok(())
     }
 
-    /// With a stale `version`, an earlier release would start on a half-written member.
+    /// Removes the `version` next to `member/`, which would let an earlier release start on a
+    /// half-written member.
     fn remove_outer_version(&self) -> Result<(), Error> {
         ignore_not_writable(set_marker(&*self.disk, &self.paths.root.join(VERSION), false))
     }
 
-    /// Commits a start: writes what [`DataDir::open`] and [`DataDir::unlock`] have deferred, and
-    /// brings the layout of an earlier release forward. A new member's WAL must be durable by now,
-    /// because from here on its absence is a loss.
+    /// Commits a startup: performs the writes deferred by [`DataDir::open`] and
+    /// [`DataDir::unlock`], and upgrades the layout of an earlier release. A new member's WAL must
+    /// already be durable, because from now on a missing WAL counts as data loss.
     ///
-    /// Every step leaves a directory that opens. A full disk does not stop an existing member: the
-    /// next start repeats the steps.
+    /// The directory can be opened after a crash at any step. A full disk does not stop an existing
+    /// member, because the next startup repeats the steps.
     pub fn commit(&mut self) -> Result<(), Error> {
         assert!(!self.purpose.is_read_only(), "{} was opened read-only", self.paths.root.display());
         self.locks.create_files(&*self.disk, &self.paths)?;
@@ -242,7 +243,8 @@ impl DataDir {
             etcd_files::record_import(&*self.disk, &self.paths)?;
             self.has_unrecorded_etcd = false;
         }
-        // Its absence tells that the operator has emptied the member as one empties etcd.
+        // If this directory disappears, the operator has tried to wipe the member as if it were
+        // etcd.
         ensure_dir(&*self.disk, &self.paths.root.join(ETCD_SNAP))?;
         let path = self.paths.member.join(VERSION);
         if kind(&*self.disk, &path)?.is_none() {
@@ -251,8 +253,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Stops etcd from starting here, empty or with the data it once had, and its database from
-    /// passing for a backup. The member itself needs neither.
+    /// Prevents etcd from starting here, empty or with stale data, and prevents its old database
+    /// from being mistaken for a backup. Best effort, because the member depends on neither.
     fn guard_against_etcd(&self) {
         for dir in self.paths.etcd_wal_dirs() {
             if let Err(error) = etcd_wal::write_guard(&*self.disk, &dir) {
@@ -264,7 +266,7 @@ impl DataDir {
         }
     }
 
-    /// Lets an earlier release start here. Without the file it refuses.
+    /// Writes `version` next to `member/`. Earlier releases refuse to start without it.
     fn write_outer_version(&self) {
         let (path, text) = (self.paths.root.join(VERSION), format!("{FORMAT}\n"));
         if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text.as_bytes())
@@ -274,30 +276,29 @@ impl DataDir {
         }
     }
 
-    /// Whether `data_dir` holds a kelson member, however incomplete. Writes nothing.
+    /// Returns true if `data_dir` holds a kelson member, even an incomplete one. Writes nothing.
     pub fn has_member(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
         Ok(Survey::scan(disk, &Paths::new(data_dir, None))?.has_member())
     }
 
-    /// Whether the member has yet to be created. Only then may its WAL be missing
-    /// ([`super::log::LogOptions::must_exist`]).
+    /// Returns true if the member has yet to be created. Only then may its WAL be missing.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// The files of etcd beside this member, if no import record vouches for them: an earlier
-    /// release imported them, or the record is lost. The caller must compare them with the state
-    /// before it serves that state or calls [`DataDir::seal`], which records them as imported.
+    /// Returns etcd's files in this directory if there is no import record for them, because an
+    /// earlier release imported them or the record was lost. The caller must compare them with the
+    /// state before serving it or calling [`DataDir::commit`], which records them as imported.
     pub fn unrecorded_etcd(&self) -> Result<Option<EtcdFiles>, Error> {
         self.has_unrecorded_etcd.then(|| EtcdFiles::read(&*self.disk, &self.paths)).transpose()
     }
 
-    /// The refusal of a directory in which etcd's files are not the imported ones.
+    /// Builds the error for a directory whose etcd files differ from the imported ones.
     pub fn two_stores_error(&self, reason: String) -> Error {
         Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.wal.clone(), reason }
     }
 
-    /// Whether [`DataDir::set_restored`] was last called with `true`.
+    /// Returns the flag stored by [`DataDir::set_restored`].
     pub fn was_restored(&self) -> Result<bool, Error> {
         Ok(kind(&*self.disk, &self.paths.member.join(RESTORED))?.is_some())
     }
@@ -308,12 +309,12 @@ impl DataDir {
         self.set_marker(RESTORED, was_restored)
     }
 
-    /// Whether [`DataDir::set_forced_alone`] was last called with `true`.
+    /// Returns the flag stored by [`DataDir::set_forced_new_cluster`].
     pub fn was_forced_new_cluster(&self) -> Result<bool, Error> {
         Ok(kind(&*self.disk, &self.paths.member.join(FORCED_NEW_CLUSTER))?.is_some())
     }
 
-    /// Records durably whether --force-new-cluster has had its effect.
+    /// Durably records whether `--force-new-cluster` has been applied.
     pub fn set_forced_new_cluster(&self, was_forced: bool) -> Result<(), Error> {
         self.set_marker(FORCED_NEW_CLUSTER, was_forced)
     }
@@ -363,7 +364,7 @@ impl DataDir {
     }
 }
 
-/// Refuses a `--wal-dir` that is the data directory itself.
+/// Rejects a `--wal-dir` that is the data directory itself.
 pub fn check_paths(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error> {
     match wal_dir {
         Some(wal_dir) if is_same_dir(data_dir, wal_dir) => Err(Error::SameDirectory(data_dir.to_owned())),
@@ -371,7 +372,8 @@ pub fn check_paths(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Error>
     }
 }
 
-/// Whether two paths name one directory, through symbolic links if both exist.
+/// Returns true if both paths refer to the same directory. Symbolic links are resolved if the paths
+/// exist.
 fn is_same_dir(one: &Path, other: &Path) -> bool {
     let resolve = |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).ok();
     one == other || resolve(one).is_some_and(|one| Some(one) == resolve(other))
@@ -381,7 +383,7 @@ fn kind(disk: &dyn Disk, path: &Path) -> Result<Option<Kind>, Error> {
     disk.kind(path).map_err(io_error("open", path))
 }
 
-/// The names in a directory, sorted; none if it is missing.
+/// Returns the sorted names in `dir`, or an empty list if `dir` is missing.
 fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, Error> {
     match kind(disk, dir)? {
         Some(Kind::File) => Err(Error::NotADirectory(dir.to_owned())),
@@ -398,7 +400,7 @@ fn ensure_dir(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Creates or removes a file whose presence is all that counts, durably.
+/// Durably creates or removes an empty marker file.
 fn set_marker(disk: &dyn Disk, path: &Path, present: bool) -> Result<(), Error> {
     if kind(disk, path)?.is_some() == present {
         return Ok(());
@@ -411,7 +413,7 @@ fn set_marker(disk: &dyn Disk, path: &Path, present: bool) -> Result<(), Error> 
     .map_err(io_error("write", path))
 }
 
-/// Tolerates a missing permission beside `member/`: a service may own nothing but `member/`.
+/// Ignores a permission error outside `member/`, because the service user may own only `member/`.
 fn ignore_not_writable(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(Error::NotWritable { .. }) => Ok(()),
@@ -419,7 +421,7 @@ fn ignore_not_writable(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Removes a file, or a directory with everything in it. Not yet durable.
+/// Removes a file or a directory tree, without syncing.
 fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.kind(path)? != Some(Kind::Dir) {
         return disk.remove(path);
@@ -430,18 +432,18 @@ fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     disk.remove_dir(path)
 }
 
-/// The number and extension of a file of the WAL, such as `0000000007.log`.
+/// Parses a WAL file name such as `0000000007.log` into its number and extension.
 fn parse_wal_file_name(name: &str) -> Option<(u32, &str)> {
     let (number, extension) = name.split_once('.').filter(|(number, _)| number.len() == 10)?;
     Some((number.parse().ok()?, extension))
 }
 
-/// Whether a name is that of a WAL segment.
+/// Returns true if `name` is the file name of a WAL segment.
 fn is_segment(name: &str) -> bool {
     parse_wal_file_name(name).is_some_and(|(_, extension)| extension == "log")
 }
 
-/// See [`DataDir::log_dir`].
+/// See [`DataDir::wal_dir`].
 pub(super) fn wal_path(data_dir: &Path, wal_dir: Option<&Path>) -> PathBuf {
     wal_dir.map_or_else(|| data_dir.join("member/log"), Path::to_owned)
 }

@@ -1,17 +1,18 @@
-//! Labels that tie `member/`, its WAL directory and its state directory to one incarnation.
+//! Labels that tie `member/`, its WAL directory and its state directory to one incarnation, so that
+//! `survey` can reject mismatched directories.
 //!
-//! Founding, restoring or importing a member draws a random incarnation id. Member and cluster ids
-//! cannot serve, because a restore with the same flags repeats them.
+//! Creating, restoring or importing a member generates a random incarnation ID. The member and
+//! cluster IDs are unsuitable, because a restore with the same flags reproduces them.
 //!
 //! ```text
 //! member/incarnation-ID            ID: 16 hex digits
-//! member/incarnation-ID.pending    the same, while the WAL directory may still lack its label
+//! member/incarnation-ID.pending    used instead while the WAL directory may still lack its label
 //! member/state/state-of-ID
 //! <WAL directory>/wal-of-ID
 //! ```
 //!
-//! A label is an empty file. So it cannot be truncated, needs no data block on a full disk, and
-//! copying one member over another leaves two labels instead of replacing one.
+//! A label is an empty file. It cannot be truncated and needs no data block on a full disk. Copying
+//! one member over another leaves two labels instead of replacing one.
 
 use std::io;
 use std::path::Path;
@@ -25,7 +26,7 @@ const WAL: &str = "wal-of-";
 const STATE: &str = "state-of-";
 const PENDING: &str = ".pending";
 
-/// The incarnations that the three directories name.
+/// The incarnation IDs found in the three directories.
 pub(super) struct Labels {
     member: Vec<u64>,
     pending: Vec<u64>,
@@ -34,7 +35,7 @@ pub(super) struct Labels {
 }
 
 impl Labels {
-    /// Reads them from the names in `member/`, the WAL directory and the state directory.
+    /// Parses the labels from listings of `member/`, the WAL directory and the state directory.
     pub(super) fn parse(member: &[String], wal: &[String], state: &[String]) -> Self {
         Self {
             member: parse_ids(member, MEMBER, ""),
@@ -44,18 +45,18 @@ impl Labels {
         }
     }
 
-    /// The member's incarnation; `None` in the layout of earlier releases. The state's label stands
-    /// in for a lost one.
+    /// Returns the member's incarnation, or `None` for the layout of earlier releases. Falls back
+    /// to the state's label if the member's label is lost.
     pub(super) fn incarnation(&self) -> Option<u64> {
         self.member.iter().chain(&self.pending).chain(&self.state).next().copied()
     }
 
-    /// Whether the WAL directory and the state directory both carry the member's label.
+    /// Returns true if both the WAL directory and the state directory carry the member's label.
     pub(super) fn is_complete(&self) -> bool {
         self.incarnation().is_some_and(|id| self.wal == [id] && self.state == [id])
     }
 
-    /// Checks that everything inside `member/` is of one incarnation.
+    /// Checks that everything in `member/` belongs to one incarnation.
     pub(super) fn check_member(&self, paths: &Paths) -> Result<(), Error> {
         if self.member.len() + self.pending.len() > 1 || self.state.len() > 1 {
             return Err(Error::Mixed(paths.member.clone()));
@@ -68,8 +69,8 @@ impl Labels {
         }
     }
 
-    /// Checks that the WAL is the member's. Returns `false` if no label says so, as in the layout
-    /// of earlier releases.
+    /// Checks that the WAL belongs to the member. Returns `false` if there is no label to confirm
+    /// it, as in the layout of earlier releases.
     pub(super) fn check_wal(&self, paths: &Paths) -> Result<bool, Error> {
         match (self.incarnation(), &self.wal[..]) {
             (_, [_, _, ..]) => Err(Error::Mixed(paths.wal.clone())),
@@ -82,8 +83,8 @@ impl Labels {
     }
 }
 
-/// Gives all three directories the member's label, durably, and draws an incarnation if it has
-/// none. The caller has checked that the WAL directory holds the member's WAL or none.
+/// Durably labels all three directories, generating an incarnation ID if the member has none. The
+/// caller must have checked that the WAL directory holds no other member's WAL.
 pub(super) fn pair(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
     let labels = Labels::parse(&list(disk, &paths.member)?, &list(disk, &paths.wal)?, &list(disk, &paths.state)?);
     let generate_id =
@@ -111,7 +112,7 @@ fn write_label(disk: &dyn Disk, dir: &Path, prefix: &str, id: u64) -> Result<(),
     set_marker(disk, &dir.join(label_name(prefix, id, "")), true)
 }
 
-/// Whether a file name is that of a label.
+/// Returns true if `name` is the file name of a label.
 pub(super) fn is_label(name: &str) -> bool {
     [MEMBER, WAL, STATE].iter().any(|prefix| name.starts_with(prefix))
 }

@@ -1,5 +1,5 @@
-//! Quarantine for `--resync-from-peers`: a corrupt WAL and state move to `damaged-N` below their
-//! own directories, and the other members' data takes their place.
+//! Quarantine for `--resync-from-peers`. A corrupt WAL and state are moved into `damaged-N`
+//! subdirectories, and data from the other members replaces them.
 
 use std::io;
 use std::path::Path;
@@ -10,13 +10,13 @@ use crate::storage::fs::{self, Disk};
 
 /// Prefix of the quarantine directories.
 const QUARANTINE_PREFIX: &str = "damaged-";
-/// How many there may be.
+/// Maximum number of quarantine directories.
 const QUARANTINES_MAX: u32 = 16;
 
 impl DataDir {
-    /// Quarantines WAL and state, which must be closed, and returns the name of the quarantine
-    /// directories. No member starts until [`DataDir::end_refetch`]. After an interruption, a second
-    /// call removes what was fetched since.
+    /// Quarantines the WAL and state, which must be closed, and returns the name of the quarantine
+    /// directories. The member cannot start until [`DataDir::finish_resync`]. After an
+    /// interruption, a second call deletes the partially fetched data.
     pub fn begin_resync(&self) -> Result<String, Error> {
         let path = self.paths.member.join(RESYNCING);
         let dirs = [self.paths.wal.clone(), self.state_dir()];
@@ -25,7 +25,7 @@ impl DataDir {
             None => None,
         };
         let mut names = (1..=QUARANTINES_MAX).map(|number| format!("{QUARANTINE_PREFIX}{number}"));
-        // A truncated marker names no directory, so nothing may be removed on its word.
+        // Ignore a truncated marker. It names no valid quarantine, so it must not cause deletions.
         let name = match recorded.filter(|recorded| names.clone().any(|name| name == *recorded)) {
             Some(name) => name,
             None => {
@@ -50,14 +50,14 @@ impl DataDir {
     /// Records that the new WAL and state are complete and durable.
     pub fn finish_resync(&self) -> Result<(), Error> {
         pairing::pair(&*self.disk, &self.paths)?;
-        // They no longer come from a snapshot file.
+        // The data no longer comes from a restored snapshot.
         self.set_restored(false)?;
         self.set_marker(RESYNCING, false)
     }
 }
 
-/// Moves everything in `dir` into its subdirectory `name`, which appears only when it is complete.
-/// Once it exists, whatever is beside it is newer and is removed.
+/// Moves the content of `dir` into its subdirectory `name`, which appears atomically. If the
+/// subdirectory already exists, the other entries are newer and are deleted.
 fn quarantine_contents(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<()> {
     let (target, staging) = (dir.join(name), dir.join(format!("{name}.new")));
     let is_done = disk.exists(&target)?;

@@ -1,8 +1,8 @@
-//! Decides what a data directory holds. Every way of opening one goes through here, and nothing
-//! here writes.
+//! Classifies and validates the content of a data directory, without writing. Every `DataDir`
+//! constructor goes through this module.
 //!
-//! The decision rests on the data that is present, never on one small file: a member is a member
-//! as long as any of its WAL, state, identity or `version` is left.
+//! The classification never depends on a single small file: a member exists as long as any of its
+//! WAL, state, identity or `version` remains.
 
 use std::path::Path;
 
@@ -20,10 +20,10 @@ use crate::storage::fs::{self, Disk, Kind, OpenMode};
 /// Bytes at the start of a segment that hold its number and its random epoch.
 const SEGMENT_ID_BYTES: usize = 40;
 
-/// What a data directory holds, together with its WAL directory.
+/// The content of a data directory and its WAL directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contents {
-    /// No data: a start founds a member.
+    /// No data. Startup creates a new member.
     Empty,
     /// An etcd member that has yet to be imported.
     Etcd,
@@ -31,7 +31,7 @@ pub enum Contents {
     Member,
 }
 
-/// Why a directory is opened.
+/// The operation for which a directory is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Start,
@@ -48,21 +48,21 @@ impl Purpose {
     }
 }
 
-/// Classifies a directory as a start does, without locking it.
+/// Classifies a directory as startup does, without locking it.
 ///
 /// # Errors
-/// The refusal of a start.
+/// Returns the error with which startup would reject the directory.
 pub fn classify(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Result<Contents, Error> {
     check_paths(data_dir, wal_dir)?;
     Survey::scan(disk, &Paths::new(data_dir, wal_dir))?.classify(Purpose::Start)
 }
 
-/// Whether [`super::begin_restore`] has marked a directory and the restore has not ended.
+/// Returns true if a restore started by [`super::begin_restore`] has not finished.
 pub fn is_restoring(disk: &dyn Disk, data_dir: &Path) -> Result<bool, Error> {
     Survey::scan(disk, &Paths::new(data_dir, None))?.is_restoring()
 }
 
-/// The names in a member's directories at one moment.
+/// A point-in-time listing of a member's directories.
 pub(super) struct Survey<'a> {
     disk: &'a dyn Disk,
     paths: &'a Paths,
@@ -71,7 +71,7 @@ pub(super) struct Survey<'a> {
     /// The names in `member/log`, if `--wal-dir` names another directory.
     unused_wal: Vec<String>,
     has_state_dir: bool,
-    /// Whether the state directory holds any file but its label.
+    /// True if the state directory holds any file other than its label.
     has_state: bool,
     has_outer_version: bool,
     labels: Labels,
@@ -108,7 +108,7 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Checks that the directory may be opened for a purpose. Returns whether its member is new.
+    /// Checks that the directory may be opened for `purpose`. Returns true if the member is new.
     pub(super) fn validate(&self, purpose: Purpose) -> Result<bool, Error> {
         let root = || self.paths.root.clone();
         if purpose == Purpose::Restore {
@@ -122,7 +122,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// `kelson migrate` reopens its directory, and goes on if the first snapshot is complete there.
+    /// Validates a restore target. `kelson migrate` reopens its directory, and resumes if the
+    /// initial snapshot is complete.
     fn validate_restore(&self) -> Result<bool, Error> {
         let is_legacy = self.labels.incarnation().is_none() && self.has_state_dir;
         let is_populated = match self.has_wal() {
@@ -151,7 +152,7 @@ impl<'a> Survey<'a> {
         if planted(Mutant::MovedMemberReimported) && !self.has_outer_version && self.etcd.has_database() {
             return Ok(Contents::Etcd);
         }
-        // Without WAL and state, the small files of a member guard no data.
+        // Without a WAL or state, leftover metadata files protect no data.
         let has_data = self.has_state || self.has_wal() && self.has_member() || has_segment(&self.unused_wal);
         if !has_data && !self.etcd.wals.is_empty() {
             return match &self.etcd.guard {
@@ -170,7 +171,7 @@ impl<'a> Survey<'a> {
         if self.etcd.has_database() {
             return Err(Error::BareDatabase(root.clone()));
         }
-        // The imported database, after its WAL and kelson's data were removed.
+        // The imported database can remain after its WAL and kelson's data have been removed.
         let snap = root.join(ETCD_SNAP);
         if let Some(name) = list(self.disk, &snap)?.iter().find(|name| name.ends_with(".snap.db")) {
             return Err(Error::Superseded { member: member.clone(), guard: snap.join(name) });
@@ -179,7 +180,7 @@ impl<'a> Survey<'a> {
         Ok(Contents::Empty)
     }
 
-    /// Whether a kelson member was created here, however much of it is left.
+    /// Returns true if a kelson member was created here, even if little of it remains.
     pub(super) fn has_member(&self) -> bool {
         let is_legacy = self.labels.incarnation().is_none() && self.has_outer_version && self.has_state_dir;
         let has_own_wal = has_segment(if self.paths.has_wal_dir { &self.unused_wal } else { &self.wal });
@@ -187,14 +188,16 @@ impl<'a> Survey<'a> {
         !self.is_importing() && (has_metadata || self.has_state || has_own_wal || is_legacy)
     }
 
-    /// Whether WAL and state are the leftovers of an interrupted import. An earlier release that
-    /// imports ignores the marker, but removes the labels, and has served once it writes a guard.
+    /// Returns true if the WAL and state are left over from an interrupted import. The marker alone
+    /// is not proof, because an import by an earlier release ignores it. Such an import removes the
+    /// labels, and writes a guard file once it serves.
     fn is_importing(&self) -> bool {
         let is_untouched = self.labels.is_complete() || !self.has_state && !self.has_wal();
         self.has(IMPORTING) && is_untouched && self.etcd.guard.is_none()
     }
 
-    /// The marker beside `member/` is stale once another member was moved in.
+    /// Checks the restore markers. The marker next to `member/` is stale if another member has been
+    /// moved in.
     fn is_restoring(&self) -> Result<bool, Error> {
         let is_replaced = self.labels.incarnation().is_some() && self.has(VERSION) || !self.etcd.wals.is_empty();
         Ok(self.has(RESTORING) || !is_replaced && kind(self.disk, &self.paths.root.join(RESTORING))?.is_some())
@@ -212,7 +215,7 @@ impl<'a> Survey<'a> {
         }
         self.labels.check_member(self.paths)?;
         if !self.has_wal() {
-            // A missing --wal-dir also hides etcd's WAL, and is the cause to name.
+            // A missing `--wal-dir` also hides etcd's WAL, so report that root cause first.
             self.check_wal(purpose)?;
         }
         self.check_etcd()?;
@@ -233,7 +236,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether the state has more than the one snapshot that a restore writes.
+    /// Returns true if the state holds more than the single snapshot that a restore writes.
     fn has_state_beyond_restore(&self) -> Result<bool, Error> {
         let snapshots = list(self.disk, &snapshot_path(&self.paths.root))?;
         let has_checkpoint = !list(self.disk, &checkpoint_path(&self.paths.root))?.is_empty();
@@ -245,7 +248,7 @@ impl<'a> Survey<'a> {
         if self.has(VERSION) {
             check_version_file(self.disk, root, &member.join(VERSION))?;
         }
-        // The outer file may be stale or belong to root, so only a newer format counts there.
+        // The outer file may be stale or owned by root, so only a newer format is an error.
         match check_version_file(self.disk, root, &root.join(VERSION)) {
             Err(error @ Error::Newer { .. }) => Err(error),
             Ok(()) | Err(_) => Ok(()),
@@ -287,7 +290,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether `member/log` is a copy that was left behind when the WAL moved to `--wal-dir`.
+    /// Returns true if `member/log` is a leftover copy of the WAL that was moved to `--wal-dir`.
     fn wals_share_a_segment(&self) -> Result<bool, Error> {
         let id = |dir: &Path, name: &str| {
             let (path, mut id) = (dir.join(name), [0; SEGMENT_ID_BYTES]);
@@ -302,7 +305,7 @@ impl<'a> Survey<'a> {
         Ok(false)
     }
 
-    /// Fails if the WAL cannot be opened for writing, which changes nothing.
+    /// Checks that the WAL can be opened for writing, without modifying it.
     pub(super) fn check_writable(&self) -> Result<(), Error> {
         let Some(name) = self.wal.iter().rfind(|name| is_segment(name)) else { return Ok(()) };
         let path = self.paths.wal.join(name);

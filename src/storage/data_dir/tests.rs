@@ -1,4 +1,4 @@
-//! Opening a directory: new, cut off by a power loss, in use, or of somebody else.
+//! Tests data directory creation, locking, validation and crash safety.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn put(disk: &SimDisk, path: &str, bytes: &[u8]) {
     disk.open(path, OpenMode::Create).unwrap().write_at(0, bytes).unwrap();
 }
 
-/// Creates the WAL and seals the directory, as a first start does.
+/// Creates the WAL and commits the directory, as a first startup does.
 fn initialize(dir: &mut DataDir) {
     Wal::open(dir.disk().clone(), dir.wal_dir(), WalOptions::in_memory(Clock::system())).unwrap();
     dir.commit().unwrap();
@@ -196,7 +196,7 @@ fn restore_target_is_created_with_its_marker() {
     }
 }
 
-/// As operators make it who restore beside a member first, and exchange the two then.
+/// Operators often restore into `<dir>.new` and then swap the two directories.
 #[test]
 fn restore_does_not_take_over_existing_dot_new_directory() {
     let disk = SimDisk::new();
@@ -207,7 +207,7 @@ fn restore_does_not_take_over_existing_dot_new_directory() {
     assert!(disk.exists(Path::new("/data.new/member")).unwrap());
 }
 
-/// Every name on the disk, with the content of each file.
+/// Returns every path on the disk, with the checksum of each file.
 fn files(disk: &SimDisk) -> Vec<(PathBuf, Option<u32>)> {
     let (mut entries, mut dirs) = (Vec::new(), vec![PathBuf::from("/")]);
     while let Some(dir) = dirs.pop() {
@@ -238,7 +238,7 @@ fn etcd_member() -> SimDisk {
     disk
 }
 
-/// The same after an earlier release has imported it and its `member/` was moved.
+/// An [`etcd_member`] that an earlier release has imported and whose `member/` was then moved.
 fn legacy_member() -> SimDisk {
     let disk = etcd_member();
     Wal::open(Arc::new(disk.clone()), Path::new("/wal"), WalOptions::in_memory(Clock::system())).unwrap();

@@ -1,18 +1,21 @@
-//! A key with which files are encrypted, by AES-256-GCM, and why it never uses a nonce twice.
+//! Data keys, which encrypt everything stored on disk with AES-256-GCM.
 //!
-//! With this cipher two texts under one key and one nonce give both away. A nonce is a number that is counted up, and a count
-//! can be turned back: by a crash, if it is kept on a disk, and by a directory that was copied and is used again, wherever it is
-//! kept. So no count is kept. Each process draws 128 bits by lot for each key, its *life*, and encrypts with a key of its own,
-//! which is derived from key and life; the count begins at 0 with the life, lies in memory, only grows, and ends with it. The
-//! life stands before what was encrypted, so that others can derive the same key to read it. They never encrypt with it.
+//! # Nonce uniqueness
+//! Reusing a nonce under one GCM key exposes both plaintexts. The nonce is a counter, but a
+//! persistent counter could be rolled back by a crash or by reusing a copied data directory. The
+//! counter is therefore never stored. Instead, each process generates a random 128-bit salt per
+//! data key, and encrypts with a subkey derived from the key and the salt. The subkey's counter
+//! starts at 0, lives in memory and only increases. The salt precedes each ciphertext so that other
+//! processes can derive the subkey, which they use only to decrypt.
 //!
-//! What remains is chance: two of 2^40 processes draw the same life with a probability below 2^-48. Only a machine that is
-//! copied while it runs, with its memory, goes on twice with one count: whoever starts several from such an image has to
-//! start the process anew.
+//! Among 2^40 processes, the probability of a salt collision is below 2^-48. A counter is
+//! duplicated only if a running machine is cloned with its memory. An operator who starts several
+//! machines from such an image must restart the process.
 //!
 //! ```text
-//! encrypted := life (16)  number:u64be  AES-256-GCM of the text, as long as that  tag (16)
-//! key       := HMAC-SHA256(data key, "kelson at rest" life)         nonce := 0:u32  number:u64be
+//! encrypted := salt (16)  counter:u64be  ciphertext (as long as the plaintext)  tag (16)
+//! subkey    := HMAC-SHA256(data key, "kelson at rest" salt)
+//! nonce     := 0:u32  counter:u64be
 //! ```
 
 use std::collections::HashMap;
@@ -25,29 +28,29 @@ use ring::hmac;
 
 use crate::proto::keys::WrappedKey;
 
-/// Bytes of a key.
+/// Length of an AES-256 key.
 pub const KEY_BYTES: usize = 32;
-/// By so many bytes is a text longer that was encrypted.
+/// Number of bytes that encryption adds to a plaintext.
 pub const OVERHEAD_BYTES: usize = SALT_BYTES + COUNTER_BYTES + TAG_BYTES;
 
 const SALT_BYTES: usize = 16;
 const COUNTER_BYTES: usize = 8;
 const TAG_BYTES: usize = 16;
 const KDF_LABEL: &[u8] = b"kelson at rest";
-/// Keys of other lives that are remembered; a checkpoint may hold what many have written.
+/// Capacity of the subkey cache. A checkpoint can hold data written by many processes.
 const CACHED_SUBKEYS_MAX: usize = 1024;
 
 type Salt = [u8; SALT_BYTES];
 
-/// See the module.
+/// An unwrapped data key, with this process's subkey and nonce counter.
 pub struct DataKey {
     wrapped: WrappedKey,
     root: hmac::Key,
     salt: Salt,
     subkey: Arc<LessSafeKey>,
-    /// How many texts were encrypted in this life.
+    /// Number of messages encrypted with `subkey`.
     counter: AtomicU64,
-    // Guards the keys of other lives, for reading; held for a moment.
+    // Subkeys for other salts, used only to decrypt. The lock is held briefly.
     subkey_cache: RwLock<HashMap<Salt, Arc<LessSafeKey>>>,
 }
 
@@ -58,7 +61,7 @@ impl std::fmt::Debug for DataKey {
 }
 
 impl DataKey {
-    /// Begins a new life of a key.
+    /// Creates an instance of `key` with a fresh salt.
     pub fn new(key: &[u8; KEY_BYTES], wrapped: WrappedKey) -> Self {
         let root = hmac::Key::new(hmac::HMAC_SHA256, key);
         let salt = super::random_bytes();
@@ -66,17 +69,17 @@ impl DataKey {
         Self { wrapped, root, salt, subkey, counter: AtomicU64::new(0), subkey_cache: RwLock::default() }
     }
 
-    /// Which it is; never 0.
+    /// Returns the key ID, which is never 0.
     pub fn id(&self) -> u64 {
         self.wrapped.id
     }
 
-    /// The form in which it may lie beside the data.
+    /// Returns the wrapped form of the key, which is safe to store with the data.
     pub fn wrapped(&self) -> &WrappedKey {
         &self.wrapped
     }
 
-    /// Encrypts a text. Nobody can read it as one `about` something else.
+    /// Encrypts `plaintext`. Decryption requires the same associated data `aad`.
     pub fn encrypt(&self, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
         const HEADER_BYTES: usize = SALT_BYTES + COUNTER_BYTES;
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
@@ -89,7 +92,7 @@ impl DataKey {
         out
     }
 
-    /// The text again; `None` if it is not as this key encrypted it, or about something else.
+    /// Returns the plaintext, or `None` if the key or `aad` is wrong or the message was modified.
     pub fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
         let (salt, rest) = encrypted.split_first_chunk::<SALT_BYTES>()?;
         let (counter, rest) = rest.split_first_chunk::<COUNTER_BYTES>()?;

@@ -1,86 +1,86 @@
-//! Why keys are not to be had.
+//! Errors from loading, wrapping and unwrapping encryption keys.
 
 use std::path::PathBuf;
 
-/// Why data cannot be read, or cannot be encrypted. Each is one line.
+/// A key management failure. Each message is a single line.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file with the keys cannot be read.
+    /// The key file cannot be read.
     #[error("--encryption-key-file: cannot read {}: {source}", .path.display())]
     File {
-        /// The file.
+        /// The key file.
         path: PathBuf,
-        /// The system's words.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// There is something else in it.
+    /// A line in the key file is invalid.
     #[error(
         "--encryption-key-file: line {line} of {} is not a valid key; expected 32 bytes in base64 (openssl rand \
          -base64 32)",
         .path.display()
     )]
     Line {
-        /// The file.
+        /// The key file.
         path: PathBuf,
-        /// From 1 on.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// It holds nothing.
+    /// The key file has no entries.
     #[error("--encryption-key-file: there is no key in {}", .0.display())]
     NoKey(PathBuf),
-    /// The address of a KMS is none.
+    /// The KMS address is invalid.
     #[error("--encryption-kms: invalid address \"{0}\"; expected a socket such as unix:///run/kms.sock")]
     Address(String),
-    /// The KMS did not do it.
+    /// A KMS call failed.
     #[error("the KMS at {address} {reason}")]
     Kms {
-        /// Its socket.
+        /// The plugin's socket address.
         address: String,
-        /// What it says, or what became of the connection.
+        /// The plugin's error or the connection failure.
         reason: String,
     },
-    /// Nobody has the key.
+    /// No configured provider has the required key-encryption key.
     #[error("the data is encrypted with {what} {id}, which is not available: {there}")]
     Missing {
-        /// What kind of key it is.
+        /// Distinguishes a key in a file from a KMS key.
         what: &'static str,
-        /// Which.
+        /// The key ID.
         id: String,
-        /// What is, and which flag takes it.
+        /// Lists the configured keys and the flags that supply keys.
         there: String,
     },
-    /// There is a key of this name, and it is not the one.
+    /// A key with the required ID exists but fails to unwrap the data key.
     #[error("key {id} does not decrypt the data keys: either it is the wrong key or the data keys are corrupt")]
     Wrong {
-        /// Which.
+        /// The key ID.
         id: String,
     },
-    /// The list of data keys is damaged.
+    /// The list of data keys is corrupt.
     #[error("the list of data keys is corrupt")]
     Damaged,
     /// A file was encrypted with a data key that is not in the list.
     #[error("the data is encrypted with data key {0:016x}, which this member does not have")]
     Unknown(u64),
-    /// The KMS names one key and uses another.
+    /// The KMS encrypted with a different key than its status reported.
     #[error("the KMS reports key {says} as current but encrypted with key {uses}")]
     Changing {
-        /// The one that it names.
+        /// The key ID returned by `Status`.
         says: String,
-        /// The other one.
+        /// The key ID returned by `Encrypt`.
         uses: String,
     },
-    /// The list could not be written.
+    /// The list of data keys could not be written.
     #[error("cannot write the list of data keys: {0}")]
     Write(#[from] std::io::Error),
 }
 
 impl Error {
-    /// Whether nobody has the key, now and later.
+    /// Returns true if the key is missing or wrong, so retrying cannot help.
     pub fn is_key_unavailable(&self) -> bool {
         matches!(self, Self::Missing { .. } | Self::Wrong { .. })
     }
 
-    /// Whether a KMS may do later what it did not do.
+    /// Returns true if the error came from a KMS and may be transient.
     pub fn is_kms_error(&self) -> bool {
         matches!(self, Self::Kms { .. } | Self::Changing { .. })
     }

@@ -1,11 +1,14 @@
-//! Who keeps the keys that the data keys are encrypted with: a file, or a KMS. The first one encrypts new data keys, all of
-//! them decrypt old ones.
+//! Providers of the key-encryption keys with which `Cipher` wraps its data keys: static keys from a
+//! file, and KMS plugins. The first provider is the primary and wraps new data keys. Any provider
+//! can unwrap existing ones.
+//!
+//! `--encryption-key-file` lists one provider per line:
 //!
 //! ```text
 //! # openssl rand -base64 32
-//! 0Jwz4Vbm1S3mQv9C0ZtBkq5m2l9m8nH1Qk1wYb0f7uE=     a key: 32 bytes in base64
-//! unix:///run/kms.sock                              a KMS plugin
-//! none                                              if it is the first: new data is written in clear
+//! 0Jwz4Vbm1S3mQv9C0ZtBkq5m2l9m8nH1Qk1wYb0f7uE=    a static key: 32 bytes in base64
+//! unix:///run/kms.sock                            a KMS plugin
+//! none                                            if first, new data is not encrypted
 //! ```
 
 use std::fmt::Write;
@@ -25,12 +28,12 @@ use crate::proto::keys::{Keeper as Kind, WrappedKey};
 
 const NONE: &str = "none";
 const UNIX: &str = "unix://";
-/// Bytes of a fingerprint.
+/// Length of the fingerprint that identifies a static key.
 const ID_BYTES: usize = 8;
 
-/// One who keeps keys.
+/// A source of one key-encryption key.
 enum KeyProvider {
-    /// What is new is not encrypted.
+    /// As the primary provider, disables encryption of new data.
     Plaintext,
     Key {
         id: String,
@@ -39,19 +42,19 @@ enum KeyProvider {
     Kms(Kms),
 }
 
-/// Why a data key cannot be had where no keeper was named at all.
+/// Returns the error for encountering `wrapped` when no provider is configured.
 pub fn missing_key_error(wrapped: &WrappedKey) -> Error {
     KeyProviders(Vec::new()).unwrap(wrapped).expect_err("unwrapping fails without a provider")
 }
 
-/// All of them, in their order.
+/// The configured providers, primary first.
 pub struct KeyProviders(Vec<KeyProvider>);
 
 impl KeyProviders {
-    /// Those that the flags name.
+    /// Loads the providers from `--encryption-kms` and `--encryption-key-file`, in that order.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Line`], [`Error::NoKey`], [`Error::Address`].
+    /// Fails if the KMS address is invalid, or the key file is unreadable, invalid or empty.
     pub fn load(encryption: &Encryption) -> Result<Self, Error> {
         let mut providers = Vec::new();
         if !encryption.kms.is_empty() {
@@ -63,15 +66,15 @@ impl KeyProviders {
         Ok(Self(providers))
     }
 
-    /// Whether nobody was named.
+    /// Returns true if no provider is configured.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// With which key new data keys are encrypted now; `None` when new data is written in clear.
+    /// Returns the kind and key ID of the primary provider, or `None` if new data is unencrypted.
     ///
     /// # Errors
-    /// [`Error::Kms`]
+    /// Returns [`Error::Kms`] if the KMS call fails.
     pub fn primary(&self) -> Result<Option<(Kind, String)>, Error> {
         Ok(match self.0.first() {
             None | Some(KeyProvider::Plaintext) => None,
@@ -80,15 +83,15 @@ impl KeyProviders {
         })
     }
 
-    /// Encrypts a data key; `None` as with [`Keepers::first`].
+    /// Wraps a data key with the primary provider. Returns `None` if new data is unencrypted.
     ///
     /// # Errors
-    /// [`Error::Kms`]
+    /// Returns [`Error::Kms`] if the KMS call fails.
     pub fn wrap(&self, id: u64, data_key: &[u8; KEY_BYTES]) -> Result<Option<WrappedKey>, Error> {
         Ok(match self.0.first() {
             None | Some(KeyProvider::Plaintext) => None,
             Some(KeyProvider::Key { id: wrapped_by, key }) => {
-                // By lot, for there are few: one for each member and each change of keys.
+                // A random nonce is safe because wraps are rare: one per member per rotation.
                 let nonce: [u8; NONCE_LEN] = super::random_bytes();
                 let mut wrapped = data_key.to_vec();
                 key.seal_in_place_append_tag(
@@ -109,10 +112,10 @@ impl KeyProviders {
         })
     }
 
-    /// Decrypts a data key.
+    /// Unwraps a data key.
     ///
     /// # Errors
-    /// [`Error::Missing`], [`Error::Wrong`], [`Error::Kms`].
+    /// Returns [`Error::MissingKey`], [`Error::WrongKey`] or [`Error::Kms`].
     pub fn unwrap(&self, wrapped: &WrappedKey) -> Result<[u8; KEY_BYTES], Error> {
         let id = wrapped.wrapped_by.clone();
         if wrapped.keeper() == Kind::File {

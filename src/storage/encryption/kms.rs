@@ -1,5 +1,6 @@
-//! A KMS behind a plugin on this machine, which speaks what Kubernetes' API servers do (KMS v2). It sees data keys and no data,
-//! and is asked when a member starts, when its key changes, and now and then whether it has.
+//! Client for a local KMS plugin that implements the Kubernetes KMS v2 API. The plugin sees data
+//! keys but never data. `key_provider` calls it at startup, on key rotation, and periodically to
+//! detect rotation.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -16,33 +17,33 @@ use crate::proto::keys::WrappedKey;
 use crate::proto::kms::key_management_service_client::KeyManagementServiceClient as Client;
 use crate::proto::kms::{DecryptRequest, EncryptRequest, StatusRequest};
 
-/// For a connection and an answer.
+/// Deadline for one call, including the connection.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const HEALTHY: &str = "ok";
 /// Limit for the ciphertext, key ID and annotations together, which every encrypted file repeats.
 const WRAPPED_BYTES_MAX: usize = 34 << 10;
 
-/// Where the plugin listens.
+/// A KMS plugin on a Unix socket.
 pub struct Kms {
     address: String,
     path: PathBuf,
 }
 
 impl Kms {
-    /// The plugin at a socket; nobody is asked yet.
+    /// Creates a client without connecting.
     pub fn new(address: &str, path: &Path) -> Self {
         Self { address: address.to_owned(), path: path.to_owned() }
     }
 
-    /// As it was given.
+    /// Returns the address as configured.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// The id of the key with which it encrypts now.
+    /// Returns the ID of the plugin's current key.
     ///
     /// # Errors
-    /// [`Error::Kms`]
+    /// Returns [`Error::Kms`] if the call fails or the plugin is unhealthy.
     pub fn key_id(&self) -> Result<String, Error> {
         let status = self.call_blocking(async |mut client| client.status(StatusRequest {}).await)?;
         match status.healthz == HEALTHY {
@@ -52,11 +53,11 @@ impl Kms {
         }
     }
 
-    /// Encrypts a data key, whose id and keeper are for the caller to add. The result is decrypted
-    /// once, so that a faulty plugin is detected before any data depends on it.
+    /// Wraps a data key. The caller fills in the data key's ID and the provider kind. The result is
+    /// decrypted once, so that a faulty plugin is detected before any data depends on it.
     ///
     /// # Errors
-    /// [`Error::Kms`]
+    /// Returns [`Error::Kms`] if a call fails or its response is invalid.
     pub fn wrap(&self, data_key: &[u8; KEY_BYTES]) -> Result<WrappedKey, Error> {
         let request = EncryptRequest { plaintext: data_key.to_vec().into(), uid: uid() };
         let response = self.call_blocking(async |mut client| client.encrypt(request).await)?;
@@ -79,15 +80,15 @@ impl Kms {
         Ok(key)
     }
 
-    /// Decrypts it.
+    /// Unwraps a data key.
     ///
     /// # Errors
-    /// [`Error::Kms`], with the id of its key.
+    /// Returns [`Error::Kms`], including the ID of the required KMS key.
     pub fn unwrap(&self, wrapped: &WrappedKey) -> Result<Vec<u8>, Error> {
         self.decrypt(wrapped, "the data is encrypted with its key")
     }
 
-    /// An error ends with `context` and the key ID.
+    /// Calls `Decrypt`. Appends `context` and the key ID to any error.
     fn decrypt(&self, wrapped: &WrappedKey, context: &str) -> Result<Vec<u8>, Error> {
         let WrappedKey { wrapped_by, wrapped, annotations, .. } = wrapped.clone();
         let id = wrapped_by.clone();
@@ -100,7 +101,8 @@ impl Kms {
         Ok(response.plaintext.into())
     }
 
-    /// One call on a connection of its own, for they are rare. On a thread of its own, for the caller's may turn a runtime.
+    /// Makes one blocking RPC. Calls are rare, so each opens a new connection. Uses a separate
+    /// thread because the caller's thread may already be driving a Tokio runtime.
     fn call_blocking<T: Send>(
         &self,
         call: impl AsyncFnOnce(Client<Channel>) -> Result<Response<T>, Status> + Send,
@@ -137,12 +139,12 @@ impl Kms {
     }
 }
 
-/// Names a request in the plugin's log.
+/// Returns a request ID for the plugin's log.
 fn uid() -> String {
     format!("kelson-{:016x}", u64::from_ne_bytes(super::random_bytes()))
 }
 
-/// The operating system's words; what is around them says nothing.
+/// Returns the innermost error message. The transport errors that wrap it add no information.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {

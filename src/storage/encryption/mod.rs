@@ -1,11 +1,13 @@
-//! Encryption at rest: the keys with which a member encrypts what it writes to a disk. Not a word about how files look: `storage`
-//! and `backup` ask for a [`DataKey`] and use it.
+//! Key management for encryption at rest. File formats are defined elsewhere: `storage` and
+//! `backup` get a [`DataKey`] here and encrypt with it.
 //!
-//! Data is encrypted with data keys, and these with the keys of a [keeper](keepers), a file or a KMS, which are on no disk of
-//! ours. There is one data key for each key that a keeper has had first in the lifetime of the data; [`data_key`] says why none
-//! uses a nonce twice. What is written anew has the newest. A change of keys is thus the same as turning encryption on or off:
-//! everything is written anew, by the ways on which it is written anyhow, and then the old keys are forgotten
-//! (`raft::renewal`).
+//! The scheme is envelope encryption. Data is encrypted with data keys. Each data key is wrapped by
+//! a key-encryption key (KEK) from a [key provider](key_provider), either a key file or a KMS.
+//! kelson never stores a KEK. A new data key is generated whenever the primary KEK changes, and new
+//! writes use the newest data key. [`data_key`] explains why nonces never repeat.
+//!
+//! Key rotation works like enabling or disabling encryption: all data is rewritten through the
+//! normal write paths, and then the old data keys are dropped. See `maintenance::key_rotation`.
 
 pub mod data_key;
 mod error;
@@ -30,27 +32,27 @@ use key_provider::KeyProviders;
 
 const MAGIC: &[u8; 8] = b"kelsonky";
 
-/// Writes the list of data keys down, durably; without any it is empty.
+/// Callback that durably stores the encoded key list. The slice is empty if there are no keys.
 pub type PersistKeys = Box<dyn Fn(&[u8]) -> io::Result<()> + Send + Sync>;
 
-/// The data keys of one member; clones are the same.
+/// The data keys of one member. Clones share the same keys.
 #[derive(Clone)]
 pub struct Cipher(Arc<Inner>);
 
 struct Inner {
     encryption: Encryption,
     persist: PersistKeys,
-    // Guards which keys there are; held for a moment, and while the list is written, so that a key is durable before it is used.
+    // Held briefly, and while the list is persisted, so that a key is durable before it is used.
     keys: RwLock<Keys>,
 }
 
 #[derive(Default)]
 struct Keys {
-    /// What is new is encrypted with it; `None` when that is written in clear.
+    /// The key for new data. `None` if new data is unencrypted.
     current: Option<Arc<DataKey>>,
-    /// The newest last.
+    /// This member's keys, oldest first.
     all: Vec<Arc<DataKey>>,
-    /// Of files that came from elsewhere.
+    /// Cached keys of files that were written elsewhere.
     foreign: Vec<Arc<DataKey>>,
 }
 
@@ -61,12 +63,15 @@ impl std::fmt::Debug for Cipher {
 }
 
 impl Cipher {
-    /// The keys in a list that `keep` has written, and a new one if the first keeper has another key now. A KMS that decrypted
-    /// those and does no more for the moment is asked again by [`Cipher::follow`]. `None` where nothing is encrypted, nor to be.
-    /// Blocks.
+    /// Unwraps the keys in `list`, as stored by `persist`, and generates a new data key if the
+    /// primary KEK has changed. Returns `None` if there are neither keys nor key providers. Blocks
+    /// on KMS calls.
+    ///
+    /// If the KMS fails after unwrapping the existing keys, the newest of them stays current and
+    /// [`Cipher::refresh`] retries later.
     ///
     /// # Errors
-    /// [`Error`]: nothing can be read then.
+    /// Fails if the keys are unavailable, in which case no encrypted data can be read.
     pub fn open(encryption: &Encryption, list: Option<&[u8]>, persist: PersistKeys) -> Result<Option<Self>, Error> {
         let providers = KeyProviders::load(encryption)?;
         let wrapped = list.map_or(Some(Vec::new()), decode).ok_or(Error::Damaged)?;
@@ -89,34 +94,35 @@ impl Cipher {
         Ok(Some(cipher))
     }
 
-    /// Keys for files that carry their own with them, such as backups and what is put aside for a while; `None` where no keeper
-    /// is named. Blocks.
+    /// Creates a cipher for files that embed their wrapped key, such as backups and temporary
+    /// files. Returns `None` if no key provider is configured. Blocks on KMS calls.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the key provider is invalid or unavailable.
     pub fn for_files(encryption: &Encryption) -> Result<Option<Self>, Error> {
         Self::open(encryption, None, Box::new(|_| Ok(())))
     }
 
-    /// What is written now is encrypted with this; `None` when it is to be in clear.
+    /// Returns the key for new data, or `None` if new data is unencrypted.
     pub fn current(&self) -> Option<Arc<DataKey>> {
         self.0.keys.read().current.clone()
     }
 
-    /// The id of [`Cipher::current`]; 0 without one.
+    /// Returns the ID of [`Cipher::current`], or 0 if there is no current key.
     pub fn current_id(&self) -> u64 {
         id_of(self.0.keys.read().current.as_deref())
     }
 
-    /// One of this member's keys.
+    /// Looks up one of this member's data keys.
     pub fn key(&self, id: u64) -> Option<Arc<DataKey>> {
         self.0.keys.read().all.iter().find(|key| key.id() == id).cloned()
     }
 
-    /// The key that a file has with it. Blocks if it is somebody else's.
+    /// Returns the data key for the wrapped key embedded in a file. An unknown key is unwrapped by
+    /// a provider, which may block.
     ///
     /// # Errors
-    /// [`Error::Missing`] and others of a keeper.
+    /// Returns [`Error::MissingKey`] or another provider error.
     pub fn unwrap_key(&self, wrapped: &WrappedKey) -> Result<Arc<DataKey>, Error> {
         let known = |keys: &Keys| keys.all.iter().chain(&keys.foreign).find(|key| key.wrapped() == wrapped).cloned();
         if let Some(key) = known(&self.0.keys.read()) {
@@ -128,11 +134,12 @@ impl Cipher {
         Ok(key)
     }
 
-    /// Looks whether the first keeper has another key now; whether there is a new data key for that. To begin and to end with
-    /// encryption takes a new start. Blocks.
+    /// Rereads the key providers and generates a new data key if the primary KEK has changed.
+    /// Returns true if the current key changed. Enabling or disabling encryption requires a
+    /// restart. Blocks on KMS calls.
     ///
     /// # Errors
-    /// [`Error`]; everything goes on with the keys there are.
+    /// After an error, the existing keys remain in use.
     pub fn refresh(&self) -> Result<bool, Error> {
         let previous = self.current_id();
         let providers = KeyProviders::load(&self.0.encryption)?;
@@ -142,15 +149,16 @@ impl Cipher {
         Ok(self.current_id() != previous)
     }
 
-    /// Returns whether a data key other than `current` is still kept.
+    /// Returns true if any data key other than `current` is retained.
     pub fn has_other_keys(&self, current: u64) -> bool {
         self.0.keys.read().all.iter().any(|key| key.id() != current)
     }
 
-    /// Forgets all keys but the current one, durably, if that is `current` still: nothing is encrypted with them any more.
+    /// Durably drops all keys except `current`, provided it is still the current key. The caller
+    /// guarantees that no data depends on the dropped keys.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails if the key list cannot be persisted.
     pub fn retain_only(&self, current: u64) -> io::Result<()> {
         let mut keys = self.0.keys.write();
         if id_of(keys.current.as_deref()) == current && keys.all.iter().any(|key| key.id() != current) {
@@ -161,7 +169,8 @@ impl Cipher {
         Ok(())
     }
 
-    /// Takes the data key that the first keeper's key has encrypted, or makes one.
+    /// Makes the newest data key current if the primary KEK wraps it. Otherwise generates a new
+    /// key.
     fn select_current_key(&self, providers: &KeyProviders) -> Result<(), Error> {
         let Some((provider, wrapped_by)) = providers.primary()? else {
             self.0.keys.write().current = None;
@@ -180,10 +189,10 @@ impl Cipher {
         }
         let id = u64::from_ne_bytes(random_bytes()).max(1);
         let data_key: [u8; KEY_BYTES] = random_bytes();
-        // A KMS may take its time, and the log must not wait for that.
+        // Wrap outside the lock, so that a slow KMS does not stall the WAL.
         let Some(wrapped) = providers.wrap(id, &data_key)? else { return Ok(()) };
         if wrapped.wrapped_by != wrapped_by {
-            // Else there would be a new key at each look.
+            // Accepting this key would cause a rotation on every refresh.
             return Err(Error::Changing { says: wrapped_by, uses: wrapped.wrapped_by });
         }
         let key = Arc::new(DataKey::new(&data_key, wrapped));
@@ -199,8 +208,10 @@ fn id_of(key: Option<&DataKey>) -> u64 {
     key.map_or(0, DataKey::id)
 }
 
+/// Encodes the key list. The CRC covers all preceding bytes.
+///
 /// ```text
-/// list := "kelsonky"  WrappedKeys (proto/kelson/keys.proto)  crc32:u32le (of all before)
+/// list := "kelsonky"  WrappedKeys (proto/kelson/keys.proto)  crc32:u32le
 /// ```
 fn encode(keys: &[Arc<DataKey>]) -> Vec<u8> {
     if keys.is_empty() {
@@ -212,7 +223,7 @@ fn encode(keys: &[Arc<DataKey>]) -> Vec<u8> {
     bytes
 }
 
-/// Whether bytes are such a list, undamaged.
+/// Returns true if `bytes` is an intact encoded key list.
 pub fn is_valid_key_list(bytes: &[u8]) -> bool {
     decode(bytes).is_some()
 }
@@ -223,14 +234,14 @@ fn decode(bytes: &[u8]) -> Option<Vec<WrappedKey>> {
     Some(WrappedKeys::decode(list).ok()?.keys)
 }
 
-/// Bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).expect("the system's random number generator is available");
     bytes
 }
 
-/// Keys for the tests of those who use them.
+/// Creates a test cipher from the key file content `lines`, persisting its key list in `list`.
 #[cfg(test)]
 pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher {
     let dir = tempfile::tempdir().expect("create a temporary directory");
@@ -250,7 +261,7 @@ pub fn for_test(lines: &str, list: &Arc<parking_lot::Mutex<Vec<u8>>>) -> Cipher 
 
 #[cfg(test)]
 impl Cipher {
-    /// Makes a new data key the current one, as if the keeper had another key.
+    /// Switches to a new data key, as if the KEK had been rotated.
     pub fn force_rotation(&self) {
         let wrapped = WrappedKey { id: u64::from_ne_bytes(random_bytes()).max(1), ..WrappedKey::default() };
         let key = Arc::new(DataKey::new(&random_bytes(), wrapped));

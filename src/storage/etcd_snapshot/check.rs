@@ -1,5 +1,4 @@
-//! Compares a snapshot file with the hash behind its image, a part at a time, so that whoever reads it again to look for
-//! damage need not do so in one breath.
+//! Incremental verification of a snapshot file's SHA-256, so that a scrub can pause between reads.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use super::{Error, io_error};
 use crate::storage::fs::compressed;
 use crate::storage::fs::{Disk, File, OpenMode};
 
-/// A comparison under way.
+/// A hash verification in progress.
 pub struct HashCheck {
     file: Arc<dyn File>,
     path: PathBuf,
@@ -22,10 +21,10 @@ pub struct HashCheck {
 }
 
 impl HashCheck {
-    /// Begins with a file that has a hash.
+    /// Opens a snapshot file, which must end with a hash.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the file cannot be opened or is too short.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
         let bytes = file.len().map_err(io_error("stat", path))?;
@@ -35,10 +34,10 @@ impl HashCheck {
         Ok(Self { file, path: path.to_owned(), offset: 0, image_bytes, hash: Context::new(&SHA256) })
     }
 
-    /// Reads on; whether that was all of it.
+    /// Hashes about `bytes` more bytes. Returns true once the entire file is verified.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] at the end when the hash is another.
+    /// Fails if a read fails, the file is truncated, or the hash does not match.
     pub fn step(&mut self, bytes: usize) -> Result<bool, Error> {
         let remaining = usize::try_from(self.image_bytes - self.offset).unwrap_or(usize::MAX);
         let mut buffer = vec![0; bytes.min(remaining).max(HASH_BYTES)];

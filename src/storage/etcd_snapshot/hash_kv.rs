@@ -1,5 +1,5 @@
-//! etcd's `HashKV` of a file: record by record as it stands there, without a state being made of it. So it also tells whether
-//! the state that was made of a file is the one that etcd had.
+//! Computes etcd's `HashKV` directly from the records of a snapshot file, without building a store.
+//! The result is an independent check that a store restored from the file matches etcd's.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,36 +7,36 @@ use super::{Bucket, Error, SnapshotReader};
 use crate::proto::Fields;
 use crate::storage::backend::RevisionKey;
 
-/// What etcd says of a member's keys and their history.
+/// etcd's hash of the key history, with the revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     /// CRC-32C.
     pub hash: u32,
-    /// The revision up to which was hashed.
+    /// The last revision included in the hash.
     pub revision: i64,
-    /// The compacted revision; -1 without one.
+    /// The compacted revision, or -1 if there has been no compaction.
     pub compact_revision: i64,
 }
 
-/// Why a file has no such hash. The texts of the last two are etcd's.
+/// A failure of [`SnapshotReader::hash_kv`]. The two revision errors use etcd's messages.
 #[derive(Debug, thiserror::Error)]
 pub enum HashError {
-    /// It cannot be read.
+    /// The file is unreadable or corrupt.
     #[error(transparent)]
     File(#[from] Error),
-    /// There is no such revision yet.
+    /// The revision is newer than the snapshot.
     #[error("mvcc: required revision is a future revision")]
     Future,
-    /// There is no such revision any more.
+    /// The revision has been compacted.
     #[error("mvcc: required revision has been compacted")]
     Compacted,
 }
 
 impl SnapshotReader {
-    /// Hashes what is kept up to `revision` (0 = the newest) as etcd does (`mvcc/hash.go`).
+    /// Hashes the history through `revision` (0 for the latest), following etcd's `mvcc/hash.go`.
     ///
     /// # Errors
-    /// [`HashError`]
+    /// Fails if the file cannot be read or the revision is out of range.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, HashError> {
         let meta = self.meta()?;
         let compactions = [meta.scheduled_compact, meta.finished_compact];
@@ -53,9 +53,10 @@ impl SnapshotReader {
         let revision = target.min(newest);
         let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
         self.for_each_revision(|key, bytes, value| {
-            // Where no key is left, etcd takes the empty list for none.
+            // etcd skips this filter if the set of live revisions is empty.
             let is_dropped = key.main <= compact_revision && !live.is_empty() && !live.contains(&(key.main, key.sub));
-            // Its versions differ in whether compaction keeps a tombstone at the compacted revision.
+            // etcd versions differ in whether compaction keeps a tombstone at the compacted
+            // revision, so such tombstones are excluded.
             let is_boundary_tombstone = key.main == compact_revision && key.tombstone;
             if key.main <= revision && !is_dropped && !is_boundary_tombstone {
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, bytes), value);
@@ -65,8 +66,8 @@ impl SnapshotReader {
         Ok(HashKv { hash, revision, compact_revision })
     }
 
-    /// The newest revision of all, and the newest of each key at `revision`, of those that exist then. Without a
-    /// compacted revision nobody asks for the latter.
+    /// Returns the newest revision in the file, and the latest revision of each key that is live at
+    /// `revision`. The set is only needed after a compaction, and is empty otherwise.
     fn live_revisions_at(&self, revision: i64, compact_revision: i64) -> Result<(i64, HashSet<(i64, i64)>), Error> {
         if compact_revision < 0 {
             let newest =
@@ -93,7 +94,7 @@ impl SnapshotReader {
         Ok((newest, live.into_values().collect()))
     }
 
-    /// Visits each revision's key, decoded and as it stands, and its record.
+    /// Calls `visit` with the decoded key, raw key and record of each revision.
     fn for_each_revision(
         &self,
         mut visit: impl FnMut(RevisionKey, &[u8], &[u8]) -> Result<(), Error>,

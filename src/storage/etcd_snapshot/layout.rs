@@ -1,54 +1,61 @@
-//! The bytes of a bbolt file, version 2, as far as etcd's snapshots use them. All numbers are little-endian.
+//! The subset of bbolt's file format (version 2) that etcd snapshots use. Shared by the reader and
+//! the writer. All integers are little-endian.
 //!
 //! ```text
-//! page    := id:u64  flags:u16  count:u16  overflow:u32  body         (1 + overflow) * page_bytes long
-//! meta    := page(flags=4) magic:u32 version:u32 page_bytes:u32 flags:u32 root:u64 sequence:u64
-//!            freelist:u64 pages:u64 transaction:u64 checksum:u64      pages 0 and 1; the later transaction counts
-//! leaf    := page(flags=2) { flags:u32 offset:u32 key_bytes:u32 value_bytes:u32 }*count  { key value }*
-//! branch  := page(flags=1) { offset:u32 key_bytes:u32 page:u64 }*count  key*
-//! bucket  := root:u64 sequence:u64 [leaf]          value of a leaf element with flags=1; the leaf follows if root=0
+//! page   := id:u64 flags:u16 count:u16 overflow:u32 body     (1 + overflow) * page_bytes long
+//! meta   := page(flags=4) magic:u32 version:u32 page_bytes:u32 flags:u32 root:u64 sequence:u64
+//!           freelist:u64 pages:u64 transaction:u64 checksum:u64
+//! leaf   := page(flags=2) { flags:u32 offset:u32 key_bytes:u32 value_bytes:u32 }*count
+//!           { key value }*
+//! branch := page(flags=1) { offset:u32 key_bytes:u32 page:u64 }*count  key*
+//! bucket := root:u64 sequence:u64 [leaf]
 //! ```
-//! Offsets count from the start of their element. The checksum is FNV-1a of the 56 bytes before it. `freelist` is all
-//! ones: etcd never writes one, and readers find the free pages themselves.
+//!
+//! Pages 0 and 1 are meta pages, and the one with the higher transaction ID is current. The
+//! checksum is the FNV-1a hash of the preceding 56 bytes. `freelist` is all ones because etcd never
+//! writes a freelist; readers rebuild it.
+//!
+//! Offsets are relative to the start of their element. A bucket is the value of a leaf element with
+//! `flags=1`. If its `root` is 0, its only leaf follows inline.
 
-/// Bytes before a page's elements.
+/// Size of a page header.
 pub const PAGE_HEADER_BYTES: usize = 16;
-/// Bytes of one element of a leaf or a branch.
+/// Size of a leaf or branch element.
 pub const ELEMENT_BYTES: usize = 16;
 /// Page flag: elements point to pages.
 pub const BRANCH: u16 = 1;
 /// Page flag: elements hold values.
 pub const LEAF: u16 = 2;
-/// Page flag: one of the first two pages.
+/// Page flag: a meta page.
 pub const META: u16 = 4;
 /// Element flag: the value is a bucket.
 pub const BUCKET: u32 = 1;
-/// Bytes of a bucket's value before an inline leaf.
+/// Size of a bucket's value, excluding any inline leaf.
 pub const BUCKET_HEADER_BYTES: usize = 16;
-/// Bytes of a meta page's body.
+/// Size of a meta page's body.
 pub const META_BYTES: usize = 64;
-/// Bytes of the SHA-256 that etcd puts behind the image.
+/// Size of the SHA-256 that etcd appends to the image.
 pub const HASH_BYTES: usize = 32;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 const NO_FREELIST: u64 = u64::MAX;
 
-/// What a meta page says.
+/// A decoded meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Bytes of a page.
+    /// The page size.
     pub page_bytes: u32,
-    /// Page of the bucket of buckets.
+    /// Root page of the root bucket, which holds the other buckets.
     pub root: u64,
-    /// Pages in use, counted from the start of the file.
+    /// High-water mark: the number of allocated pages.
     pub pages: u64,
-    /// The later of the two meta pages counts; its number is this modulo 2.
+    /// The transaction ID. Its meta page is page `transaction % 2`.
     pub transaction: u64,
 }
 
 impl Meta {
-    /// The body of a meta page.
+    /// Encodes the body of a meta page.
     pub fn encode(&self) -> [u8; META_BYTES] {
         let mut bytes = [0; META_BYTES];
         bytes[0..4].copy_from_slice(&MAGIC.to_le_bytes());
@@ -63,7 +70,7 @@ impl Meta {
         bytes
     }
 
-    /// Reads the body of a meta page; `None` when it is none of this version or its checksum does not match.
+    /// Decodes the body of a meta page. Returns `None` if the magic, version or checksum is wrong.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let is_valid =
             u32_at(bytes, 0)? == MAGIC && u32_at(bytes, 4)? == VERSION && u64_at(bytes, 56)? == fnv1a(bytes.get(..56)?);
@@ -77,17 +84,17 @@ impl Meta {
     }
 }
 
-/// A number at an offset, if the bytes reach so far.
+/// Reads a little-endian `u16` at `offset`, or returns `None` if out of bounds.
 pub fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// A number at an offset, if the bytes reach so far.
+/// Reads a little-endian `u32` at `offset`, or returns `None` if out of bounds.
 pub fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// A number at an offset, if the bytes reach so far.
+/// Reads a little-endian `u64` at `offset`, or returns `None` if out of bounds.
 pub fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }

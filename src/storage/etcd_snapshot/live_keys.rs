@@ -1,39 +1,44 @@
-//! Counts the keys that exist, from a file's records in their order. Of each it holds a few bytes, however long it is.
+//! Counts the live keys in a snapshot from its records in revision order. Each key is represented
+//! by a 16-byte entry, regardless of its length.
 //!
-//! They are sorted, many at a time: to look each up in a table costs ten times as much, for it is in no cache.
+//! Entries are deduplicated by sorting them in large batches. A hash table is ten times slower,
+//! because every lookup misses the CPU cache.
 
 use std::hash::{BuildHasher, RandomState};
 
-/// A mark has, from its highest bits down, 90 of its key's hash, the record's place, and two flags.
+/// An entry packs, from the most significant bit: 90 bits of key hash, the record index, and two
+/// flags.
 const HASH_SHIFT: u32 = 38;
 const INDEX_SHIFT: u32 = 2;
 const IS_TOMBSTONE: u128 = 1;
 const IS_COMPACTED: u128 = 2;
-/// So many marks are gathered at least before those of keys that came again are dropped.
+/// Minimum number of entries to accumulate before deduplicating.
 const DEDUP_ENTRIES_MIN: usize = if cfg!(test) { 3 } else { 1 << 21 };
 
-/// See the module.
+/// Accumulates records in order to count the live keys.
 #[derive(Debug, Default)]
 pub struct LiveKeys {
-    /// Two keys that have their hash in common are not met by chance, and nobody can choose any: the seeds are secret.
+    /// Accidental hash collisions are negligible, and secret seeds prevent crafted ones.
     seeds: [RandomState; 2],
     entries: Vec<u128>,
-    /// How many of them are sorted, and each of a key that existed then.
+    /// Number of entries after the last deduplication, one for each key that was live then.
     deduped_len: usize,
     superseded: Vec<bool>,
 }
 
-/// What all records have shown.
+/// The result of [`LiveKeys::finish`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct LiveKeySummary {
-    /// How many keys exist.
+    /// Number of live keys.
     pub keys: usize,
-    /// For each record whether it gave a value, and compaction has passed the next one of its key.
+    /// For each record, true if it is a put and the next record of its key is at or below the
+    /// compacted revision.
     pub superseded: Vec<bool>,
 }
 
 impl LiveKeys {
-    /// Notes the next record: whether it removes its key, and whether it is no newer than the compacted revision.
+    /// Adds the next record. `is_compacted` is true if the record is at or below the compacted
+    /// revision.
     pub fn add(&mut self, key: &[u8], is_tombstone: bool, is_compacted: bool) {
         let [high, low] = self.seeds.each_ref().map(|seed| u128::from(seed.hash_one(key)));
         let (hash, index) = ((high << 64 | low) >> HASH_SHIFT, self.superseded.len() as u128);
@@ -45,7 +50,7 @@ impl LiveKeys {
         }
     }
 
-    /// Behind the last record.
+    /// Returns the result after the last record has been added.
     pub fn finish(mut self) -> LiveKeySummary {
         self.dedup();
         LiveKeySummary { keys: self.entries.len(), superseded: self.superseded }

@@ -1,18 +1,21 @@
-//! etcd's snapshot file: what `etcdctl snapshot save` writes and `etcdutl snapshot restore` reads. It is our snapshot
-//! too, for backups, for lagging followers and for coming from etcd or going back to it.
+//! Reads and writes etcd's snapshot format, as produced by `etcdctl snapshot save` and consumed by
+//! `etcdutl snapshot restore`. kelson uses this format for backups, for lagging followers, and for
+//! migration to and from etcd.
 //!
-//! Here are the buckets and what is in them; `write` and `read` know the bbolt file under them. The revisions' records
-//! are the encoded `mvccpb.KeyValue`s that the state keeps anyway. `raft::snapshot` writes and reads these files.
+//! This module defines the buckets and their content. The submodules `read` and `write` handle the
+//! underlying bbolt file. Each revision is stored as the encoded `mvccpb.KeyValue` that the MVCC
+//! store already holds. The main caller is `persist::snapshot`.
 //!
 //! ```text
-//! file := bbolt image, SHA-256 of it (32 bytes)
+//! file := bbolt image, SHA-256 of the image (32 bytes)
 //!
 //! bucket           key                        value
-//! key              RevisionKey                mvccpb.KeyValue; of a tombstone: only its key
+//! key              RevisionKey                mvccpb.KeyValue (key only for a tombstone)
 //! meta             consistent_index, term     u64be
 //!                  confState                  JSON, see ConfState
 //!                  storageVersion             "3.7.0"
-//!                  scheduledCompactRev, finishedCompactRev    RevisionKey
+//!                  scheduledCompactRev        RevisionKey
+//!                  finishedCompactRev         RevisionKey
 //! lease            id:u64be                   leasepb.Lease
 //! alarm            etcdserverpb.AlarmMember   empty
 //! cluster          clusterVersion             "3.7.0"
@@ -22,7 +25,7 @@
 //! auth             authEnabled, authRevision  00 or 01, u64be
 //! authUsers        name                       authpb.User
 //! authRoles        name                       authpb.Role
-//! kelson           ours                       ours; etcd's tools pass over it
+//! kelson           kelson-specific            ignored by etcd's tools
 //! ```
 
 use std::collections::BTreeSet;
@@ -59,43 +62,43 @@ mod rewrite;
 mod tests;
 mod write;
 
-/// The version whose format is written; etcd of another minor version migrates it or refuses.
+/// The etcd schema version that is written. Other minor versions of etcd migrate or reject it.
 pub const STORAGE_VERSION: &str = "3.7.0";
 const STORAGE_VERSION_KEY: &[u8] = b"storageVersion";
-/// Bytes behind the image in a snapshot file; a database has none.
+/// Length of the hash after the image. A bare database has no hash.
 const HASH_BYTES: u64 = 32;
-/// In errors, in place of a path.
+/// Stands in for the path in errors about a streamed snapshot.
 const STREAM: &str = "snapshot stream";
-/// Suffix of a file that is not finished.
+/// Suffix of a file that is still being written.
 const TMP_SUFFIX: &str = ".tmp";
-/// Shorter images are not worth compressing.
+/// Smaller images are not worth compressing.
 const COMPRESSED_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 << 20 } else { 8 << 20 };
 
-/// Why a snapshot file could not be written or read.
+/// A failure to read or write a snapshot file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The operating system refused.
+    /// A file system call failed.
     #[error("{what} {path}: {source}", path = path.display())]
     Io {
-        /// The thing tried, as a verb.
+        /// The failed operation, as a verb.
         what: &'static str,
-        /// On this file.
+        /// The affected file.
         path: PathBuf,
-        /// The system's own words.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The bytes are no snapshot, or a damaged one.
+    /// The file is corrupt or is not a snapshot.
     #[error("{path}: {reason}", path = path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What does not fit.
+        /// A description of the problem.
         reason: String,
     },
 }
 
 impl Error {
-    /// Whether the file itself is at fault: it has gone, or its bytes are others, or the disk cannot read them any more.
+    /// Returns true if the file itself is bad: missing, corrupt or unreadable (`EIO`).
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::Corrupt { .. } => true,
@@ -106,7 +109,7 @@ impl Error {
         }
     }
 
-    /// For readers of etcd's other files, too.
+    /// Builds an [`Error::Corrupt`]. Also used by the readers of etcd's other files.
     pub(super) fn corrupt(path: &Path, reason: impl Into<String>) -> Self {
         Self::Corrupt { path: path.to_owned(), reason: reason.into() }
     }
@@ -122,17 +125,17 @@ impl From<Error> for std::io::Error {
     }
 }
 
-/// Makes the `map_err` of a file operation.
+/// Returns a `map_err` closure that adds the operation and path to an I/O error.
 pub fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std::io::Error) -> Error + 'a {
     move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
-/// A bucket of the file; see the module.
+/// A top-level bbolt bucket. The module documentation lists the content of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bucket {
-    /// Raised alarms.
+    /// Active alarms.
     Alarm,
-    /// Whether authentication is on.
+    /// The authentication flag and revision.
     Auth,
     /// Roles.
     AuthRoles,
@@ -140,9 +143,9 @@ pub enum Bucket {
     AuthUsers,
     /// The cluster's version.
     Cluster,
-    /// Ours.
+    /// kelson-specific data.
     Kelson,
-    /// Every revision.
+    /// The MVCC history, keyed by revision.
     Key,
     /// Leases.
     Lease,
@@ -150,12 +153,12 @@ pub enum Bucket {
     Members,
     /// Members that were removed.
     MembersRemoved,
-    /// How far Raft and compaction have come.
+    /// The applied index and compaction progress.
     Meta,
 }
 
 impl Bucket {
-    /// All of them.
+    /// All buckets, in name order.
     pub const ALL: [Self; 11] = [
         Self::Alarm,
         Self::Auth,
@@ -170,7 +173,7 @@ impl Bucket {
         Self::Meta,
     ];
 
-    /// Its name in the file.
+    /// Returns the bucket's name in the file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Alarm => "alarm",
@@ -188,43 +191,43 @@ impl Bucket {
     }
 }
 
-/// What the bucket `meta` says.
+/// The content of the `meta` bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// Index of the last Raft entry in the file.
+    /// Index of the last Raft entry applied to the snapshot.
     pub consistent_index: u64,
-    /// Its term.
+    /// Term of the last applied entry.
     pub term: u64,
-    /// The voters and learners then; etcd's restore replaces it.
+    /// The membership at that index. etcd's restore replaces it.
     pub conf_state: ConfState,
-    /// Version of the schema; empty in files of etcd 3.5 and older.
+    /// The schema version. Empty for etcd 3.5 and older.
     pub storage_version: String,
     /// The compacted revision.
     pub scheduled_compact: Option<RevisionKey>,
-    /// The revision up to which old revisions are gone from the file.
+    /// The revision through which compaction has physically removed records.
     pub finished_compact: Option<RevisionKey>,
 }
 
-/// etcd's Raft membership.
+/// etcd's Raft membership, as in `raftpb.ConfState`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfState {
-    /// Ids of voters.
+    /// Voter IDs.
     pub voters: Vec<u64>,
-    /// Ids of learners.
+    /// Learner IDs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub learners: Vec<u64>,
-    /// Voters of the configuration being left.
+    /// Voters of the outgoing configuration during joint consensus.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub voters_outgoing: Vec<u64>,
-    /// Learners once that configuration is left.
+    /// Members that become learners when joint consensus ends.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub learners_next: Vec<u64>,
-    /// Whether it is left by itself.
+    /// True if joint consensus ends automatically.
     pub auto_leave: bool,
 }
 
-/// That the cluster is to go back to an older release, as etcd's JSON spells it.
+/// A pending cluster downgrade, in etcd's JSON format.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct Downgrade<'a> {
@@ -232,27 +235,28 @@ struct Downgrade<'a> {
     enabled: bool,
 }
 
-/// A member, as etcd's JSON spells it.
+/// A cluster member, in etcd's JSON format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Member {
-    /// Its id.
+    /// The member ID.
     pub id: u64,
-    /// Where other members reach it.
+    /// Advertised peer URLs.
     #[serde(rename = "peerURLs", deserialize_with = "list_or_null")]
     pub peer_urls: Vec<String>,
-    /// Whether it does not vote.
+    /// True for a non-voting member.
     #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
     pub is_learner: bool,
-    /// Empty until it has started.
+    /// Empty until the member has started.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// Where clients reach it.
+    /// Advertised client URLs.
     #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
     pub client_urls: Vec<String>,
 }
 
-/// Go writes a list that was never made as `null`; so do etcd's promotions, which have no need of URLs.
+/// Accepts `null`, which is how Go encodes a nil slice. etcd's learner promotions have no URLs and
+/// are encoded that way.
 fn list_or_null<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<String>, D::Error> {
     Ok(Option::<Vec<String>>::deserialize(json)?.unwrap_or_default())
 }
@@ -260,44 +264,48 @@ fn list_or_null<'de, D: Deserializer<'de>>(json: D) -> Result<Vec<String>, D::Er
 /// Users and roles: the buckets `auth`, `authUsers` and `authRoles`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Auth {
-    /// Whether permissions count.
+    /// True if authentication is enabled.
     pub enabled: bool,
-    /// etcd's `authRevision`; 0 when there never were any.
+    /// etcd's `authRevision`. 0 if there have never been users or roles.
     pub revision: u64,
-    /// By name.
+    /// Users, sorted by name.
     pub users: Vec<authpb::User>,
-    /// By name.
+    /// Roles, sorted by name.
     pub roles: Vec<authpb::Role>,
 }
 
-/// What [`SnapshotWriter::finish`] made.
+/// Size and hash of the file written by [`SnapshotWriter::finish`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileSummary {
-    /// Bytes of the file, hash included, as its readers see them.
+    /// Logical file size as readers see it, including the hash.
     pub bytes: u64,
-    /// The hash behind the image.
+    /// SHA-256 of the image.
     pub sha256: [u8; 32],
 }
 
-/// How a file is written whose content was measured.
+/// Options for [`SnapshotWriter::create_measured_on`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// Whether the process does nothing else: the hash is computed beside the writing then.
+    /// Hashes in parallel with writing. Intended for a process that has no other work.
     pub hash_in_parallel: bool,
-    /// Whether a long image may be [`compressed`]. [`SnapshotReader`] reads such files; etcd's tools do not.
+    /// Allows a large image to be [`compressed`]. [`SnapshotReader`] reads such files, but etcd's
+    /// tools do not.
     pub is_compressed: bool,
 }
 
-/// Writes a snapshot: one bucket after the other in any order, each with ascending keys. A file appears under its
-/// name when it is whole and durable, not before; a writer dropped unfinished leaves nothing.
+/// Writes a snapshot one bucket at a time. Buckets may come in any order, but keys within a bucket
+/// must ascend.
+///
+/// A file gets its final name only when it is complete and durable. Dropping an unfinished writer
+/// deletes the temporary file.
 pub struct SnapshotWriter {
     /// `None` once finished.
     bolt: Option<BoltWriter>,
-    /// `None` when it is no file.
+    /// `None` when measuring or streaming.
     destination: Option<Destination>,
 }
 
-/// Where a file is to be.
+/// The final and temporary paths of the file being written.
 struct Destination {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -305,34 +313,35 @@ struct Destination {
 }
 
 impl SnapshotWriter {
-    /// Starts the file `<path>.tmp`; one that a killed process left there is replaced.
+    /// Starts writing `<path>.tmp`, replacing any file left by a killed process.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if the file cannot be created.
     pub fn create(path: &Path) -> Result<Self, Error> {
         Self::create_on(Arc::new(RealDisk), path)
     }
 
-    /// As [`SnapshotWriter::create`], on another disk than the machine's.
+    /// Like [`SnapshotWriter::create`], on the given disk.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if the file cannot be created.
     pub fn create_on(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, Error> {
         Self::create_with(disk, path, false, BoltWriter::new)
     }
 
-    /// As [`SnapshotWriter::create_on`], for the content that was measured. The hash is then that of what was to be written, and
-    /// nothing is read for it.
+    /// Like [`SnapshotWriter::create_on`], for content whose `layout` has been measured. The hash
+    /// is computed from the bytes as they are written, without reading the file back.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if the file cannot be created.
     pub fn create_measured_on(
         disk: Arc<dyn Disk>,
         path: &Path,
         layout: &Layout,
         options: WriteOptions,
     ) -> Result<Self, Error> {
-        // A member reads its own snapshots back at once.
+        // Only a member's own snapshots are compressed. They are read back immediately, so they
+        // should go through the page cache.
         Self::create_with(disk, path, !options.is_compressed, |file, path| {
             let is_compressed = options.is_compressed && layout.bytes() >= COMPRESSED_BYTES_MIN;
             let file = if is_compressed { compressed::writer(file).map_err(io_error("write", path))? } else { file };
@@ -355,16 +364,17 @@ impl SnapshotWriter {
         Ok(Self { bolt: Some(bolt), destination: Some(Destination { disk, path: path.to_owned(), tmp }) })
     }
 
-    /// Writes nothing; [`SnapshotWriter::end`] says how long an image of the same content is, which
-    /// [`SnapshotWriter::streaming`] has to know.
+    /// Creates a dry-run writer. [`SnapshotWriter::finish_stream`] then returns the layout that
+    /// [`SnapshotWriter::streaming`] needs for the same content.
     pub fn measuring() -> Self {
         Self { bolt: Some(BoltWriter::measuring(Path::new(STREAM))), destination: None }
     }
 
-    /// Writes the image alone to a stream, from its first byte to its last, with the content that was measured.
+    /// Writes the image sequentially to `stream`, without the hash. The content must match the
+    /// measured `layout`.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if the stream cannot be written.
     pub fn streaming(stream: Box<dyn Write + Send>, layout: &Layout) -> Result<Self, Error> {
         Ok(Self { bolt: Some(BoltWriter::streaming(stream, Path::new(STREAM), layout)?), destination: None })
     }
@@ -373,43 +383,43 @@ impl SnapshotWriter {
         self.bolt.as_mut().expect("the writer is not used after it has finished")
     }
 
-    /// Ends the bucket before and starts this one.
+    /// Finishes the current bucket and starts `bucket`.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     ///
     /// # Panics
-    /// When the bucket was started before.
+    /// Panics if `bucket` has already been started.
     pub fn start_bucket(&mut self, bucket: Bucket) -> Result<(), Error> {
         self.bolt().start_bucket(bucket.name().as_bytes())
     }
 
-    /// Adds an entry to the bucket that was started last.
+    /// Appends an entry to the current bucket.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     ///
     /// # Panics
-    /// When no bucket was started, or the key is not greater than the one before.
+    /// Panics if no bucket has been started, or `key` is not greater than the previous key.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         self.bolt().put(key, value)
     }
 
-    /// Adds a revision to [`Bucket::Key`].
+    /// Appends a record to [`Bucket::Key`], which must be the current bucket.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     ///
     /// # Panics
-    /// As [`SnapshotWriter::put`].
+    /// See [`SnapshotWriter::put`].
     pub fn put_record(&mut self, revision: RevisionKey, record: &[u8]) -> Result<(), Error> {
         self.put(&revision.encode(), record)
     }
 
-    /// Writes the bucket `meta`.
+    /// Writes the `meta` bucket.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn write_meta(&mut self, meta: &Meta) -> Result<(), Error> {
         self.start_bucket(Bucket::Meta)?;
         self.put(b"confState", &json(&meta.conf_state))?;
@@ -426,10 +436,10 @@ impl SnapshotWriter {
         self.put(b"term", &meta.term.to_be_bytes())
     }
 
-    /// Writes the bucket `cluster`: the release that it acts as, and the one that it goes back to, if any.
+    /// Writes the `cluster` bucket with the cluster version and the downgrade target, if any.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn write_cluster(&mut self, version: &str, downgrade: Option<&str>) -> Result<(), Error> {
         self.start_bucket(Bucket::Cluster)?;
         self.put(b"clusterVersion", version.as_bytes())?;
@@ -437,36 +447,36 @@ impl SnapshotWriter {
         self.put(b"downgrade", &json(&Downgrade { target_version, enabled: true }))
     }
 
-    /// Writes the bucket `lease`; in any order, each id once.
+    /// Writes the `lease` bucket. IDs must be unique but need not be sorted.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn write_leases(&mut self, leases: impl IntoIterator<Item = Lease>) -> Result<(), Error> {
         let entry = |lease: Lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
         self.write_sorted(Bucket::Lease, leases.into_iter().map(entry).collect())
     }
 
-    /// Writes the bucket `alarm`; in any order, each once.
+    /// Writes the `alarm` bucket. Alarms must be unique but need not be sorted.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn write_alarms(&mut self, alarms: &[pb::AlarmMember]) -> Result<(), Error> {
         self.write_sorted(Bucket::Alarm, alarms.iter().map(|alarm| (alarm.encode_to_vec(), Vec::new())).collect())
     }
 
-    /// Writes the bucket `members`; in any order, each id once.
+    /// Writes the `members` bucket. IDs must be unique but need not be sorted.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn write_members(&mut self, members: &[Member]) -> Result<(), Error> {
         let entry = |member: &Member| (format!("{:x}", member.id).into_bytes(), json(member));
         self.write_sorted(Bucket::Members, members.iter().map(entry).collect())
     }
 
-    /// Writes the buckets of users and roles; in any order, each name once.
+    /// Writes the three auth buckets. Names must be unique but need not be sorted.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn write_auth(&mut self, auth: &Auth) -> Result<(), Error> {
         self.start_bucket(Bucket::Auth)?;
         self.put(b"authEnabled", &[u8::from(auth.enabled)])?;
@@ -483,7 +493,7 @@ impl SnapshotWriter {
         entries.iter().try_for_each(|(key, value)| self.put(key, value))
     }
 
-    /// Adds the buckets not started as empty ones.
+    /// Adds the missing buckets as empty ones and takes the bbolt writer.
     fn complete(&mut self) -> Result<BoltWriter, Error> {
         for bucket in Bucket::ALL {
             if !self.bolt().has_bucket(bucket.name().as_bytes()) {
@@ -493,21 +503,21 @@ impl SnapshotWriter {
         Ok(self.bolt.take().expect("the writer has not finished yet"))
     }
 
-    /// Ends what is no file.
+    /// Finishes a measuring or streaming writer and returns the image's layout.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn finish_stream(mut self) -> Result<Layout, Error> {
         self.complete()?.finish_image()
     }
 
-    /// Ends a file: hash, fsync, and its name.
+    /// Appends the hash, syncs the file and renames it into place.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write, sync or rename fails.
     ///
     /// # Panics
-    /// When it is no file.
+    /// Panics on a measuring or streaming writer.
     pub fn finish(mut self) -> Result<FileSummary, Error> {
         let bolt = self.complete()?;
         let Destination { disk, path, tmp } = self.destination.as_ref().expect("finish requires a file writer");
@@ -527,7 +537,7 @@ impl Drop for SnapshotWriter {
     }
 }
 
-/// Removes a file that is worth nothing; if it stays, the next writer replaces it.
+/// Deletes an unfinished file. On failure, the next writer replaces it.
 fn remove(disk: &dyn Disk, path: &Path) {
     if let Err(error) = disk.remove(path) {
         tracing::warn!(path = %path.display(), %error, "cannot delete an unfinished snapshot file");
@@ -538,7 +548,8 @@ fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("snapshot metadata serializes to JSON")
 }
 
-/// Reads a snapshot, ours or etcd's, also a bare bbolt file without the hash. Nothing of it is kept in memory.
+/// Reads a kelson or etcd snapshot, or a bare bbolt database without the hash. Pages are read on
+/// demand and are not cached.
 #[derive(Debug)]
 pub struct SnapshotReader {
     bolt: BoltFile,
@@ -546,49 +557,50 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Opens a file and looks at its meta pages. A file that will be relied on: [`SnapshotReader::verify_hash`].
+    /// Opens a file and validates its meta pages. Call [`SnapshotReader::verify_hash`] before
+    /// relying on the content.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the file is unreadable or is not a bbolt database.
     pub fn open(path: &Path) -> Result<Self, Error> {
         Self::open_on(&RealDisk, path)
     }
 
-    /// As [`SnapshotReader::open`], on another disk than the machine's.
+    /// Like [`SnapshotReader::open`], on the given disk.
     ///
     /// # Errors
-    /// [`Error`]
+    /// See [`SnapshotReader::open`].
     pub fn open_on(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         Ok(Self { bolt: BoltFile::open(disk, path)?, path: path.to_owned() })
     }
 
-    /// Reads the whole file and compares its hash.
+    /// Reads the entire file, verifies its hash and returns the hash.
     ///
     /// # Errors
-    /// [`Error`], also when there is no hash.
+    /// Fails if the file is unreadable, or the hash is missing or does not match.
     pub fn verify_hash(&self) -> Result<[u8; 32], Error> {
         self.bolt.verify_hash()
     }
 
-    /// Reads the whole file: the hash that it should have, and the one that it has.
+    /// Reads the entire file and returns the stored hash and the computed hash.
     ///
     /// # Errors
-    /// [`Error`], also when there is none that it should have.
+    /// Fails if the file is unreadable or has no hash.
     pub fn hashes(&self) -> Result<[[u8; 32]; 2], Error> {
         self.bolt.hashes()
     }
 
-    /// Does something with the file while another thread compares it with its hash. What came of that counts for nothing unless
-    /// the hash fits.
+    /// Runs `action` while another thread verifies the hash, and returns both results. The action's
+    /// result must be discarded if verification fails.
     ///
     /// # Errors
-    /// [`Error::Io`] when the file cannot be opened once more.
+    /// Fails if the file cannot be opened a second time.
     pub fn while_verifying<T>(
         &self,
         disk: &dyn Disk,
         action: impl FnOnce() -> T,
     ) -> Result<(Result<(), Error>, T), Error> {
-        // One of its own, for an encrypted file keeps the piece that was read last.
+        // Use a separate handle, because an encrypted file caches only the last chunk read.
         let file = BoltFile::open(disk, &self.path)?;
         Ok(std::thread::scope(|scope| {
             let verifier = scope.spawn(|| file.verify_hash());
@@ -599,61 +611,62 @@ impl SnapshotReader {
         }))
     }
 
-    /// Whether there is a hash behind the image.
+    /// Returns true if a hash follows the image.
     pub fn has_hash(&self) -> bool {
         self.bolt.has_hash()
     }
 
-    /// Bytes of the pages in use, free ones between them included; what etcd calls the size of the snapshot.
+    /// Returns the size up to the last page in use, including free pages. etcd reports this as the
+    /// snapshot size.
     pub fn used_bytes(&self) -> u64 {
         self.bolt.used_bytes()
     }
 
-    /// Entries of a bucket named by [`SnapshotReader::buckets`], in key order.
+    /// Returns a cursor over a bucket listed by [`SnapshotReader::buckets`].
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn bucket_named(&self, name: &[u8]) -> Result<Option<Cursor<'_>>, Error> {
         self.bolt.bucket(name)
     }
 
-    /// Names of all buckets, also of those we do not know.
+    /// Returns the names of all buckets, including unknown ones.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         self.bolt.buckets()
     }
 
-    /// Entries of a bucket, in key order; `None` when the file lacks it.
+    /// Returns a cursor over `bucket` in key order, or `None` if the bucket is absent.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn bucket(&self, bucket: Bucket) -> Result<Option<Cursor<'_>>, Error> {
         self.bolt.bucket(bucket.name().as_bytes())
     }
 
-    /// The last key of a bucket; `None` when it has none.
+    /// Returns the last key of `bucket`, or `None` if the bucket is empty or absent.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn last_key(&self, bucket: Bucket) -> Result<Option<Vec<u8>>, Error> {
         self.bucket(bucket)?.map_or(Ok(None), Cursor::last_key)
     }
 
-    /// Every revision with its record, oldest first.
+    /// Iterates over all revisions and their records, oldest first.
     ///
     /// # Errors
-    /// [`Error`]; later ones come as items.
+    /// Fails if the `key` bucket cannot be opened. The iterator yields any later error.
     pub fn records(&self) -> Result<Records<'_>, Error> {
         let Some(cursor) = self.bucket(Bucket::Key)? else { return Err(self.corrupt("the \"key\" bucket is missing")) };
         Ok(Records { reader: self, cursor: Some(cursor) })
     }
 
-    /// The bucket `meta`; what is absent is zero or empty.
+    /// Reads the `meta` bucket. Missing fields are zero or empty.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn meta(&self) -> Result<Meta, Error> {
         let mut meta = Meta::default();
         let invalid = |name: &[u8]| self.corrupt(format!("invalid entry meta/{}", name.escape_ascii()));
@@ -667,7 +680,7 @@ impl SnapshotReader {
                 STORAGE_VERSION_KEY => meta.storage_version = String::from_utf8_lossy(value).into_owned(),
                 b"scheduledCompactRev" => meta.scheduled_compact = revision()?,
                 b"finishedCompactRev" => meta.finished_compact = revision()?,
-                // Later versions may add what we need not know.
+                // Ignore keys added by newer etcd versions.
                 _ => {}
             }
             Ok(())
@@ -675,18 +688,18 @@ impl SnapshotReader {
         Ok(meta)
     }
 
-    /// Leases, by id.
+    /// Reads the leases in key order.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn leases(&self) -> Result<Vec<Lease>, Error> {
         self.list(Bucket::Lease, |_, value| Lease::decode(value).ok())
     }
 
-    /// Users and roles.
+    /// Reads the users, roles and authentication settings.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn auth(&self) -> Result<Auth, Error> {
         let is_valid_name = |name: &[u8], key: &[u8]| name == key && std::str::from_utf8(name).is_ok();
         let mut auth = Auth {
@@ -705,7 +718,7 @@ impl SnapshotReader {
                     let invalid = |_| self.corrupt("invalid entry auth/authRevision");
                     auth.revision = value.try_into().map(u64::from_be_bytes).map_err(invalid)?;
                 }
-                // Later versions may add what we need not know.
+                // Ignore keys added by newer etcd versions.
                 _ => {}
             }
             Ok(())
@@ -713,26 +726,26 @@ impl SnapshotReader {
         Ok(auth)
     }
 
-    /// Raised alarms.
+    /// Reads the active alarms.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Error> {
         self.list(Bucket::Alarm, |key, _| pb::AlarmMember::decode(key).ok())
     }
 
-    /// Members, by id.
+    /// Reads the members in key order.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn members(&self) -> Result<Vec<Member>, Error> {
         self.list(Bucket::Members, |_, value| serde_json::from_slice(value).ok())
     }
 
-    /// Ids of members that were removed.
+    /// Reads the IDs of removed members.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn removed_members(&self) -> Result<BTreeSet<u64>, Error> {
         let id = |key: &[u8], _: &[u8]| u64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok();
         Ok(self.list(Bucket::MembersRemoved, id)?.into_iter().collect())
@@ -763,13 +776,13 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Says that something in this file makes no sense.
+    /// Builds an [`Error::Corrupt`] for this file.
     pub fn corrupt(&self, reason: impl Into<String>) -> Error {
         Error::corrupt(&self.path, reason)
     }
 }
 
-/// See [`SnapshotReader::records`]; ends after an error.
+/// The iterator returned by [`SnapshotReader::records`]. Stops after the first error.
 pub struct Records<'a> {
     reader: &'a SnapshotReader,
     cursor: Option<Cursor<'a>>,

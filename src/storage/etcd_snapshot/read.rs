@@ -1,5 +1,8 @@
-//! Reads a bbolt image page by page, whatever its length, without trusting a byte of it: every offset is checked, and a
-//! bucket is left after as many pages as the file has, so that pages pointing at each other end.
+//! Streaming bbolt reader underneath `SnapshotReader`. Pages are read on demand, so the image can
+//! be of any size.
+//!
+//! The input is untrusted. Every offset is bounds-checked, and a cursor visits no more pages than
+//! the file has, so a cycle of pages cannot cause an endless loop.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -15,19 +18,19 @@ use super::{Error, io_error};
 use crate::storage::fs::compressed;
 use crate::storage::fs::{Disk, File, OpenMode, Stream};
 
-/// Longest page with its overflow that is read into memory; values in etcd are limited far below.
+/// Size limit for a page including its overflow pages. etcd's value limit is far lower.
 const NODE_BYTES_MAX: u64 = 1 << 30;
-/// Levels of a tree; a real one of 2^64 pages has fewer.
+/// Limit on tree depth. Even a valid tree of 2^64 pages is shallower.
 const DEPTH_MAX: usize = 64;
-/// Page sizes that exist on machines.
+/// The range of page sizes found on real hardware.
 const PAGE_BYTES_MIN: u64 = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 16;
-/// Where pages follow each other in the file, so many bytes of them are read together at most.
+/// Maximum read-ahead for sequential pages.
 const READ_AHEAD_BYTES_MAX: u64 = 128 << 10;
-/// etcd's own test for a hash behind the image.
+/// As in etcd, a file has a trailing hash if its length modulo this value is the hash length.
 const SECTOR_BYTES: u64 = 512;
 
-/// See the module.
+/// A read-only bbolt file.
 #[derive(Debug)]
 pub struct BoltFile {
     file: Arc<dyn File>,
@@ -38,10 +41,10 @@ pub struct BoltFile {
 }
 
 impl BoltFile {
-    /// Opens an image, with or without etcd's hash behind it, by the later of its valid meta pages.
+    /// Opens an image, with or without a trailing hash, using its newest valid meta page.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails if the file is unreadable, truncated or not a bbolt database.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
         let bytes = file.len().map_err(io_error("stat", path))?;
@@ -71,29 +74,29 @@ impl BoltFile {
         Ok(Self { file, path: path.to_owned(), meta, image_bytes, has_hash })
     }
 
-    /// Whether there is a hash behind the image, by etcd's test.
+    /// Returns true if the file's length indicates a trailing hash.
     pub fn has_hash(&self) -> bool {
         self.has_hash
     }
 
-    /// Bytes up to the last page ever used.
+    /// Returns the size of the image up to its high-water mark.
     pub fn used_bytes(&self) -> u64 {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
-    /// Compares the image with the hash behind it.
+    /// Verifies the image against its trailing hash, and returns the hash.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] also when there is no hash.
+    /// Fails if the file is unreadable, or the hash is missing or does not match.
     pub fn verify_hash(&self) -> Result<[u8; HASH_BYTES], Error> {
         let [stored, computed] = self.hashes()?;
         if computed != stored { Err(self.corrupt("the SHA-256 does not match")) } else { Ok(computed) }
     }
 
-    /// The hash behind the image, and the one that the image has.
+    /// Returns the stored hash and the computed hash.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] also when there is none behind it.
+    /// Fails if the file is unreadable or has no hash.
     pub fn hashes(&self) -> Result<[[u8; HASH_BYTES]; 2], Error> {
         if !self.has_hash {
             return Err(self.corrupt("there is no hash at the end of the file"));
@@ -105,10 +108,10 @@ impl BoltFile {
         Ok([stored, computed])
     }
 
-    /// Names of the buckets, ascending.
+    /// Returns the bucket names in ascending order.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, Error> {
         let mut names = Vec::new();
         let mut cursor = self.root()?;
@@ -118,10 +121,10 @@ impl BoltFile {
         Ok(names)
     }
 
-    /// Entries of a bucket; `None` when there is no such bucket.
+    /// Returns a cursor over a bucket, or `None` if the bucket does not exist.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Cursor<'_>>, Error> {
         let mut root = self.root()?;
         while root.step()? {
@@ -147,7 +150,7 @@ impl BoltFile {
         Cursor::at_page(self, self.meta.root, BUCKET)
     }
 
-    /// Reads a page with its overflow into the memory of another one.
+    /// Reads a page and its overflow pages, reusing the buffer `bytes`.
     fn read_node(&self, page: u64, mut bytes: Vec<u8>, read_ahead: &mut ReadAhead) -> Result<Node, Error> {
         let corrupt = |reason: &str| self.corrupt(format!("page {page}: {reason}"));
         let page_bytes = u64::from(self.meta.page_bytes);
@@ -187,26 +190,27 @@ impl BoltFile {
     }
 }
 
-/// Meta page 0 is at the start; meta page 1 at the page size, which may be known from nowhere else.
+/// Returns the candidate offsets of the meta pages. Page 1 starts at the page size, which is
+/// unknown if page 0 is corrupt.
 fn meta_offsets() -> impl Iterator<Item = u64> {
     let sizes = PAGE_BYTES_MIN.trailing_zeros()..=PAGE_BYTES_MAX.trailing_zeros();
     std::iter::once(0).chain(sizes.map(|bits| 1 << bits))
 }
 
-/// Saves calls of the system where pages follow each other. No more is read ahead than has followed so far, so that a file whose pages lie
-/// anywhere is read twice at worst.
+/// Adaptive read-ahead that saves system calls on sequential pages. The window never exceeds the
+/// sequential run so far, so read amplification is at most 2x.
 #[derive(Debug, Default)]
 struct ReadAhead {
     offset: u64,
     bytes: Vec<u8>,
-    /// What was asked for last, with all before it that it follows.
+    /// Byte range of the current run of sequential reads.
     run: Range<u64>,
 }
 
 impl ReadAhead {
     fn read(&mut self, file: &BoltFile, buffer: &mut [u8], offset: u64) -> Result<(), Error> {
         let end = offset + buffer.len() as u64;
-        // A branch may lie between two leaves.
+        // Allow a one-page gap, because a branch page can separate two leaves.
         let is_sequential = (self.run.end..=self.run.end + u64::from(file.meta.page_bytes)).contains(&offset);
         self.run = if is_sequential { self.run.start } else { offset }..end;
         if offset < self.offset || end > self.offset + self.bytes.len() as u64 {
@@ -218,7 +222,7 @@ impl ReadAhead {
             self.offset = offset;
             self.bytes.resize(window_bytes, 0);
             if file.read_at(&mut self.bytes, offset).is_err() {
-                // The fault may be in a page that nobody wants.
+                // The error may be in a page that is never needed.
                 self.bytes.clear();
                 return file.read_at(buffer, offset);
             }
@@ -228,7 +232,7 @@ impl ReadAhead {
     }
 }
 
-/// A page with its overflow, or an inline leaf.
+/// A page with its overflow pages, or an inline leaf.
 #[derive(Debug)]
 struct Node {
     bytes: Vec<u8>,
@@ -247,7 +251,7 @@ impl Node {
         (bytes.len() >= PAGE_HEADER_BYTES + count * ELEMENT_BYTES).then_some(Self { bytes, is_leaf, count })
     }
 
-    /// Flags, key and value of a leaf's element.
+    /// Returns the flags, key and value of a leaf element.
     fn entry(&self, index: usize) -> Option<(u32, &[u8], &[u8])> {
         let offset = PAGE_HEADER_BYTES + index * ELEMENT_BYTES;
         let field = |number: usize| u32_at(&self.bytes, offset + 4 * number);
@@ -259,26 +263,26 @@ impl Node {
         Some((field(0)?, key, value))
     }
 
-    /// The page a branch's element points to.
+    /// Returns the child page of a branch element.
     fn child(&self, index: usize) -> Option<u64> {
         u64_at(&self.bytes, PAGE_HEADER_BYTES + index * ELEMENT_BYTES + 8)
     }
 }
 
-/// A key and its value, as long as the cursor stays.
+/// A key and value, valid until the cursor advances.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// Walks the entries of one bucket in order.
+/// Iterates over the entries of one bucket in key order.
 #[derive(Debug)]
 pub struct Cursor<'a> {
     file: &'a BoltFile,
-    /// From the root down: node and the element to look at next.
+    /// The nodes from the root down, each with the index of its next element.
     path: Vec<(Node, usize)>,
-    /// Every element must have these: [`BUCKET`] in the bucket of buckets, none elsewhere.
+    /// Required element flags: [`BUCKET`] in the root bucket, 0 elsewhere.
     flags: u32,
     last_key: Option<Vec<u8>>,
     pages_left: u64,
-    /// The memory of the last leaf that was left behind.
+    /// Buffer of the last finished node, reused for the next read.
     spare_buffer: Vec<u8>,
     read_ahead: ReadAhead,
 }
@@ -301,23 +305,24 @@ impl<'a> Cursor<'a> {
         Ok(Self::new(file, file.read_node(page, Vec::new(), &mut ReadAhead::default())?, flags))
     }
 
-    /// The next key and value; `None` at the end.
+    /// Returns the next entry, or `None` at the end.
     ///
     /// # Errors
-    /// [`Error`]; the cursor must not be used any more.
+    /// Fails on I/O errors or corruption. The cursor must not be used afterwards.
     pub fn advance(&mut self) -> Result<Option<Entry<'_>>, Error> {
         Ok(if self.step()? { Some(self.current()) } else { None })
     }
 
-    /// The last key, by the shortest way. For a cursor that has not advanced.
+    /// Returns the last key by descending the right edge of the tree. The cursor must not have
+    /// advanced.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors or corruption.
     pub fn last_key(mut self) -> Result<Option<Vec<u8>>, Error> {
         loop {
             let depth = self.path.len();
             let Some((node, next)) = self.path.last_mut() else { return Ok(None) };
-            // Only a bucket without entries has a page without any.
+            // Only the root of an empty bucket may have no elements.
             if node.count == 0 && depth > 1 {
                 return Err(self.file.corrupt("the last page is empty"));
             }
@@ -331,7 +336,7 @@ impl<'a> Cursor<'a> {
         Ok(if self.step()? { Some(self.current().0.to_vec()) } else { None })
     }
 
-    /// Moves to the next entry; whether there is one.
+    /// Moves to the next entry. Returns false at the end.
     fn step(&mut self) -> Result<bool, Error> {
         loop {
             let depth = self.path.len();
@@ -350,10 +355,10 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Goes to a node below the one at hand.
+    /// Descends into the child `page`.
     fn descend(&mut self, page: u64, depth: usize) -> Result<(), Error> {
         let node = self.file.read_node(page, std::mem::take(&mut self.spare_buffer), &mut self.read_ahead)?;
-        // With those that it overflows into: no page belongs to two nodes.
+        // Count overflow pages too. In a valid tree, no page belongs to two nodes.
         let pages = node.bytes.len() as u64 / u64::from(self.file.meta.page_bytes);
         let remaining = self.pages_left.checked_sub(pages).filter(|_| depth < DEPTH_MAX);
         self.pages_left =
@@ -362,7 +367,7 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// Checks the element that the cursor has come to.
+    /// Validates the bounds, flags and key order of the current leaf element.
     fn check(&mut self, index: usize) -> Result<(), Error> {
         let leaf = &self.path.last().expect("step has found a leaf").0;
         let Some((flags, key, _)) = leaf.entry(index) else {
@@ -388,7 +393,7 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// The entry that [`Cursor::step`] has checked.
+    /// Returns the entry that [`Cursor::step`] has validated.
     fn current(&self) -> Entry<'_> {
         let (leaf, next) = self.path.last().expect("step has found an entry");
         let (_, key, value) = leaf.entry(next - 1).expect("step has checked the entry");

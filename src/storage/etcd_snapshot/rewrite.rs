@@ -1,15 +1,16 @@
-//! An etcd member's own database, written anew: smaller, or for another version of etcd.
+//! Rewrites an etcd member's database offline, to defragment it or to change its storage version.
 
 use std::path::Path;
 
 use super::{Bucket, Error, HASH_BYTES, STORAGE_VERSION_KEY, SnapshotReader, SnapshotWriter, io_error};
 use crate::storage::fs::{Disk, OpenMode, RealDisk};
 
-/// Writes the database of an etcd member that does not run anew, without the pages that are free in it. `version` takes
-/// the place of the one that it says it is of; an empty one is none, as before etcd 3.6.
+/// Rewrites the database of a stopped etcd member without its free pages. `version`, if given,
+/// replaces the storage version. An empty string removes it, as before etcd 3.6.
 ///
 /// # Errors
-/// [`Error`]; the file is as it was then, or whole and anew, with a snapshot's hash still behind it.
+/// After an error, the file is either unchanged, or completely rewritten but still followed by a
+/// snapshot hash.
 pub fn rewrite(path: &Path, version: Option<&str>) -> Result<(), Error> {
     let (reader, mut writer) = (SnapshotReader::open(path)?, SnapshotWriter::create(path)?);
     for name in reader.buckets()? {
@@ -33,7 +34,7 @@ pub fn rewrite(path: &Path, version: Option<&str>) -> Result<(), Error> {
         }
     }
     let bytes = writer.finish()?.bytes - HASH_BYTES;
-    // What is behind the image is for snapshots.
+    // Only snapshots have a trailing hash.
     let truncated =
         RealDisk.open(path, OpenMode::Write).and_then(|file| file.set_len(bytes).and_then(|()| file.sync_all()));
     truncated.map_err(io_error("truncate", path))

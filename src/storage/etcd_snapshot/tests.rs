@@ -1,4 +1,4 @@
-//! Our reader on etcd's files, our writer against our reader, and both on damage.
+//! Tests reading etcd's files, round trips through the writer, and handling of corrupt input.
 
 use proptest::prelude::*;
 
@@ -24,7 +24,7 @@ fn revision(main: i64) -> RevisionKey {
 /// Bucket, key, value.
 type Row = (&'static str, Vec<u8>, Vec<u8>);
 
-/// Everything in a file; the first error ends it.
+/// Reads and decodes everything in a file, stopping at the first error.
 fn read_all(path: &Path) -> Result<Vec<Row>, Error> {
     let reader = SnapshotReader::open(path)?;
     let mut rows = Vec::new();
@@ -104,7 +104,8 @@ fn etcd_snapshot_round_trips_through_writer() {
     assert_eq!(reopened.buckets().unwrap().len(), Bucket::ALL.len());
 }
 
-/// Where it looks for one that is removed. One that it does not find there stays, with its URLs.
+/// etcd removes a member by this key. Under any other key, the member and its URLs would survive
+/// removal.
 #[test]
 fn member_key_is_unpadded_hex() {
     let dir = tempfile::tempdir().unwrap();
@@ -143,7 +144,7 @@ fn large_bucket_builds_multi_level_tree() {
     let path = dir.path().join("snapshot");
     let mut writer = SnapshotWriter::create(&path).unwrap();
     writer.start_bucket(Bucket::Key).unwrap();
-    // A leaf holds three, a branch 123: this needs two levels of branches.
+    // A leaf holds 3 records and a branch 123 children, so this needs two branch levels.
     let value = [7; 1000];
     for main in 1..=20_000 {
         let record = Record::put(Put { key: b"k", value: &value, mod_revision: main, ..Put::default() });
@@ -255,7 +256,7 @@ fn long_keys_overflow_branch_pages() {
 
 #[test]
 fn page_cycle_is_rejected() {
-    // The root of etcd's bucket `key` is page 12, a branch of two.
+    // In the fixture, the root of the `key` bucket is page 12, a branch with two children.
     let mut bytes = ETCD_SNAPSHOT.to_vec();
     let offset = 12 * 4096;
     assert_eq!(layout::u16_at(&bytes, offset + 8), Some(layout::BRANCH));
@@ -323,8 +324,8 @@ proptest! {
         truncate_to in proptest::option::of(0usize..ETCD_SNAPSHOT.len()),
     ) {
         let mut bytes = ETCD_SNAPSHOT.to_vec();
-        // Page and element headers are where damage matters most; the meta pages are spared, as their checksums would
-        // refuse everything.
+        // Target page and element headers, where corruption matters most. Spare the meta pages,
+        // whose checksums would reject the entire file.
         for (page, offset, byte) in header_edits {
             bytes[page * 4096 + if page < 2 { 100 } else { 0 } + offset] = byte;
         }

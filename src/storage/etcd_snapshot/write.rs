@@ -1,9 +1,10 @@
-//! Writes a bbolt image in one pass over sorted entries: leaves as they fill, the branches above them as those fill.
+//! Bulk loader for bbolt images, underneath `SnapshotWriter`. It builds each tree bottom-up in one
+//! pass over sorted entries, writing each leaf and branch as it fills. No page is ever modified or
+//! freed.
 //!
-//! The two meta pages come first and say where the last page is. So the entries are gone through twice where that is cheap: the first
-//! time they are only measured. Where it is not, a file gets these pages last, and is read once more for the hash.
-//!
-//! Bulk writing only: no page is ever changed, none is free.
+//! The two meta pages come first in the file but refer to the last page. Where iterating is cheap,
+//! the caller makes a measuring pass to compute them in advance. Otherwise they are written last,
+//! and the file is read back to compute the hash.
 
 use std::io::{BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -19,48 +20,49 @@ use super::layout::{
 use super::{Error, io_error};
 use crate::storage::fs::{File, Stream};
 
-/// bbolt's usual page size, which etcd's files have on every common machine.
+/// bbolt's page size on all common platforms.
 const PAGE_BYTES: usize = 4096;
 /// Pages 0 and 1 are the meta pages.
 const FIRST_PAGE: u64 = 2;
-/// bbolt's own limits.
+/// bbolt's size limits for keys and values.
 const KEY_BYTES_MAX: usize = 32768;
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
-/// What is copied and hashed at a time stays in the processor's cache.
+/// Small enough that the data stays in the CPU cache while it is copied and hashed.
 const BUFFER_BYTES: usize = 256 << 10;
-/// A leaf takes further pages, up to so many, while more than this part of it would be left empty: of records of 2 KiB only one
-/// fits into a page.
+/// A leaf grows to at most this many pages while more than `1 / LEAF_SLACK_DIVISOR` of it would be
+/// unused. Otherwise each 2 KiB record would take a full page.
 const LEAF_PAGES_MAX: usize = 16;
 const LEAF_SLACK_DIVISOR: usize = 32;
 
-/// See the module.
+/// Writes a bbolt image to a file or stream, or only measures it.
 pub struct BoltWriter {
-    /// `None` while entries are only measured.
+    /// `None` during a measuring pass.
     out: Option<BufWriter<Output>>,
-    /// For errors.
+    /// Used in error messages.
     path: PathBuf,
     next_page: u64,
     /// Finished buckets: name and root page.
     buckets: Vec<(Vec<u8>, u64)>,
     open: Option<OpenBucket>,
-    /// What the first pages say already.
+    /// The layout in the meta pages, if they were written in advance.
     measured: Option<Layout>,
 }
 
-/// Where the image goes.
+/// The destination of the image.
 enum Output {
-    /// With the hash of what is written, unless the first pages are still to come.
+    /// A file and its running hash. There is no hash if the meta pages are written last.
     File(Stream, Option<Box<Context>>),
     Parallel(ParallelWriter),
     Stream(Box<dyn Write + Send>),
 }
 
-/// Parts of [`BUFFER_BYTES`] that may wait to be written, or hashed.
+/// Capacity of the write and hash queues, in chunks of [`BUFFER_BYTES`].
 const QUEUED_CHUNKS_MAX: usize = 32;
 
-/// A file that is written and hashed by a thread each, where nobody else needs the processor: either takes as long as all the rest.
+/// Writes and hashes a file on two threads, for use when there is CPU to spare. Each of the two
+/// takes about as long as building the image.
 struct ParallelWriter {
-    /// To the one, and to the other; `None` at the end.
+    /// Queues to the writer and the hasher. `None` once finished.
     senders: Option<[SyncSender<Arc<Vec<u8>>>; 2]>,
     writer: Option<JoinHandle<std::io::Result<Arc<dyn File>>>>,
     hasher: Option<JoinHandle<[u8; HASH_BYTES]>>,
@@ -90,11 +92,11 @@ impl ParallelWriter {
         if self.senders.as_ref().is_some_and(|senders| senders.iter().all(send)) {
             return Ok(());
         }
-        // Whoever has ended early says why.
+        // A thread has exited early. Join it to get its error.
         self.finish().and(Err(incomplete_write()))
     }
 
-    /// The file with everything in it, and the hash of that.
+    /// Waits for both threads and returns the file and its hash.
     fn finish(&mut self) -> std::io::Result<(Arc<dyn File>, [u8; HASH_BYTES])> {
         self.senders = None;
         let hash = self.hasher.take().and_then(|hasher| hasher.join().ok());
@@ -106,7 +108,7 @@ impl ParallelWriter {
 
 impl Drop for ParallelWriter {
     fn drop(&mut self) {
-        // Nobody writes to a file any more that is removed.
+        // Stop the writer thread before the caller deletes the file.
         drop(self.finish());
     }
 }
@@ -139,21 +141,21 @@ impl Write for Output {
     }
 }
 
-/// What an image's first pages say of all the others.
+/// The root page and page count of an image, as recorded in its meta pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// The page of the bucket of buckets.
+    /// Root page of the root bucket.
     root: u64,
     pages: u64,
 }
 
 impl Layout {
-    /// Length of the image.
+    /// Returns the length of the image in bytes.
     pub fn bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// The two meta pages.
+    /// Encodes the two meta pages.
     fn encode(&self) -> Vec<u8> {
         let mut pages = Vec::with_capacity(FIRST_PAGE as usize * PAGE_BYTES);
         for (id, transaction) in [(0u64, 2), (1, 1)] {
@@ -168,12 +170,13 @@ impl Layout {
     }
 }
 
-/// A bucket that takes entries.
+/// The bucket that is currently being written.
 #[derive(Default)]
 struct OpenBucket {
     name: Vec<u8>,
     leaf: Node,
-    /// Branches from the leaves up; each collects the pages of the level below.
+    /// The open branch at each level, from the leaves up. Each collects the pages of the level
+    /// below.
     branches: Vec<Level>,
     last_key: Option<Vec<u8>>,
 }
@@ -184,21 +187,21 @@ struct Level {
     pages_written: u64,
 }
 
-/// A page that fills: its elements, and the bytes they point to.
+/// A node under construction.
 #[derive(Default)]
 struct Node {
     elements: Vec<Element>,
-    /// Of all elements; of the first one's key only, while they are measured.
+    /// Keys and values of all elements. A measuring pass keeps only the first key.
     data: Vec<u8>,
     data_bytes: usize,
 }
 
 struct Element {
-    /// Where its key starts in the node's data; the value, if any, follows.
+    /// Offset of the key in the node's data. The value, if any, follows the key.
     start: usize,
     key_bytes: usize,
     value_bytes: usize,
-    /// Of a leaf's element: its flags; of a branch's: the page it points to.
+    /// The flags of a leaf element, or the child page of a branch element.
     flags_or_page: u64,
 }
 
@@ -223,7 +226,8 @@ impl Node {
         self.bytes().div_ceil(PAGE_BYTES)
     }
 
-    /// Whether a further element with so many bytes belongs into this leaf.
+    /// Returns true if an entry of `entry_bytes` should be added to this leaf instead of starting a
+    /// new one.
     fn can_append(&self, entry_bytes: usize) -> bool {
         let (bytes, pages) = (self.bytes(), self.pages());
         let capacity = pages * PAGE_BYTES;
@@ -235,7 +239,7 @@ impl Node {
         self.elements.first().map_or(&[], |first| &self.data[first.start..first.start + first.key_bytes])
     }
 
-    /// Writes whole pages.
+    /// Writes the node, padded to a page boundary.
     fn write(&self, id: u64, flags: u16, out: &mut impl Write) -> std::io::Result<()> {
         let mut header = Vec::with_capacity(PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES);
         header.extend_from_slice(&id.to_le_bytes());
@@ -270,19 +274,20 @@ impl Node {
 }
 
 impl BoltWriter {
-    /// Starts the file, which must be empty.
+    /// Starts writing to `file`, which must be empty.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn new(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
         let placeholder = [0; FIRST_PAGE as usize * PAGE_BYTES];
         Self::with_output(Output::File(Stream::new(file, 0, 0), None), path, &placeholder)
     }
 
-    /// As [`BoltWriter::new`], for the entries that were measured for a layout. Where nobody else has work, two threads do it.
+    /// Like [`BoltWriter::new`], for entries whose `layout` has been measured. With
+    /// `hash_in_parallel`, writing and hashing each get a thread.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, hash_in_parallel: bool) -> Result<Self, Error> {
         let out = match hash_in_parallel {
             true => Output::Parallel(ParallelWriter::new(file)),
@@ -298,34 +303,35 @@ impl BoltWriter {
         Ok(Self { out: Some(out), ..Self::measuring(path) })
     }
 
-    /// Writes nothing: [`BoltWriter::end`] says what an image of the same entries looks like.
+    /// Creates a dry-run writer, whose [`BoltWriter::finish_image`] returns the layout of the
+    /// entries.
     pub fn measuring(path: &Path) -> Self {
         let path = path.to_owned();
         Self { out: None, path, next_page: FIRST_PAGE, buckets: Vec::new(), open: None, measured: None }
     }
 
-    /// Writes to a stream the image of a layout, and so the entries that were measured for it. It is given parts of pages, which it
-    /// has to gather itself.
+    /// Writes an image with a measured `layout` to `stream`. Writes can be smaller than a page, so
+    /// the stream should do its own buffering.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn streaming(stream: Box<dyn Write + Send>, path: &Path, layout: &Layout) -> Result<Self, Error> {
         Self::with_output(Output::Stream(stream), path, &layout.encode())
     }
 
-    /// Whether a bucket of this name was started.
+    /// Returns true if a bucket with this name has been started.
     pub fn has_bucket(&self, name: &[u8]) -> bool {
         self.buckets.iter().any(|(bucket, _)| bucket == name)
             || self.open.as_ref().is_some_and(|open| open.name == name)
     }
 
-    /// Ends the bucket before and starts one; the order of buckets does not matter.
+    /// Finishes the current bucket and starts a new one. Buckets may come in any order.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     ///
     /// # Panics
-    /// When there is a bucket of this name.
+    /// Panics if a bucket with this name already exists.
     pub fn start_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         assert!(!self.has_bucket(name), "bucket {} was started twice", name.escape_ascii());
         self.finish_bucket()?;
@@ -333,13 +339,14 @@ impl BoltWriter {
         Ok(())
     }
 
-    /// Adds an entry to the open bucket.
+    /// Appends an entry to the current bucket.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     ///
     /// # Panics
-    /// When no bucket is open, the key is not greater than the one before, or an entry is longer than bbolt allows.
+    /// Panics if no bucket is open, `key` is not greater than the previous key, or the entry
+    /// exceeds bbolt's limits.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
         let open = self.open.as_mut().expect("a bucket was started");
         assert!(
@@ -364,10 +371,10 @@ impl BoltWriter {
         Ok(())
     }
 
-    /// Ends the image with the bucket of buckets, all but its meta pages.
+    /// Writes the root bucket, which completes the image except for its meta pages.
     ///
     /// # Errors
-    /// [`Error::Io`]
+    /// Fails if a write fails.
     pub fn finish_image(&mut self) -> Result<Layout, Error> {
         self.finish_bucket()?;
         self.buckets.sort();
@@ -382,13 +389,15 @@ impl BoltWriter {
         Ok(Layout { root, pages: self.next_page })
     }
 
-    /// Ends a file: the image, its meta pages, SHA-256, fsync. Returns the file's length and the hash.
+    /// Completes the image and its meta pages, appends the SHA-256 and syncs the file. Returns the
+    /// file length and the hash.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Corrupt`] when other entries were measured.
+    /// Fails on I/O errors, or with [`Error::Corrupt`] if the entries do not match the measured
+    /// layout.
     ///
     /// # Panics
-    /// When it is no file.
+    /// Panics on a measuring or streaming writer.
     pub fn finish(mut self) -> Result<(u64, [u8; HASH_BYTES]), Error> {
         let layout = self.finish_image()?;
         let (bytes, path) = (layout.bytes(), self.path);
@@ -452,8 +461,9 @@ impl BoltWriter {
         self.add_child(branches, level + 1, &first_key, page)
     }
 
-    /// Adds a page to the branch above it, which is written when full. It takes two at least, however long their keys:
-    /// with one child each, levels would never come to an end.
+    /// Adds `page` to the branch at `level`, first writing that branch if it is full. A branch
+    /// takes at least two children regardless of key size, or the tree would never converge to a
+    /// root.
     fn add_child(&mut self, branches: &mut Vec<Level>, level: usize, key: &[u8], page: u64) -> Result<(), Error> {
         if branches.len() == level {
             branches.push(Level::default());
@@ -477,12 +487,12 @@ impl BoltWriter {
     }
 }
 
-/// The hash of everything that a context was given.
+/// Finalizes a SHA-256 context.
 pub fn finish_hash(context: Context) -> [u8; HASH_BYTES] {
     context.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes")
 }
 
-/// Hashes a stream to its end.
+/// Returns the SHA-256 of the rest of a stream.
 pub fn sha256(reader: &mut impl Read) -> std::io::Result<[u8; HASH_BYTES]> {
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];

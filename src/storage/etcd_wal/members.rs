@@ -1,10 +1,11 @@
-//! Who was in the cluster, as etcd's Raft had it: the members in the newest snapshot file beside the database, and the changes that
-//! the log holds behind that. etcd itself goes by these up to 3.5; its database is not always told (`server::migrate` says of what).
+//! Recovers the membership as etcd's Raft layer saw it: the members in the newest `.snap` file,
+//! plus the later configuration changes in the WAL. Up to etcd 3.5 these are authoritative, and the
+//! database can be out of date. See `bootstrap::etcd_import`.
 //!
 //! ```text
-//! member/snap/<term>-<index>.snap    both as 16 hex digits: of the last entry in it
+//! member/snap/<term>-<index>.snap    16 hex digits each, of the snapshot's last entry
 //! file := snappb.Snapshot{crc: CRC-32C of data, data: raftpb.Snapshot{data: JSON}}
-//! JSON := the store of etcd's version 2, a tree in which /0/members/<id>/raftAttributes is a member
+//! JSON := etcd's v2 store, with each member at /0/members/<id>/raftAttributes
 //! ```
 
 use std::path::Path;
@@ -18,17 +19,17 @@ use crate::storage::etcd_snapshot::{Error, Member, io_error};
 use crate::storage::fs::{self, Disk};
 
 const SUFFIX: &str = ".snap";
-/// Where the members are in the tree.
+/// JSON pointer to the members in the v2 store.
 const MEMBERS: &str = "/Root/Children/0/Children/members/Children";
-/// Where one member has its URLs, and whether it votes.
+/// JSON pointer, relative to a member, to its peer URLs and learner flag.
 const ATTRIBUTES: &str = "/Children/raftAttributes/Value";
 
-/// See the module.
+/// An initial membership and the changes to apply to it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Members {
-    /// Those in the snapshot; nobody where there is none.
+    /// The members in the snapshot. Empty if there is no snapshot.
     pub initial: Vec<Member>,
-    /// What has changed since, as entries of kind [`Entry::CHANGE`].
+    /// The [`Entry::CONF_CHANGE`] entries after the snapshot.
     pub changes: Vec<Entry>,
 }
 
@@ -47,10 +48,11 @@ struct RaftSnapshot {
 }
 
 impl Members {
-    /// Up to entry `until`.
+    /// Reads the membership history through index `until`.
     ///
     /// # Errors
-    /// [`Error`]; [`Error::Corrupt`] also when the log does not lead from the snapshot to that entry.
+    /// Fails on I/O errors or corruption, or if the WAL does not cover the entries from the
+    /// snapshot through `until`.
     pub fn read(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path, until: u64) -> Result<Self, Error> {
         let (after, initial) = newest_snapshot(disk, snap_dir, until)?;
         let mut changes = super::read_conf_changes(disk, wal_dir, after, until)?;
@@ -59,7 +61,8 @@ impl Members {
     }
 }
 
-/// The last entry in the newest file that is whole and does not go beyond `until`, and its members; 0 and nobody without one.
+/// Returns the index and members of the newest intact snapshot at or before `until`. Without one,
+/// returns 0 and no members.
 fn newest_snapshot(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<Member>), Error> {
     let names = disk.read_dir(dir).map_err(io_error("read", dir))?;
     let mut files: Vec<((u64, u64), String)> =
@@ -69,7 +72,7 @@ fn newest_snapshot(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<
     for ((_, index), name) in files.into_iter().rev() {
         let path = dir.join(name);
         let bytes = fs::read(disk, &path).map_err(io_error("read", &path))?;
-        // As etcd does it, the one before takes the place of one that is damaged.
+        // Like etcd, fall back to an older snapshot if this one is corrupt.
         if let Some(members) = decode(bytes.into()) {
             return Ok((index, members));
         }
@@ -77,13 +80,14 @@ fn newest_snapshot(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<
     Ok((0, Vec::new()))
 }
 
-/// Term and index in a file's name; `None` if it is no snapshot's.
+/// Parses a snapshot's file name into its term and index.
 fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (term, index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
     Some((u64::from_str_radix(term, 16).ok()?, u64::from_str_radix(index, 16).ok()?))
 }
 
-/// The members in a file; `None` if it is damaged, or has none.
+/// Decodes the members of a snapshot file. Returns `None` if the file is corrupt or has no member
+/// list.
 fn decode(file: Bytes) -> Option<Vec<Member>> {
     let SnapFile { crc, data } = SnapFile::decode(file).ok()?;
     let data = data.filter(|data| crc32c::crc32c(data) == crc.unwrap_or_default())?;
@@ -97,7 +101,7 @@ fn decode(file: Bytes) -> Option<Vec<Member>> {
     members.collect()
 }
 
-/// A file with these members, as etcd writes it.
+/// Encodes a snapshot file with these members, in etcd's format.
 #[cfg(test)]
 pub fn encode(members: &[Member]) -> Vec<u8> {
     let members = members.iter().map(|member| {

@@ -1,90 +1,92 @@
-//! The messages in etcd's log, as its `walpb`, `raftpb` and `etcdserverpb` have them; only the fields that are used here.
+//! The protobuf messages in etcd's WAL, from `walpb`, `raftpb` and `etcdserverpb`. Only the fields
+//! that kelson uses are declared.
 
 use bytes::Bytes;
 use prost::Message;
 
-/// Kinds of [`Record`].
+/// Values of [`Record::kind`].
 pub const METADATA: i64 = 1;
 pub const ENTRY: i64 = 2;
 pub const STATE: i64 = 3;
 pub const CRC: i64 = 4;
 pub const SNAPSHOT: i64 = 5;
 
-/// What stands in a frame.
+/// `walpb.Record`: the payload of a frame.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Record {
     #[prost(int64, optional, tag = "1")]
     pub kind: Option<i64>,
-    /// CRC-32C of the data of all records so far; of a record of kind [`CRC`] what it was before this file.
+    /// Running CRC-32C of the data of all records so far. In a [`CRC`] record, the final value of
+    /// the previous segment.
     #[prost(uint32, optional, tag = "2")]
     pub crc: Option<u32>,
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub data: Option<Bytes>,
 }
 
-/// Whose log it is.
+/// `etcdserverpb.Metadata`: identifies the owner of a WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Metadata {
-    /// The member's id.
+    /// The member ID.
     #[prost(uint64, optional, tag = "1")]
     pub member_id: Option<u64>,
-    /// Its cluster's.
+    /// The cluster ID.
     #[prost(uint64, optional, tag = "2")]
     pub cluster_id: Option<u64>,
 }
 
-/// What a Raft member must not forget.
+/// `raftpb.HardState`: a member's persistent Raft state.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct HardState {
-    /// The newest term it has heard of.
+    /// The current term.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Whom it has voted for there; 0 = nobody.
+    /// The candidate voted for in this term, or 0 for none.
     #[prost(uint64, tag = "2")]
     pub vote: u64,
-    /// The last entry that it knew to be committed, when this was written; more may be.
+    /// The commit index when the record was written. Later entries may also be committed.
     #[prost(uint64, tag = "3")]
     pub commit: u64,
 }
 
-/// A place in the log at which there was a snapshot.
+/// `walpb.Snapshot`: marks the log position of a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Snapshot {
-    /// Of the last entry in it.
+    /// Index of the snapshot's last entry.
     #[prost(uint64, optional, tag = "1")]
     pub index: Option<u64>,
-    /// That entry's.
+    /// Term of the snapshot's last entry.
     #[prost(uint64, optional, tag = "2")]
     pub term: Option<u64>,
-    /// The members then; absent before etcd 3.5.
+    /// The membership at the snapshot. Absent before etcd 3.5.
     #[prost(message, optional, tag = "3")]
     pub conf_state: Option<ConfState>,
 }
 
-/// Members by their ids.
+/// `raftpb.ConfState`: a membership configuration.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ConfState {
-    /// Who votes.
+    /// Voter IDs.
     #[prost(uint64, repeated, packed = "false", tag = "1")]
     pub voters: Vec<u64>,
-    /// Who does not.
+    /// Learner IDs.
     #[prost(uint64, repeated, packed = "false", tag = "2")]
     pub learners: Vec<u64>,
 }
 
-/// An entry of the Raft log.
+/// `raftpb.Entry`: a Raft log entry.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Entry {
-    /// A request, unless it is [`Entry::CHANGE`].
+    /// The entry type: a normal request, or [`Entry::CONF_CHANGE`].
     #[prost(int32, optional, tag = "1")]
     pub kind: Option<i32>,
-    /// Of the leader that made it.
+    /// The term in which the entry was appended.
     #[prost(uint64, optional, tag = "2")]
     pub term: Option<u64>,
-    /// Its place.
+    /// The log index.
     #[prost(uint64, optional, tag = "3")]
     pub index: Option<u64>,
-    /// Of a leader's first entry there is none.
+    /// The payload. Absent in a new leader's no-op entry.
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub data: Option<Bytes>,
 }
@@ -94,13 +96,13 @@ impl Entry {
     pub const CONF_CHANGE: i32 = 1;
 }
 
-/// A change of the membership.
+/// `raftpb.ConfChange`: a membership change.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ConfChange {
-    /// One of the constants.
+    /// The change type, one of the associated constants.
     #[prost(int32, optional, tag = "2")]
     pub kind: Option<i32>,
-    /// Whom it is about.
+    /// The affected member.
     #[prost(uint64, optional, tag = "3")]
     pub member_id: Option<u64>,
     /// The member, as JSON.
@@ -109,12 +111,12 @@ pub struct ConfChange {
 }
 
 impl ConfChange {
-    /// A voter comes, or a learner gets its vote.
+    /// Adds a voter or promotes a learner.
     pub const ADD: i32 = 0;
-    /// A member goes, for ever.
+    /// Permanently removes a member.
     pub const REMOVE: i32 = 1;
-    /// A member moves to other URLs.
+    /// Updates a member's peer URLs.
     pub const UPDATE: i32 = 2;
-    /// A learner comes.
+    /// Adds a learner.
     pub const ADD_LEARNER: i32 = 3;
 }

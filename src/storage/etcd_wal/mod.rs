@@ -1,16 +1,20 @@
-//! etcd's Raft log, the directory `member/wal`: what of it lies behind its database, and a new one for a database that etcd
-//! is to start on. Also the file that keeps etcd from starting where kelson's data is.
+//! Reads and creates etcd's WAL (`member/wal`). An import reads the entries that are newer than
+//! etcd's database, and an export creates a WAL on which etcd can start. This module also writes
+//! the guard file that keeps etcd from starting on kelson's data directory.
 //!
-//! It is read as etcd 3.4 to 3.7 read it (`storage/wal`), and never changed. What an entry asks for is not known here.
+//! Reading follows `storage/wal` of etcd 3.4 to 3.7, and never modifies the WAL. Entry payloads are
+//! opaque here.
 //!
 //! ```text
-//! <number>-<index>.wal     both as 16 hex digits: counted from 0, and the first entry that may be in it
+//! <sequence>-<index>.wal   16 hex digits each: sequence number from 0, first possible entry
 //! file    := frame*  zeroes
 //! frame   := length:u64le  record  padding to a multiple of 8 bytes
-//! length  := bytes of the record, and in the highest byte 0x80 | bytes of the padding, if there is any
+//! length  := record size; if padded, the top byte is 0x80 | padding size
 //! record  := walpb.Record{type, crc, data}, see `message`
 //! ```
-//! A file begins with the checksum where the file before ended, the ids of member and cluster, and the hard state.
+//!
+//! Each segment starts with the previous segment's final CRC, the member and cluster IDs, and the
+//! hard state.
 
 use std::path::{Path, PathBuf};
 
@@ -34,9 +38,9 @@ mod tail;
 #[cfg(test)]
 mod tests;
 
-/// The name of a new log's only file.
+/// File name of the first segment of a new WAL.
 pub const FIRST_FILE: &str = "0000000000000000-0000000000000000.wal";
-/// A file that etcd takes for the last one of its log and cannot read.
+/// File name of the guard. etcd takes it for the last WAL segment and fails to read it.
 pub const GUARD_FILE: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const GUARD_TEXT: &str = "\n\n\
     The data in this directory is kelson's, and this file keeps etcd from starting beside it with older data or none.\n\
@@ -45,34 +49,37 @@ const GUARD_TEXT: &str = "\n\n\
     If there was an etcd here before, its data is kept: without this file it starts with what it had then. Leave the\n\
     files in member/snap as they are, also an empty `db`.\n\n";
 
-/// Who a log belongs to, and what is in it.
+/// The decoded content of an etcd WAL.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WalContents {
-    /// The member's id.
+    /// ID of the member that wrote the WAL.
     pub member_id: u64,
-    /// Its cluster's.
+    /// ID of the member's cluster.
     pub cluster_id: u64,
     /// The newest hard state.
     pub state: HardState,
-    /// Where there were snapshots, oldest first.
+    /// The snapshot markers, oldest first.
     pub snapshots: Vec<Snapshot>,
-    /// The entry behind which `entries` begin: the one asked for, or the last in a newer snapshot of a leader's.
+    /// The index that precedes `entries`: the requested index, or that of a newer snapshot from a
+    /// leader.
     pub after: u64,
-    /// Its term; `None` if the log does not hold it any more.
+    /// Term of entry `after`, or `None` if the WAL no longer holds that entry.
     pub prev_term: Option<u64>,
-    /// All entries behind it, without a gap.
+    /// The contiguous entries that follow `after`.
     pub entries: Vec<Entry>,
 }
 
-/// Reads the log behind entry `after`. Half a record at its end was never acknowledged, and is passed over.
+/// Reads the entries that follow index `after`. A torn final record was never acknowledged and is
+/// ignored.
 ///
 /// # Errors
-/// [`Error`]; [`Error::Corrupt`] also when the log begins later.
+/// Fails on I/O errors or corruption, or if the WAL does not reach back to `after`.
 pub fn read(disk: &dyn Disk, dir: &Path, after: u64) -> Result<WalContents, Error> {
     read_filtered(disk, dir, after, |_| true)
 }
 
-/// The changes of the membership behind entry `after`, in a log that has all entries from there to `until`.
+/// Returns the configuration changes that follow index `after`. The WAL must be contiguous from
+/// there through `until`.
 fn read_conf_changes(disk: &dyn Disk, dir: &Path, after: u64, until: u64) -> Result<Vec<Entry>, Error> {
     let is_change = |entry: &Entry| entry.kind == Some(Entry::CONF_CHANGE);
     let wal = read_filtered(disk, dir, after, is_change)?;
@@ -82,7 +89,8 @@ fn read_conf_changes(disk: &dyn Disk, dir: &Path, after: u64, until: u64) -> Res
     Ok(wal.entries.into_iter().filter(is_change).collect())
 }
 
-/// As [`read`]; entries that are not kept come without their data, which may be more than fits into memory.
+/// Like [`read`], but drops the payloads of entries that `keep_data` rejects, because all payloads
+/// together may not fit in memory.
 fn read_filtered(disk: &dyn Disk, dir: &Path, after: u64, keep_data: fn(&Entry) -> bool) -> Result<WalContents, Error> {
     let mut files: Vec<((u64, u64), String)> = disk
         .read_dir(dir)
@@ -117,9 +125,9 @@ fn read_filtered(disk: &dyn Disk, dir: &Path, after: u64, keep_data: fn(&Entry) 
 
 struct WalDecoder<'a> {
     dir: &'a Path,
-    /// Whether an entry's data is wanted.
+    /// Selects the entries whose payload is kept.
     keep_data: fn(&Entry) -> bool,
-    /// Of all records so far.
+    /// Running CRC of all records so far.
     crc: u32,
     metadata: Option<Metadata>,
     wal: WalContents,
@@ -156,7 +164,8 @@ impl WalDecoder<'_> {
         Ok(())
     }
 
-    /// A snapshot of what the log does not hold came from a leader, and the log goes on behind it.
+    /// Records a snapshot marker. A snapshot beyond the last entry came from a leader, and the log
+    /// continues after it.
     fn apply_snapshot(&mut self, snapshot: Snapshot) {
         let (wal, index) = (&mut self.wal, snapshot.index.unwrap_or_default());
         if index.saturating_sub(wal.after) > wal.entries.len() as u64 {
@@ -168,7 +177,7 @@ impl WalDecoder<'_> {
         wal.snapshots.push(snapshot);
     }
 
-    /// An entry takes the place of an earlier one of its index, and of all behind that.
+    /// Appends an entry, discarding any existing entries at or after its index.
     fn apply_entry(&mut self, entry: Entry) -> Result<(), Error> {
         let index = entry.index.unwrap_or_default();
         let WalContents { after, prev_term, entries, .. } = &mut self.wal;
@@ -185,26 +194,27 @@ impl WalDecoder<'_> {
         }
         entries.truncate(position as usize);
         let is_kept = (self.keep_data)(&entry);
-        // What is kept must not keep the whole file.
+        // Copy the payload so that it does not keep the entire segment buffer alive.
         let data = entry.data.filter(|_| is_kept).map(|data| Bytes::copy_from_slice(&data));
         entries.push(Entry { data, ..entry });
         Ok(())
     }
 }
 
-/// Whether a name is that of a file of etcd's WAL. The guard file is none.
+/// Returns true if `name` is the file name of an etcd WAL segment. The guard file is excluded.
 pub fn is_segment(name: &str) -> bool {
     parse_name(name).is_some()
 }
 
-/// Number and first index in a file's name; `None` if it is not one of etcd's.
+/// Parses a segment's file name into its sequence number and first index.
 fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (sequence, index) = name.strip_suffix(".wal").filter(|_| name != GUARD_FILE)?.split_once('-')?;
     let parse = |digits: &str| u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 16);
     Some((parse(sequence)?, parse(index)?))
 }
 
-/// The first file of a new log, with a snapshot at its end, as `etcdutl snapshot restore` writes it.
+/// Encodes the first segment of a new WAL, ending with a snapshot marker, as
+/// `etcdutl snapshot restore` does.
 pub fn encode(member_id: u64, cluster_id: u64, entries: &[Entry], state: HardState, snapshot: &Snapshot) -> Vec<u8> {
     let (mut out, mut crc) = (Vec::new(), 0);
     let mut push = |kind, data: Vec<u8>| {
@@ -220,11 +230,11 @@ pub fn encode(member_id: u64, cluster_id: u64, entries: &[Entry], state: HardSta
     out
 }
 
-/// Leaves a file in `dir`, where etcd looks for its log, that makes it end with an error instead of beginning anew there.
-/// Durable on return.
+/// Durably writes the guard file to etcd's WAL directory `dir`, so that etcd fails instead of
+/// bootstrapping there.
 ///
 /// # Errors
-/// The disk's.
+/// Fails if the directory or the file cannot be created.
 pub fn write_guard(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
     let path: PathBuf = dir.join(GUARD_FILE);
     if disk.exists(&path)? {

@@ -1,4 +1,5 @@
-//! One file of etcd's log: records behind each other, each with a checksum over everything before it.
+//! Record framing for one segment of etcd's WAL. Each record carries a running checksum of all
+//! records up to it.
 
 use std::path::PathBuf;
 
@@ -8,32 +9,34 @@ use prost::Message;
 use super::message::{CRC, Record};
 use crate::storage::etcd_snapshot::Error;
 
-/// Bytes of a frame before its record.
+/// Size of a frame's length field.
 const LENGTH_BYTES: usize = 8;
-/// Records begin at multiples of it.
+/// Alignment of frames.
 const ALIGN: usize = 8;
-/// What a disk writes whole or not at all, as etcd takes it.
+/// The unit that etcd assumes a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
-/// The length is below these bits.
+/// Number of low bits of the length field that hold the record size.
 const LENGTH_BITS: u32 = 56;
-/// Says that there is padding; how much is in the three lowest bits of the same byte.
+/// Padding flag in the top byte of the length field. The low three bits of that byte hold the
+/// padding size.
 const PADDED: u64 = 0x80;
 
-/// A file that is being read.
+/// Decodes the records of one segment.
 pub struct Segment {
     pub path: PathBuf,
     pub bytes: Bytes,
-    /// Where the next record begins.
+    /// Offset of the next frame.
     pub offset: usize,
-    /// What etcd was writing when it ended may be cut here, and nowhere else.
+    /// True for the last segment, the only one in which a torn write is tolerated.
     pub is_last: bool,
 }
 
 impl Segment {
-    /// The next record, whose checksum goes on from `crc`; `None` at the end, also where the rest was never written whole.
+    /// Returns the next record and updates the running `crc`. Returns `None` at the end of the
+    /// segment or at a torn tail.
     ///
     /// # Errors
-    /// [`Error::Corrupt`]
+    /// Returns [`Error::Corrupt`] for any other invalid record.
     pub fn next(&mut self, crc: &mut u32) -> Result<Option<Record>, Error> {
         let rest = &self.bytes[self.offset..];
         let Some(length) = rest.first_chunk::<LENGTH_BYTES>().map(|bytes| u64::from_le_bytes(*bytes)) else {
@@ -63,12 +66,13 @@ impl Segment {
         Ok(Some(record))
     }
 
-    /// The file ends too early.
+    /// Handles a truncated frame, which is valid only in the last segment.
     fn on_truncated(&self, problem: &str) -> Result<Option<Record>, Error> {
         if self.is_last { Ok(None) } else { Err(self.corrupt(problem)) }
     }
 
-    /// A record that is none: if one of its sectors was never written, etcd was cut off there, else it is damaged.
+    /// Handles an invalid record. As in etcd, it is a torn write if it is in the last segment and
+    /// one of its sectors is all zeroes. Otherwise it is corrupt.
     fn on_invalid_record(&self, range: std::ops::Range<usize>, problem: &str) -> Result<Option<Record>, Error> {
         let mut from = range.start;
         while self.is_last && from < range.end {
@@ -86,7 +90,7 @@ impl Segment {
     }
 }
 
-/// Appends a record with its frame.
+/// Appends a framed record to `out`.
 pub fn append_frame(out: &mut Vec<u8>, record: &Record) {
     let record = record.encode_to_vec();
     let padding = record.len().next_multiple_of(ALIGN) - record.len();

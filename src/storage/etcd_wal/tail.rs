@@ -19,7 +19,7 @@ pub struct Tail {
     pub file: String,
     /// The offset after the last intact record of that file.
     pub end: u64,
-    /// The ids of the member and its cluster.
+    /// The member ID and the cluster ID.
     pub ids: (u64, u64),
     /// The newest hard state.
     pub state: HardState,
@@ -30,16 +30,17 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Whether a restore wrote the WAL and etcd never ran on it: no leader is elected in term 1.
+    /// Returns true if a restore wrote the WAL and etcd never ran on it. An election would have
+    /// raised the term above 1.
     pub fn is_fresh_restore(&self) -> bool {
         self.state.term == 1 && self.snapshot_index > 0 && self.snapshot_index == self.last_index
     }
 }
 
-/// Reads the files in `dir` from the newest back to the one with the newest committed snapshot.
+/// Reads the segments in `dir` from the newest back to the one with the newest committed snapshot.
 ///
 /// # Errors
-/// [`Error`]; [`Error::Corrupt`] also if there is no file.
+/// Fails on I/O errors or corruption, or if there is no segment.
 pub fn tail(disk: &dyn Disk, dir: &Path) -> Result<Tail, Error> {
     let names = disk.read_dir(dir).map_err(io_error("read", dir))?;
     let mut newest: Option<Tail> = None;

@@ -1,4 +1,4 @@
-//! Logs of etcd's and of ours, whole, replaced in part, cut and damaged.
+//! Tests reading etcd WALs that are intact, partly overwritten, truncated or corrupt.
 
 use proptest::prelude::*;
 
@@ -22,7 +22,7 @@ fn encode_wal(entries: &[Entry]) -> Vec<u8> {
     encode(7, 9, entries, state, &snapshot)
 }
 
-/// A directory with these files; etcd's have room for more at their end.
+/// Creates a WAL directory with `files`, zero-padded like etcd's preallocated segments.
 fn disk(files: &[(&str, &[u8])]) -> SimDisk {
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new(DIR)).unwrap();
@@ -38,7 +38,8 @@ fn read_one(bytes: &[u8], after: u64) -> Result<WalContents, Error> {
     read(&disk(&[(FIRST_FILE, bytes)]), Path::new(DIR), after)
 }
 
-/// Of etcd 3.7.3, killed after its eleventh entry: three of its start, six puts, a lease and what the member said of itself.
+/// Written by etcd 3.7.3, killed after 11 entries: three from startup, six puts, a lease grant and
+/// the member's attributes.
 const ETCD_SEGMENT: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.wal");
 
 #[test]
@@ -78,7 +79,7 @@ fn leader_snapshot_covers_missing_entries() {
     assert_eq!((wal.after, wal.prev_term, wal.entries.len()), (50, Some(3), 0));
 }
 
-/// Two files as etcd leaves them, of which the second goes on with the checksum of the first.
+/// Returns two segments. The second continues the CRC of the first, as in etcd.
 fn two_files() -> (Vec<u8>, Vec<u8>) {
     let first = encode_wal(&entries(1..=4));
     let mut segment = Segment { path: DIR.into(), bytes: Bytes::from(first.clone()), offset: 0, is_last: true };

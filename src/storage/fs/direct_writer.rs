@@ -1,5 +1,8 @@
-//! A long file that is written once, from its start to its end, past the system's cache. There it would take as much memory as it is long,
-//! from what is being read, and filling that costs more than all else that is done for it.
+//! Double-buffered direct I/O for large files that are written once, sequentially. Created by
+//! `Disk::create_sequential`.
+//!
+//! Writing such a file through the page cache would displace an equal amount of hot data, and
+//! filling the cache costs more than all the other work for the file.
 
 use std::io;
 use std::sync::Arc;
@@ -9,32 +12,34 @@ use parking_lot::Mutex;
 
 use super::{File, Mapping, PAGE_BYTES};
 
-/// Bytes that go to the disk at a time; a shorter file is written as any other.
+/// Size of each direct write. A smaller file is written through the page cache.
 const BUFFER_BYTES: usize = if cfg!(test) { 4 * PAGE_BYTES } else { 2 << 20 };
 
-/// See the module. An error of a write may be that of bytes given before; a sync says all.
+/// A [`File`] that appends with direct I/O. A write may report the failure of an earlier write, and
+/// a sync reports every failure.
 pub struct DirectWriter {
     file: Arc<dyn File>,
-    /// Held for each call. `None` once the file was used otherwise than by adding to it: it is as any other then.
+    /// Locked for each call. `None` after any modification other than an append, from which point
+    /// all I/O uses the page cache.
     appender: Mutex<Option<Appender>>,
 }
 
-/// What was added and is not on the disk yet.
+/// Appended data that has not been written yet.
 struct Appender {
-    /// The same file, opened by [`Open::WritePages`](super::Open::WritePages).
+    /// A second handle to the file, opened with [`OpenMode::Direct`](super::OpenMode::Direct).
     direct: Arc<dyn File>,
-    /// Where `open` belongs; at the start of a page.
+    /// The page-aligned file offset of `active`.
     offset: u64,
     active: AlignedBuffer,
-    /// What lies before, which a thread writes meanwhile, and gives back.
+    /// The thread that writes the previous buffer, and then returns it for reuse.
     in_flight: Option<JoinHandle<io::Result<AlignedBuffer>>>,
-    /// Why the file has a hole.
+    /// Set permanently once a failed write has left a hole in the file.
     failure: Option<io::ErrorKind>,
 }
 
-/// Bytes that begin at the start of a page in memory.
+/// A buffer whose content starts on a page boundary in memory.
 struct AlignedBuffer {
-    /// It never grows, and so stays where it is.
+    /// Never grows beyond its initial capacity, so the alignment is preserved.
     buffer: Vec<u8>,
     start: usize,
 }
@@ -51,11 +56,11 @@ impl AlignedBuffer {
         &self.buffer[self.start..]
     }
 
-    /// Writes as much as fills pages, and keeps the rest; says how much that was.
+    /// Writes all full pages and keeps the remainder. Returns the number of bytes written.
     fn write_pages(&mut self, direct: &dyn File, file: &dyn File, offset: u64) -> io::Result<u64> {
         let aligned_len = self.bytes().len() / PAGE_BYTES * PAGE_BYTES;
         match direct.write_at(offset, &self.bytes()[..aligned_len]) {
-            // This disk has larger pages.
+            // The device needs a larger alignment, so use the page cache.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 file.write_at(offset, &self.bytes()[..aligned_len])?
             }
@@ -85,7 +90,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Until all that lies before `at` is written.
+    /// Waits until all data before `offset` has been written.
     fn wait(&mut self) -> io::Result<Option<AlignedBuffer>> {
         if let Some(kind) = self.failure {
             return Err(kind.into());
@@ -97,7 +102,8 @@ impl Appender {
         written.transpose().inspect_err(|error| self.failure = Some(error.kind()))
     }
 
-    /// Has the file hold everything. What does not fill a page is written again when it does.
+    /// Writes all buffered data. A partial last page stays buffered and is rewritten when it is
+    /// full.
     fn flush(&mut self, file: &dyn File) -> io::Result<()> {
         self.wait()?;
         if self.offset > 0 {
@@ -109,25 +115,25 @@ impl Appender {
 
 impl Drop for Appender {
     fn drop(&mut self) {
-        // Nobody writes to a file any more that is closed.
+        // Do not let the background write outlive the file handle.
         drop(self.wait());
     }
 }
 
 impl DirectWriter {
-    /// Of an empty file that is open twice: as usual, and for pages.
+    /// Takes two handles to the same empty file: a regular one and one for direct I/O.
     pub fn new(file: Arc<dyn File>, direct: Arc<dyn File>) -> Self {
         let appender = Appender { direct, offset: 0, active: AlignedBuffer::new(), in_flight: None, failure: None };
         Self { file, appender: Mutex::new(Some(appender)) }
     }
 
-    /// The file with everything in it.
+    /// Flushes buffered data and returns the regular handle.
     fn flushed(&self) -> io::Result<&dyn File> {
         self.appender.lock().as_mut().map_or(Ok(()), |appender| appender.flush(&*self.file))?;
         Ok(&*self.file)
     }
 
-    /// The same, to be changed in any way.
+    /// Flushes buffered data and permanently switches to the regular handle.
     fn disable_direct_io(&self) -> io::Result<&dyn File> {
         let mut appender = self.appender.lock();
         appender.as_mut().map_or(Ok(()), |appender| appender.flush(&*self.file))?;
@@ -187,7 +193,7 @@ mod tests {
     use super::*;
     use crate::storage::fs::{self, Disk, Faults, OpenMode, RealDisk, SimDisk};
 
-    /// Bytes to add, and what is done then.
+    /// Generates pairs of an append length and a follow-up operation.
     fn steps() -> impl Strategy<Value = Vec<(usize, u8)>> {
         prop::collection::vec((prop_oneof![0..40_000_usize, Just(PAGE_BYTES), Just(BUFFER_BYTES)], 0..12_u8), 1..12)
     }

@@ -1,14 +1,16 @@
-//! Files that are encrypted as a whole and look to their readers as if they were not: snapshots, and backups. They carry their
-//! key with them, encrypted as it is, so that whoever has the keeper's key can read them anywhere.
+//! Transparent file encryption for snapshots and backups. Each file embeds its wrapped data key, so
+//! it can be read anywhere with the key-encryption key.
 //!
-//! Not for what is written over in place and must survive a power cut there: the log encrypts its entries, the checkpoint its
-//! values.
+//! In-place updates are not crash safe in this format. The WAL therefore encrypts individual
+//! entries, and the backend encrypts individual values.
 //!
 //! ```text
-//! file   := header  piece*
-//! header := "kelsonec"  format:u32le (=1)  key_bytes:u32le  file (16, drawn by lot)  key (a WrappedKey)  crc32:u32le (of all
-//!           before)  zeroes to a multiple of 4096
-//! piece  := PIECE_BYTES of the text, the last one fewer, encrypted as `cipher::data_key` draws it, about file and number:u64le
+//! file   := header  chunk*
+//! header := "kelsonec"  format:u32le (=1)  key_bytes:u32le  file_id (16 random bytes)
+//!           key (a WrappedKey)  crc32:u32le (of all preceding bytes)
+//!           zeroes to a multiple of 4096
+//! chunk  := CHUNK_BYTES of plaintext (the last may have fewer), encrypted as described in
+//!           `encryption::data_key`, with file_id and chunk_number:u64le as associated data
 //! ```
 
 use std::io;
@@ -26,47 +28,50 @@ use crate::storage::encryption::{Cipher, DataKey, OVERHEAD_BYTES};
 const MAGIC: &[u8; 8] = b"kelsonec";
 const FORMAT: u32 = 1;
 const CHUNK_BYTES: usize = 32 << 10;
-/// As a piece lies in the file.
+/// Size of a full chunk on disk.
 const ENCRYPTED_CHUNK_BYTES: usize = CHUNK_BYTES + OVERHEAD_BYTES;
 const FILE_ID_BYTES: usize = 16;
 const FIXED_HEADER_BYTES: usize = MAGIC.len() + 4 + 4 + FILE_ID_BYTES;
 const CRC_BYTES: usize = 4;
-/// Of an encrypted key; a KMS may add 32 kB to it.
+/// Size limit for the wrapped key, to which a KMS may add 32 kB.
 const KEY_BYTES_MAX: usize = 1 << 20;
 
-/// A disk on which new files are encrypted, if there is a current key, and the others are read whether they are or not. Its
-/// files can be read and written, and neither mapped, nor cut, nor made longer.
+/// A [`Disk`] that encrypts new files if there is a current key, and reads both encrypted and
+/// unencrypted files. Encrypted files do not support `map`, `set_len` or `preallocate`.
 pub struct EncryptedDisk {
     disk: Arc<dyn Disk>,
     cipher: Option<Cipher>,
 }
 
-/// A disk over another. Without a cipher all is in clear, and an encrypted file says which key is missing.
+/// Wraps `disk` in an [`EncryptedDisk`]. Without a cipher, new files are unencrypted, and opening
+/// an encrypted file reports the missing key.
 pub fn wrap(disk: Arc<dyn Disk>, cipher: Option<&Cipher>) -> Arc<dyn Disk> {
     Arc::new(EncryptedDisk { disk, cipher: cipher.cloned() })
 }
 
-/// This machine's disk for one who is no member: with keepers named, files are encrypted as they are on a member's, and read
-/// wherever they come from. Blocks.
+/// Returns the local disk for offline tools. If key providers are configured, it encrypts files as
+/// a member does and reads files from any member. Blocks on KMS calls.
 ///
 /// # Errors
-/// Of the keepers.
+/// Fails if a key provider is invalid or unavailable.
 pub fn disk_for(encryption: &Encryption) -> Result<Arc<dyn Disk>, crate::storage::encryption::Error> {
     Ok(wrap(Arc::new(RealDisk), Cipher::for_files(encryption)?.as_ref()))
 }
 
-/// With which data key a file is encrypted, as it lies on the disk; 0 if it is in clear.
+/// Returns the ID of a file's data key, or 0 if the file is unencrypted. `disk` must be the raw
+/// disk.
 ///
 /// # Errors
-/// The disk's; [`io::ErrorKind::InvalidData`] when its header is damaged.
+/// Returns I/O errors, or [`io::ErrorKind::InvalidData`] if the header is corrupt.
 pub fn key_id(disk: &dyn Disk, path: &Path) -> io::Result<u64> {
     Ok(Header::read(&*disk.open(path, OpenMode::Read)?)?.map_or(0, |header| header.key.id))
 }
 
-/// Whether the key of a file can be had, if it is encrypted; a damaged header is not looked at. Blocks.
+/// Checks that the key of an encrypted file is available. A corrupt header is ignored. Blocks on
+/// KMS calls.
 ///
 /// # Errors
-/// The disk's; which key is missing.
+/// Fails if the file cannot be opened or its key is missing.
 pub fn check_key(disk: &dyn Disk, path: &Path, cipher: Option<&Cipher>) -> io::Result<()> {
     match Header::read(&*disk.open(path, OpenMode::Read)?) {
         Ok(Some(header)) => header.data_key(cipher).map(drop),
@@ -74,7 +79,7 @@ pub fn check_key(disk: &dyn Disk, path: &Path, cipher: Option<&Cipher>) -> io::R
     }
 }
 
-/// The bytes of a small file, encrypted.
+/// Encrypts the content of a small file in memory.
 pub fn encode(key: &DataKey, plaintext: &[u8]) -> Vec<u8> {
     let header = Header::new(key);
     let mut out = header.encode();
@@ -84,10 +89,10 @@ pub fn encode(key: &DataKey, plaintext: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What [`encode`] was given; bytes that are not encrypted are given back as they are.
+/// Reverses [`encode`]. Unencrypted input is returned unchanged.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] when they are damaged; when the key cannot be had.
+/// Fails if the key is unavailable, or with [`io::ErrorKind::InvalidData`] if the input is corrupt.
 pub fn decode(cipher: Option<&Cipher>, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
     let Some(header) = Header::decode(&bytes)? else { return Ok(bytes) };
     let key = header.data_key(cipher)?;
@@ -103,11 +108,11 @@ fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "an encrypted file is corrupt")
 }
 
-/// What stands before the pieces.
+/// The header of an encrypted file.
 struct Header {
     file_id: [u8; FILE_ID_BYTES],
     key: WrappedKey,
-    /// Of the key as it stands there.
+    /// Encoded length of `key` in the file.
     key_bytes: usize,
 }
 
@@ -121,7 +126,7 @@ impl Header {
         (FIXED_HEADER_BYTES + self.key_bytes + CRC_BYTES).next_multiple_of(PAGE_BYTES)
     }
 
-    /// What a piece is bound to.
+    /// Returns the associated data that binds a chunk to its file and position.
     fn aad(&self, number: u64) -> Vec<u8> {
         [&self.file_id[..], &number.to_le_bytes()].concat()
     }
@@ -135,7 +140,7 @@ impl Header {
         out
     }
 
-    /// `None` when the file is in clear.
+    /// Returns `None` if the file is unencrypted.
     fn decode(bytes: &[u8]) -> io::Result<Option<Self>> {
         let Some(rest) = bytes.strip_prefix(MAGIC) else { return Ok(None) };
         let fixed = rest.get(..FIXED_HEADER_BYTES - MAGIC.len()).ok_or_else(corrupt)?;
@@ -184,19 +189,20 @@ impl Header {
             None => Err(crate::storage::encryption::missing_key_error(&self.key)),
         };
         result.map_err(|error| {
-            // A file or a KMS that cannot be asked now may have the key another time.
+            // An unreadable key file or an unreachable KMS may recover, so neither counts as
+            // invalid data.
             let kind = if error.is_key_unavailable() { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
             io::Error::new(kind, error)
         })
     }
 }
 
-/// A file in pieces.
+/// A [`File`] that is encrypted in independent chunks.
 struct EncryptedFile {
     file: Arc<dyn File>,
     key: Arc<DataKey>,
     header: Header,
-    /// The piece that was read or written last; held while one is, so that there is one writer at a time.
+    /// Plaintext of the last chunk accessed. The lock also serializes writers.
     cache: Mutex<Option<(u64, Vec<u8>)>>,
 }
 
@@ -205,7 +211,7 @@ impl EncryptedFile {
         self.header.bytes() as u64 + number * ENCRYPTED_CHUNK_BYTES as u64
     }
 
-    /// Makes the piece `number` the recent one; empty where the file ends before.
+    /// Loads chunk `number` into the cache. A chunk past the end of the file is empty.
     fn load<'a>(&self, cache: &'a mut Option<(u64, Vec<u8>)>, number: u64) -> io::Result<&'a mut Vec<u8>> {
         if cache.as_ref().is_none_or(|(cached, _)| *cached != number) {
             let mut ciphertext = vec![0; ENCRYPTED_CHUNK_BYTES];
@@ -252,7 +258,7 @@ impl File for EncryptedFile {
             let chunk = self.load(&mut cache, number)?;
             chunk.resize(chunk.len().max(from + part), 0);
             chunk[from..from + part].copy_from_slice(&bytes[written..written + part]);
-            // Each time with another nonce, whatever was there before.
+            // Every rewrite of a chunk uses a fresh nonce.
             let ciphertext = self.key.encrypt(&self.header.aad(number), chunk);
             if let Err(error) = self.file.write_at(self.chunk_offset(number), &ciphertext) {
                 *cache = None;
@@ -309,7 +315,7 @@ impl Disk for EncryptedDisk {
 
     fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         match self.cipher.as_ref().and_then(Cipher::current) {
-            // Its last piece is written again and again.
+            // Writes are not sequential, because each append rewrites the last chunk.
             Some(_) => self.open(path, OpenMode::Create),
             None => self.disk.create_sequential(path),
         }

@@ -1,5 +1,5 @@
-//! A disk that says it has synced what it has not: bugs for the proof that `jepsen/` finds them. Only a build with
-//! mutants has it.
+//! A [`Disk`] that can skip fsync or ignore its errors, to show that the tests in `jepsen/` detect
+//! such bugs. Compiled only with the `mutants` feature.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 use crate::base::mutants::{Mutant, planted};
 
-/// The log's disk, with what is planted in it.
+/// Wraps the WAL's disk and applies the enabled fsync mutant, if any.
 pub struct FakeSyncDisk(pub Arc<dyn Disk>);
 
 struct FakeSyncFile(Arc<dyn File>);

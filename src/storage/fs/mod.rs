@@ -1,8 +1,10 @@
-//! The only door to the file system: a [`Disk`] gives out [`File`]s, and everything durable goes through the two.
+//! File system abstraction. A [`Disk`] opens [`File`]s, and kelson's durable I/O goes through these
+//! two traits.
 //!
-//! Not a general file API: it holds what the log, the data directory and the snapshots need, and makes the steps
-//! that durability needs visible ([`File::sync_data`], [`Disk::sync_dir`]). [`RealDisk`] is the machine's;
-//! [`SimDisk`] lives in memory, can lose power at any write, and is also what a server without a data directory uses.
+//! The API covers only what the WAL, the data directory and snapshots need, and makes the
+//! durability steps explicit ([`File::sync_data`], [`Disk::sync_dir`]). [`RealDisk`] uses the
+//! operating system. [`SimDisk`] is in memory and can simulate a power failure at any write. It
+//! also backs a server that has no data directory.
 
 #[cfg_attr(not(feature = "full"), path = "compressed/absent.rs")]
 pub mod compressed;
@@ -27,49 +29,57 @@ pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 pub use sim::{Faults, SimDisk};
 
-/// The unit in which caches and disks write; writes that cover whole pages need no read first.
+/// The write unit of the page cache and the disk. Writing full pages avoids a read-modify-write
+/// cycle.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Bytes of a large file between two syncs.
+/// Bytes written to a large file between syncs.
 const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
-/// The same for one that is written slowly, beside the log. With steps of 4 MiB the p99 of puts was 2.3 times its usual; with these it is 1.3.
+/// Bytes between syncs for a file that is written in the background, on the same disk as the WAL.
+/// At this size the p99 put latency is 1.3 times its baseline, compared with 2.3 times at 4 MiB.
 pub const BACKGROUND_SYNC_BYTES: u64 = 512 << 10;
 
-/// How a file is opened.
+/// The mode for [`Disk::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, to be read.
+    /// Opens an existing file for reading.
     Read,
-    /// An existing file, to be read and written.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// As [`Open::Write`], past the system's cache: whoever writes gives whole pages, from a [`PageBuffer`], and waits until the
-    /// disk has them. Others who have the file open see what was written. Whoever reads whole pages gets what the disk has, which is
-    /// less than others see after a failed sync. `InvalidInput` or `Unsupported` where there is
-    /// no such thing; `InvalidInput` from a write, of which nothing was done, where pages are larger.
+    /// Like [`OpenMode::Write`], with direct I/O (`O_DIRECT`).
+    ///
+    /// Writes must be full pages from a [`PageBuffer`]. They block until the device has the data,
+    /// and are visible through other handles. Reads of full pages return what is on the device,
+    /// which after a failed sync can be less than the page cache shows.
+    ///
+    /// Opening fails with `InvalidInput` or `Unsupported` if direct I/O is unavailable. If the
+    /// device needs a larger alignment, a write fails with `InvalidInput` and has no effect.
     Direct,
-    /// To be read and written; made if absent (mode 0600), emptied if present.
+    /// Opens a file for reading and writing. Creates it with mode 0600, or truncates it if it
+    /// exists.
     Create,
 }
 
-/// The disk as a log has it: with the bugs that are planted in it, in a build that has any.
+/// Returns the disk for the WAL to use. A build with the `mutants` feature wraps it to inject fsync
+/// bugs.
 pub fn for_wal(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
     #[cfg(feature = "mutants")]
     let disk = Arc::new(fake_sync::FakeSyncDisk(disk));
     disk
 }
 
-/// Whether an error says that the machine lacked something for a moment, such as memory or room for one more open file, and nothing of
-/// what was to be read: whoever tries again may find all in order.
+/// Returns true if `error` reports a temporary lack of resources, such as memory or file
+/// descriptors. Such an error says nothing about the data, and a retry may succeed.
 pub fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
     let Some(error) = error.downcast_ref::<io::Error>() else { return error.source().is_some_and(is_transient) };
     let is_transient_kind =
         matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
             || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
-    // What it was made of is not its source.
+    // `io::Error::source` skips the wrapped error itself, so use `get_ref`.
     is_transient_kind || error.get_ref().is_some_and(|cause| is_transient(cause))
 }
 
-/// What a path names.
+/// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A directory.
@@ -78,59 +88,62 @@ pub enum Kind {
     File,
 }
 
-/// What a file system has room for.
+/// Free and total space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes that may still be written.
+    /// Bytes available for writing.
     pub free_bytes: u64,
-    /// Bytes in all.
+    /// Total capacity in bytes.
     pub total_bytes: u64,
 }
 
-/// Holds an exclusive lock until dropped (or until the process ends).
+/// A file lock, released on drop or when the process exits.
 pub trait Lock: Send + Sync {}
 
 /// A file system.
 ///
-/// Contract: a change of names (create, rename, remove, a new directory) may be lost in a power cut until
-/// [`Disk::sync_dir`] of the directory that holds the name has returned, and so may be kept. A rename happens wholly
-/// or not at all. Any number of threads may call at once.
+/// # Contract
+/// A directory change (create, rename, remove) may or may not survive a power failure until
+/// [`Disk::sync_dir`] on the containing directory returns. Renames are atomic. All methods may be
+/// called concurrently.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens a file. `NotFound` if it, or for [`Open::Create`] its directory, is absent.
+    /// Opens a file. Fails with `NotFound` if the file is missing or, for [`OpenMode::Create`], if
+    /// its directory is.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
-    /// As [`Open::Create`], for a file that may become long, is written from its start to its end, and is not read soon. What is written
-    /// may wait in the process until the file is synced or read through this handle, and an error may come only then.
+    /// Like [`OpenMode::Create`], for a potentially large file that is written sequentially and not
+    /// read soon. Writes, and their errors, may be deferred until the file is synced or read
+    /// through this handle.
     fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         self.open(path, OpenMode::Create)
     }
-    /// As [`Open::Create`], but `AlreadyExists` if the path names anything.
+    /// Like [`OpenMode::Create`], but fails with `AlreadyExists` if the path exists.
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         if self.exists(path)? { Err(io::ErrorKind::AlreadyExists.into()) } else { self.open(path, OpenMode::Create) }
     }
-    /// What the path names, `None` if nothing.
+    /// Returns the type of `path`, or `None` if it does not exist.
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>>;
-    /// Names in a directory, sorted, without their path.
+    /// Returns the sorted file names in a directory.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
-    /// Makes one directory (mode 0700) in an existing one; not yet durable.
+    /// Creates a directory with mode 0700 in an existing parent, without syncing.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
-    /// Gives a file another name, replacing what had it; or a directory with all that is in it, to take an empty one's place.
+    /// Renames a file, replacing any file at `to`. A directory can replace only an empty directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file a further name, which nothing has yet. Not every file system can.
+    /// Creates a hard link at a path that does not exist yet. Not every file system supports this.
     fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Removes a file's name; the space is free when the last handle is dropped.
+    /// Unlinks a file. Its space is freed when the last handle is dropped.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Removes an empty directory.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
-    /// Makes every change of names directly in this directory durable.
+    /// Makes all changes to the directory's own entries durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Takes an exclusive lock on a directory, or on a file, which is made if absent and keeps its
-    /// content. `None` if another holds it.
+    /// Takes an exclusive lock on a directory or file. A missing file is created, and an existing
+    /// file is not truncated. Returns `None` if the lock is already held.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
-    /// As [`Disk::lock`], for who only reads, where nothing may be written: on a file that is there, `NotFound` if it is not.
-    /// Others may have the same lock, and nobody the exclusive one.
+    /// Like [`Disk::lock`], but takes a shared lock and writes nothing. Fails with `NotFound` if
+    /// `path` does not exist.
     fn lock_shared(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         match self.kind(path)? {
             Some(_) => self.lock(path),
@@ -138,22 +151,23 @@ pub trait Disk: Send + Sync + 'static {
         }
     }
 
-    /// What the file system that holds a directory has room for; `None` where nobody can tell.
+    /// Returns the space on the file system that holds a directory, or `None` if unknown.
     fn space(&self, _dir: &Path) -> io::Result<Option<Space>> {
         Ok(None)
     }
 
-    /// Something that is another after a power cut, and the same until then; `None` where nobody can tell.
+    /// Returns an identifier that changes only when the machine restarts, as after a power failure.
+    /// `None` if unavailable.
     fn boot_id(&self) -> Option<String> {
         None
     }
 
-    /// Whether the path names anything.
+    /// Returns true if `path` exists.
     fn exists(&self, path: &Path) -> io::Result<bool> {
         Ok(self.kind(path)?.is_some())
     }
 
-    /// Makes a directory and those above it, each durable in its parent; nothing to do if it is there.
+    /// Durably creates a directory and any missing ancestors. Does nothing if the directory exists.
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         if path.as_os_str().is_empty() || self.kind(path)? == Some(Kind::Dir) {
             return Ok(());
@@ -169,45 +183,52 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
-/// An open file, addressed by offset; no cursor, so that readers and the writer do not disturb each other.
+/// An open file with positional I/O. There is no cursor, so readers and the writer can share a
+/// handle.
 ///
-/// Contract: what is written is seen by every later read at once, and survives a power cut once a sync that began
-/// after the write has returned. After a failed sync nothing is known about the writes since the last good one, and
-/// syncing again does not bring them back: the pages may count as clean.
+/// # Contract
+/// A write is immediately visible to reads. It survives a power failure once a sync that started
+/// after the write has returned.
+///
+/// After a failed sync, any write since the last successful sync may be lost. Syncing again does
+/// not help, because the kernel may have marked the pages clean.
 pub trait File: Send + Sync {
-    /// Reads at `offset` until the buffer is full or the file ends; returns the bytes read.
+    /// Reads at `offset` until the buffer is full or the file ends. Returns the number of bytes
+    /// read.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
-    /// Writes all of `bytes` at `offset`; after an error any part of them may be there.
+    /// Writes all of `bytes` at `offset`. After an error, any part of them may have been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Makes the file at least `len` bytes long with space reserved for them where the file system can; the new bytes
-    /// read as zeroes.
+    /// Extends the file with zeroes to at least `len` bytes, reserving the space if the file system
+    /// supports it.
     fn preallocate(&self, len: u64) -> io::Result<()>;
-    /// Cuts or extends (with zeroes) to exactly `len` bytes.
+    /// Truncates or zero-extends the file to exactly `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Makes the written bytes and the length durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
-    /// As [`File::sync_data`], with all metadata (`fsync`).
+    /// Like [`File::sync_data`], but also syncs all metadata (`fsync`).
     fn sync_all(&self) -> io::Result<()>;
-    /// All of the file as memory. From then on nobody may write to it or cut it.
+    /// Memory-maps the entire file. The file must not be written or truncated afterwards.
     fn map(&self) -> io::Result<Arc<dyn Mapping>>;
-    /// Length in bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether the length is 0.
+    /// Returns true if the length is 0.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 }
 
-/// A file as memory: a page of it is read from the disk when somebody looks at it.
+/// A read-only memory-mapped file, paged in on demand.
 ///
-/// Contract: a file that can no longer be read ends the process. So it holds only what has another copy, for the next start.
+/// # Contract
+/// A read error kills the process with SIGBUS. Map only data that the next startup can recover from
+/// another copy.
 pub trait Mapping: Send + Sync {
-    /// What lies in the file.
+    /// Returns the file's content.
     fn bytes(&self) -> &[u8];
-    /// Gives back the memory of the pages that were looked at; the next look brings them again.
+    /// Drops the resident pages (`MADV_DONTNEED`). They are faulted in again on the next access.
     fn evict(&self);
-    /// Whether a look that has to wait for the disk brings what lies around it, too: good for whoever reads one after the other,
-    /// and a waste where memory is short.
+    /// Enables or disables read-ahead on page faults. Read-ahead helps sequential scans but is
+    /// wasteful under memory pressure.
     fn set_read_ahead(&self, enabled: bool);
 }
 
@@ -217,14 +238,14 @@ impl std::fmt::Debug for dyn File {
     }
 }
 
-/// Whole pages that begin at a page's start in memory, too, as [`Open::WritePages`] wants them. Its memory is reused.
+/// A reusable page-aligned buffer, as required by [`OpenMode::Direct`].
 #[derive(Debug, Default)]
 pub struct PageBuffer {
     bytes: Vec<u8>,
 }
 
 impl PageBuffer {
-    /// The parts behind each other, and zeroes up to the end of a page.
+    /// Concatenates `parts` in the buffer, zero-padded to a page boundary.
     pub fn fill_from(&mut self, parts: &[&[u8]]) -> &mut [u8] {
         let len = parts.iter().map(|part| part.len()).sum::<usize>().next_multiple_of(PAGE_BYTES);
         if self.bytes.len() < len + PAGE_BYTES {
@@ -242,7 +263,7 @@ impl PageBuffer {
         pages
     }
 
-    /// Gives memory of more than `bytes_max` back.
+    /// Frees the buffer if it is larger than `bytes_max`.
     pub fn shrink_to(&mut self, bytes_max: usize) {
         if self.bytes.len() > bytes_max + PAGE_BYTES {
             self.bytes = Vec::new();
@@ -250,28 +271,29 @@ impl PageBuffer {
     }
 }
 
-/// A part of a file as a stream to read, or a file to write from its start on; without a position that others share.
+/// Adapts a [`File`] to [`io::Read`] and [`io::Write`], with a private cursor.
 #[derive(Debug)]
 pub struct Stream {
     file: Arc<dyn File>,
     offset: u64,
     end: u64,
-    /// Between two syncs.
+    /// Bytes written between syncs.
     sync_interval_bytes: u64,
 }
 
 impl Stream {
-    /// The bytes of `from .. end`.
+    /// Creates a stream over the byte range `from..end`.
     pub fn new(file: Arc<dyn File>, from: u64, end: u64) -> Self {
         Self { file, offset: from, end, sync_interval_bytes: SYNC_INTERVAL_BYTES }
     }
 
-    /// An empty file to be written beside a log, and so synced every [`STEP_BYTES`].
+    /// Creates a writer for an empty file that shares a disk with the WAL. Syncs every
+    /// [`BACKGROUND_SYNC_BYTES`].
     pub fn background_writer(file: Arc<dyn File>) -> Self {
         Self { file, offset: 0, end: 0, sync_interval_bytes: BACKGROUND_SYNC_BYTES }
     }
 
-    /// Back to the file.
+    /// Returns the underlying file.
     pub fn into_file(self) -> Arc<dyn File> {
         self.file
     }
@@ -299,8 +321,8 @@ impl io::Write for Stream {
     }
 }
 
-/// Adds to a file that may become large, and syncs it every `PACE_BYTES`: were it synced only at its end, the log's own
-/// syncs would wait behind all of it on the same disk.
+/// Appends to a potentially large file, syncing every `SYNC_INTERVAL_BYTES`. With a single sync at
+/// the end, WAL syncs on the same disk would have to wait for the entire file.
 pub fn write_with_periodic_sync(file: &dyn File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     write_and_sync_every(file, offset, bytes, SYNC_INTERVAL_BYTES)
 }
@@ -311,7 +333,7 @@ fn write_and_sync_every(file: &dyn File, offset: u64, bytes: &[u8], sync_interva
     if end / sync_interval_bytes > offset / sync_interval_bytes { file.sync_data() } else { Ok(()) }
 }
 
-/// The directory that holds `path`'s name; the current one for a bare name.
+/// Returns the directory that contains `path`, or `.` for a bare file name.
 pub fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -320,7 +342,7 @@ pub fn parent_of(path: &Path) -> &Path {
     }
 }
 
-/// The whole content of a small file.
+/// Reads the entire content of a small file.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path, OpenMode::Read)?;
     let mut bytes = vec![0; file.len()? as usize];
@@ -329,8 +351,8 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Replaces a small file's content so that after a power cut either the old or the new content is there, whole, and
-/// after the return the new one.
+/// Replaces a small file atomically and durably. A power failure during the call leaves either the
+/// old or the new content.
 pub fn replace(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");

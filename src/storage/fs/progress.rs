@@ -1,5 +1,5 @@
-//! A disk that says how much of its files is read and written, for commands that show how far they are. It changes nothing of what
-//! passes, and who reads or writes need not know of it.
+//! A transparent [`Disk`] wrapper that counts the bytes read and written, for commands that display
+//! progress.
 
 use std::io;
 use std::path::Path;
@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 
-/// Hears how many bytes are done, and of how many; on any thread.
+/// Receives the completed and the total number of bytes. May be called on any thread.
 pub type ProgressCallback = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
-/// A disk over another, which tells `note` after each read and each write how many bytes all of them have come to, of
-/// `expected_bytes` and never more. Its files cannot be mapped, for nobody could count what is read then.
+/// Wraps `disk` so that every read and write reports the running total to `on_progress`, capped at
+/// `expected_bytes`. Files cannot be mapped, because reads through a mapping cannot be counted.
 pub fn wrap(disk: Arc<dyn Disk>, expected_bytes: u64, on_progress: ProgressCallback) -> Arc<dyn Disk> {
     Arc::new(ProgressDisk {
         disk,

@@ -1,5 +1,5 @@
-//! A [`Disk`] on which every change fails. The offline tools read a data directory through it, so
-//! they cannot write there and work on a read-only mount.
+//! A [`Disk`] that rejects every modification. The offline tools read a data directory through it,
+//! which guarantees that they change nothing and that they work on a read-only mount.
 
 use std::io;
 use std::path::Path;

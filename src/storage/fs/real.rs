@@ -1,4 +1,4 @@
-//! The machine's file system; the one file that names `std::fs`.
+//! The production [`Disk`], implemented with `std::fs`.
 
 use std::fs;
 use std::io;
@@ -13,11 +13,11 @@ use rustix::io::Errno;
 use super::direct_writer::DirectWriter;
 use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 
-/// Nobody but the owner reads a member's files, as with etcd.
+/// As in etcd, only the owner may access a member's files.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
-/// The machine's file system.
+/// The operating system's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
@@ -28,15 +28,16 @@ struct RealMapping {
     _permit: MappingPermit,
 }
 
-/// Files that this process has mapped.
+/// Number of files that this process has mapped.
 static MAPPINGS: AtomicU64 = AtomicU64::new(0);
-/// As many as it may have: the heap and each thread need maps, too, and the process ends where they get none.
+/// Three quarters of `vm.max_map_count`. The allocator and thread stacks also need mappings, and
+/// the process dies if they get none.
 static MAPPINGS_MAX: LazyLock<u64> = LazyLock::new(|| {
     let allowed = fs::read_to_string("/proc/sys/vm/max_map_count").ok();
     allowed.and_then(|allowed| allowed.trim().parse::<u64>().ok()).map_or(u64::MAX, |allowed| allowed / 4 * 3)
 });
 
-/// Counts a mapped file for as long as it is there.
+/// Counts one mapping against [`MAPPINGS_MAX`] until dropped.
 struct MappingPermit;
 
 impl MappingPermit {
@@ -52,8 +53,8 @@ impl Drop for MappingPermit {
     }
 }
 
-/// `flock` goes with the open file, so holding it open is holding the lock; it is released by the kernel if the
-/// process dies, so a stale lock file never blocks a start.
+/// An `flock`, held for as long as the file is open. The kernel releases it when the process dies,
+/// so a stale lock file never blocks startup.
 struct RealLock {
     _file: fs::File,
 }
@@ -75,7 +76,7 @@ impl Disk for RealDisk {
 
     fn create_sequential(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = self.open(path, OpenMode::Create)?;
-        // Not every file system can.
+        // Not every file system supports direct I/O.
         let Ok(direct) = self.open(path, OpenMode::Direct) else { return Ok(file) };
         Ok(Arc::new(DirectWriter::new(file, direct)))
     }
@@ -107,7 +108,8 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        // Root may write anew what a service has to open afterwards. Who may not give files away keeps his own.
+        // Preserve the owner, because root may be replacing a file that a service must open later.
+        // Without permission to chown, the new file stays with the caller.
         if let (Ok(new), Ok(old)) = (fs::metadata(from), fs::metadata(to))
             && old.is_file()
             && new.uid() != old.uid()
@@ -183,7 +185,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        // Whoever waits for room waits for a quota, too.
+        // Report an exceeded quota as `ENOSPC`, so that callers wait for space in both cases.
         self.0.write_all_at(bytes, offset).map_err(|error| match error.kind() {
             io::ErrorKind::QuotaExceeded => Errno::NOSPC.into(),
             _ => error,
@@ -193,7 +195,7 @@ impl File for RealFile {
     fn preallocate(&self, len: u64) -> io::Result<()> {
         match rustix::io::retry_on_intr(|| fallocate(&self.0, FallocateFlags::empty(), 0, len)) {
             Ok(()) => Ok(()),
-            // Some file systems cannot reserve; a sparse file serves, only ENOSPC is then seen later.
+            // Without `fallocate`, use a sparse file. `ENOSPC` then surfaces on a later write.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.len()? < len => self.set_len(len),
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             Err(Errno::DQUOT) => Err(Errno::NOSPC.into()),
@@ -216,8 +218,8 @@ impl File for RealFile {
     #[expect(unsafe_code, reason = "mmap avoids copying all stored data, and has no safe API")]
     fn map(&self) -> io::Result<Arc<dyn Mapping>> {
         let permit = MappingPermit::new()?;
-        // SAFETY: the bytes must not change while somebody reads them. By the contract of `File::map` nobody writes to the
-        // file any more; who starts a process here holds the lock on the directory.
+        // SAFETY: the mapped bytes must not change. The contract of `File::map` forbids later
+        // writes to the file, and the data directory lock excludes other kelson processes.
         let map = unsafe { memmap2::Mmap::map(&self.0)? };
         Ok(Arc::new(RealMapping { map, _permit: permit }))
     }
@@ -234,7 +236,8 @@ impl Mapping for RealMapping {
 
     #[expect(unsafe_code, reason = "MADV_DONTNEED is the only way to release the pages of a live mapping")]
     fn evict(&self) {
-        // SAFETY: of a shared mapping of a file that nobody changes, the same bytes are there again at the next look.
+        // SAFETY: this is a shared mapping of an immutable file, so the next access faults in the
+        // same bytes.
         let result = unsafe { self.map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
         if let Err(error) = result {
             tracing::debug!(%error, "cannot evict the pages of a mapped file");

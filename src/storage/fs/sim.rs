@@ -1,11 +1,16 @@
-//! A disk in memory that can lose power.
+//! An in-memory disk that simulates power failures and I/O errors.
 //!
-//! Every file has *live* pages (what a running process reads) and *durable* pages (what a power cut leaves); names in
-//! directories have the same two states. [`SimDisk::crash`] makes live := durable, keeping each change that was not
-//! synced with a given probability; some pages are torn at sectors, and some are garbage, as on a disk whose own sectors are
-//! larger. Pages are shared until they differ and pages of
-//! zeroes take no memory, so that without faults it is cheap enough to be a real server's disk.
-//! Process kills prove nothing about durability, because the page cache survives them; this does.
+//! Killing a process says nothing about durability, because the page cache survives. Crash tests
+//! therefore run on this disk.
+//!
+//! Every file has *live* pages, which a running process reads, and *durable* pages, which survive a
+//! power failure. Directory entries have the same two states. [`SimDisk::crash`] resets the live
+//! state to the durable one and keeps each unsynced change with a given probability. Some unsynced
+//! pages are torn at sector boundaries. Others turn into garbage, as on a disk with larger physical
+//! sectors.
+//!
+//! Pages are copy-on-write and zero pages take no memory, so the disk is also cheap enough to back
+//! an in-memory server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,53 +23,56 @@ use rustix::io::Errno;
 
 use super::{Disk, File, Kind, Lock, Mapping, OpenMode, PAGE_BYTES, Space, parent_of};
 
-/// What small disks write wholly or not at all.
+/// The atomic write unit of a disk with small sectors.
 const SECTOR_BYTES: usize = 512;
-/// One dirty page in this many is torn by a crash, into sectors or altogether.
+/// A crash tears or garbles one in this many dirty pages.
 const TORN_ONE_IN: u64 = 3;
 
 type Page = [u8; PAGE_BYTES];
 
-/// What is to go wrong. Counts go down with each call of their kind; 0 means the next one fails.
+/// The faults to inject. Each counter is decremented by every call of its kind. At 0, the next call
+/// fails.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    /// Write boundaries (writes, changes of length or names, syncs) to let pass; then the power is off and everything
-    /// fails until [`SimDisk::crash`].
+    /// Number of write boundaries (writes, resizes, directory changes and syncs) before the power
+    /// fails. All calls then fail until [`SimDisk::crash`].
     pub power_off_after: Option<u64>,
-    /// Syncs of files to let pass; the next fails with EIO and, as on Linux, leaves its pages counting as clean.
+    /// Number of file syncs that succeed. The next one fails with EIO and, as on Linux, marks the
+    /// unwritten pages clean.
     pub fail_sync_after: Option<u64>,
-    /// Writes to let pass; the next writes about half of its bytes and fails with EIO.
+    /// Number of writes that succeed. The next one writes about half of its bytes and fails with
+    /// EIO.
     pub fail_write_after: Option<u64>,
-    /// Reads to let pass; the next fails with EIO.
+    /// Number of reads that succeed. The next one fails with EIO.
     pub fail_read_after: Option<u64>,
-    /// This page of each file cannot be read, however often it is tried.
+    /// A page number that is permanently unreadable in every file.
     pub bad_page: Option<u64>,
-    /// Openings of files to let pass; the next fails with EMFILE.
+    /// Number of opens that succeed. The next one fails with EMFILE.
     pub fail_open_after: Option<u64>,
-    /// Sum of the files' lengths that fits; growing past it fails with ENOSPC.
+    /// Limit on the total length of all files. Growing past it fails with ENOSPC.
     pub capacity_bytes: Option<u64>,
     /// Every change fails with EROFS.
     pub read_only: bool,
-    /// Syncs of files say yes and do nothing: the disk that tests must be able to catch.
+    /// File syncs report success but persist nothing. Shows that the crash tests detect data loss.
     pub fake_sync: bool,
-    /// Writes past the cache fail with EINVAL, as on a file system that wants them in larger units.
+    /// Direct writes fail with EINVAL, as on a file system that requires a larger alignment.
     pub fail_direct_writes: bool,
-    /// Files are mapped no more, which fails with ENOMEM.
+    /// `mmap` fails with ENOMEM.
     pub fail_mmap: bool,
 }
 
-/// A disk in memory; clones are the same disk.
+/// An in-memory disk. Clones share the same files.
 #[derive(Clone)]
 pub struct SimDisk(Arc<Machine>);
 
 struct Machine {
-    /// Names, live and durable. A lock of its own: writing to open files does not take it.
+    /// Directory entries. They have their own lock, so writes to open files do not contend for it.
     names: Mutex<Namespace>,
     faults: Mutex<FaultState>,
-    /// Changed only by `crash`; a handle from before it is dead.
+    /// Incremented by `crash`. Handles of an earlier generation are invalid.
     generation: AtomicU64,
     boundaries: AtomicU64,
-    /// Sum of the files' lengths; shared with the files so that dropping one gives its bytes back.
+    /// Total length of all files. Shared with the inodes, which release their bytes on drop.
     used_bytes: Arc<AtomicU64>,
 }
 
@@ -78,7 +86,7 @@ struct FaultState {
 struct Namespace {
     live: BTreeMap<PathBuf, Node>,
     durable: BTreeMap<PathBuf, Node>,
-    /// Changes of names not yet synced, oldest first.
+    /// Unsynced directory changes, oldest first.
     pending: Vec<DirChange>,
     locks: BTreeSet<PathBuf>,
 }
@@ -106,11 +114,11 @@ struct FileData {
     durable_len: u64,
     len_dirty: bool,
     slots: Vec<PageSlot>,
-    /// Pages written since the last sync, failed ones included.
+    /// Pages written since the last sync, whether that sync succeeded or not.
     dirty: BTreeSet<usize>,
 }
 
-/// One page, live and durable; `None` is a page of zeroes.
+/// The live and durable versions of one page. `None` is a zero page.
 #[derive(Clone, Default)]
 struct PageSlot {
     live: Option<Arc<Page>>,
@@ -122,7 +130,7 @@ struct SimFile {
     inode: Arc<Inode>,
     generation: u64,
     writable: bool,
-    /// Opened past the cache.
+    /// True if the file was opened for direct I/O.
     is_direct: bool,
 }
 
@@ -139,7 +147,7 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk without faults. `/`, and `.` for relative paths, exist.
+    /// Creates an empty disk without faults. The directories `/` and `.` always exist.
     pub fn new() -> Self {
         Self(Arc::new(Machine {
             names: Mutex::new(Namespace::default()),
@@ -150,29 +158,30 @@ impl SimDisk {
         }))
     }
 
-    /// Replaces what is to go wrong from now on.
+    /// Replaces the injected faults.
     pub fn set_faults(&self, faults: Faults) {
         self.0.faults.lock().faults = faults;
     }
 
-    /// Write boundaries passed so far.
+    /// Returns the number of write boundaries so far.
     pub fn boundaries(&self) -> u64 {
         self.0.boundaries.load(Ordering::Relaxed)
     }
 
-    /// Sum of the lengths of all files, removed but still open ones included.
+    /// Returns the total length of all files, including unlinked files that are still open.
     pub fn used_bytes(&self) -> u64 {
         self.0.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Cuts the power and starts again: what was not synced is kept with probability `keep` (0 to 1) each, chosen by
-    /// `seed`; handles and locks from before are dead; faults are gone.
+    /// Simulates a power failure and a reboot. Each unsynced change survives with probability
+    /// `keep` (0 to 1), as determined by `seed`. Invalidates all handles and locks, and clears the
+    /// faults.
     pub fn crash(&self, keep: f64, seed: u64) {
         self.crash_with(CrashRng { state: seed, keep, is_garbage: false });
     }
 
-    /// As [`SimDisk::crash`], at the worst moment for what was written to files and not synced: garbage is left of it, and
-    /// names are kept.
+    /// The worst case of [`SimDisk::crash`]: every unsynced page turns into garbage. Directory
+    /// changes survive.
     pub fn crash_to_garbage(&self, seed: u64) {
         self.crash_with(CrashRng { state: seed, keep: 1.0, is_garbage: true });
     }
@@ -201,7 +210,8 @@ impl SimDisk {
         names.locks.clear();
     }
 
-    /// Flips one bit of a file, in memory and on disk, as a failing disk would. The offset must be within the file.
+    /// Flips one bit in both the live and the durable copy of a file, to simulate bit rot. `offset`
+    /// must be within the file.
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         let inode = self.0.inode(path)?;
         let mut data = inode.data.write();
@@ -231,7 +241,8 @@ impl Machine {
         }
     }
 
-    /// Called before every change: counts it and says whether the machine still runs.
+    /// Counts a write boundary. Called before every change; fails if the power is off or the disk
+    /// is read-only.
     fn count_boundary(&self) -> io::Result<()> {
         self.boundaries.fetch_add(1, Ordering::Relaxed);
         let mut active = self.faults.lock();
@@ -252,7 +263,7 @@ impl Machine {
         if self.faults.lock().powered_off { Err(Errno::IO.into()) } else { Ok(()) }
     }
 
-    /// Counts one of `select`'s faults down; true when it is this call's turn to fail.
+    /// Decrements the fault counter chosen by `select`. Returns true if this call must fail.
     fn should_fail(&self, select: impl Fn(&mut Faults) -> &mut Option<u64>) -> bool {
         let mut active = self.faults.lock();
         let remaining = select(&mut active.faults);
@@ -302,7 +313,7 @@ impl DirChange {
             Self::Rename(from, to, node) => {
                 names.remove(from);
                 names.insert(to.clone(), node.clone());
-                // What is in a directory goes with it.
+                // Renaming a directory moves its contents too.
                 let children = names.extract_if(.., |path, _| path.starts_with(from)).collect::<Vec<_>>();
                 let moved = |path: &Path| Some(to.join(path.strip_prefix(from).ok()?));
                 names.extend(children.into_iter().filter_map(|(path, node)| Some((moved(&path)?, node))));
@@ -461,7 +472,7 @@ impl SimFile {
         if self.writable { Ok(()) } else { Err(Errno::BADF.into()) }
     }
 
-    /// Grows the file if `len` is past its end and the disk has room.
+    /// Extends the file to `len` if it is shorter. Fails with ENOSPC if the disk is full.
     fn grow(&self, data: &mut FileData, len: u64) -> io::Result<()> {
         if len <= data.len {
             return Ok(());
@@ -551,7 +562,7 @@ impl File for SimFile {
     }
 }
 
-/// Past the cache there is nothing smaller than a page.
+/// Asserts that offset, length and buffer address are page-aligned, as direct I/O requires.
 fn assert_page_aligned(offset: u64, bytes: &[u8]) {
     let numbers = [offset as usize, bytes.len(), bytes.as_ptr().addr()];
     assert!(
@@ -560,7 +571,7 @@ fn assert_page_aligned(offset: u64, bytes: &[u8]) {
     );
 }
 
-/// A copy, for nobody changes the file.
+/// A simulated mapping. A copy is enough, because mapped files are immutable.
 struct SimMap(Vec<u8>);
 
 impl Mapping for SimMap {
@@ -600,7 +611,8 @@ impl Drop for Inode {
 }
 
 impl FileData {
-    /// What others see; or, past the cache, what the disk has, which gets first what was written and not synced.
+    /// Reads from the page cache, or from the disk if `direct` is set. A direct read also sees
+    /// dirty pages, because the kernel writes them back first.
     fn read_at(&self, offset: u64, buffer: &mut [u8], direct: bool) -> usize {
         let bytes = (self.len.saturating_sub(offset) as usize).min(buffer.len());
         let mut done = 0;
@@ -620,7 +632,7 @@ impl FileData {
         bytes
     }
 
-    /// Writes within the length.
+    /// Writes `bytes`, which must fit within the current length.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) {
         let mut done = 0;
         while done < bytes.len() {
@@ -654,7 +666,7 @@ impl FileData {
         self.len_dirty = true;
     }
 
-    /// Everything counts as clean afterwards; it is durable only if `kept`.
+    /// Marks all pages clean. They become durable only if `persist` is set.
     fn sync(&mut self, persist: bool) {
         let dirty = std::mem::take(&mut self.dirty);
         self.len_dirty = false;
@@ -680,11 +692,11 @@ impl PageSlot {
     }
 }
 
-/// Seeded choices (SplitMix64), so that the same seed gives the same crash.
+/// A seeded generator (SplitMix64) that makes crashes reproducible.
 struct CrashRng {
     state: u64,
     keep: f64,
-    /// Every page that was not synced is.
+    /// True if every unsynced page turns into garbage.
     is_garbage: bool,
 }
 
@@ -701,12 +713,12 @@ impl CrashRng {
         ((self.next() >> 11) as f64 / (1_u64 << 53) as f64) < self.keep
     }
 
-    /// What a power cut leaves of a page that was not synced.
+    /// Returns the contents of an unsynced page after a power failure.
     fn page_after_crash(&mut self, slot: &PageSlot) -> Option<Arc<Page>> {
         if !self.is_garbage && !self.next().is_multiple_of(TORN_ONE_IN) {
             return if self.survives() { slot.live.clone() } else { slot.durable.clone() };
         }
-        // The write had begun, and did not end.
+        // The write was interrupted.
         if self.is_garbage || self.survives() && !self.survives() {
             let mut garbage = [0; PAGE_BYTES];
             garbage.chunks_mut(8).for_each(|bytes| bytes.copy_from_slice(&self.next().to_le_bytes()));

@@ -1,4 +1,4 @@
-//! What the simulated disk forgets and keeps, and that it agrees with the real one.
+//! Tests for the crash model of the simulated disk, and for its agreement with the real disk.
 
 use super::*;
 
@@ -174,7 +174,8 @@ fn both_disks_agree_on_reads_lengths_and_locks() {
         assert!(lock.is_some());
         assert!(disk.lock(&inner.join("lock")).unwrap().is_none());
         drop(lock);
-        // A program that another test starts just now holds what was open here until it runs.
+        // A child process that another test has just forked inherits the lock until it calls
+        // `exec`.
         while disk.lock(&inner.join("lock")).unwrap().is_none() {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }

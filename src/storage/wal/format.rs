@@ -1,44 +1,47 @@
-//! The bytes of the Raft log: the segment header and the records behind it.
+//! The on-disk format of the WAL: segment headers, records and tail pages.
 //!
-//! Pure functions on byte slices; `log` decides where the bytes go and what they mean together.
+//! This module only encodes and decodes byte slices. The writer and recovery do the I/O and
+//! interpret the record stream.
 //!
 //! ```text
-//! segment file  := header (4096)  record*  zeroes or leftovers of an older epoch  stub (4096)  stub (4096)
+//! segment file := header (4096)  record*  unused  tail page (4096)  tail page (4096)
+//! unused       := zeroes, or stale records of an older epoch
+//! tail page    := a TailPage record whose payload is the partly filled last page of records
 //!
-//! header, little endian, rest of its page 0; written and fsynced before any record of its epoch
+//! header: little endian, zero-padded to a page, synced before any record of its epoch
 //!   0  magic    8   "kelsonlg"
 //!   8  crc      u32 CRC32 of bytes 12..40
-//!  12  format   u32 = 2; 3 if entries are encrypted; 1 has no stubs, and records everywhere
-//!  16  segment  u32 number in the stream, as in the file's name
+//!  12  format   u32 2, or 3 if encrypted; format 1 has records in place of the tail pages
+//!  16  segment  u32 sequence number, as in the file name
 //!  20  group    u32 = 0
-//!  24  epoch    u64 greater than that of any header written before
+//!  24  epoch    u64 greater than that of any earlier header
 //!  32  bytes    u64 length of the file
-//!  40  key      u64 format 3: the data key with which the payloads of all entries are encrypted, about their tag, index and term
+//!  40  key      u64 format 3: ID of the data key that encrypts the entry payloads,
+//!                   with tag, index and term as associated data
 //!  48  crc      u32 format 3: CRC32 of bytes 40..48
 //!
-//! record, little endian, aligned to 8; none begins in the last 47 bytes of a page
+//! record: little endian, 8-byte aligned, never starts in the last 47 bytes of a page
 //!   0  crc      u32 CRC32 of bytes 4..48+length
-//!   4  length   u32 bytes of payload
+//!   4  length   u32 payload size
 //!   8  format   u8  = 1
 //!   9  kind     u8  see Kind
-//!  10  tag      u8  the entry's own kind, opaque here
+//!  10  tag      u8  entry type, opaque to the WAL
 //!  11  0        u8
 //!  12  group    u32 = 0
-//!  16  epoch    u64 that of the segment's header; a recycled file's old records have a smaller one
-//!  24  index    u64 Entry: its index; Truncate, Purge: the index after or up to which; Start: the next index;
-//!                  Stub: the offset of its page; else 0
-//!  32  term     u64 Entry: its term; else 0
-//!  40  durable  u64 every record before this position was fsynced when this one was written
-//!  48  payload, padded with zeroes to a multiple of 8
-//!
-//! stub := record of kind Stub, whose payload is what the page that is not full yet begins with
+//!  16  epoch    u64 as in the header; stale records in a recycled file have a lower one
+//!  24  index    u64 Entry: its index; Truncate: first index removed; Purge: last index removed;
+//!                   Start: next index; TailPage: file offset of the page; otherwise 0
+//!  32  term     u64 Entry: its term; otherwise 0
+//!  40  durable  u64 all records before this position were synced when this one was written
+//!  48  payload, zero-padded to a multiple of 8
 //! ```
 //!
-//! A page of records is written to its place once, when it is full. Until then its beginning is written whole with each
-//! batch, to one stub and the other in turn. So a write that a power cut leaves as garbage damages nothing that was
-//! synced, however large the disk's own sectors are: neither its pages nor its stub held any of that.
+//! A page of records is written to its final offset only once, when it is full. Until then, each
+//! batch writes the partial page to one of the two tail pages, alternating between them. No write
+//! ever touches the only copy of synced data. A power failure that garbles an in-flight write
+//! therefore loses nothing acknowledged, whatever the disk's sector size.
 //!
-//! A position is `segment << 32 | offset`: ordered along the stream, and it names the file by itself.
+//! A position is `segment << 32 | offset`. Positions sort in stream order and identify their file.
 
 use std::fmt;
 
@@ -47,46 +50,47 @@ use bytes::Bytes;
 use crate::base::mutants::{Mutant, planted};
 use crate::storage::fs::PAGE_BYTES;
 
-/// Version of the records.
+/// Format version of records.
 pub const FORMAT: u8 = 1;
-/// Version of new segments; older ones are read, and not written any more.
+/// Format version of new unencrypted segments. Older versions are read but never written.
 pub const SEGMENT_FORMAT: u32 = 2;
-/// Version of new segments whose entries are encrypted.
+/// Format version of new encrypted segments.
 pub const ENCRYPTED_FORMAT: u32 = 3;
-/// Stubs at the end of a segment.
+/// Number of tail pages at the end of a segment.
 pub const TAIL_PAGES: usize = 2;
-/// Bytes of a segment's header; a page, so that no record shares one with it.
+/// Size of a segment header. It takes a full page, so that writing a record cannot corrupt it.
 pub const SEGMENT_HEADER_BYTES: usize = 4096;
-/// Bytes of a record before its payload.
+/// Size of a record header.
 pub const RECORD_HEADER_BYTES: usize = 48;
-/// Records begin at multiples of this.
+/// Alignment of records, in bytes.
 pub const RECORD_ALIGN: usize = 8;
-/// The only group there is today.
+/// The Raft group ID. There is only one group.
 pub const GROUP: u32 = 0;
 
 const MAGIC: &[u8; 8] = b"kelsonlg";
 const HEADER_FIELDS_END: usize = 40;
 const KEY_END: usize = HEADER_FIELDS_END + 8;
 
-/// What a record says. The numbers are on disk: never reuse one.
+/// The type of a record. The values are stored on disk and must never be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// First record of every segment: where the one before ended, and what records in older segments said.
+    /// The first record of every segment. Its payload is a [`StreamState`].
     Start = 1,
     /// A Raft entry.
     Entry = 2,
-    /// The vote, opaque.
+    /// The Raft vote, as opaque bytes.
     Vote = 3,
-    /// How far the log is known to be committed, opaque; a hint without an fsync of its own.
+    /// An opaque hint of the commit position. It triggers no sync.
     Committed = 4,
-    /// Entries behind `index` are void.
+    /// Discards the entries from `index` on.
     Truncate = 5,
-    /// Entries up to `index` are no longer needed; the payload is the owner's id of that entry.
+    /// Discards the entries up to and including `index`. The payload is the caller's log ID for
+    /// that entry.
     Purge = 6,
-    /// Nothing but `durable`; its payload fills a page up.
+    /// Carries only the `durable` field. The payload pads the page.
     Durable = 7,
-    /// The beginning of a page that was not full yet.
+    /// A copy of the partly filled last page.
     TailPage = 8,
 }
 
@@ -106,22 +110,22 @@ impl Kind {
     }
 }
 
-/// A place in the stream: segment number, then offset in its file.
+/// A position in the record stream: a segment number and a file offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(pub u64);
 
 impl Position {
-    /// The place at `offset` of segment number `segment`.
+    /// Returns the position at `offset` in segment `segment`.
     pub fn new(segment: u32, offset: u32) -> Self {
         Self(u64::from(segment) << 32 | u64::from(offset))
     }
 
-    /// Number of the segment.
+    /// Returns the segment number.
     pub fn segment(self) -> u32 {
         (self.0 >> 32) as u32
     }
 
-    /// Offset in the segment's file, in bytes.
+    /// Returns the byte offset within the segment file.
     pub fn offset(self) -> u32 {
         self.0 as u32
     }
@@ -133,45 +137,45 @@ impl fmt::Display for Position {
     }
 }
 
-/// What stands before a segment's records.
+/// The first page of a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Number in the stream.
+    /// The segment's sequence number.
     pub segment: u32,
-    /// Greater than that of any header written before.
+    /// Identifies this use of the file. Greater than the epoch of any earlier header.
     pub epoch: u64,
     /// Length of the file.
     pub bytes: u64,
-    /// Version of the segment, at most [`ENCRYPTED_FORMAT`].
+    /// The format version, at most [`ENCRYPTED_FORMAT`].
     pub format: u32,
-    /// The data key of its entries; 0 in every format but [`ENCRYPTED_FORMAT`].
+    /// ID of the data key for entry payloads. 0 unless the format is [`ENCRYPTED_FORMAT`].
     pub key: u64,
 }
 
-/// Why the first page of a segment is no header.
+/// An error from decoding a segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// Other magic, other CRC or too short.
+    /// The header is truncated, or has a wrong magic number or checksum.
     #[error("invalid segment header")]
     Corrupt,
-    /// Written by a version with another format.
+    /// The format version is not supported.
     #[error("the segment has format {0}, but this version supports only formats up to {ENCRYPTED_FORMAT}")]
     Format(u32),
 }
 
 impl SegmentHeader {
-    /// Of a segment that is written now, with entries encrypted with `key`, or in clear if that is 0.
+    /// Creates a header in the current format. A `key` of 0 means unencrypted.
     pub fn new(segment: u32, epoch: u64, bytes: u64, key: u64) -> Self {
         let format = if key == 0 { SEGMENT_FORMAT } else { ENCRYPTED_FORMAT };
         Self { segment, epoch, bytes, format, key }
     }
 
-    /// Whether what does not fill a page yet goes to a stub.
+    /// Returns true if the segment's format has tail pages.
     pub fn has_tail_pages(&self) -> bool {
         self.format > 1
     }
 
-    /// The header's page.
+    /// Encodes the header as a full page.
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut page = [0; SEGMENT_HEADER_BYTES];
         page[0..8].copy_from_slice(MAGIC);
@@ -211,18 +215,18 @@ impl SegmentHeader {
         Ok(Self { segment: u32_at(page, 16), epoch: u64_at(page, 24), bytes: u64_at(page, 32), format, key })
     }
 
-    /// Where records end at the latest, in bytes from the start of the file.
+    /// Returns the file offset at which the record area ends.
     pub fn records_end(&self) -> u64 {
         if self.has_tail_pages() { self.bytes.saturating_sub((TAIL_PAGES * PAGE_BYTES) as u64) } else { self.bytes }
     }
 
-    /// Where the record behind one that ends at this offset begins.
+    /// Returns the offset of the next record, given the end of the previous one.
     pub fn next_offset(&self, end: usize) -> usize {
         let header_crosses_page = PAGE_BYTES - end % PAGE_BYTES < RECORD_HEADER_BYTES;
         if self.has_tail_pages() && header_crosses_page { end.next_multiple_of(PAGE_BYTES) } else { end }
     }
 
-    /// The page of a stub: `begun` is what the page at `offset` begins with.
+    /// Encodes a tail page. `partial` is the content so far of the page at `offset`.
     pub fn encode_tail_page(&self, offset: usize, partial: &[u8], durable: Position) -> Vec<u8> {
         let mut page = Vec::with_capacity(PAGE_BYTES);
         let tail_page = Record { index: offset as u64, ..Record::plain(Kind::TailPage, partial) };
@@ -232,8 +236,9 @@ impl SegmentHeader {
         page
     }
 
-    /// Finds the stubs in the bytes of the whole file, and puts what they hold at its place among the records, which end at
-    /// [`SegmentHeader::records_end`]: there it is already, if the page was written since.
+    /// Decodes the tail pages in `bytes`, the complete file, and copies their contents into the
+    /// record area, which ends at [`SegmentHeader::records_end`]. A page that has since been
+    /// written in full already contains them.
     pub fn apply_tail_pages(&self, bytes: &mut [u8]) -> Vec<TailPage> {
         let records_end = (self.records_end() as usize).min(bytes.len());
         let (bytes, trailer) = bytes.split_at_mut(records_end);
@@ -246,7 +251,8 @@ impl SegmentHeader {
                 && offset >= SEGMENT_HEADER_BYTES
                 && let Some(target) = offset.checked_add(payload.len()).and_then(|end| bytes.get_mut(offset..end))
             {
-                // Of two for one page the longer one has all that the other one has.
+                // If both tail pages cover the same page, the shorter one is a prefix of the
+                // longer.
                 let end = offset + payload.len();
                 let is_superseded =
                     tail_pages.iter().any(|tail_page: &TailPage| tail_page.offset == offset && tail_page.end >= end);
@@ -261,27 +267,27 @@ impl SegmentHeader {
     }
 }
 
-/// What a stub said.
+/// A decoded tail page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TailPage {
-    /// Of its page in the file.
+    /// File offset of the page that this is a copy of.
     pub offset: usize,
-    /// Where what it holds of the page ends.
+    /// File offset at which the copied bytes end.
     pub end: usize,
-    /// Everything before was fsynced when it was written.
+    /// The durable position when the tail page was written.
     pub durable: Position,
-    /// It was not at its place.
+    /// True if the record area did not already contain the copied bytes.
     pub is_missing: bool,
 }
 
-/// One record; the payload is borrowed from where it stands.
+/// A WAL record with a borrowed payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// What it says.
+    /// The record type.
     pub kind: Kind,
-    /// The entry's own kind, opaque here; 0 for other records.
+    /// The entry type, opaque to the WAL. 0 for other records.
     pub tag: u8,
-    /// See the drawing.
+    /// An index or offset, depending on `kind`. See the module documentation.
     pub index: u64,
     /// An entry's term; 0 for other records.
     pub term: u64,
@@ -289,13 +295,13 @@ pub struct Record<'a> {
     pub payload: &'a [u8],
 }
 
-/// Bytes that a record with `payload` bytes of payload takes in a segment.
+/// Returns the encoded size of a record with `payload` bytes of payload.
 pub fn record_bytes(payload: usize) -> usize {
     (RECORD_HEADER_BYTES + payload).next_multiple_of(RECORD_ALIGN)
 }
 
 impl<'a> Record<'a> {
-    /// A record without index, term and tag.
+    /// Creates a record whose index, term and tag are 0.
     pub fn plain(kind: Kind, payload: &'a [u8]) -> Self {
         Self { kind, tag: 0, index: 0, term: 0, payload }
     }
@@ -323,11 +329,12 @@ impl<'a> Record<'a> {
         out.resize(start + record_bytes(self.payload.len()), 0);
     }
 
-    /// Reads the record at the start of `bytes`; `None` if none of this epoch and format stands there whole.
-    /// Returns what it states to be durable, too.
+    /// Decodes the record at the start of `bytes` and returns it with its `durable` field. Returns
+    /// `None` unless the record is intact and has this epoch and format.
     pub fn decode(bytes: &'a [u8], epoch: u64) -> Option<(Self, Position)> {
         let header = bytes.get(..RECORD_HEADER_BYTES)?;
-        // The cheap checks first: recovery tries every aligned offset behind a bad record.
+        // Run the cheap checks first, because recovery probes every aligned offset after a bad
+        // record.
         if header[8] != FORMAT || u64_at(header, 16) != epoch || u32_at(header, 12) != GROUP {
             return None;
         }
@@ -341,38 +348,41 @@ impl<'a> Record<'a> {
         Some((record, Position(u64_at(header, 40))))
     }
 
-    /// The epoch that a record at the start of `bytes` has, valid or not. At least a record's header must be there.
+    /// Returns the epoch field of the record at the start of `bytes` without validating the record.
+    /// `bytes` must hold at least a record header.
     pub fn epoch_of(bytes: &[u8]) -> u64 {
         u64_at(bytes, 16)
     }
 
-    /// Bytes that the record takes in a segment.
+    /// Returns the encoded size, including padding.
     pub fn bytes(&self) -> usize {
         record_bytes(self.payload.len())
     }
 }
 
-/// What the records of older segments said, repeated at the start of each segment so that those can be purged.
+/// The state accumulated from earlier segments. It is repeated at the start of each segment, so
+/// that earlier segments can be deleted.
 ///
 /// ```text
-/// previous_end u64  purged_index u64  purged  vote  committed      each of the three: length u32 (all ones: absent)  bytes
+/// payload := previous_end:u64  purged_index:u64  purged:field  vote:field  committed:field
+/// field   := length:u32 (u32::MAX if absent)  bytes
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamState {
-    /// Where the records of the segment before end; 0 in a new log's first segment.
+    /// End of the previous segment's records. 0 in the first segment of a new WAL.
     pub previous_end: Position,
-    /// Index that the next entry must have; stands in the record's `index`.
+    /// Index of the next entry. Stored in the record's `index` field.
     pub next_index: u64,
-    /// Last index purged, and the owner's id of that entry.
+    /// The last purged index and the caller's log ID for that entry.
     pub purged: Option<(u64, Bytes)>,
     /// The last vote.
     pub vote: Option<Bytes>,
-    /// The last hint of what is committed.
+    /// The last commit hint.
     pub committed: Option<Bytes>,
 }
 
 impl StreamState {
-    /// The payload of a [`Kind::Start`] record.
+    /// Encodes the payload of a [`Kind::Start`] record.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&self.previous_end.0.to_le_bytes());
@@ -385,7 +395,7 @@ impl StreamState {
         out
     }
 
-    /// Reads a [`Kind::Start`] record; `None` if its payload is not one.
+    /// Decodes a [`Kind::Start`] record. Returns `None` if the payload is malformed.
     pub fn decode(record: &Record<'_>) -> Option<Self> {
         let mut rest = record.payload;
         let mut take = |bytes: usize| rest.split_off(..bytes);

@@ -1,6 +1,8 @@
-//! Where each entry of the log stands (see [`places`](super::places)), and the newest entries themselves.
+//! The in-memory index of the WAL: the [location](super::offsets) of every entry, plus a cache of
+//! the newest entries.
 //!
-//! Pure memory, shared by recovery (which fills it) and the running log (which answers reads from it).
+//! Recovery builds the index, and the running WAL updates it and serves reads from it. It does no
+//! I/O.
 
 use std::collections::VecDeque;
 
@@ -8,16 +10,17 @@ use super::LogEntry;
 use super::offsets::{EntryLocation, OffsetTable};
 use crate::storage::wal::format::Position;
 
-/// Offset 0 of a segment is its header, so no record is ever there.
+/// The position of an entry that has not been written yet. Offset 0 holds the segment header, so no
+/// record can have it.
 const UNWRITTEN: Position = Position(0);
 
-/// Entries `first .. next`, without gaps; the last ones also in memory.
+/// The contiguous entries `first..next`. The newest are cached.
 ///
-/// Invariant: an entry that is not yet written is in the tail.
+/// Invariant: every unwritten entry is in the cache.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
     offsets: OffsetTable,
-    /// The last `tail.len()` entries.
+    /// The newest entries, oldest first.
     cache: VecDeque<LogEntry>,
     cache_bytes: usize,
     cache_bytes_max: usize,
@@ -25,52 +28,52 @@ pub(super) struct EntryIndex {
 }
 
 impl EntryIndex {
-    /// Nothing yet; the first entry must have index `first`.
+    /// Creates an empty index whose first entry will be `first`.
     pub fn new(first: u64, cache_bytes_max: usize) -> Self {
         Self { offsets: OffsetTable::new(first), cache_bytes_max, ..Self::default() }
     }
 
-    /// Index of the oldest entry, or of the next one if there is none.
+    /// Returns the index of the oldest entry, or of the next entry if there is none.
     pub fn first(&self) -> u64 {
         self.offsets.first()
     }
 
-    /// Index that the next entry must have.
+    /// Returns the index that the next entry must have.
     pub fn next(&self) -> u64 {
         self.offsets.next()
     }
 
-    /// Index and term of the newest entry.
+    /// Returns the index and term of the newest entry.
     pub fn last(&self) -> Option<(u64, u64)> {
         self.offsets.last().map(|location| (location.index, location.term))
     }
 
-    /// Truncations so far.
+    /// Returns the number of truncations so far.
     pub fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// Bytes of payload of all entries, and what those in memory take.
+    /// Returns the total payload size and the memory used by the cache.
     pub fn bytes(&self) -> (u64, usize) {
         (self.offsets.bytes(), self.cache_bytes)
     }
 
-    /// What the places of all entries take in memory.
+    /// Returns the memory used by the offset table.
     pub fn offset_table_bytes(&self) -> usize {
         self.offsets.memory_bytes()
     }
 
-    /// Bytes of payload of the entries behind `index`.
+    /// Returns the total payload size of the entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.offsets.bytes_after(index)
     }
 
-    /// The least index behind which the entries have no more than `bytes` of payload.
+    /// Returns the lowest index that has at most `bytes` of payload after it.
     pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
         self.offsets.purge_index_retaining(bytes)
     }
 
-    /// The last entry that stands in segment `number` or one before it; 0 if none does.
+    /// Returns the last index stored in segment `number` or an earlier one, or 0 if there is none.
     pub fn last_in_segment(&self, number: u32) -> u64 {
         let (mut from, mut to) = (self.first(), self.next());
         while from < to {
@@ -81,22 +84,22 @@ impl EntryIndex {
         if from == self.first() { 0 } else { from - 1 }
     }
 
-    /// Number of the segment in which the oldest entry stands, if there is one.
+    /// Returns the number of the segment that holds the oldest entry.
     pub fn first_segment(&self) -> Option<u32> {
         (self.first() < self.next()).then(|| self.offsets.get(self.first()).position.segment())
     }
 
-    /// The oldest entry of those that are in memory up to the newest.
+    /// Returns the index of the oldest cached entry. All later entries are cached too.
     pub fn first_cached(&self) -> u64 {
         self.next() - self.cache.len() as u64
     }
 
-    /// Adds an entry that is not yet written.
+    /// Appends an entry that has not been written yet.
     pub fn append(&mut self, entry: LogEntry) {
         self.append_at(entry, UNWRITTEN);
     }
 
-    /// Adds an entry that stands at `position`.
+    /// Appends and caches an entry that is stored at `position`.
     pub fn append_at(&mut self, entry: LogEntry, position: Position) {
         let payload_bytes = entry.payload.len() as u32;
         let location = EntryLocation {
@@ -112,19 +115,20 @@ impl EntryIndex {
         self.evict();
     }
 
-    /// Adds an entry that only the disk has. Those before it leave the memory, where only the newest are; they must be written.
+    /// Appends an entry without caching it. This clears the cache, which must be a suffix of the
+    /// log, so all earlier entries must have been written.
     pub fn append_on_disk(&mut self, index: u64, term: u64, position: Position, payload_bytes: u32) {
         self.cache.clear();
         self.cache_bytes = 0;
         self.offsets.push(EntryLocation { index, term, position, payload_bytes, generation: self.generation });
     }
 
-    /// Notes where an entry was written, unless it was truncated or purged since.
+    /// Records where an entry was written, unless it has since been truncated or purged.
     pub fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
         self.offsets.mark_written(index, generation, position);
     }
 
-    /// Drops written entries from memory, oldest first, down to the budget.
+    /// Evicts written entries, oldest first, until the cache fits its budget.
     pub fn evict(&mut self) {
         while self.cache_bytes > self.cache_bytes_max {
             let oldest = self.offsets.get(self.first_cached());
@@ -149,7 +153,7 @@ impl EntryIndex {
         self.offsets.lower_first(from);
     }
 
-    /// Forgets the entries before `first`; if that is past the end, the next entry is `first`.
+    /// Removes the entries before `first`. If `first` is past the end, it becomes the next index.
     pub fn purge_before(&mut self, first: u64) {
         while self.first_cached() < first.min(self.next()) {
             self.cache_bytes -= self.offsets.get(self.first_cached()).memory_bytes();
@@ -158,8 +162,9 @@ impl EntryIndex {
         self.offsets.purge_before(first);
     }
 
-    /// Entries of `start .. end`, at most `bytes_max` bytes of payload but at least one: the places of those that are
-    /// only on disk, then those in memory.
+    /// Selects the entries in `start..end`, up to `bytes_max` bytes of payload but at least one
+    /// entry. Returns the locations of the uncached entries, and the cached entries that follow
+    /// them.
     pub fn select(&self, start: u64, end: u64, bytes_max: usize) -> (Vec<EntryLocation>, Vec<LogEntry>) {
         let (mut locations, mut entries) = (Vec::new(), Vec::new());
         let first_cached = self.first_cached();

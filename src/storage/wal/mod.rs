@@ -1,20 +1,26 @@
-//! The Raft log: entries, votes and what voids them, in one ordered stream of records over segment files.
+//! The write-ahead log (WAL): Raft entries, votes, truncations and purges, stored as one ordered
+//! stream of records across segment files.
 //!
-//! Knows no keys, revisions or Raft types: an entry is an index, a term, a kind byte and opaque bytes. The caller
-//! (`raft::log_store`) hands requests to a bounded queue; one thread writes all that is queued with as few writes as
-//! possible, syncs once, and then calls the completions in order. What was appended can be read at once.
+//! The WAL knows nothing about keys, revisions or Raft types. An entry is an index, a term, a kind
+//! byte and an opaque payload. `raft::log_store` submits requests to a bounded queue. A writer
+//! thread drains the queue with as few writes as possible, syncs once (group commit), and runs the
+//! completions in order. Appended entries are readable immediately.
 //!
-//! The bytes are drawn in `record`, the files in `log/segment`, the rule of recovery stands in `log/recover`.
+//! See `format` for the on-disk layout, `segment` for the files and `recover` for the recovery
+//! rules.
 //!
-//! No disk is trusted with what is just being written: of a write that the power interrupts, whole pages may be garbage
-//! afterwards, also those that were good before. So no page that holds something acknowledged is written again (`record`
-//! says how).
+//! # Failure handling
 //!
-//! After a failed write or sync nothing on disk can be trusted, so nothing is tried again: the log answers every
-//! request, then and later, with the error, and the owner is to end the process. Opening it again repairs the tail.
+//! A power failure can turn every page of an in-flight write into garbage, including its previous
+//! contents. A page that holds acknowledged data is therefore never overwritten; `format` explains
+//! how.
 //!
-//! A disk without room for another segment has failed nothing yet: everything before is synced by then. So the log waits
-//! for room, and its requests with it; small ones have had what was left of the segment before, and the one prepared.
+//! After a failed write or sync the on-disk state is unknown, so nothing is retried. All pending
+//! and future requests fail, and the owner must exit. Reopening the WAL repairs the tail.
+//!
+//! Running out of space for a new segment is not a failure, because all earlier records are synced
+//! by then. The writer waits for free space, and requests wait with it. Small requests first use up
+//! the active segment and the preallocated one.
 
 pub mod format;
 mod index;
@@ -54,85 +60,92 @@ use crate::base::memory_budget;
 use crate::storage::encryption::Cipher;
 use format::{Kind, Record};
 
-/// Default length of a segment file.
+/// Default size of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
-/// From this length on a member's log is not read whole at its start; less takes no time worth the doubt.
+/// WAL size from which startup loads segment indexes instead of scanning every segment. Below it, a
+/// full scan is too fast to be worth skipping.
 pub const INDEXED_SCAN_MIN_BYTES: u64 = 128 << 20;
-/// Largest payload of an entry; far above any request limit, far below what offsets can address.
+/// Maximum payload size of an entry. Far above any request limit and far below the range of segment
+/// offsets.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 30;
-/// Largest index, and largest term, that is believed: no log gets so far, and what says that one did was not written by
-/// one. Whoever counts on from here does not come to the end of the numbers.
+/// Maximum valid index and term. No real log gets this far, so larger values indicate corruption.
+/// The headroom keeps later increments from overflowing.
 pub const INDEX_MAX: u64 = u64::MAX / 2;
-/// Default number of purged files kept for reuse.
+/// Default number of purged segment files kept for recycling.
 const SPARES_MAX: usize = 2;
-/// An append waits while so many do, or their bytes have reached their [share](shares::LOG_QUEUE).
+/// Submitting blocks while this many requests are queued, or while the queue exceeds its memory
+/// budget.
 const QUEUE_REQUESTS_MAX: usize = 1 << 16;
-/// Bytes of entries read from disk with one call.
+/// Maximum size of one disk read, unless a single entry is larger.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// After this long without a request the log notes what is durable.
+/// Default for [`WalOptions::idle_delay`].
 const IDLE_DELAY: Duration = Duration::from_millis(50);
 
-/// Called on the log thread when a request is durable, or with the error that ended the log. Must not block and must
-/// not call the log.
+/// A callback that runs on the writer thread when a request is durable or the WAL has failed. It
+/// must not block or call into the WAL.
 pub type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Called on the log thread after each sync, with the time it took.
+/// A callback that runs on the writer thread with the duration of each sync.
 pub type FsyncObserver = Arc<dyn Fn(Duration) + Send + Sync>;
 
-/// How long the next sync takes, in a simulation.
+/// Returns the simulated duration of the next sync.
 #[cfg(feature = "simulation")]
 pub type SyncLatency = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// One entry of the log.
+/// A Raft log entry as the WAL stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Position in the log, without gaps.
+    /// The Raft index. Indexes are contiguous.
     pub index: u64,
-    /// The leader's term when it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// What the payload is; opaque here.
+    /// The payload type. Opaque to the WAL.
     pub kind: u8,
     /// Opaque bytes, at most [`PAYLOAD_BYTES_MAX`].
     pub payload: Bytes,
 }
 
-/// How a log is kept.
+/// Options for opening a WAL.
 #[derive(Clone)]
 pub struct WalOptions {
-    /// Length of a segment file; rounded up to whole pages, at least six.
+    /// Size of a segment file. Rounded up to a multiple of the page size, and to at least six
+    /// pages.
     pub segment_bytes: u64,
-    /// Budget for the newest entries kept in memory, in bytes.
+    /// Memory budget of the cache of recent entries.
     pub cache_bytes_max: usize,
-    /// Purged files kept for reuse.
+    /// Maximum number of purged segment files kept for recycling.
     pub spares_max: usize,
-    /// Whether a thread prepares segments ahead, written with zeroes; else they are made when needed.
+    /// If true, a background thread preallocates and zero-fills the next segment. Otherwise
+    /// segments are created on demand.
     pub preallocate: bool,
-    /// Do not sync: a power cut loses acknowledged entries (etcd's `--unsafe-no-fsync`).
+    /// Disables syncs, like etcd's `--unsafe-no-fsync`. A power failure then loses acknowledged
+    /// entries.
     pub unsafe_no_fsync: bool,
-    /// Refuse a directory without a log instead of starting a new one.
+    /// If true, a missing WAL is an error. Otherwise a new one is created.
     pub must_exist: bool,
     /// A file outside the WAL directory that records how far the WAL is durable. A WAL that ends
     /// before that is rejected. Code that replaces the WAL must remove the file.
     pub watermark: Option<PathBuf>,
-    /// Of a log whose files have so many bytes, opening reads only the newest; the owner [checks](Log::check_from) what he needs of the
-    /// others. With `None` every log is read whole, and nothing is written by which it need not be.
+    /// WAL size from which opening scans only the newest segments and loads segment indexes for the
+    /// rest. The owner must [verify](Wal::verify_from) the skipped entries that it needs. With
+    /// `None`, every segment is scanned and no segment indexes are written.
     pub indexed_scan_min_bytes: Option<u64>,
-    /// After this long without a request the log writes what it knows to be durable, so that damage to the last
-    /// acknowledged batch can be told from a torn tail.
+    /// Idle time after which the writer records its durable position. This lets recovery
+    /// distinguish corruption of the last acknowledged batch from a torn tail.
     pub idle_delay: Duration,
-    /// Has the keys with which entries are encrypted; `None` when all are in clear.
+    /// The keys for entry payloads. `None` disables encryption.
     pub cipher: Option<Cipher>,
-    /// Measures syncs.
+    /// The clock used to time syncs.
     pub clock: Clock,
-    /// Told how long each sync took.
+    /// Receives the duration of each sync.
     pub observe_fsync: Option<FsyncObserver>,
-    /// Asked before each sync of requests; without one a sync takes no time.
+    /// Called before each batch is synced. With `None`, syncs take no simulated time.
     #[cfg(feature = "simulation")]
     pub sync_latency: Option<SyncLatency>,
 }
 
 impl WalOptions {
-    /// For a log on a real disk.
+    /// Returns the defaults for a real disk.
     pub fn new(clock: Clock) -> Self {
         Self {
             segment_bytes: SEGMENT_BYTES,
@@ -152,7 +165,8 @@ impl WalOptions {
         }
     }
 
-    /// For a log on a [`super::fs::SimDisk`]: one thread, small segments, purged memory given back.
+    /// Returns the defaults for a [`super::fs::SimDisk`]: small segments, no preallocation thread,
+    /// and no recycling, so that purging frees memory.
     pub fn in_memory(clock: Clock) -> Self {
         Self { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, spares_max: 0, preallocate: false, ..Self::new(clock) }
     }
@@ -162,67 +176,67 @@ impl WalOptions {
     }
 }
 
-/// What opening a log found.
+/// The entry range and Raft metadata of a WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalState {
-    /// Index of the oldest entry, or that the next one must have if there is none.
+    /// Index of the oldest entry, or of the next entry if the WAL is empty.
     pub first_index: u64,
     /// Index and term of the newest entry, if there is one.
     pub last: Option<(u64, u64)>,
-    /// What the last purge was called with.
+    /// The log ID passed to the last purge.
     pub purged: Option<Bytes>,
-    /// The last vote saved.
+    /// The last saved vote.
     pub vote: Option<Bytes>,
-    /// The last hint of what is committed that was written; may be older than the last one saved.
+    /// The latest commit hint. After recovery it may be older than the last one saved.
     pub committed: Option<Bytes>,
 }
 
-/// What in a log is not as it would be written now: in clear, or encrypted with an older key.
+/// A summary of the segments that do not use the current data key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StaleSegments {
-    /// Bytes of such segments.
+    /// Total size of the stale segments.
     pub bytes: u64,
-    /// The last entry in them; purged up to there, the log is rid of them.
+    /// Index of their last entry. Purging up to this index removes them.
     pub last_index: u64,
-    /// Whether the last segment is one of them; see [`Log::rekey`].
+    /// True if the active segment is stale. See [`Wal::rekey`].
     pub includes_active: bool,
 }
 
-/// Sizes of a log, for metrics and for deciding when to purge.
+/// WAL sizes and counters, for metrics and the retention policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalSizes {
-    /// Entries not purged.
+    /// Number of retained entries.
     pub entries: u64,
-    /// Bytes of their payloads.
+    /// Total payload size of the retained entries.
     pub entry_bytes: u64,
-    /// Memory that the newest entries take.
+    /// Memory used by the entry cache.
     pub cache_bytes: u64,
-    /// Memory for where each entry stands.
+    /// Memory used by the offset table.
     pub offset_table_bytes: u64,
-    /// Segment files in use; files prepared or kept for reuse are not counted.
+    /// Number of segments in use, excluding preallocated and spare files.
     pub segments: u64,
-    /// Bytes of these files.
+    /// Total size of the segments in use.
     pub disk_bytes: u64,
-    /// Bytes written since the log was opened.
+    /// Bytes written since the WAL was opened.
     pub written_bytes: u64,
-    /// Syncs since the log was opened.
+    /// Number of syncs since the WAL was opened.
     pub fsyncs: u64,
 }
 
-/// Why the log refuses.
+/// An error from opening, reading or writing the WAL.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The disk refused.
+    /// A file system operation failed.
     #[error("cannot {what} {path}: {source}", path = .path.display())]
     Io {
-        /// What was tried.
+        /// The operation, as a verb phrase.
         what: &'static str,
-        /// On which file or directory.
+        /// The file or directory.
         path: PathBuf,
-        /// The disk's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Bytes that were acknowledged are not there, or not as they were written.
+    /// Acknowledged data is missing or corrupt.
     #[error(
         "WAL segment {file} is corrupt at byte {offset}: {reason}. This member may have lost acknowledged writes. \
          In a cluster, restart it with --resync-from-peers to replace its data with a copy from the other members. \
@@ -231,14 +245,14 @@ pub enum Error {
         file = .file.display()
     )]
     Damaged {
-        /// The file.
+        /// The affected segment file.
         file: PathBuf,
-        /// The first bad byte known.
+        /// Offset of the first byte known to be bad.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: String,
     },
-    /// Another version wrote the log.
+    /// A segment has an unsupported format version.
     #[error(
         "WAL segment {file} has format {found}, but this version supports only formats up to {}: start the \
          version that wrote it",
@@ -246,38 +260,39 @@ pub enum Error {
         file = .file.display()
     )]
     Format {
-        /// The file.
+        /// The segment file.
         file: PathBuf,
-        /// Its format.
+        /// The format version in its header.
         found: u32,
     },
-    /// A log must be there, and none is.
+    /// The WAL must exist but was not found.
     #[error(
         "no WAL found in {dir}, but the data directory shows that this member had one: check --wal-dir and that \
          the file system is mounted",
         dir = .dir.display()
     )]
     Missing {
-        /// The directory.
+        /// The WAL directory.
         dir: PathBuf,
     },
-    /// The entries asked for are purged.
+    /// The requested entries have been purged.
     #[error("entries before index {first} have been purged")]
     Purged {
-        /// Index of the oldest entry there is.
+        /// Index of the oldest retained entry.
         first: u64,
     },
-    /// The log failed earlier.
+    /// The WAL has failed or was closed.
     #[error("the WAL has failed and accepts no more writes: {0}")]
     Failed(String),
 }
 
-/// For `map_err`: names what was tried.
+/// Returns a `map_err` adapter that adds the operation and path to an I/O error.
 fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> Error + 'a {
     move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
-/// For `map_err` of a read from `offset` on: what the disk cannot read any more is damaged like what it has changed.
+/// Returns a `map_err` adapter for a read at `offset`. EIO counts as corruption, because an
+/// unreadable sector loses data just as an altered one does.
 fn read_error<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Error + 'a {
     move |source| match Errno::from_io_error(&source) {
         Some(Errno::IO) => recover::corrupt_at(path, offset, format!("the disk cannot read it ({source})")),
@@ -285,7 +300,7 @@ fn read_error<'a>(path: &'a Path, offset: u64) -> impl FnOnce(io::Error) -> Erro
     }
 }
 
-/// A running log; clones are the same log. Dropping the last one [ends](Log::end) it.
+/// A shared handle to an open WAL. Dropping the last handle [closes](Wal::close) it.
 #[derive(Clone)]
 pub struct Wal(Arc<Handle>);
 
@@ -298,28 +313,28 @@ pub struct Repair {
 
 struct Handle {
     shared: Arc<Shared>,
-    /// `None` before [`Repair::run`] and after the end.
+    /// The writer thread. `None` before [`Repair::run`] and after closing.
     writer_thread: Mutex<Option<WorkerLoop>>,
     disk: Arc<dyn Disk>,
-    /// From this entry on, opening has read all.
+    /// The recovery scan verified all entries from this index on.
     verified_from: u64,
     /// The file and the offset at which the scan found the end.
     scanned_end: (PathBuf, u64),
 }
 
-/// What the callers and the log thread share.
+/// State shared between the callers and the writer thread.
 struct Shared {
-    /// Guards the queue and the memory of the log together, so that the order of requests is that of their effects.
-    /// Held for moments: never while the disk works.
+    /// One lock covers the queue and the in-memory state, so requests are written in the order in
+    /// which they took effect. Never held during I/O.
     state: Mutex<State>,
-    /// Guards the hint alone, which comes right behind entries, when the log thread has just been woken and holds `state`; taken
-    /// after that one.
+    /// The commit hint has its own lock because it is saved right after an append, when the writer
+    /// has just woken up and holds `state`. Lock order: `state`, then `hint`.
     hint: Mutex<CommitHint>,
-    /// The log thread waits without a time limit, so that a hint must wake it.
+    /// True while the writer waits without a timeout. A new commit hint must then wake it.
     is_parked: AtomicBool,
-    /// The log thread waits here for requests.
+    /// Wakes the writer when requests arrive.
     work_ready: Notifier,
-    /// Callers wait here for room in the queue.
+    /// Wakes callers that are blocked on a full queue.
     queue_not_full: Condvar,
     written_bytes: AtomicU64,
     fsyncs: AtomicU64,
@@ -330,22 +345,23 @@ struct State {
     queue: Vec<QueuedRequest>,
     queued_bytes: usize,
     closing: bool,
-    /// Whether the log fails where it would wait for room.
+    /// If true, a full disk fails the WAL instead of blocking the writer.
     fail_on_full_disk: bool,
-    /// Why the log takes no more.
+    /// The reason why the WAL accepts no more requests.
     failed: Option<String>,
     index: EntryIndex,
     segments: BTreeMap<u32, Arc<Segment>>,
-    /// What reads must overlay on the files. `Some` until the repair; the WAL is read-only till then.
+    /// Pages that reads must overlay on the files. `Some` until the repair has run; the WAL is
+    /// read-only until then.
     patches: Option<Arc<[Patch]>>,
     purged: Option<Bytes>,
     vote: Option<Bytes>,
 }
 
-/// How far the log is committed, as far as it was told.
+/// The latest commit position passed to [`Wal::save_committed`].
 struct CommitHint {
     newest: Option<Bytes>,
-    /// It is in no record yet.
+    /// True if `newest` has not been written to a record yet.
     is_unwritten: bool,
 }
 
@@ -361,16 +377,16 @@ struct QueuedRequest {
 }
 
 enum Request {
-    /// Entries, and the number of truncations before them.
+    /// Appends entries. The number is their truncation generation.
     Append(Vec<LogEntry>, u32),
     Vote(Bytes),
-    /// Entries from this index on are void.
+    /// Discards the entries from this index on.
     Truncate(u64),
-    /// Entries up to this index are not needed.
+    /// Discards the entries up to and including this index.
     Purge(u64, Bytes),
-    /// The key has changed.
+    /// Starts a new segment if the data key has changed.
     Rekey,
-    /// No more segments will be needed soon.
+    /// Deletes the spare segment files.
     RemoveSpares,
 }
 
@@ -382,7 +398,7 @@ impl Request {
 }
 
 impl Wal {
-    /// Opens the log in an existing directory, or starts one there; everything recovered is durable on return.
+    /// Opens or creates the WAL in an existing directory. All recovered data is durable on return.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: WalOptions) -> Result<(Self, WalState), Error> {
         let (wal, recovered, repair) = Self::scan(disk, dir, options)?;
         repair.run()?;
@@ -435,16 +451,18 @@ impl Wal {
         Ok((wal.clone(), recovered, Repair { wal, options, pending: scan.plan }))
     }
 
-    /// An error that blames the end of the WAL, for a caller that has proof of missing entries.
+    /// Returns a corruption error that points at the end of the WAL, for a caller that has proof of
+    /// missing entries.
     pub fn lost_tail_error(&self, reason: String) -> Error {
         let (file, offset) = &self.0.scanned_end;
         recover::corrupt_at(file, *offset, reason)
     }
 
-    /// Reads the entries from `index` on that opening has [passed over](LogOptions::long_bytes). Blocks.
+    /// Verifies the entries from `index` on that the recovery scan
+    /// [skipped](WalOptions::indexed_scan_min_bytes). Blocks.
     ///
     /// # Errors
-    /// As [`Log::open`] would have given for them.
+    /// Returns the error that a full scan in [`Wal::open`] would have reported.
     pub fn verify_from(&self, index: u64) -> Result<(), Error> {
         let mut next = index.max(self.first_index());
         while let Some(last) = self.read(next, self.0.verified_from, READ_BYTES_MAX)?.last() {
@@ -453,8 +471,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends entries, which must follow the last one without a gap, and can be read when this returns. Waits while
-    /// the queue is full.
+    /// Appends entries, which must directly follow the last one. They are readable as soon as this
+    /// returns. Blocks while the queue is full.
     pub fn append(&self, entries: Vec<LogEntry>, done: Completion) {
         for entry in &entries {
             assert!(entry.payload.len() <= PAYLOAD_BYTES_MAX, "entry {} is too large", entry.index);
@@ -467,7 +485,7 @@ impl Wal {
         });
     }
 
-    /// Saves the vote; ordered with the entries.
+    /// Saves the vote, in order with the other requests.
     pub fn save_vote(&self, vote: Bytes, done: Completion) {
         self.submit(done, |state| {
             state.vote = Some(vote.clone());
@@ -475,19 +493,20 @@ impl Wal {
         });
     }
 
-    /// Notes how far the log is committed. Not durable by itself: it is written with the next request, or when the
-    /// log has been idle for a while.
+    /// Saves a hint of the commit position. The hint triggers no sync. It is written with the next
+    /// request, or once the WAL is idle.
     pub fn save_committed(&self, committed: Bytes) {
         let shared = &self.0.shared;
         *shared.hint.lock() = CommitHint { newest: Some(committed), is_unwritten: true };
-        // The log thread looks for a hint after it has said that it parks, and holds `state` until it sleeps.
+        // No wakeup is lost: the writer checks for a hint after setting `is_parked`, and holds
+        // `state` until it sleeps.
         if shared.is_parked.load(Ordering::SeqCst) {
             drop(shared.state.lock());
             shared.work_ready.notify();
         }
     }
 
-    /// Removes the entries behind `index`, or all if it is `None`.
+    /// Removes the entries after `index`, or all entries if `index` is `None`.
     pub fn truncate_after(&self, index: Option<u64>, done: Completion) {
         let from = index.map_or(0, |index| index + 1);
         self.submit(done, |state| {
@@ -498,9 +517,11 @@ impl Wal {
         });
     }
 
-    /// Forgets the entries up to `index`; `purged` is the owner's id of that entry, given back at the next opening.
-    /// If `index` is past the last entry, the log is empty and goes on behind it. Whole files behind `index` are
-    /// freed once the purge is durable.
+    /// Discards the entries up to and including `index`. `purged` is the caller's log ID for that
+    /// entry and is returned when the WAL is reopened.
+    ///
+    /// If `index` is past the last entry, the WAL becomes empty and continues at `index + 1`. Fully
+    /// purged segments are released once the purge record is durable.
     pub fn purge(&self, index: u64, purged: Bytes, done: Completion) {
         self.submit(done, |state| {
             state.index.purge_before(index + 1);
@@ -509,7 +530,8 @@ impl Wal {
         });
     }
 
-    /// Entries of `start .. end` that there are, at most `bytes_max` bytes of payload but at least one.
+    /// Reads the available entries in `start..end`, up to `bytes_max` bytes of payload. The first
+    /// entry is returned even if it exceeds the limit.
     pub fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, Error> {
         let (locations, in_memory, segments, patches) = {
             let state = self.0.shared.state.lock();
@@ -525,9 +547,10 @@ impl Wal {
         }
         let mut entries = Vec::with_capacity(locations.len() + in_memory.len());
         let read = read_entries(&locations, &segments, patches.as_deref().unwrap_or_default(), &mut entries);
-        // A purge may have given the file away meanwhile; that is no damage.
+        // A concurrent purge may have recycled the file. That must not be reported as corruption.
         self.0.shared.state.lock().check_readable(start)?;
-        // What is known is not passed over: the next start reads this file, and says what is to be done.
+        // Delete the index of a corrupt segment, so that the next start scans the segment and
+        // reports how to recover.
         if let Err(Error::Damaged { file, .. }) = &read
             && patches.is_none()
             && let Err(error) = segment_index::remove(&*self.0.disk, file)
@@ -539,12 +562,12 @@ impl Wal {
         Ok(entries)
     }
 
-    /// Has the keys of the log, if it has any.
+    /// Returns the cipher, if encryption is configured.
     pub fn cipher(&self) -> Option<&Cipher> {
         self.0.shared.cipher.as_ref()
     }
 
-    /// What is not encrypted with data key `key`, or not in clear if that is 0.
+    /// Summarizes the segments that do not use data key `key`. Key 0 means unencrypted.
     pub fn stale_segments(&self, key: u64) -> StaleSegments {
         let state = self.0.shared.state.lock();
         let stale = state.segments.values().filter(|segment| segment.header.key != key);
@@ -558,23 +581,25 @@ impl Wal {
         }
     }
 
-    /// Begins a segment with the current key, if the last one has another: without this, the next write does.
+    /// Starts a new segment if the active one does not use the current data key. Without this call,
+    /// the next write does so.
     pub fn rekey(&self, done: Completion) {
         self.submit(done, |_| Request::Rekey);
     }
 
-    /// Has the files removed that are kept for reuse, and those that are purged before another segment is begun: little is being
-    /// written. They may still be there when the request is done.
+    /// Deletes the spare segment files and suspends recycling until the next segment is started.
+    /// The files may still exist when the request completes.
     pub fn remove_spares(&self, done: Completion) {
         self.submit(done, |_| Request::RemoveSpares);
     }
 
-    /// Index of the oldest entry, or that the next one must have if there is none.
+    /// Returns the index of the oldest entry, or of the next entry if the WAL is empty.
     pub fn first_index(&self) -> u64 {
         self.0.shared.state.lock().index.first()
     }
 
-    /// The last entry that stands in one file with this one: purged up to there, the log is rid of that file, unless it is still written.
+    /// Returns the last index in the segment that holds entry `index`. Purging up to it releases
+    /// that segment, unless it is the active one.
     pub fn last_index_in_same_segment(&self, index: u64) -> u64 {
         let state = self.0.shared.state.lock();
         let is_retained = (state.index.first()..state.index.next()).contains(&index);
@@ -582,29 +607,30 @@ impl Wal {
         location.map_or(index, |location| state.index.last_in_segment(location.position.segment()))
     }
 
-    /// Whether a read from this entry on waits for no disk.
+    /// Returns true if all entries from `index` on are cached, so reading them needs no I/O.
     pub fn is_cached(&self, index: u64) -> bool {
         index >= self.0.shared.state.lock().index.first_cached()
     }
 
-    /// Why the log takes no more, if it has failed; the owner must stop then. A log that was idle fails unasked, and no
-    /// completion reports that.
+    /// Returns the reason if the WAL has failed. The owner must then stop. It has to poll this,
+    /// because a write can also fail while the WAL is idle, with no completion to report it.
     pub fn failure(&self) -> Option<String> {
         self.0.shared.state.lock().failed.clone()
     }
 
-    /// From now on a full disk fails the log, which else waits for room: the member ends and must not wait with it.
+    /// Makes a full disk fail the WAL instead of blocking it, so that shutdown does not hang.
     pub fn stop_waiting_for_space(&self) {
         self.0.shared.state.lock().fail_on_full_disk = true;
         self.0.shared.work_ready.notify();
     }
 
-    /// Writes what is queued and ends the threads, whoever still has a handle: the log takes no more then. Blocks.
+    /// Writes the queued requests and stops the threads, even if other handles exist. Later
+    /// requests fail. Blocks.
     pub fn close(&self) {
         self.0.close();
     }
 
-    /// What [`Log::open`] would find if all requests were durable.
+    /// Returns the state that [`Wal::open`] would recover if all submitted requests were durable.
     pub fn state(&self) -> WalState {
         let state = self.0.shared.state.lock();
         WalState {
@@ -616,17 +642,17 @@ impl Wal {
         }
     }
 
-    /// Bytes of payload of the entries behind `index`.
+    /// Returns the total payload size of the entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.0.shared.state.lock().index.bytes_after(index)
     }
 
-    /// The least index behind which the entries have no more than `bytes` of payload.
+    /// Returns the lowest index that has at most `bytes` of payload after it.
     pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
         self.0.shared.state.lock().index.purge_index_retaining(bytes)
     }
 
-    /// How large the log is.
+    /// Returns the current sizes and counters.
     pub fn sizes(&self) -> WalSizes {
         let shared = &self.0.shared;
         let state = shared.state.lock();
@@ -643,7 +669,8 @@ impl Wal {
         }
     }
 
-    /// Changes the memory and queues the request, in one step; or answers at once if the log has failed.
+    /// Atomically updates the in-memory state and queues the request. Completes immediately with an
+    /// error if the WAL has failed.
     fn submit(&self, done: Completion, change: impl FnOnce(&mut State) -> Request) {
         let shared = &self.0.shared;
         let mut state = shared.state.lock();
@@ -704,7 +731,7 @@ impl State {
     }
 }
 
-/// Reads entries from disk, several with one call where they stand together.
+/// Reads entries from disk, coalescing nearby entries into one read.
 fn read_entries(
     locations: &[EntryLocation],
     segments: &BTreeMap<u32, Arc<Segment>>,
@@ -766,7 +793,7 @@ impl Handle {
         drop(state);
         self.shared.work_ready.notify();
         self.shared.queue_not_full.notify_all();
-        // A completion may have held the last handle, and is called by the log itself.
+        // This can run on the writer thread itself, if a completion drops the last handle.
         if !writer_thread.join() {
             tracing::error!("the WAL writer thread panicked");
         }

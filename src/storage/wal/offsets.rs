@@ -1,73 +1,78 @@
-//! Where each entry of the log stands, however many there are: nothing here takes longer for more of them but a search,
-//! and that by its logarithm.
+//! The offset table, which maps each entry index to its location in the WAL. Owned by the entry
+//! index.
+//!
+//! The table is used under the WAL lock and can hold millions of entries. Lookups, appends and size
+//! queries take constant time, and a search by size takes logarithmic time.
 
 use std::collections::VecDeque;
 
 use crate::storage::wal::format::Position;
 
-/// Entries in one chunk. Chunks keep growth from ever moving millions of entries under the log's lock.
+/// Entries per chunk. Chunking avoids reallocating millions of entries under the WAL lock.
 const CHUNK_ENTRIES: usize = 4096;
 
-/// What an entry in memory takes besides its payload, about.
+/// Approximate memory overhead of a cached entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// One entry's place on disk.
+/// The on-disk location of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryLocation {
     pub index: u64,
     pub term: u64,
     pub position: Position,
     pub payload_bytes: u32,
-    /// Truncations before the entry was appended; tells it from a later entry of the same index.
+    /// Number of truncations before the entry was appended. Distinguishes it from a later entry
+    /// with the same index.
     pub generation: u32,
 }
 
 impl EntryLocation {
-    /// What the entry takes in memory.
+    /// Returns the memory that the entry uses when cached.
     pub fn memory_bytes(&self) -> usize {
         self.payload_bytes as usize + ENTRY_OVERHEAD_BYTES
     }
 }
 
-/// One entry; its index follows from its place here.
+/// The stored form of an [`EntryLocation`]. The index is implied by the slot's position.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     term: u64,
     position: Position,
-    /// Payload of all entries that ever stood before it, so that the difference of two is what lies between them.
+    /// Prefix sum of payload sizes. The difference between two slots is the size of the entries
+    /// between them.
     bytes_before: u64,
     payload_bytes: u32,
     generation: u32,
 }
 
-/// Entries `first .. next`, without gaps.
+/// The locations of the contiguous entries `first..next`.
 #[derive(Debug, Default)]
 pub(super) struct OffsetTable {
     first: u64,
     len: usize,
-    /// All but the last are full; of the first one, `skipped` are gone.
+    /// All chunks but the last are full. The first `skipped` slots of the first chunk are purged.
     chunks: VecDeque<Vec<Slot>>,
     skipped: usize,
     bytes_end: u64,
 }
 
 impl OffsetTable {
-    /// Nothing yet; the first entry must have index `first`.
+    /// Creates an empty table whose first entry will be `first`.
     pub fn new(first: u64) -> Self {
         Self { first, ..Self::default() }
     }
 
-    /// What they take in memory.
+    /// Returns the memory used by the table.
     pub fn memory_bytes(&self) -> usize {
         self.chunks.len() * CHUNK_ENTRIES * size_of::<Slot>()
     }
 
-    /// Index of the oldest entry, or of the next one if there is none.
+    /// Returns the index of the oldest entry, or of the next entry if there is none.
     pub fn first(&self) -> u64 {
         self.first
     }
 
-    /// Index that the next entry must have.
+    /// Returns the index that the next entry must have.
     pub fn next(&self) -> u64 {
         self.first + self.len as u64
     }
@@ -77,13 +82,13 @@ impl OffsetTable {
         &self.chunks[slot_index / CHUNK_ENTRIES][slot_index % CHUNK_ENTRIES]
     }
 
-    /// The entry at `index`, which must be there.
+    /// Returns the location of entry `index`, which must be in the table.
     pub fn get(&self, index: u64) -> EntryLocation {
         let Slot { term, position, payload_bytes, generation, .. } = *self.slot((index - self.first) as usize);
         EntryLocation { index, term, position, payload_bytes, generation }
     }
 
-    /// The newest entry.
+    /// Returns the location of the newest entry.
     pub fn last(&self) -> Option<EntryLocation> {
         (self.len > 0).then(|| self.get(self.next() - 1))
     }
@@ -105,7 +110,7 @@ impl OffsetTable {
         self.bytes_end += u64::from(payload_bytes);
     }
 
-    /// Takes the newest entry out.
+    /// Removes and returns the newest entry.
     pub fn pop(&mut self) -> Option<EntryLocation> {
         let last = self.last()?;
         let slot = self.chunks.back_mut().and_then(Vec::pop).expect("no chunk is empty");
@@ -120,7 +125,7 @@ impl OffsetTable {
         Some(last)
     }
 
-    /// Notes where an entry was written, unless it was truncated or purged since.
+    /// Records where an entry was written, unless it has since been truncated or purged.
     pub fn mark_written(&mut self, index: u64, generation: u32, position: Position) {
         let Some(offset) = index.checked_sub(self.first).filter(|offset| *offset < self.len as u64) else { return };
         let slot_index = self.skipped + offset as usize;
@@ -130,7 +135,7 @@ impl OffsetTable {
         }
     }
 
-    /// Forgets the entries before `first`; if that is past the end, the next entry is `first`.
+    /// Removes the entries before `first`. If `first` is past the end, it becomes the next index.
     pub fn purge_before(&mut self, first: u64) {
         let Some(purged) = first.checked_sub(self.first) else { return };
         if purged >= self.len as u64 {
@@ -147,14 +152,14 @@ impl OffsetTable {
         *self = Self::new(first);
     }
 
-    /// With nothing in it, the next entry may have a smaller index, too.
+    /// Lowers the next index to `first` if the table is empty.
     pub fn lower_first(&mut self, first: u64) {
         if self.len == 0 {
             self.first = self.first.min(first);
         }
     }
 
-    /// Bytes of payload of all entries.
+    /// Returns the total payload size of all entries.
     pub fn bytes(&self) -> u64 {
         self.bytes_from(0)
     }
@@ -163,12 +168,12 @@ impl OffsetTable {
         if offset < self.len { self.bytes_end - self.slot(offset).bytes_before } else { 0 }
     }
 
-    /// Bytes of payload of the entries behind `index`.
+    /// Returns the total payload size of the entries after `index`.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.bytes_from((index + 1).saturating_sub(self.first) as usize)
     }
 
-    /// The least index behind which the entries have no more than `bytes` of payload.
+    /// Returns the lowest index that has at most `bytes` of payload after it.
     pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
         let (mut from, mut to) = (0, self.len);
         while from < to {
@@ -208,7 +213,7 @@ mod tests {
         assert_eq!(OffsetTable::new(0).purge_index_retaining(99), 0);
     }
 
-    /// As a list with one item after the other has it, over the borders of chunks.
+    /// Compares the table with a plain deque.
     #[test]
     fn table_matches_the_model_across_chunk_boundaries() {
         let (mut table, mut model) = (OffsetTable::new(3), VecDeque::<EntryLocation>::new());

@@ -1,7 +1,8 @@
-//! Has the next segment ready before the log thread needs it, and takes purged ones back.
+//! Preallocates the next segment before the WAL writer needs it, and recycles purged segments.
 //!
-//! In the background a thread writes the next file with zeroes, or only reserves its space where much is written at once; without (a server in memory, tests of an exact order)
-//! a file is made when it is needed, with its space only reserved.
+//! A background thread zero-fills the next file, or only reserves its space if the writer syncs
+//! large batches. In-memory servers and tests that need a deterministic order run without the
+//! thread. Their segments are created on demand and are not zero-filled.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,29 +19,29 @@ use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::{Disk, PAGE_BYTES};
 use crate::storage::wal::format::SegmentHeader;
 
-/// Length of a segment where a usual one does not fit on the disk.
+/// Fallback segment size for when a full-size segment does not fit on the disk.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
-/// A purged file is kept for reuse where the disk has room for so many more.
+/// A purged file is recycled only if the disk has free space for this many segments.
 const RECYCLE_MIN_FREE_SEGMENTS: u64 = 8;
 
-/// What a [`Preparer`] starts with.
+/// The settings and existing files that a [`Preallocator`] starts with.
 pub(super) struct SegmentInventory {
     pub dir: PathBuf,
     pub segment_bytes: u64,
-    /// Purged files kept for reuse; more are removed.
+    /// Maximum number of purged files kept for recycling.
     pub spares_max: usize,
-    /// Purged files there are.
+    /// The spare files found by recovery.
     pub spares: Vec<PathBuf>,
-    /// No header on disk has a greater epoch.
+    /// The highest epoch of any header on disk.
     pub last_epoch: u64,
-    /// A segment that was prepared before and never used.
+    /// A preallocated segment that was never used.
     pub ready: Option<Segment>,
-    /// Has the key of new segments; `None` when they are in clear.
+    /// Provides the data key for new segments. `None` disables encryption.
     pub cipher: Option<Cipher>,
 }
 
-/// Makes and recycles segments; owned by the log thread.
+/// Creates and recycles segments. Owned by the WAL writer.
 pub(super) struct Preallocator {
     pool: Arc<SegmentPool>,
     thread: Option<JoinHandle<()>>,
@@ -52,43 +53,44 @@ struct SegmentPool {
     segment_bytes: u64,
     spares_max: usize,
     cipher: Option<Cipher>,
-    /// Held only for moments, never while a file is written.
+    /// Never held during I/O.
     state: Mutex<PoolState>,
-    /// Signalled when there is a job, and when one is done.
+    /// Signalled when a job is queued or finished.
     changed: Condvar,
 }
 
 struct PoolState {
     jobs: VecDeque<Job>,
     preparing: bool,
-    /// The log thread waits for what is being prepared.
+    /// True while the WAL writer waits for the segment being prepared.
     writer_waiting: bool,
     ready: Option<Segment>,
     spares: Vec<Spare>,
-    /// Whether purged files are kept; not from when the spares were removed until the next segment is taken.
+    /// True if purged files are recycled. False from the removal of the spares until the next
+    /// segment is taken.
     keeps_spares: bool,
     last_epoch: u64,
-    /// The segment that could not be prepared; it is made when it is needed, and not tried for before.
+    /// The segment whose preallocation failed. It is not retried until the writer needs it.
     failed: Option<u32>,
     closing: bool,
 }
 
-/// A purged file that is kept for reuse.
+/// A purged segment file kept for recycling.
 struct Spare {
     path: PathBuf,
-    /// With which data key what is still in it is encrypted; 0 if it is in clear.
+    /// ID of the data key that encrypts the file's stale contents, or 0 if they are unencrypted.
     key: u64,
 }
 
 enum Job {
-    /// The segment, and whether it is written with zeroes.
+    /// Preallocates the segment with this number, and zero-fills it if the flag is set.
     Prepare(u32, bool),
     Retire(Vec<PathBuf>),
     RemoveSpares,
 }
 
 impl Preallocator {
-    /// Starts the thread if `background`.
+    /// Creates a preallocator, with a thread if `background` is set.
     pub fn start(disk: Arc<dyn Disk>, inventory: SegmentInventory, background: bool) -> io::Result<Self> {
         let key = inventory.cipher.as_ref().map_or(0, Cipher::current_id);
         let state = PoolState {
@@ -111,7 +113,8 @@ impl Preallocator {
         Ok(Self { pool, thread })
     }
 
-    /// Asks for segment `number` to be ready soon, written with zeroes or not. Does nothing without a thread, or if it is.
+    /// Schedules the preallocation of segment `number`. Does nothing if there is no thread, or if a
+    /// segment is ready or in progress.
     pub fn request(&self, number: u32, zero_fill: bool) {
         let mut state = self.pool.state.lock();
         if self.thread.is_some() && !state.preparing && state.ready.is_none() && state.failed != Some(number) {
@@ -121,7 +124,8 @@ impl Preallocator {
         }
     }
 
-    /// Segment `number`, with at least `bytes_min` bytes and for entries with this key: the prepared one, or one made now.
+    /// Returns segment `number` with at least `bytes_min` bytes and data key `key`. Uses the
+    /// preallocated segment if it matches, and creates one otherwise.
     pub fn take(&self, number: u32, bytes_min: u64, key: Option<&Arc<DataKey>>) -> io::Result<Segment> {
         let key_id = key.map_or(0, |key| key.id());
         let ready = {
@@ -140,9 +144,10 @@ impl Preallocator {
             {
                 Ok(ready)
             }
-            // Too small for a giant entry, or made before the key changed: the new file replaces it under the same name.
+            // A preallocated segment may be too small for a very large entry, or use an old key.
+            // The new file replaces it.
             _ => match self.pool.create(number, self.pool.segment_bytes.max(bytes_min), key.cloned(), None) {
-                // What is left of the disk may do for what makes room again.
+                // A small segment may still fit, and be enough for the requests that free up space.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => self
                     .pool
                     .create(number, SMALL_SEGMENT_BYTES.min(self.pool.segment_bytes).max(bytes_min), key.cloned(), None)
@@ -152,7 +157,8 @@ impl Preallocator {
         }
     }
 
-    /// Takes files that hold nothing needed any more; they must be gone from the log's own list.
+    /// Recycles or deletes purged segments. The caller must have removed them from the WAL's
+    /// segment map.
     pub fn retire(&self, paths: Vec<PathBuf>) {
         if self.thread.is_none() {
             return self.pool.retire(paths);
@@ -161,7 +167,7 @@ impl Preallocator {
         self.pool.changed.notify_all();
     }
 
-    /// Removes the files that are kept for reuse, and keeps no more until the next segment is taken.
+    /// Deletes the spare files and suspends recycling until the next segment is taken.
     pub fn remove_spares(&self) {
         self.pool.state.lock().keeps_spares = false;
         if self.thread.is_none() {
@@ -207,7 +213,8 @@ impl SegmentPool {
         }
     }
 
-    /// Failing here is no error yet: the log thread tries again when it needs the segment, and reports.
+    /// Preallocates a segment. A failure is only logged: the writer retries when it needs the
+    /// segment, and reports the error then.
     fn prepare(&self, number: u32, zero_fill: bool) {
         let poll_control = || match *self.state.lock() {
             PoolState { closing: true, .. } => FillControl::Abort,
@@ -231,7 +238,7 @@ impl SegmentPool {
         self.changed.notify_all();
     }
 
-    /// Says which disk is full, and how much it lacks.
+    /// Adds the directory and its free space to a disk-full error.
     fn describe_disk_full(&self, error: io::Error) -> io::Error {
         if error.kind() != io::ErrorKind::StorageFull {
             return error;
@@ -239,7 +246,8 @@ impl SegmentPool {
         require_free_space(&*self.disk, &self.dir, self.segment_bytes).err().unwrap_or(error)
     }
 
-    /// Makes a segment of so many bytes from a spare or anew; with `fill` given, anew means written with zeroes.
+    /// Creates a segment of `bytes` bytes, from a spare if possible. A new file is zero-filled if
+    /// `fill` is given.
     fn create(
         &self,
         number: u32,
@@ -257,7 +265,7 @@ impl SegmentPool {
             (epoch, if bytes == self.segment_bytes { state.spares.pop() } else { None }, stale)
         };
         for Spare { path, .. } in stale {
-            // The next start removes what stays.
+            // If this fails, the next start removes the file.
             if let Err(error) = self.disk.remove(&path) {
                 tracing::warn!(%error, file = %path.display(), "cannot remove a spare WAL segment that uses an old key");
             }
@@ -271,7 +279,8 @@ impl SegmentPool {
         }
     }
 
-    /// Failing here costs space, not safety: recovery sees that such files are behind the purge and removes them.
+    /// Recycles or deletes purged segments. A failure only wastes space, because recovery
+    /// recognizes purged segments and removes them.
     fn retire(&self, paths: Vec<PathBuf>) {
         for path in paths {
             if let Err(error) = self.retire_one(&path) {
@@ -280,7 +289,8 @@ impl SegmentPool {
         }
     }
 
-    /// One that a power cut brings back is a spare as before.
+    /// Deletes the spares without a directory sync. A file that reappears after a power failure is
+    /// still a valid spare.
     fn remove_spares(&self) {
         let spares = std::mem::take(&mut self.state.lock().spares);
         for Spare { path, .. } in spares {
@@ -295,10 +305,12 @@ impl SegmentPool {
         let (file, header) = open_header(&*self.disk, path).map_err(io::Error::other)?;
         let size = file.len()?;
         drop(file);
-        // A spare keeps what was in it until it is written over; nothing that is to be encrypted may wait for that.
+        // A spare keeps its old contents until they are overwritten. Data that does not use the
+        // current key must not linger that long.
         let key = self.cipher.as_ref().map_or(0, Cipher::current_id);
         let is_current = header.is_ok_and(|header| header.key == key);
-        // On a small or full disk the room is worth more than the time that a spare saves.
+        // On a small or nearly full disk, the space is worth more than the time that recycling
+        // saves.
         let has_space =
             require_free_space(&*self.disk, &self.dir, RECYCLE_MIN_FREE_SEGMENTS * self.segment_bytes).is_ok();
         let needs_spare = {
@@ -309,8 +321,8 @@ impl SegmentPool {
             self.disk.remove(path)?;
             return self.disk.sync_dir(&self.dir);
         }
-        // The new name is durable before the file is handed out: nothing may overwrite what still looks like a
-        // segment in use.
+        // Make the rename durable before the file is reused. A file that still looks like a live
+        // segment must never be overwritten.
         let spare = Spare { path: path.with_extension(segment::SPARE), key };
         self.disk.rename(path, &spare.path)?;
         self.disk.sync_dir(&self.dir)?;

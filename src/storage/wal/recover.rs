@@ -1,17 +1,24 @@
-//! Scans the WAL that a process has left, or says why it must not be used. The scan changes
-//! nothing; [`repair`](super::repair) does that once the start is known to go ahead.
+//! WAL recovery: scans the segments, rebuilds the entry index and detects corruption. The scan is
+//! read-only. [`repair`](super::repair) makes the changes once startup is known to proceed.
 //!
-//! A power cut loses writes that were not fsynced, in any order, and leaves garbage of pages; it never loses acknowledged
-//! ones. So the stream is read up to its first bad record, at X. If a later record of the same epoch states that it was
-//! written when positions beyond X were durable, then acknowledged bytes are damaged, and opening is refused: a
-//! member that forgot what it promised breaks the cluster. Else the rest was never acknowledged and is cut.
+//! # Torn tail or corruption
 //!
-//! Entries must follow each other without gaps, segments too, and what is missing at the start must be purged.
-//! A missing end is noticed by the [watermark](super::watermark), and by the outline of the
-//! segment before it.
+//! A power failure can lose or garble unsynced writes in any order, but never synced ones. The scan
+//! reads up to the first invalid record, at position X. Every record stores the position that was
+//! durable when it was written. If a later record of the same epoch shows that data past X was
+//! durable, acknowledged data is corrupt and opening fails, because a member that forgets entries
+//! or votes breaks Raft's safety. Otherwise the data from X on is a torn tail and is discarded.
 //!
-//! Of a long log the older segments are not read where they have an [outline](super::outline). If outlines do not fit each other and the
-//! segments that are read, none is believed.
+//! # Missing data
+//!
+//! Entries and segments must be contiguous, and a purge must cover everything before the first
+//! entry. A missing last segment is detected by the [watermark](super::watermark) and by the
+//! segment index of its predecessor.
+//!
+//! # Large WALs
+//!
+//! In a large WAL, older segments that have a [segment index](super::segment_index) are not read.
+//! If the indexes disagree with each other or with the scanned segments, all of them are ignored.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -37,12 +44,13 @@ use crate::storage::wal::format::{
 
 /// The result of a scan.
 pub(super) struct ScanResult {
-    /// By number, without gaps; the last one is written next.
+    /// The segments by number, without gaps. The last one is the active segment.
     pub segments: BTreeMap<u32, Arc<Segment>>,
     pub index: EntryIndex,
-    /// All entries from this one on were read.
+    /// The scan verified all entries from this index on.
     pub verified_from: u64,
-    /// Content that only stubs hold. Readers need it until the repair has written it to its place.
+    /// Data that exists only in tail pages. Reads need it until the repair writes it to its final
+    /// offset.
     pub patches: Vec<Patch>,
     pub plan: RepairPlan,
 }
@@ -56,13 +64,13 @@ pub(super) struct RepairPlan {
     pub leftovers: Vec<PathBuf>,
     /// Segments whose entries are purged or were never acknowledged.
     pub unusable: Vec<PathBuf>,
-    /// Segments that have an outline but are not full segments of the stream.
+    /// Segments that have an index file but are not completed segments of the stream.
     pub stale_indexes: Vec<PathBuf>,
-    /// Outlines to write, with the end of each one's segment.
+    /// Segment indexes to write, each with the end position of its segment.
     pub new_indexes: Vec<(SegmentIndexBuilder, Position)>,
 }
 
-/// A page that is incomplete or corrupt at its place, completed from a stub.
+/// A page that is incomplete or corrupt in the record area, reconstructed from a tail page.
 pub(super) struct Patch {
     pub position: Position,
     pub page: Bytes,
@@ -82,21 +90,23 @@ impl Patch {
     }
 }
 
-/// Where and how the writer goes on.
+/// The state from which the writer resumes.
 pub(super) struct ResumeState {
-    /// The segment written next.
+    /// The active segment.
     pub segment: Arc<Segment>,
-    /// Of each segment, an index from which on no entry stands in an older one.
+    /// Each segment's number and start index. Older segments hold no live entry at or after that
+    /// index.
     pub starts: VecDeque<(u32, u64)>,
-    /// As of the end of the stream.
+    /// The state at the end of the stream.
     pub stream: StreamState,
-    /// Where the next record goes; everything before is durable.
+    /// Position of the next record. Everything before it is durable after the repair.
     pub end: Position,
-    /// The highest `durable` that a record states.
+    /// The highest `durable` field of any record.
     pub recorded_durable: Position,
-    /// End of the last record that was promised to anybody.
+    /// End of the last record that may have been acknowledged. Commit hints and padding do not
+    /// count.
     pub content_end: Position,
-    /// Of the segment written next, so far.
+    /// The partial index of the active segment.
     pub index_builder: SegmentIndexBuilder,
     pub inventory: SegmentInventory,
 }
@@ -112,8 +122,8 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<
     let Some(last) = files.numbers.last().copied() else {
         return if watermark.is_some() { Err(Error::Missing { dir: dir.to_owned() }) } else { Ok(None) };
     };
-    // Removing purged files need not reach the disk in order, so older ones may stand before a gap. What they held
-    // is purged, or the entries missing behind the gap are noticed.
+    // Deletions can reach the disk out of order, so purged segments may survive before a gap.
+    // Ignore them. If their entries were not purged, `finish` reports them as missing.
     let mut first = last;
     while first > 0 && files.numbers.binary_search(&(first - 1)).is_ok() {
         first -= 1;
@@ -153,7 +163,7 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<
     let verified_from = replay.last_skipped;
     let (index, tail) = replay.finish(&segments, inventory)?;
     patches.extend(patches_of(&tail.segment, &contents.bytes, &contents.tail_pages));
-    // The tail goes on, so an outline of it would no longer be true.
+    // The active segment will grow, so any index of it is stale.
     let full = first..tail.segment.number();
     let path_of = |number: &u32| segment::path(dir, *number, LOG);
     let stale_indexes = files.indexed.iter().filter(|number| !full.contains(number)).map(path_of).collect();
@@ -168,8 +178,8 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<
     }))
 }
 
-/// Checks that no segment is missing after the newest one. The writer creates the outline of a
-/// segment only when the next segment is durable.
+/// Checks that no segment is missing after the newest one. The writer creates a segment's index
+/// only once the next segment is durable.
 fn check_successor(newest: &Segment, indexed: &[u32]) -> Result<(), Error> {
     let Some(full) = indexed.iter().find(|number| **number >= newest.number()) else { return Ok(()) };
     let reason =
@@ -192,7 +202,8 @@ fn patches_of<'a>(
     })
 }
 
-/// Goes through the stream, by outlines if it is long; also gives how many of the segments belong to it.
+/// Replays the record stream, using segment indexes if the WAL is large. Also returns the number of
+/// segments that belong to the stream.
 fn replay(disk: &dyn Disk, segments: &[Arc<Segment>], options: &WalOptions) -> Result<(Replay, usize), Error> {
     let bytes: u64 = segments.iter().map(|segment| segment.header.bytes).sum();
     let use_indexes = options.indexed_scan_min_bytes.is_some_and(|min_bytes| bytes >= min_bytes);
@@ -215,13 +226,13 @@ pub(super) fn corrupt_at(file: &Path, offset: u64, reason: String) -> Error {
 
 #[derive(Default)]
 struct WalFiles {
-    /// Of segments, ascending.
+    /// Segment numbers in ascending order.
     numbers: Vec<u32>,
-    /// The numbers that have an outline.
+    /// Numbers of the segments that have an index file.
     indexed: Vec<u32>,
     spares: Vec<PathBuf>,
     spare_epochs: Vec<u64>,
-    /// See [`Pending::leftovers`].
+    /// See [`RepairPlan::leftovers`].
     leftovers: Vec<PathBuf>,
 }
 
@@ -239,7 +250,7 @@ fn list_files(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Resu
                     files.spares.push(path);
                     files.spare_epochs.push(epoch);
                 }
-                // Nothing in it is needed, be it readable or not.
+                // A spare holds no live data, so a read error does not matter.
                 Ok(None) | Err(_) => files.leftovers.push(path),
             },
             _ => {}
@@ -248,8 +259,9 @@ fn list_files(disk: &dyn Disk, dir: &Path, segment_bytes: u64, key: u64) -> Resu
     Ok(files)
 }
 
-/// A spare's epoch; `None` if it cannot be used: of another size, or of unknown epoch, so that its records could come
-/// back to life under a new header; or with another key, for what is in it is to go.
+/// Returns the epoch of a spare, or `None` if it cannot be recycled. That is the case if its size
+/// differs, if it holds data under another key, or if its epoch is unknown, because a new header
+/// could then revive its stale records.
 fn spare_epoch(disk: &dyn Disk, path: &Path, segment_bytes: u64, key: u64) -> Result<Option<u64>, Error> {
     let (file, header) = open_header(disk, path)?;
     let len = file.len().map_err(io_error("read", path))?;
@@ -258,7 +270,7 @@ fn spare_epoch(disk: &dyn Disk, path: &Path, segment_bytes: u64, key: u64) -> Re
 
 enum OpenOutcome {
     Segment(Segment),
-    /// The header is bad, and no record behind it is known to have been acknowledged.
+    /// The header is invalid, and no record in the file is known to have been acknowledged.
     NoHeader(PathBuf),
 }
 
@@ -271,7 +283,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher
         Err(HeaderError::Format(found)) => return Err(Error::Format { file: path, found }),
         Err(HeaderError::Corrupt) => {
             let bytes = read_sparse(&*file, len).map_err(read_error(&path, 0))?;
-            // Records of the file's earlier uses state smaller segment numbers.
+            // Stale records in a recycled file refer to lower segment numbers.
             let durable_positions = probe_records(&bytes, FIRST_OFFSET as usize, None);
             let has_acknowledged = durable_positions.iter().any(|durable| *durable > Position::new(number, 0));
             if has_acknowledged || len < SEGMENT_HEADER_BYTES as u64 {
@@ -297,7 +309,8 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, cipher: Option<&Cipher
     Ok(OpenOutcome::Segment(Segment { header, path, file, key }))
 }
 
-/// Pages of zeroes, of which a new segment consists, take no memory: nobody writes to them here.
+/// Reads a segment that may be mostly empty. Runs of zeroes are not copied, so their pages are
+/// never allocated.
 fn read_sparse(file: &dyn File, len: u64) -> io::Result<SegmentBuf> {
     static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
     let mut bytes = SegmentBuf::zeroed(len as usize)?;
@@ -318,7 +331,7 @@ fn read_sparse(file: &dyn File, len: u64) -> io::Result<SegmentBuf> {
     Ok(bytes)
 }
 
-/// The same of a segment that is full, into memory that was used before.
+/// Reads a full segment, reusing the buffer `bytes`.
 fn read_full(file: &dyn File, len: u64, bytes: SegmentBuf) -> io::Result<SegmentBuf> {
     let mut bytes = bytes.reuse(len as usize)?;
     let read = file.read_at(0, &mut bytes)?;
@@ -326,8 +339,8 @@ fn read_full(file: &dyn File, len: u64, bytes: SegmentBuf) -> io::Result<Segment
     Ok(bytes)
 }
 
-/// Finds records by trying, not by following the stream: what each valid one at or behind `from` states as durable,
-/// wherever it begins; of one epoch or of any.
+/// Probes every aligned offset from `from` on for a valid record, and returns the `durable` field
+/// of each. An `epoch` of `None` accepts any epoch.
 fn probe_records(bytes: &[u8], from: usize, epoch: Option<u64>) -> Vec<Position> {
     const ZEROES: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
     let mut positions = Vec::new();
@@ -346,7 +359,8 @@ fn probe_records(bytes: &[u8], from: usize, epoch: Option<u64>) -> Vec<Position>
     positions
 }
 
-/// Whether a segment may have a first record, at its place or in a stub: what is only prepared need not be read whole to see that.
+/// Returns true if the segment may have a start record, in the record area or in a tail page.
+/// Avoids reading all of a segment that was only preallocated.
 fn may_have_start_record(segment: &Segment) -> io::Result<bool> {
     let SegmentHeader { epoch, bytes, .. } = segment.header;
     let tail_pages = (segment.header.records_end()..bytes).step_by(PAGE_BYTES);
@@ -360,25 +374,25 @@ fn may_have_start_record(segment: &Segment) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The place behind a record of so many bytes.
+/// Returns the position that follows a record of `record_bytes` bytes at `position`.
 fn next_position(segment: &Segment, position: Position, record_bytes: usize) -> Position {
     let end = segment.header.next_offset(position.offset() as usize + record_bytes);
     Position::new(segment.number(), end as u32)
 }
 
-/// The segments behind the tail, and whether each has a record.
+/// The segments after the active one, each with a flag that is true if it contains a record.
 pub(super) type TrailingSegments = Vec<(Arc<Segment>, bool)>;
 
-/// How the tail segment ends.
+/// The scanned contents of the active segment.
 pub(super) struct TailContents {
-    /// The bytes of its records, with what the stubs held in its place.
+    /// The record area, with the tail pages applied.
     pub bytes: SegmentBuf,
     pub tail_pages: Vec<TailPage>,
-    /// Behind the last good record stands something that is to be cut.
+    /// True if a torn write follows the last valid record and must be discarded.
     pub is_torn: bool,
 }
 
-/// Reads the stream in order and keeps what it says.
+/// The state accumulated while replaying the record stream.
 struct Replay {
     index: EntryIndex,
     stream: StreamState,
@@ -386,20 +400,22 @@ struct Replay {
     end: Position,
     recorded_durable: Position,
     content_end: Position,
-    /// Of the segment read last that has records, the bytes of these and the stubs, for the tail to be checked.
+    /// The record area of the last non-empty segment read. Kept with its tail pages for
+    /// `check_tail`.
     bytes: SegmentBuf,
     tail_pages: Vec<TailPage>,
     cache_bytes_max: usize,
-    /// Whether so much follows that nothing of the segment at hand will stay in memory.
+    /// True if so much data follows the current segment that none of its entries would stay cached.
     is_old: bool,
-    /// Of the segment at hand.
+    /// The partial index of the current segment.
     index_builder: SegmentIndexBuilder,
-    /// Of a long log, those of the full segments that had to be read, and where these end.
+    /// In a large WAL, new indexes for the completed segments that had to be scanned, with their
+    /// end positions.
     new_indexes: Vec<(SegmentIndexBuilder, Position)>,
-    /// Of the full segments that were read.
+    /// Patches for the completed segments that were scanned.
     patches: Vec<Patch>,
     use_indexes: bool,
-    /// The last segment that was taken from its outline.
+    /// The last segment that was loaded from its index.
     last_skipped: Option<u32>,
 }
 
@@ -424,7 +440,8 @@ impl Replay {
         }
     }
 
-    /// Reads segments, or the outlines of old ones, up to the one in which the stream ends; returns how many those are.
+    /// Replays segments, or the indexes of old ones, to the end of the stream. Returns the number
+    /// of segments consumed.
     fn run(
         &mut self,
         segments: &[Arc<Segment>],
@@ -432,7 +449,7 @@ impl Replay {
     ) -> Result<usize, Error> {
         let mut buffer = SegmentBuf::default();
         for (used, segment) in segments.iter().enumerate() {
-            // The last two may be nearly empty.
+            // The last two segments may be nearly empty.
             let full = segments[used + 1..].split_last_chunk::<2>().map(|(full, _)| full);
             let full_bytes = full.unwrap_or_default().iter().map(|segment| segment.header.bytes).sum::<u64>();
             self.is_old = full_bytes > self.cache_bytes_max as u64;
@@ -475,14 +492,15 @@ impl Replay {
         Ok(segments.len())
     }
 
-    /// Notes what the stubs of the segment that was read last, which is full, restore of its pages.
+    /// Collects the patches from the tail pages of the previous segment, which is complete.
     fn collect_patches(&mut self, previous: Option<&Segment>) {
         if let (Some(previous), tail_pages) = (previous, std::mem::take(&mut self.tail_pages)) {
             self.patches.extend(patches_of(previous, &self.bytes, &tail_pages));
         }
     }
 
-    /// Takes a segment's entries from its outline; all else that it says, the next one begins with.
+    /// Loads a segment's entries from its index. The start record of the next segment supplies the
+    /// rest of its state.
     fn load_segment_index(
         &mut self,
         segment: &Segment,
@@ -546,7 +564,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Reads the records behind a segment's first, to the first bad one.
+    /// Replays the records after the start record, up to the first invalid one.
     fn replay_records(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), Error> {
         while let Some((record, durable)) = Record::decode(&bytes[self.end.offset() as usize..], segment.header.epoch) {
             self.track_durable(segment, self.end, durable)?;
@@ -561,7 +579,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Notes what the record at `position` states as durable, which was written before it.
+    /// Validates and tracks the `durable` field of the record at `position`. It cannot exceed the
+    /// record's own position.
     fn track_durable(&mut self, segment: &Segment, position: Position, durable: Position) -> Result<(), Error> {
         if durable > position {
             let reason = format!("the record's durable position {durable} is after the record itself");
@@ -594,7 +613,8 @@ impl Replay {
                 let reason = format!("found entry {}, expected entry {}", record.index, self.index.next());
                 return Err(corrupt_at(&segment.path, u64::from(self.end.offset()), reason));
             }
-            // A key is forgotten when what it has encrypted is purged, though the files may be there still: `finish` looks.
+            // A data key is deleted once its entries are purged, but their files may remain.
+            // `finish` checks that no live entry needs a missing key.
             Kind::Entry if self.is_old || segment.is_key_missing() => {
                 let payload_bytes = segment.plaintext_bytes(record.payload.len()) as u32;
                 self.index.append_on_disk(record.index, record.term, self.end, payload_bytes);
@@ -624,8 +644,8 @@ impl Replay {
         self.starts.iter_mut().for_each(|(_, start)| *start = (*start).min(from));
     }
 
-    /// Decides whether what stands behind the end may be cut. `rest` are the segments behind the tail; also gives whether each has a
-    /// record.
+    /// Checks that everything after the last valid record is safe to discard. `trailing` holds the
+    /// segments after the active one; the returned flags tell which of them contain a record.
     fn check_tail(
         &mut self,
         segments: &[Arc<Segment>],
@@ -652,7 +672,8 @@ impl Replay {
             let durable_positions = probe_records(&bytes, FIRST_OFFSET as usize, Some(segment.header.epoch));
             has_records.push(!durable_positions.is_empty());
             for durable in durable_positions {
-                // Past the next segment's start, it is that start which is bad.
+                // If data past the next segment's start record was durable, that start record is
+                // the corrupt one.
                 if durable > Position::new(trailing[0].number(), FIRST_OFFSET) {
                     self.check_unacknowledged(&trailing[0].path, FIRST_OFFSET as usize, durable)?;
                 }

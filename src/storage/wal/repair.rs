@@ -1,8 +1,8 @@
-//! Prepares a [scanned](super::recover) WAL for writing: cuts a torn tail, makes the tail durable
-//! and removes unneeded files. Called once a start is known to go ahead.
+//! Prepares a [scanned](super::recover) WAL for writing: discards a torn tail, makes the remaining
+//! data durable and removes unneeded files. Runs once startup is known to proceed.
 //!
 //! The power may fail again, so nothing that may have been acknowledged is overwritten. A segment
-//! whose end needs repair is written to a new file, which then takes the name of the old one.
+//! that needs repair is written to a new file and renamed over the old one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use crate::storage::encryption::Cipher;
 use crate::storage::fs::{Disk, PAGE_BYTES, PageBuffer};
 use crate::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, TAIL_PAGES, TailPage};
 
-/// Does what the scan left pending, durably. The tail's segment may be a new file afterwards.
+/// Executes the repair plan durably. The active segment may be replaced by a new file.
 pub(super) fn repair(
     disk: &dyn Disk,
     segments: &BTreeMap<u32, Arc<Segment>>,
@@ -39,7 +39,8 @@ pub(super) fn repair(
         segment_index::remove(disk, path).map_err(io_error("remove the segment index of", path))?;
     }
     if !stale_indexes.is_empty() {
-        // An outline proves that the next segment exists, and that one may be removed below.
+        // A segment index proves that the next segment exists, so its removal must be durable
+        // before that segment is removed below.
         disk.sync_dir(&tail.inventory.dir).map_err(io_error("sync", &tail.inventory.dir))?;
     }
     repair_tail(disk, &mut tail, contents, &mut trailing)?;
@@ -50,9 +51,9 @@ pub(super) fn repair(
     Ok(tail)
 }
 
-/// Writes the tail's pages that only stubs held to their place. A page that is readable there is
-/// written too if its stub holds all that matters of it: an earlier start may have written it and
-/// then failed to sync it.
+/// Writes pages that exist only in a tail page to their final offsets. A page that already reads
+/// correctly is rewritten too if the tail page holds all of its acknowledged data, because an
+/// earlier start may have written it and then failed to sync.
 fn write_missing_pages(
     segment: &Segment,
     bytes: &[u8],
@@ -67,10 +68,12 @@ fn write_missing_pages(
     Ok(())
 }
 
-/// Makes the tail durable at its place, so that the log goes on behind it with a new page.
+/// Makes the active segment's records durable at their final offsets, so that the writer resumes on
+/// a new page.
 ///
-/// What no record states as durable is written again, and not only synced: if the last process ended because an fsync
-/// failed, its pages are readable but count as clean, and a sync alone would promise what the disk does not have.
+/// Data that is not recorded as durable is rewritten, not just synced. If the previous process
+/// exited after a failed fsync, its pages are readable but marked clean, and another fsync would
+/// succeed without persisting them.
 fn repair_tail(
     disk: &dyn Disk,
     tail: &mut ResumeState,
@@ -115,7 +118,8 @@ fn repair_tail(
             Err(error) => return Err(io_error("rewrite", &segment.path)(error)),
         }
     } else {
-        // These pages are not good at their place, and the stubs stay until the log has gone on.
+        // Writing in place is safe: these pages are not valid in the record area, and the tail
+        // pages stay intact until the writer resumes.
         tail_pages.retain(|tail_page| tail_page.offset / PAGE_BYTES < end / PAGE_BYTES);
         if bytes.len() > end {
             let offset = end / PAGE_BYTES * PAGE_BYTES;
@@ -130,13 +134,14 @@ fn repair_tail(
     Ok(())
 }
 
-/// Removes what is only kept to be used later, and what nobody was promised; whether there was anything.
+/// Frees disk space by deleting the spares and the trailing segments, which hold no acknowledged
+/// data. Returns true if any file was deleted.
 fn free_space(
     disk: &dyn Disk,
     inventory: &mut SegmentInventory,
     trailing: &mut TrailingSegments,
 ) -> Result<bool, Error> {
-    // Closed, too, or they would keep their room.
+    // Draining also closes the files. An open file would keep its disk space.
     let trailing_paths = trailing.drain(..).map(|(segment, _)| segment.path.clone());
     let paths: Vec<PathBuf> = trailing_paths.chain(inventory.spares.drain(..)).collect();
     for path in &paths {
@@ -146,9 +151,12 @@ fn free_space(
     Ok(!paths.is_empty())
 }
 
-/// Writes what the disk does not have behind `stated` where it belongs, with nothing behind it. Of a page that is written the power may
-/// leave garbage, so that those are left alone that are there as they should be: the rest holds nothing acknowledged that no stub has.
-/// Where nobody can look past the cache, all are written.
+/// Repairs a segment in place: writes the pages after `recorded_durable` that the disk lacks, and
+/// zeroes the rest of the record area.
+///
+/// A power failure can garble a page that is being written, so pages that are already correct on
+/// disk are skipped. Any acknowledged data in the other pages is also in a tail page. Without
+/// direct I/O the on-disk contents cannot be checked, and all pages are written.
 fn repair_in_place(disk: &dyn Disk, segment: &Segment, bytes: &[u8], recorded_durable: Position) -> io::Result<()> {
     let (file, header) = (&segment.file, segment.header);
     let from =
@@ -156,7 +164,8 @@ fn repair_in_place(disk: &dyn Disk, segment: &Segment, bytes: &[u8], recorded_du
     let from = from / PAGE_BYTES * PAGE_BYTES;
     let records_end = header.records_end() as usize;
     let end = bytes.len().next_multiple_of(PAGE_BYTES).min(records_end);
-    // First what is cut, which must not follow on these records, in its place or from a stub.
+    // First erase the discarded records, in the record area and in the tail pages, so that they
+    // cannot reappear after the repaired ones.
     file.write_at(end as u64, &vec![0; records_end - end])?;
     for offset in (header.records_end()..header.bytes).step_by(PAGE_BYTES) {
         let mut page = [0; PAGE_BYTES];
@@ -166,7 +175,8 @@ fn repair_in_place(disk: &dyn Disk, segment: &Segment, bytes: &[u8], recorded_du
         }
     }
     file.sync_data()?;
-    // The other stubs last: they have what is stated of the first of these pages.
+    // The other tail pages are erased last, because they hold the durable prefix of the first page
+    // written here.
     let mut records = bytes[from..].to_vec();
     records.resize(end - from, 0);
     let (direct_file, mut buffer) = (segment::open_direct(disk, &segment.path), PageBuffer::default());
@@ -189,8 +199,8 @@ fn repair_in_place(disk: &dyn Disk, segment: &Segment, bytes: &[u8], recorded_du
     Ok(())
 }
 
-/// Takes the segment behind the tail for the next one if it was never used; removes others, whose records were never
-/// acknowledged, and those that cannot be used. Of each in `rest` it is known whether it has a record.
+/// Keeps the segment after the active one as the preallocated segment if it is empty. Deletes the
+/// other trailing segments, whose records were never acknowledged, and the `unusable` files.
 fn clean_up_segments(
     disk: &dyn Disk,
     tail: &mut ResumeState,

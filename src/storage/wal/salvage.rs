@@ -1,5 +1,8 @@
-//! What a damaged log still says, for a member that has nobody else to ask. Nothing is changed, and nothing promised: who wants
-//! to go on with the log opens it.
+//! Best-effort reading of a corrupt WAL, for `kelson recover` on a member that has no peers to
+//! resync from.
+//!
+//! Salvage is read-only and gives no guarantee of completeness. To append to a WAL, open it
+//! normally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,21 +18,21 @@ use crate::storage::wal::format::{
     Kind, RECORD_ALIGN, RECORD_HEADER_BYTES, Record, SEGMENT_HEADER_BYTES, SegmentHeader, StreamState,
 };
 
-/// What was found.
+/// The entries and the corruption found in a WAL.
 #[derive(Default)]
 pub struct SalvageResult {
-    /// Entries by their index, in which there may be gaps.
+    /// The intact entries by index. There may be gaps.
     pub entries: BTreeMap<u64, LogEntry>,
-    /// Those that were there, and cannot be decrypted.
+    /// Indexes of the entries that are present but cannot be decrypted.
     pub undecryptable: BTreeSet<u64>,
-    /// Places that cannot be read, though the log went on behind them.
+    /// Descriptions of the unreadable regions within the WAL.
     pub corruption: Vec<String>,
 }
 
-/// Reads all entries from `from` on that are whole; blocks.
+/// Reads all intact entries from index `from` on. Blocks.
 ///
 /// # Errors
-/// The disk's.
+/// Fails if the directory cannot be listed or a segment cannot be opened.
 pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) -> Result<SalvageResult, Error> {
     let mut result = SalvageResult::default();
     let mut numbers: Vec<u32> =
@@ -40,7 +43,7 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
         let file = disk.open(&path, OpenMode::Read).map_err(io_error("open", &path))?;
         let mut bytes = vec![0; file.len().map_err(io_error("read", &path))? as usize];
         for (offset, page) in (0_u64..).step_by(PAGE_BYTES).zip(bytes.chunks_mut(PAGE_BYTES)) {
-            // What the disk cannot read any more is as good as damaged; the rest is still wanted.
+            // Treat an unreadable page as corrupt and continue with the next one.
             if let Err(error) = file.read_at(offset, page) {
                 page.fill(0);
                 result.corruption.push(format!("{}: byte {offset}: {error}", path.display()));
@@ -57,10 +60,10 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, from: u64, cipher: Option<&Cipher>) 
     Ok(result)
 }
 
-/// The last entry that a WAL once held durably, according to its watermark file.
+/// Returns the last index that the WAL held durably, according to its watermark file.
 ///
 /// # Errors
-/// A transient error of the disk.
+/// Fails on a transient I/O error.
 pub fn last_synced(disk: &dyn Disk, watermark: &Path) -> Result<Option<u64>, Error> {
     let watermark = Watermark::read(disk, watermark).map_err(io_error("read", watermark))?;
     Ok(watermark.and_then(|watermark| watermark.next_index.checked_sub(1)))
@@ -73,7 +76,7 @@ fn segment_number(name: &str) -> Option<u32> {
 impl SalvageResult {
     fn read_segment(&mut self, segment: &Segment, mut bytes: Vec<u8>, from: u64) {
         let Segment { header, path, .. } = segment;
-        // They hold the last pages, which are not written to their place yet.
+        // The newest records exist only in the tail pages.
         header.apply_tail_pages(&mut bytes);
         bytes.truncate(header.records_end() as usize);
         let mut offset = FIRST_OFFSET as usize;
@@ -88,7 +91,7 @@ impl SalvageResult {
                 self.corruption.push(format!("{}: bytes {begin} to {}", path.display(), offset - 1));
             }
             if let Err(reason) = self.apply_record(segment, &record, from) {
-                // Without a key it is the same of every entry.
+                // A missing key gives the same error for every entry, so report it once.
                 let reason = format!("{}: {reason}", path.display());
                 if self.corruption.last() != Some(&reason) {
                     self.corruption.push(reason);
@@ -101,7 +104,7 @@ impl SalvageResult {
     fn apply_record(&mut self, segment: &Segment, record: &Record<'_>, from: u64) -> Result<(), String> {
         match record.kind {
             Kind::Entry => {
-                // Another entry stood there, and the record that took it and all behind it away is damaged.
+                // A different term at the same index implies a truncation whose record was lost.
                 if self.entries.get(&record.index).is_some_and(|existing| existing.term != record.term) {
                     self.truncate(record.index);
                 }
@@ -115,7 +118,7 @@ impl SalvageResult {
                 }
             }
             Kind::Truncate => self.truncate(record.index),
-            // Where a segment is missing, what was truncated in it is told by where the next one goes on.
+            // The start index reveals truncations that were recorded in a missing segment.
             Kind::Start => {
                 if let Some(start) = StreamState::decode(record) {
                     self.truncate(start.next_index);

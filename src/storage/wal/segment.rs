@@ -1,10 +1,11 @@
-//! One file of the log: its names, its making, its recycling.
+//! WAL segment files: naming, creation, recycling and payload encryption. Used by the writer, the
+//! preallocator and recovery.
 //!
 //! ```text
-//! 0000000007.log      in use, or prepared to be used next; its header was durable before it got this name
-//! 0000000008.new      being made
-//! 0000000003.spare    purged; its old records stay until they are overwritten, under a newer epoch
-//! 0000000006.outline  beside a segment that is full, see `outline`
+//! 0000000007.log      in use or preallocated; its header is durable before it gets this name
+//! 0000000008.new      being created
+//! 0000000003.spare    purged; its stale records remain until a newer epoch overwrites them
+//! 0000000006.outline  the index of a completed segment, see `segment_index`
 //! ```
 
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -17,7 +18,7 @@ use crate::storage::encryption::{DataKey, OVERHEAD_BYTES};
 use crate::storage::fs::{Disk, File, OpenMode, PageBuffer, write_with_periodic_sync};
 use crate::storage::wal::format::{HeaderError, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader};
 
-/// Name extensions of the kinds of files above.
+/// File name extensions. See the module documentation.
 pub(super) const LOG: &str = "log";
 pub(super) const NEW: &str = "new";
 pub(super) const SPARE: &str = "spare";
@@ -25,64 +26,69 @@ pub(super) const SEGMENT_INDEX: &str = "outline";
 
 /// Offset of a segment's first record.
 pub(super) const FIRST_OFFSET: u32 = SEGMENT_HEADER_BYTES as u32;
-/// Zeroes written between two syncs while a segment is made, so that the log's own syncs never wait long behind it.
+/// Bytes written between syncs while zero-filling a segment. Keeps the WAL's own syncs from
+/// queueing behind a large write.
 const FILL_BYTES: usize = 1 << 20;
 
-/// The epoch of a new header, greater than `last`, which is below 2^63. Half of it is drawn by lot: a file that is used again is
-/// full of what clients wrote, and whoever knew the epoch could have put records there.
+/// Returns an epoch greater than `last`, which must be below 2^63.
+///
+/// The low 32 bits are random. A recycled file is full of client data, so a client that could
+/// predict the epoch could plant valid records in it.
 pub(super) fn epoch_after(last: u64) -> u64 {
     let random = RandomState::new().build_hasher().finish() as u32;
     ((last >> 32) + 1) << 32 | u64::from(random)
 }
 
-/// Whether somebody waits while a segment is filled with zeroes.
+/// Tells the zero-fill loop how to proceed.
 pub(super) enum FillControl {
     Continue,
-    /// The log thread needs the segment now: the rest stays reserved only.
+    /// The writer needs the segment now. The remaining space stays reserved but unwritten.
     Skip,
-    /// The log is closing.
+    /// The WAL is closing.
     Abort,
 }
 
-/// A file of the log, open for reading and writing.
+/// A segment file, open for reading and writing.
 pub(super) struct Segment {
     pub header: SegmentHeader,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
-    /// That of the header; `None` when entries are in clear, or when this member does not have it.
+    /// The data key named in the header. `None` if the segment is unencrypted or the key is
+    /// unavailable.
     pub key: Option<Arc<DataKey>>,
 }
 
 impl Segment {
-    /// Number in the stream.
+    /// Returns the segment's sequence number.
     pub fn number(&self) -> u32 {
         self.header.segment
     }
 
-    /// Where the room for new records ends: none is added to a segment of an older format, or with another key than `key`.
+    /// Returns the offset up to which records can be appended. Returns 0 if the segment has an old
+    /// format or does not use data key `key`.
     pub fn append_limit(&self, key: u64) -> u64 {
         if self.header.has_tail_pages() && self.header.key == key { self.header.records_end() } else { 0 }
     }
 
-    /// How long an entry's payload is in the file.
+    /// Returns the on-disk size of a payload of `payload` bytes.
     pub fn stored_bytes(&self, payload: usize) -> usize {
         if self.header.key == 0 { payload } else { payload + OVERHEAD_BYTES }
     }
 
-    /// The reverse: how long a payload is that takes so many bytes in the file.
+    /// Returns the plaintext size of a payload that takes `stored` bytes on disk.
     pub fn plaintext_bytes(&self, stored: usize) -> usize {
         if self.header.key == 0 { stored } else { stored.saturating_sub(OVERHEAD_BYTES) }
     }
 
-    /// Whether this member does not have the key of its entries, or not any more.
+    /// Returns true if the segment is encrypted with a key that this member does not have.
     pub fn is_key_missing(&self) -> bool {
         self.header.key != 0 && self.key.is_none()
     }
 
-    /// An entry's payload, if it is encrypted here.
+    /// Decrypts an entry's payload. Returns `None` if the segment is unencrypted.
     ///
     /// # Errors
-    /// Why it cannot be read.
+    /// Fails if the key is missing or authentication fails.
     pub fn decrypt(&self, entry: &Record<'_>) -> Result<Option<Vec<u8>>, String> {
         if self.header.key == 0 {
             return Ok(None);
@@ -95,12 +101,13 @@ impl Segment {
     }
 }
 
-/// An entry's payload as it stands in a segment with this key.
+/// Encrypts an entry's payload with `key`.
 pub(super) fn encrypt(key: &DataKey, entry: &LogEntry) -> Vec<u8> {
     key.encrypt(&associated_data(entry.kind, entry.index, entry.term), &entry.payload)
 }
 
-/// What an encrypted payload is bound to: nobody can give one entry the payload of another.
+/// Returns the associated data that binds a ciphertext to its entry, so that payloads cannot be
+/// swapped.
 fn associated_data(kind: u8, index: u64, term: u64) -> [u8; 17] {
     let mut data = [kind; 17];
     data[1..9].copy_from_slice(&index.to_le_bytes());
@@ -108,7 +115,7 @@ fn associated_data(kind: u8, index: u64, term: u64) -> [u8; 17] {
     data
 }
 
-/// A file past the cache, where the disk has that.
+/// Opens a file for direct I/O. Returns `None` if that is not possible.
 pub(super) fn open_direct(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
     disk.open(path, OpenMode::Direct)
         .inspect_err(|error| tracing::debug!(%error, file = %path.display(), "direct I/O is unavailable; writing the WAL through the page cache"))
@@ -117,7 +124,7 @@ pub(super) fn open_direct(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>>
 
 type OpenedHeader = (Arc<dyn File>, Result<SegmentHeader, HeaderError>);
 
-/// Opens a file of the log and reads its header.
+/// Opens a segment file and reads its header.
 pub(super) fn open_header(disk: &dyn Disk, path: &Path) -> Result<OpenedHeader, Error> {
     let file = disk.open(path, OpenMode::Write).map_err(io_error("open", path))?;
     let mut page = [0; SEGMENT_HEADER_BYTES];
@@ -126,40 +133,41 @@ pub(super) fn open_header(disk: &dyn Disk, path: &Path) -> Result<OpenedHeader, 
     Ok((file, header))
 }
 
-/// Path of a segment's file.
+/// Returns the path of a segment's file with the given extension.
 pub(super) fn path(dir: &Path, number: u32, extension: &str) -> PathBuf {
     dir.join(format!("{number:010}.{extension}"))
 }
 
-/// Number and extension in a file name, `None` if it is not one of the log's.
+/// Splits a file name into segment number and extension. Returns `None` if it is not a WAL file.
 pub(super) fn parse_name(name: &str) -> Option<(u32, &str)> {
     let (number, extension) = name.split_once('.')?;
     let is_wal_file = number.len() == 10 && [LOG, NEW, SPARE, SEGMENT_INDEX].contains(&extension);
     Some((number.parse().ok().filter(|_| is_wal_file)?, extension))
 }
 
-/// Makes segments in one directory.
+/// Creates a segment file with the given header.
 pub(super) struct SegmentBuilder<'a> {
     pub disk: &'a dyn Disk,
     pub dir: &'a Path,
     pub header: SegmentHeader,
-    /// That of the header.
+    /// The data key named in the header.
     pub key: Option<Arc<DataKey>>,
 }
 
 impl SegmentBuilder<'_> {
-    /// A new file with space reserved, and `first` as its first record. Durable under its final name on return.
+    /// Creates a segment with its space reserved and `first` as its first record. On return it is
+    /// durable under its final name.
     pub fn reserve(&self, first: Option<&Record<'_>>) -> io::Result<Segment> {
         self.create(first, |file| file.preallocate(self.header.bytes))
     }
 
-    /// As [`Maker::reserve`], written with zeroes: a sync after a write to such a file changes no metadata and is
-    /// faster. Asks `hurry` before each part.
+    /// Like [`SegmentBuilder::reserve`], but zero-fills the file. Later syncs are then faster,
+    /// because they change no metadata. Calls `poll_control` before each chunk.
     pub fn zero_fill(&self, poll_control: &dyn Fn() -> FillControl) -> io::Result<Segment> {
         self.create(None, |file| {
             file.preallocate(self.header.bytes)?;
             let temp_path = path(self.dir, self.header.segment, NEW);
-            // Past the cache these are some system calls; through it each page is copied, to be dropped soon.
+            // Direct I/O avoids copying pages into the page cache that would soon be dropped.
             let mut direct_file = open_direct(self.disk, &temp_path);
             let zeroes = vec![0; FILL_BYTES.min(self.header.bytes as usize)];
             let mut pages = PageBuffer::default();
@@ -204,21 +212,22 @@ impl SegmentBuilder<'_> {
             self.write_tail_page(file, FIRST_OFFSET as usize, &bytes)
         };
         if let Err(error) = initialize(&*file) {
-            // On a full disk it may have taken all that was left.
+            // The partial file may have used up the last free space.
             self.disk.remove(&temp_path)?;
             return Err(error);
         }
         self.publish(&temp_path, file)
     }
 
-    /// The first stub; it says that everything is durable, which is so when the file has its name.
+    /// Writes the first tail page. It marks all records as durable, which holds once the file has
+    /// its final name.
     fn write_tail_page(&self, file: &dyn File, offset: usize, partial: &[u8]) -> io::Result<()> {
         let durable = Position::new(self.header.segment, (offset + partial.len()) as u32);
         file.write_at(self.header.records_end(), &self.header.encode_tail_page(offset, partial, durable))
     }
 
-    /// The segment with these bytes, whole pages from the file's start on, in a new file that takes the old one's place:
-    /// what was synced in that one is never written over.
+    /// Writes `bytes`, the leading pages of the segment, to a new file and renames it over the old
+    /// one. Synced data is never overwritten.
     pub fn rewrite(&self, bytes: &[u8]) -> io::Result<Segment> {
         let temp_path = path(self.dir, self.header.segment, NEW);
         let mut is_created = false;
@@ -242,22 +251,24 @@ impl SegmentBuilder<'_> {
             self.publish(&temp_path, file)
         });
         match written {
-            // It may have taken the last room there was.
+            // The partial file may have used up the last free space.
             Err(error) if self.disk.exists(&temp_path)? => self.disk.remove(&temp_path).and(Err(error)),
-            // It has the old one's name already: nobody may go on in that one for want of room.
+            // The rename already happened. Hide the error kind, so that the caller does not react
+            // to a full disk by repairing the replaced file in place.
             Err(error) if is_created => Err(io::Error::other(error)),
             written => written,
         }
     }
 
-    /// A purged file used again. Its size must be that of the header.
+    /// Turns a spare file into this segment. Its size must match the header.
     pub fn recycle(&self, spare: &Path) -> io::Result<Segment> {
         let file = self.disk.open(spare, OpenMode::Write)?;
         file.write_at(0, &self.header.encode())?;
         self.publish(spare, file)
     }
 
-    /// The header must be durable before the file's name says that it is a segment: recovery relies on it.
+    /// Syncs the file and gives it its final name. Recovery relies on the header being durable
+    /// before the rename.
     fn publish(&self, from: &Path, file: Arc<dyn File>) -> io::Result<Segment> {
         file.sync_all()?;
         let path = path(self.dir, self.header.segment, LOG);

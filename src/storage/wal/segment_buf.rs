@@ -1,27 +1,31 @@
-//! A segment's bytes in memory that comes from the system and goes back there, past the allocator: 16 MiB, of which a new segment
-//! has hardly any. The allocator would write zeroes to all of them, and keep them for as long as the process lives.
+//! A buffer that holds one segment during recovery, backed by an anonymous mapping.
+//!
+//! A segment has 16 MiB, but a new one is almost all zeroes. The allocator would touch every page
+//! and keep the memory for the life of the process. A mapping allocates pages on demand and returns
+//! them to the kernel on drop.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
 
 use memmap2::MmapMut;
 
-/// See the module.
+/// A byte buffer of fixed capacity that bypasses the allocator.
 #[derive(Default)]
 pub(super) struct SegmentBuf {
-    /// `None` where there are no bytes.
+    /// `None` if the capacity is zero.
     memory: Option<MmapMut>,
     len: usize,
 }
 
 impl SegmentBuf {
-    /// Zeroes, which take no memory until they are written to.
+    /// Creates a zeroed buffer. Its pages use no memory until they are written.
     pub fn zeroed(len: usize) -> io::Result<Self> {
         let memory = if len > 0 { Some(MmapMut::map_anon(len)?) } else { None };
         Ok(Self { memory, len })
     }
 
-    /// Whatever was there before, for whoever writes to all of it.
+    /// Resizes the buffer to `len` bytes, reusing the mapping if it is large enough. The contents
+    /// are unspecified, so the caller must overwrite them.
     pub fn reuse(self, len: usize) -> io::Result<Self> {
         match self.memory {
             Some(memory) if memory.len() >= len => Ok(Self { memory: Some(memory), len }),
@@ -29,14 +33,14 @@ impl SegmentBuf {
         }
     }
 
-    /// Puts bytes behind its end, where the segment has room for them.
+    /// Appends `bytes`, which must fit within the capacity.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
         let end = self.len;
         self.len += bytes.len();
         self[end..].copy_from_slice(bytes);
     }
 
-    /// Leaves out what lies behind.
+    /// Shortens the buffer to at most `len` bytes.
     pub fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }

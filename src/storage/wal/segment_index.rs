@@ -1,15 +1,19 @@
-//! What a start wants to know of a segment that is full, in a small file beside it: where its entries stand, and what voids others. With
-//! these `recover` passes over most of a long log. Votes and hints are not here, for the next segment begins with them.
+//! Segment indexes: small files that list the entry offsets, truncations and purges of a completed
+//! segment. They let `recover` skip most of a large WAL. Votes and commit hints are omitted,
+//! because the next segment's start record repeats them.
 //!
-//! An outline is written once its segment is synced and the next segment exists, so it proves that
-//! there was a next one. It is not synced itself. If it is missing or corrupt, the segment is read.
+//! An index is written once its segment is synced and the next segment exists, so it also proves
+//! that there was a next segment. The index itself is not synced. If it is missing or corrupt,
+//! recovery scans the segment.
 //!
 //! ```text
-//! 0000000007.outline := format  segment  epoch  previous_end  next_index  step*  END end  crc32:u32le of all before
-//! step               := ENTRY bytes_since_the_entry_before  payload_bytes  |  TERM term  |  TRUNCATE index  |  PURGE index
+//! 0000000007.outline := format  segment  epoch  previous_end  next_index  op*  END end  crc
+//! op                 := ENTRY offset_delta payload_bytes
+//!                     | TERM term | TRUNCATE index | PURGE index
 //! ```
 //!
-//! All but the checksum are varints. Entries have the term that was named last, and the index that comes next.
+//! `crc` is a little-endian CRC32 of all preceding bytes. The other fields are varints. Each entry
+//! has the next index and the term of the latest `TERM` op.
 
 use std::io;
 use std::path::Path;
@@ -24,34 +28,34 @@ use crate::storage::wal::format::{Kind, Position, Record, SegmentHeader, StreamS
 const FORMAT: u64 = 1;
 const CRC_BYTES: usize = 4;
 
-/// What follows; on disk, never reuse a number.
+/// Op codes. The values are stored on disk and must never be reused.
 const END: u64 = 0;
 const ENTRY: u64 = 1;
 const TERM: u64 = 2;
 const TRUNCATE: u64 = 3;
 const PURGE: u64 = 4;
 
-/// Of a segment that is being written, or read whole.
+/// Builds the index of a segment while the segment is written or scanned.
 #[derive(Default)]
 pub(super) struct SegmentIndexBuilder {
     bytes: Vec<u8>,
-    /// Of the entry before.
+    /// Offset of the previous entry.
     offset: u32,
     term: u64,
 }
 
-/// Of a segment that is full.
+/// The decoded index of a completed segment.
 pub(super) struct SegmentIndex {
-    /// What its first record says of its place in the stream, and no more.
+    /// The segment's start state. Only `previous_end` and `next_index` are set.
     pub start: StreamState,
     pub ops: Vec<IndexOp>,
-    /// Where its records end.
+    /// End of the segment's records.
     pub end: Position,
 }
 
-/// A record that changes which entries there are.
+/// A record that adds or removes entries.
 pub(super) enum IndexOp {
-    /// The payload's length is that in the file.
+    /// An entry. `payload_bytes` is the on-disk size, including encryption overhead.
     Entry {
         term: u64,
         offset: u32,
@@ -62,14 +66,14 @@ pub(super) enum IndexOp {
 }
 
 impl SegmentIndexBuilder {
-    /// Of a segment that begins so.
+    /// Starts the index of a segment with this header and start state.
     pub fn new(header: &SegmentHeader, start: &StreamState) -> Self {
         let mut builder = Self { offset: FIRST_OFFSET, ..Self::default() };
         builder.put_varints([FORMAT, header.segment.into(), header.epoch, start.previous_end.0, start.next_index]);
         builder
     }
 
-    /// Takes the segment's next record.
+    /// Adds the segment's next record.
     pub fn add(&mut self, record: &Record<'_>, position: Position) {
         match record.kind {
             Kind::Entry => {
@@ -85,8 +89,8 @@ impl SegmentIndexBuilder {
         }
     }
 
-    /// Puts it beside its segment, whose records up to `end` are all that it will have, and are durable at their places. Failing costs a
-    /// start some time.
+    /// Writes the index file. The segment must be complete, with all records up to `end` durable at
+    /// their final offsets. A failure only slows down the next start.
     pub fn write(mut self, disk: &dyn Disk, segment: &Segment, end: Position) {
         self.put_varints([END, end.0]);
         let crc = crc32fast::hash(&self.bytes);
@@ -105,7 +109,8 @@ impl SegmentIndexBuilder {
 }
 
 impl SegmentIndex {
-    /// That of this very segment, if it is there and whole.
+    /// Reads the index of `segment`. Returns `None` if it is missing, corrupt or belongs to another
+    /// segment or epoch.
     pub fn read(disk: &dyn Disk, segment: &Segment) -> Option<Self> {
         let bytes = fs::read(disk, &segment.path.with_extension(SEGMENT_INDEX)).ok()?;
         let (bytes, crc) = bytes.split_last_chunk::<CRC_BYTES>()?;
@@ -137,12 +142,12 @@ impl SegmentIndex {
     }
 }
 
-/// Removes the outline of the segment at this path, if it has one.
+/// Removes the index of the segment at this path, if there is one.
 pub(super) fn remove(disk: &dyn Disk, segment: &Path) -> io::Result<()> {
     let path = segment.with_extension(SEGMENT_INDEX);
     if !disk.exists(&path)? {
         return Ok(());
     }
-    // A reader who has met damage may be doing the same.
+    // A reader that found corruption may be removing the file concurrently.
     disk.remove(&path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -31,7 +31,7 @@ const FORMAT: u32 = 1;
 const BODY_BYTES: usize = 36;
 const FILE_BYTES: usize = BODY_BYTES + 4;
 
-/// How far a WAL is known to be durable.
+/// The position up to which a WAL is known to be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Watermark {
     pub end: Position,

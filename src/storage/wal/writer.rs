@@ -1,4 +1,5 @@
-//! The log thread: takes what is queued, writes it with as few calls as possible, syncs once, reports in order.
+//! The WAL writer thread. It implements group commit: drain the request queue, write the batch with
+//! as few system calls as possible, sync once, and run the completions in order.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,22 +24,23 @@ use crate::storage::wal::format::{
     Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState, TAIL_PAGES, record_bytes,
 };
 
-/// The buffer is written out when it has this many bytes, so that it stays small whatever is queued.
+/// The buffer is written out at this size, so that it stays small however much is queued.
 const WRITE_BYTES_MAX: usize = 1 << 20;
-/// A buffer grown past this by a large entry is given back.
+/// A buffer that a large entry has grown is shrunk back to this capacity.
 const BUFFER_RETAINED_BYTES: usize = 4 << 20;
-/// How often a full disk is tried again.
+/// Interval between retries on a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The next segment is asked for when this part of the current one is used.
+/// The next segment is preallocated once 1/N of the active one is used.
 const PREALLOCATE_DIVISOR: u64 = 4;
 
-/// The next segment is written with zeroes where a sync writes less than this, on average. Space that is only reserved costs
-/// each sync a commit of the file system's journal, of 12 to 16 KiB; zeroes cost as many bytes as are written later.
+/// The next segment is zero-filled if the average sync writes less than this. Writing to space that
+/// is only reserved costs a file system journal commit of 12 to 16 KiB per sync, whereas
+/// zero-filling doubles the bytes written.
 const FILL_SYNC_BYTES_MAX: u64 = 32 << 10;
 
-/// Starts a log in an empty directory; durable on return.
+/// Creates a WAL in an empty directory. It is durable on return.
 pub(super) fn create(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> io::Result<()> {
-    // Only reserved, so that a first start does not wait for zeroes to be written.
+    // Skip zero-filling, which would delay the first start.
     let key = options.cipher.as_ref().and_then(Cipher::current);
     let key_id = key.as_ref().map_or(0, |key| key.id());
     let header = SegmentHeader::new(1, segment::epoch_after(0), options.segment_bytes(), key_id);
@@ -47,19 +49,19 @@ pub(super) fn create(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> io::R
 }
 
 fn open_direct(disk: &dyn Disk, segment: &Segment, options: &WalOptions) -> Option<Arc<dyn File>> {
-    // Without syncs nobody waits for the disk.
+    // Direct writes wait for the disk, which would defeat `unsafe_no_fsync`.
     if options.unsafe_no_fsync { None } else { segment::open_direct(disk, &segment.path) }
 }
 
-/// What the log thread does next.
+/// The writer's next action.
 enum Work {
     Requests,
-    /// Nothing came for a while.
+    /// No request arrived within the idle delay.
     Idle,
     Close,
 }
 
-/// An entry encoded but not yet known to the readers' index as written.
+/// An encoded entry whose position has not been published to the entry index yet.
 struct UnpublishedEntry {
     index: u64,
     generation: u32,
@@ -67,48 +69,53 @@ struct UnpublishedEntry {
     end: Position,
 }
 
-/// Owned by the log thread.
+/// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     options: WalOptions,
     disk: Arc<dyn Disk>,
-    /// The disk's when the log was opened.
+    /// The disk's boot ID when the WAL was opened.
     boot_id: Option<String>,
     preallocator: Preallocator,
     segment: Arc<Segment>,
-    /// With which the entries of new segments are encrypted; those of the current one, as soon as anything is put.
+    /// The current data key. The writer switches to a new segment before appending if the active
+    /// one uses another key.
     key: Option<Arc<DataKey>>,
-    /// There is a segment since the last sync whose key is another than that of the one before.
+    /// True if the current batch started a segment with a different data key.
     is_rekeyed: bool,
-    /// The segment's file past the cache; `None` where the disk cannot, or when nobody wants to wait for it.
+    /// The active segment, opened for direct I/O. `None` if that is unsupported or syncs are
+    /// disabled.
     direct_file: Option<Arc<dyn File>>,
-    /// Encoded, and not yet at its place; its first byte belongs at `written`. Less than a page of it is in a stub.
+    /// Encoded records that belong at offset `written`. Between batches this is less than a page,
+    /// and a tail page holds a copy.
     buffer: Vec<u8>,
     pages: PageBuffer,
-    /// End of the pages that are at their place.
+    /// End of the full pages written to the active segment.
     written: u32,
-    /// The same, and how many syncs there had been, when this segment was begun or found.
+    /// The value of `written` and the sync count when the active segment was started or recovered.
     segment_baseline: (u32, u64),
-    /// The stub to be written next; the other one holds what was synced last.
+    /// The tail page to write next. The other one holds the last synced data.
     next_tail_page: usize,
-    /// It was written since then.
+    /// True if that tail page has been written since the last sync.
     is_tail_page_dirty: bool,
-    /// Everything before was synced. `stated ≤ durable ≤ end`.
+    /// Everything before this position is synced. Invariant: `recorded_durable ≤ durable ≤ end`.
     durable: Position,
-    /// The highest `durable` that a record states.
+    /// The highest `durable` field written to disk.
     recorded_durable: Position,
-    /// End of the last record that was promised to anybody.
+    /// End of the last record that needs to be durable. Commit hints do not count.
     content_end: Position,
-    /// As of the last record encoded; ahead of it, the callers' state may hold more.
+    /// The state as of the last encoded record. The shared state may be ahead of it.
     stream: StreamState,
-    /// Of each segment in use, an index from which on no entry stands in an older one.
+    /// Each live segment's number and start index. Older segments hold no live entry at or after
+    /// that index.
     starts: VecDeque<(u32, u64)>,
-    /// Of the current segment.
+    /// The partial index of the active segment.
     index_builder: SegmentIndexBuilder,
     unpublished: Vec<UnpublishedEntry>,
-    /// The requests being written; its memory is reused.
+    /// The requests being written. The allocation is reused.
     batch: Vec<QueuedRequest>,
-    /// The hint taken with them. Written behind them, so that the entries it is about are on disk if it is.
+    /// The commit hint taken with `batch`. It is written after the batch, so a recovered hint never
+    /// refers to missing entries.
     committed: Option<Bytes>,
     watermark: Option<WatermarkFile>,
 }
@@ -181,7 +188,7 @@ impl Writer {
         }
     }
 
-    /// Takes what there is to do, or waits for it.
+    /// Takes the next piece of work, or returns a future that waits for some.
     fn poll_work(&mut self, is_idle: bool) -> ControlFlow<Work, impl Future<Output = bool> + Send> {
         let mut state = self.shared.state.lock();
         let work = if !state.queue.is_empty() {
@@ -206,14 +213,14 @@ impl Writer {
         ControlFlow::Break(work)
     }
 
-    /// Whether a record of what is durable would tell recovery more than the records do.
+    /// Returns true if recording the durable position would give recovery new information.
     fn should_record_durable(&self) -> bool {
         self.recorded_durable < self.durable && self.recorded_durable < self.content_end
     }
 
     async fn write_requests(&mut self) -> io::Result<()> {
         let may_retire = self.put_requests()?;
-        // Between the write and the sync the power may go.
+        // Lets the simulator cut the power between the write and the sync.
         #[cfg(feature = "simulation")]
         if let Some(latency) = &self.options.sync_latency {
             tokio::time::sleep(latency()).await;
@@ -221,7 +228,7 @@ impl Writer {
         self.commit_batch(may_retire)
     }
 
-    /// Writes the batch; says whether it purges.
+    /// Writes the batch. Returns true if segments may have become obsolete.
     fn put_requests(&mut self) -> io::Result<bool> {
         if let Some(cipher) = &self.options.cipher {
             self.key = cipher.current();
@@ -236,14 +243,16 @@ impl Writer {
         if !self.buffer.is_empty() {
             self.write_tail_page()?;
         }
-        // What the new segment begins with says what is purged, so that the last of those with the old key can go with it.
+        // The new segment's start record repeats the purge index, so the last segment with the old
+        // key may now be retired.
         let is_rekeyed = std::mem::take(&mut self.is_rekeyed);
         Ok(is_rekeyed || self.stream.purged.as_ref().map(|(index, _)| *index) != purged)
     }
 
-    /// Makes what was written durable and shows it.
+    /// Syncs the batch, publishes its positions, and retires or preallocates segments as needed.
     fn commit_batch(&mut self, may_retire: bool) -> io::Result<()> {
-        // Files are given away on the strength of the purge record, so that one is synced whatever the options say.
+        // Segments are retired based on the purge record, so it is synced even with
+        // `unsafe_no_fsync`.
         if may_retire || !self.options.unsafe_no_fsync {
             self.sync()?;
         }
@@ -288,7 +297,7 @@ impl Writer {
                         self.put(&Record { index: *from, ..Record::plain(Kind::Truncate, &[]) })?;
                     }
                     self.stream.next_index = *from;
-                    // What older segments have from there on is void, and no reason to keep them.
+                    // Truncated entries must not keep older segments alive.
                     self.starts.iter_mut().for_each(|(_, start)| *start = (*start).min(*from));
                 }
             }
@@ -314,14 +323,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes down what is durable, and the newest hint.
+    /// Writes the durable position and the latest commit hint.
     fn record_durable(&mut self) -> io::Result<()> {
         self.put_committed()?;
         self.write_full_pages()?;
         self.write_tail_page()
     }
 
-    /// The last words: everything durable, and a stub that says so.
+    /// Syncs all records, followed by a tail page that marks them as durable.
     fn close(&mut self) -> io::Result<()> {
         self.put_committed()?;
         if self.durable < self.end() {
@@ -339,12 +348,13 @@ impl Writer {
         self.key.as_ref().map_or(0, |key| key.id())
     }
 
-    /// Where the next record goes.
+    /// Returns the position of the next record.
     fn end(&self) -> Position {
         Position::new(self.segment.number(), self.written + self.buffer.len() as u32)
     }
 
-    /// Encodes a record, in the next segment if it does not fit in this one.
+    /// Buffers a record and returns its position. Rolls over to the next segment if the record does
+    /// not fit.
     fn put(&mut self, record: &Record<'_>) -> io::Result<Position> {
         if u64::from(self.end().offset()) + record.bytes() as u64 > self.segment.append_limit(self.key_id()) {
             self.roll(record.bytes())?;
@@ -354,7 +364,7 @@ impl Writer {
         let position = self.end();
         self.encode(record);
         self.index_builder.add(record, position);
-        // A hint is one: whoever loses it has lost nothing.
+        // Losing a commit hint is harmless.
         if record.kind != Kind::Committed {
             self.content_end = self.end();
         }
@@ -367,9 +377,10 @@ impl Writer {
         self.buffer.resize(next - self.written as usize, 0);
     }
 
-    /// Goes on in the next segment, which will have room for a record of `record_bytes_min` bytes.
+    /// Rolls over to a new segment with space for a record of `record_bytes_min` bytes.
     ///
-    /// The old segment is always synced first: so a bad record in any but the last one is damage, never a torn tail.
+    /// The old segment is always synced first, so only the last segment can have a torn tail. A bad
+    /// record in any other segment is corruption.
     fn roll(&mut self, record_bytes_min: usize) -> io::Result<()> {
         let end = self.end();
         self.buffer.resize(self.buffer.len().next_multiple_of(PAGE_BYTES), 0);
@@ -399,7 +410,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The segment `number`, as soon as the disk has room for it.
+    /// Returns segment `number`, waiting for disk space if necessary.
     fn next_segment(&self, number: u32, bytes_min: u64) -> io::Result<Segment> {
         let mut has_logged = false;
         loop {
@@ -419,14 +430,15 @@ impl Writer {
         }
     }
 
-    /// Lets a moment pass; `false` when the log must not wait.
+    /// Sleeps for one retry interval. Returns false if the WAL must fail instead of waiting.
     fn wait_for_space(&self) -> bool {
         let mut state = self.shared.state.lock();
-        // In a simulation nobody makes room while the log holds the only thread.
+        // A simulation cannot wait: no task could free space while the writer blocks the only
+        // thread.
         !state.closing && !state.fail_on_full_disk && self.shared.work_ready.pause(&mut state, DISK_FULL_RETRY_INTERVAL)
     }
 
-    /// Writes the full pages of the buffer to their place.
+    /// Writes the buffer's full pages to their final offsets.
     fn write_full_pages(&mut self) -> io::Result<()> {
         let full = self.buffer.len() / PAGE_BYTES * PAGE_BYTES;
         if full == 0 {
@@ -441,7 +453,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the rest, which is less than a page, and how far the log is durable.
+    /// Writes the remaining partial page and the durable position to a tail page.
     fn write_tail_page(&mut self) -> io::Result<()> {
         let header = self.segment.header;
         let page = header.encode_tail_page(self.written as usize, &self.buffer, self.durable);
@@ -451,12 +463,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes whole pages, as soon as the disk has room for them: some file systems take some for what is written over, too.
+    /// Writes full pages, waiting for disk space if necessary. Copy-on-write file systems need free
+    /// space even for an overwrite.
     fn write_pages(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut has_logged = false;
         loop {
             match self.try_write_pages(offset, bytes) {
-                // Nothing that was acknowledged lies there.
+                // Retrying is safe, because these pages hold no acknowledged data.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull && self.wait_for_space() => {
                     if !has_logged {
                         tracing::error!(%error, "the WAL disk is full; writes are blocked until space is freed");
@@ -468,7 +481,7 @@ impl Writer {
         }
     }
 
-    /// Writes whole pages, past the cache where the disk has that.
+    /// Writes full pages with direct I/O, or with buffered I/O if that is unsupported.
     fn try_write_pages(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if let Some(file) = &self.direct_file {
             let written = file.write_at(offset, self.pages.fill_from(&[bytes]));
@@ -488,7 +501,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Syncs what was written to the current segment.
+    /// Syncs the active segment.
     fn sync(&mut self) -> io::Result<()> {
         let clock = &self.options.clock;
         let started = self.options.observe_fsync.as_ref().map(|observe| (observe, clock.now()));
@@ -505,7 +518,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Everything that was encoded must be durable.
+    /// Updates the watermark file. All encoded records must be durable.
     fn advance_watermark(&mut self) {
         if let Some(file) = &mut self.watermark {
             let (epoch, next_index) = (self.segment.header.epoch, self.stream.next_index);
@@ -513,7 +526,8 @@ impl Writer {
         }
     }
 
-    /// Tells the readers' index where the entries stand that are at their place.
+    /// Publishes the positions of the entries that have reached their final offsets to the entry
+    /// index.
     fn publish(&mut self) {
         let written = Position::new(self.segment.number(), self.written);
         let count = self.unpublished.partition_point(|entry| entry.end <= written);
@@ -524,7 +538,7 @@ impl Writer {
         state.index.evict();
     }
 
-    /// Gives away the segments before the newest one that starts within what is purged.
+    /// Hands the fully purged segments to the preallocator.
     fn retire(&mut self) {
         let needed_from = self.stream.purged.as_ref().map_or(0, |(index, _)| index + 1);
         let keep = self.starts.iter().rposition(|(_, next_index)| *next_index <= needed_from).unwrap_or(0);
@@ -544,10 +558,11 @@ impl Writer {
         }
     }
 
-    /// Takes nothing more, and tells everybody who waits.
+    /// Marks the WAL as failed and completes all pending requests with the error.
     fn fail(&mut self, error: &io::Error) {
         let reason = format!("{}: {error}", self.segment.path.display());
-        // Only a disk in memory outlasts the power, and a member there is killed by cutting it: nothing is wrong then.
+        // Only a simulated disk reboots under a running process. In-memory members are killed that
+        // way, so it is not an error.
         if self.disk.boot_id().zip(self.boot_id.as_ref()).is_some_and(|(now, then)| now != *then) {
             tracing::debug!(file = %self.segment.path.display(), "WAL writer stopped by a simulated power failure");
         } else {
@@ -566,7 +581,7 @@ impl Writer {
 }
 
 impl Drop for Writer {
-    /// A thread that died of a broken invariant must not leave callers waiting for it.
+    /// Fails the pending requests if the thread panics, so that callers do not wait forever.
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.fail(&io::Error::other("the WAL writer thread panicked"));

@@ -1,5 +1,6 @@
-//! In place of sled where it is left out: the checkpoint lies in memory, and a member with a data directory begins with its
-//! snapshot and its log. One that was written before stays as it is, and whoever has sled finds it too old.
+//! Stand-in for the sled backend in builds without the `full` feature. Checkpoints stay in memory,
+//! so a member with a data directory recovers from its snapshot and WAL. An existing on-disk
+//! checkpoint is left untouched, and a full build later treats it as stale.
 
 use std::convert::Infallible;
 use std::io;
@@ -10,10 +11,10 @@ use super::Error;
 use super::memory::MemoryBackend;
 use crate::storage::encryption::Cipher;
 
-/// In memory.
+/// The in-memory backend, under the name that the full build uses.
 pub type SledBackend = MemoryBackend;
 
-/// As sled would have it.
+/// Mirrors the configuration of the real sled backend.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are documented in the full build")]
 pub struct SledConfig {
@@ -25,10 +26,10 @@ pub struct SledConfig {
 }
 
 impl SledBackend {
-    /// An empty one; nothing is ever set aside.
+    /// Returns an empty backend. Nothing is ever quarantined.
     ///
     /// # Errors
-    /// What `check` finds wrong with it.
+    /// Fails if `check` fails.
     pub fn reopen_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String>,
@@ -38,10 +39,10 @@ impl SledBackend {
         Ok((backend, None))
     }
 
-    /// There is none to replace.
+    /// Returns `None`, because there is no on-disk backend to replace.
     ///
     /// # Errors
-    /// None.
+    /// Never fails.
     pub fn replace_outdated(_: &SledConfig) -> Result<Option<Self>, Error> {
         Ok(None)
     }
@@ -54,15 +55,15 @@ impl SledBackend {
     /// Copies nothing, because this build cannot open the copy.
     ///
     /// # Errors
-    /// None.
+    /// Never fails.
     pub fn copy(_: &Path, _: &Path, _: u64) -> io::Result<()> {
         Ok(())
     }
 
-    /// Nobody can look at what sled wrote.
+    /// Reports, as `Ok(Err(reason))`, that this build cannot read sled's files.
     ///
     /// # Errors
-    /// None; why it cannot be looked at is `Err` within `Ok`.
+    /// Never fails.
     pub fn examine(_: SledConfig, _: impl FnOnce(&Self) -> Result<(), String>) -> Result<Result<(), String>, Error> {
         Ok(Err(crate::config::missing_feature("on-disk checkpoints")))
     }

@@ -1,8 +1,12 @@
-//! Files with long values: whoever writes them reads them, too, as memory that is mapped, and so the bytes are on the disk once.
-//! The store has no more of such a value than where it lies, and counts which parts of a file are still named.
+//! Reference counting for the sled backend's blob files.
 //!
-//! Files lie within sled's own directory, so that they go wherever that goes. Each is written once, and is durable before an entry
-//! names it; it is removed once the disk knows that none does any more.
+//! Large values live in blob files, which the MVCC store also memory-maps, so each value is on disk
+//! only once. sled holds only the location of such a value. This module tracks how much of each
+//! file is still referenced.
+//!
+//! Blob files are inside sled's directory so that they move with it. A file is written once and is
+//! durable before any entry refers to it. It is deleted once the removal of its last reference is
+//! durable.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,39 +18,39 @@ use super::TAG_BLOB;
 use super::sync::{io_error, sync_dir};
 use crate::storage::backend::{BlobRef, Error, is_reserved};
 
-/// The directory, within sled's.
+/// Name of the blob directory inside sled's directory.
 pub const BLOB_DIR: &str = "values";
-/// How an entry says where its value lies.
+/// Encoded size of a [`BlobRef`].
 pub const BLOB_REF_BYTES: usize = 16;
-/// A file of which less than one in so many bytes is named is given up.
+/// A file is garbage collected when its live bytes fall below its size divided by this value.
 const GC_LIVE_DIVISOR: u64 = 2;
 
-/// The files of a store.
+/// Tracks the blob files of one backend.
 #[derive(Default)]
 pub struct BlobTracker {
-    /// By number, those that entries name.
+    /// Usage of each referenced file, by file number.
     files: BTreeMap<u32, Usage>,
-    /// Of which less may be named than when they were last looked at.
+    /// Files that may have lost references since they were last checked.
     shrunk: BTreeSet<u32>,
-    /// The number of the next file.
+    /// The most recently allocated file number.
     last_number: u32,
-    /// Whether the directory has names that may not be durable.
+    /// True if the blob directory may have unsynced entries.
     is_dir_dirty: bool,
-    /// The file that was read last; neighbours lie in one.
+    /// Cache of the last file read. Neighbouring keys usually share a file.
     read_cache: RefCell<Option<(u32, Vec<u8>)>>,
 }
 
-/// What entries name of a file.
+/// The live references to one blob file.
 #[derive(Default)]
 struct Usage {
     entries: u64,
     bytes: u64,
-    /// The least and the greatest of their keys so far.
+    /// `min_key..=max_key` covers every key that refers to the file.
     min_key: Vec<u8>,
     max_key: Vec<u8>,
 }
 
-/// The entry of a value that lies in a file.
+/// Encodes the sled entry for a value in a blob file.
 pub fn encode_blob_ref(blob: &BlobRef) -> Vec<u8> {
     let mut entry = vec![TAG_BLOB];
     for number in [blob.file, blob.offset, blob.bytes, blob.crc] {
@@ -55,7 +59,8 @@ pub fn encode_blob_ref(blob: &BlobRef) -> Vec<u8> {
     entry
 }
 
-/// Where an entry's value lies, if in a file. The engine's own entries, pieces among them, may be any bytes.
+/// Returns the blob reference in `entry`, if any. Reserved entries, such as chunks, hold arbitrary
+/// bytes and are never references.
 pub fn decode_blob_ref(key: &[u8], entry: &[u8]) -> Option<BlobRef> {
     let [TAG_BLOB, numbers @ ..] = entry else { return None };
     if is_reserved(key) {
@@ -69,7 +74,7 @@ pub fn decode_blob_ref(key: &[u8], entry: &[u8]) -> Option<BlobRef> {
 }
 
 impl BlobTracker {
-    /// Notes an entry that is there.
+    /// Counts the blob reference in a new entry, if any.
     pub fn add_ref(&mut self, key: &[u8], entry: &[u8]) {
         let Some(blob) = decode_blob_ref(key, entry) else { return };
         let usage = self.files.entry(blob.file).or_default();
@@ -83,7 +88,7 @@ impl BlobTracker {
         usage.bytes += u64::from(blob.bytes);
     }
 
-    /// Notes an entry that is gone.
+    /// Releases the blob reference in a removed entry, if any.
     pub fn remove_ref(&mut self, key: &[u8], entry: &[u8]) {
         let Some(blob) = decode_blob_ref(key, entry) else { return };
         if let Some(usage) = self.files.get_mut(&blob.file) {
@@ -93,13 +98,13 @@ impl BlobTracker {
         }
     }
 
-    /// A value, if it is as it was written.
+    /// Reads a value and verifies its checksum.
     pub fn read(&self, sled_dir: impl Fn() -> PathBuf, blob: &BlobRef) -> Result<Vec<u8>, Error> {
         let mut read_cache = self.read_cache.borrow_mut();
         let path = || path(&sled_dir(), blob.file);
         if read_cache.as_ref().is_none_or(|(file, _)| *file != blob.file) {
             let path = path();
-            // Into the same memory again: a start reads all files.
+            // Reuse the buffer, because startup reads every file.
             let (_, mut bytes) = read_cache.take().unwrap_or_default();
             bytes.clear();
             let read = fs::File::open(&path).and_then(|mut file| file.read_to_end(&mut bytes));
@@ -113,12 +118,12 @@ impl BlobTracker {
         })
     }
 
-    /// Gives back what reading took.
+    /// Frees the read cache.
     pub fn clear_cache(&self) {
         self.read_cache.take();
     }
 
-    /// Number and path of a new file.
+    /// Returns the number and path for a new blob file.
     pub fn allocate(&mut self, sled_dir: &Path) -> Result<(u32, PathBuf), Error> {
         let dir = sled_dir.join(BLOB_DIR);
         match fs::create_dir(&dir) {
@@ -131,13 +136,15 @@ impl BlobTracker {
         Ok((self.last_number, path(sled_dir, self.last_number)))
     }
 
-    /// Makes the names of new files durable; before an entry names one.
+    /// Syncs the directory entries of new files. Must be called before a sled entry refers to them.
     pub fn sync(&mut self, sled_dir: &Path) -> Result<(), Error> {
         if std::mem::take(&mut self.is_dir_dirty) { sync_dir(&sled_dir.join(BLOB_DIR)) } else { Ok(()) }
     }
 
-    /// Removes files of which nothing is named, as soon as the disk knows that; and after an opening, which has counted all
-    /// entries, what no entry ever named. Files that stay are removed at the next opening.
+    /// Deletes unreferenced files. The removal of their references must be durable.
+    ///
+    /// Set `is_opening` after all entries have been scanned, to also delete files that were never
+    /// referenced. A failed deletion is retried on the next open.
     pub fn remove_unused(&mut self, sled_dir: &Path, is_opening: bool) {
         let unused: Vec<u32> = match is_opening {
             false => self.shrunk.iter().copied().filter(|file| self.is_unused(*file)).collect(),
@@ -146,7 +153,7 @@ impl BlobTracker {
                     tracing::warn!(%error, "cannot list the checkpoint's blob files; unused files remain until the next open");
                     Vec::new()
                 });
-                // The entries name every file in use, even if the listing failed.
+                // The references cover every file in use, even if the listing failed.
                 self.last_number = on_disk.iter().chain(self.files.keys()).copied().max().unwrap_or(0);
                 self.shrunk = self.files.keys().copied().collect();
                 on_disk.into_iter().filter(|file| self.is_unused(*file)).collect()
@@ -166,7 +173,7 @@ impl BlobTracker {
         self.files.get(&file).is_none_or(|usage| usage.entries == 0)
     }
 
-    /// A file that is mostly garbage.
+    /// Returns the next file that is mostly garbage.
     pub fn next_gc_candidate(&mut self, sled_dir: &Path) -> Result<Option<GcCandidate>, Error> {
         while let Some(file) = self.shrunk.pop_first() {
             let Some(usage) = self.files.get(&file).filter(|usage| usage.entries > 0) else { continue };
@@ -180,7 +187,7 @@ impl BlobTracker {
     }
 }
 
-/// The numbers of all files.
+/// Returns the numbers of all blob files on disk.
 fn list(sled_dir: &Path) -> Result<Vec<u32>, Error> {
     let dir = sled_dir.join(BLOB_DIR);
     let names = match fs::read_dir(&dir) {
@@ -190,10 +197,10 @@ fn list(sled_dir: &Path) -> Result<Vec<u32>, Error> {
     Ok(names.iter().filter_map(|name| name.file_name().to_str()?.parse().ok()).collect())
 }
 
-/// A file's number, with the least and the greatest key whose entries may name it.
+/// A file number with the lowest and highest key that may refer to the file.
 type GcCandidate = (u32, Vec<u8>, Vec<u8>);
 
-/// Where a file is.
+/// Returns the path of a blob file.
 pub fn path(sled_dir: &Path, file: u32) -> PathBuf {
     sled_dir.join(BLOB_DIR).join(file.to_string())
 }

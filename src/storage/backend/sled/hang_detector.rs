@@ -1,32 +1,36 @@
-//! Whether the thread that opens sled waits for what never comes.
+//! Detects that the thread opening sled is deadlocked, long before the open timeout expires.
 //!
-//! sled flushes while it opens, hides the error when that fails, and waits for the end of that flush in the next one. A power cut is enough for
-//! it: garbage of one page takes small leaves with it that were durable. No call says so, and a deadline has to be long enough for slow disks. But
-//! the kernel says what a thread waits for: one that is slow runs, or waits for the disk or for the program `sync`, and this one for another
-//! thread, of which none does anything. Where the kernel does not tell, the deadline is left.
+//! sled flushes during open. If that flush fails, sled swallows the error, and the next flush waits
+//! for it forever. A power failure can cause this, because a torn page also destroys the small,
+//! already durable leaves that share it. No API reports the hang, and the timeout must be long
+//! enough for slow disks.
+//!
+//! `/proc` tells the cases apart. A slow thread is running, or is waiting for the disk or the
+//! `sync` command. A hung thread is blocked on a futex, as are all the threads it spawned. If the
+//! kernel does not expose this information, only the timeout applies.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Between two looks.
+/// Interval between calls to [`HangDetector::poll_hung`].
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Looks in a row at which nothing has happened.
+/// Number of consecutive polls without activity after which the thread counts as hung.
 const IDLE_POLLS_MAX: u32 = 20;
 const TASK_DIR: &str = "/proc/self/task";
 
-/// Looks at one thread, again and again.
+/// Monitors one thread by polling `/proc`.
 #[derive(Default)]
 pub struct HangDetector {
     thread: Arc<OnceLock<PathBuf>>,
-    /// How often it had slept at the last look, as the kernel writes it.
+    /// The thread's `voluntary_ctxt_switches` status line at the last poll.
     context_switches: Option<String>,
     idle_polls: u32,
 }
 
 impl HangDetector {
-    /// To be called by the thread that is looked at.
+    /// Returns a closure that the monitored thread must call to register itself.
     pub fn registration(&self) -> impl FnOnce() + Send + use<> {
         let thread = self.thread.clone();
         move || {
@@ -34,7 +38,7 @@ impl HangDetector {
         }
     }
 
-    /// Looks once more; whether the thread has been waiting for nothing at so many looks that it will for ever.
+    /// Samples the thread. Returns true once it has stayed blocked for [`IDLE_POLLS_MAX`] polls.
     pub fn poll_hung(&mut self) -> bool {
         let context_switches = self.thread.get().and_then(|thread| context_switches_if_blocked(thread));
         self.idle_polls = if context_switches.is_some() && context_switches == self.context_switches {
@@ -47,7 +51,8 @@ impl HangDetector {
     }
 }
 
-/// How often a thread has slept, if it waits for another one now, and so do all that it has started: those have its name.
+/// Returns the context-switch count of `thread` if it and all the threads it spawned are blocked on
+/// futexes. Spawned threads are identified by their inherited name.
 fn context_switches_if_blocked(thread: &Path) -> Option<String> {
     let status = |thread: &Path| fs::read_to_string(thread.join("status")).ok();
     let line = |status: &str, name: &str| Some(status.lines().find(|line| line.starts_with(name))?.to_owned());
@@ -69,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether it is taken for stalled, at any of many looks, while it does this until it is told to end.
+    /// Runs `work` on a thread until its channel closes. Returns true if any poll reported a hang.
     fn is_reported_hung(name: &str, work: fn(&std::sync::mpsc::Receiver<()>)) -> bool {
         let (mut detector, (stop_tx, stop_rx)) = (HangDetector::default(), sync_channel(0));
         let register = detector.registration();

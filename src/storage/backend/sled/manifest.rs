@@ -1,12 +1,16 @@
-//! What the store must hold at least: the seal of the last flush that returned `Ok`, in a file of our own beside sled's
-//! directory. Only this file says what sled should contain; sled itself comes back older without a word when its
-//! metadata is damaged.
+//! The `MANIFEST` file, which records the content checksum of the last successful flush next to
+//! sled's directory.
+//!
+//! sled silently rolls back to an older state if its metadata is corrupt. The backend detects this
+//! on open by checking that sled is at least as new as the manifest.
 //!
 //! ```text
-//! MANIFEST := "KELSONCK"  format:u32le (=1)  generation:u32le  seal  crc32:u32le (of all before)
-//!           | "KELSONCK"  format:u32le (=2)  generation:u32le  seal  key:u64le  crc32:u32le     if values are encrypted
-//! seal     := batches:u64le  entries:u64le  hash:u64le
+//! MANIFEST := "KELSONCK"  format:u32le (=1)  generation:u32le  checksum  crc32:u32le
+//!           | "KELSONCK"  format:u32le (=2)  generation:u32le  checksum  key_id:u64le  crc32:u32le
+//! checksum := batches:u64le  entries:u64le  hash:u64le
 //! ```
+//!
+//! Format 2 is used if values are encrypted. The CRC covers all preceding bytes.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -15,7 +19,7 @@ use std::path::Path;
 use super::sync::{io_error, sync_dir};
 use crate::storage::backend::Error;
 
-/// File name within the engine's directory.
+/// File name within the backend's directory.
 pub const MANIFEST: &str = "MANIFEST";
 const MANIFEST_TMP: &str = "MANIFEST.tmp";
 const MAGIC: &[u8; 8] = b"KELSONCK";
@@ -25,42 +29,43 @@ const CHECKSUM_BYTES: usize = 24;
 const MANIFEST_BYTES: usize = MAGIC.len() + 4 + 4 + CHECKSUM_BYTES + 4;
 const KEY_ID_BYTES: usize = 8;
 
-/// What the file says.
+/// The decoded `MANIFEST` file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// Which of sled's directories is the store.
+    /// Selects the live `sled-<generation>` directory.
     pub generation: u32,
-    /// What must be in it.
+    /// The content checksum at the last successful flush.
     pub checksum: ContentChecksum,
-    /// The data key of its values; 0 if they are in clear.
+    /// ID of the data key that encrypts values, or 0 if they are unencrypted.
     pub key_id: u64,
 }
 
-/// The sum of a store's entries, kept in the store and changed in the same batch as they are.
+/// An incremental checksum over all entries. It is stored in sled and updated atomically with every
+/// batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ContentChecksum {
-    /// Batches ever written.
+    /// Number of batches ever written.
     pub batches: u64,
-    /// Entries there, without the seal's own.
+    /// Number of entries, excluding the checksum entry.
     pub entries: u64,
-    /// Sum of the entries' hashes, so that it does not depend on their order.
+    /// Wrapping sum of the entry hashes, which is independent of their order.
     pub hash: u64,
 }
 
 impl ContentChecksum {
-    /// Counts an entry in.
+    /// Adds an entry to the checksum.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.entries += 1;
         self.hash = self.hash.wrapping_add(entry_hash(key, value));
     }
 
-    /// Counts an entry out; it must have been counted in.
+    /// Removes an entry that was added earlier.
     pub fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.entries = self.entries.wrapping_sub(1);
         self.hash = self.hash.wrapping_sub(entry_hash(key, value));
     }
 
-    /// The bytes drawn above.
+    /// Encodes the checksum as shown in the module documentation.
     pub fn encode(&self) -> [u8; CHECKSUM_BYTES] {
         let mut bytes = [0; CHECKSUM_BYTES];
         bytes[..8].copy_from_slice(&self.batches.to_le_bytes());
@@ -69,7 +74,7 @@ impl ContentChecksum {
         bytes
     }
 
-    /// Reads them; `None` when the length is another.
+    /// Decodes a checksum. Returns `None` if the length is wrong.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; CHECKSUM_BYTES] = bytes.try_into().ok()?;
         let int = |offset: usize| Some(u64::from_le_bytes(bytes[offset..offset + 8].try_into().ok()?));
@@ -77,7 +82,8 @@ impl ContentChecksum {
     }
 }
 
-/// Spread over 64 bits, for hashes are summed and a CRC is linear. It guards against loss and rot, not against intent.
+/// Hashes one entry. The CRC is mixed into 64 bits because hashes are summed and a CRC is linear.
+/// Detects data loss and bit rot, but not tampering.
 fn entry_hash(key: &[u8], value: &[u8]) -> u64 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&(key.len() as u64).to_le_bytes());
@@ -89,10 +95,10 @@ fn entry_hash(key: &[u8], value: &[u8]) -> u64 {
     hash ^ hash >> 31
 }
 
-/// Puts the manifest in place, durably.
+/// Replaces the manifest atomically and durably.
 ///
 /// # Errors
-/// [`Error::Io`]
+/// Returns [`Error::Io`] if a write, sync or rename fails.
 pub fn write(dir: &Path, manifest: &Manifest) -> Result<(), Error> {
     let mut bytes = Vec::with_capacity(MANIFEST_BYTES + KEY_ID_BYTES);
     bytes.extend_from_slice(MAGIC);
@@ -114,7 +120,8 @@ pub fn write(dir: &Path, manifest: &Manifest) -> Result<(), Error> {
 /// Reads the manifest.
 ///
 /// # Errors
-/// [`Error::Io`], also when there is none; [`Error::Corrupt`].
+/// Returns [`Error::Io`] if the file is missing or unreadable, and [`Error::Corrupt`] if it is
+/// invalid.
 pub fn read(dir: &Path) -> Result<Manifest, Error> {
     let path = dir.join(MANIFEST);
     let bytes = fs::read(&path).map_err(io_error("read", &path))?;

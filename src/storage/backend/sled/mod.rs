@@ -1,37 +1,43 @@
-//! [`Engine`] on sled 1.0 alpha: the long memory behind the log.
+//! [`Backend`] implementation on sled 1.0 alpha, opened through `backend::open`.
 //!
-//! sled is an alpha that nobody maintains, so this file trusts it with nothing. What its source showed, and what is done:
+//! sled is an unmaintained alpha, so this module verifies its content and works around these
+//! behaviours, found by reading its source:
 //!
-//! | sled | here |
+//! | sled behaviour | Workaround |
 //! |---|---|
-//! | its flusher thread aborts the process on any error | no flusher; [`Engine::flush`] is the only flush |
-//! | after a failed flush the next one, also that of a drop, waits for ever | after any error the store is left alone, never dropped |
-//! | every iterator flushes when dropped, and hides the error | a scan flushes what is pending itself, before |
-//! | it does not sync its `durability_cookie` nor directories it made | `sync_tree` when a store is made or found |
-//! | a damaged metadata log makes it older, silently | `Seal` in each batch and in the `MANIFEST`, counted again at open |
-//! | damaged pages make it panic, or spin for ever | opened and counted on a thread, with a deadline |
-//! | or wait for ever, within its own opening, for a flush that has failed | seen within seconds, see `stall` |
-//! | such a thread would go on removing files by their paths | the store that takes its place has other paths: a generation |
-//! | opened with a snapshot and no log it deletes the snapshot | an empty log is put there before |
-//! | a store that failed keeps its lock for as long as the process lives | `succeed`: its files go on under another path |
-//! | on a full disk it fails for good | it is not called while there is no room, see `SledEngine::check_room` |
-//! | what was written or read stays in memory, whatever the cache's size | [`SledEngine::reopen_if_over`] |
-//! | a range with an end reads all leaves behind that, too | it is given none |
-//! | a leaf of 128 entries is written as a whole | long values are cut in pieces; meta keys have a leaf of their own |
+//! | The flusher thread aborts the process on error | No flusher; only [`Backend::flush`] flushes |
+//! | After a failed flush, a flush or drop hangs | After any error the handle is leaked |
+//! | Dropping an iterator flushes and hides errors | Scans flush first |
+//! | `durability_cookie` and new directories are not synced | `sync_tree` on create and open |
+//! | A corrupt metadata log silently rolls it back | `ContentChecksum`, verified on open |
+//! | Corrupt pages cause panics or endless loops | Open and verify on a thread, with a timeout |
+//! | Open can hang on its own failed flush | `hang_detector` notices within seconds |
+//! | An abandoned thread still deletes files by path | A replacement uses a new generation's path |
+//! | A metadata snapshot without a log is deleted | An empty log is created first |
+//! | A failed instance keeps its file lock | `advance_generation` relinks the files |
+//! | A full disk is a permanent failure | `check_free_space` before calling sled |
+//! | Accessed data stays in memory despite the cache limit | [`SledBackend::reopen_if_over`] |
+//! | A bounded range also reads the leaves past its end | Ranges have no upper bound |
+//! | A 128-entry leaf is rewritten in full | Large values are chunked; meta keys get their own leaf |
 //!
 //! ```text
-//! <dir>/MANIFEST               what must be there, see `manifest`
-//! <dir>/APPLIED                a hint of the last WAL entry in the store, see `outside`
-//! <dir>/UNFINISHED             there, and locked, while the store is made: without a MANIFEST beside it nothing was ever in it
-//! <dir>/sled-<generation>/...  sled's own files, format of its version 1.0.0-alpha.124
+//! <dir>/MANIFEST               checksum of the last flush, see `manifest`
+//! <dir>/APPLIED                hint of the last applied WAL entry
+//! <dir>/UNFINISHED             present and locked during creation; without a MANIFEST next to
+//!                              it, the backend never held data
+//! <dir>/sled-<generation>/...  sled's files, in the format of version 1.0.0-alpha.124
 //!
-//! entry  := key  ->  00 value  |  01 value_bytes:u64le            (the latter: in pieces)
-//!                |   02 file:u32le at:u32le bytes:u32le crc:u32le    a part of the file values/<file> in sled's directory
-//!           where the manifest names a data key, values are encrypted with it, about their key, which is a revision
-//! piece  := RESERVED 'c' key number:u32be  ->  up to PIECE_BYTES of the value
-//! seal   := MAIN_ZERO  ->  Seal of all other entries
-//! filler := RESERVED 'f' number:u8  ->  empty                     (see `SledEngine::create`)
+//! entry    := key -> 00 value                                           inline
+//!                  | 01 value_bytes:u64le                               chunked
+//!                  | 02 file:u32le offset:u32le bytes:u32le crc:u32le   in values/<file> under
+//!                                                                       sled's directory
+//! chunk    := RESERVED 'c' key number:u32be -> up to CHUNK_BYTES of the value
+//! checksum := MAIN_ZERO -> ContentChecksum of all other entries, updated in every batch
+//! filler   := RESERVED 'f' number:u8 -> empty                           see SledBackend::create
 //! ```
+//!
+//! If the manifest names a data key, each value is encrypted with it. The entry's key, which is a
+//! revision, is the associated data.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -74,64 +80,69 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
-/// Entries of a sled leaf. Cannot change for a store that exists.
+/// Entries per sled leaf. Cannot be changed for an existing database.
 const FANOUT: usize = 128;
-/// Longest part of a value within one entry: a leaf stays below 128 times this.
+/// Maximum value bytes per entry. Bounds a leaf at 128 times this size.
 const CHUNK_BYTES: usize = 16 << 10;
-/// A store that is being opened goes on while the process reads more than this within the deadline. Looking reads a little, too.
+/// The open timeout is extended if the process read at least this much during it. The threshold is
+/// above zero because polling `/proc` also counts as reading.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
-/// It is given so many deadlines at most, for in a member that serves others read as well.
+/// Maximum number of timeout periods per open. A cap is needed because other threads of a serving
+/// member also read.
 const OPEN_TIMEOUTS_MAX: u32 = 24;
-/// sled's own choice, 3, takes twice the time for a tenth less.
+/// sled's default level, 3, takes twice as long for 10% less output.
 const ZSTD_LEVEL: i32 = 1;
 const HANG_REASON: &str = "the backend is corrupt: opening it hangs";
 const SLED_DIR: &str = "sled";
 const UNFINISHED: &str = "UNFINISHED";
-/// What an entry takes in sled's memory beside key and value: its place in a leaf, and two counts of references with their rounding.
+/// sled's memory overhead per entry: a leaf slot and two reference counts, with padding.
 const ENTRY_OVERHEAD_BYTES: u64 = 48;
-/// Bytes counted between two pauses.
+/// Bytes verified between rate-limiting sleeps.
 const THROTTLE_BYTES: u64 = 1 << 20;
-/// What sled may come to hold while its entries are counted, or files are taken in, beside a member that serves.
+/// Limit on sled's cache during verification or blob garbage collection in a serving member.
 const SCAN_CACHE_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
-/// To open sled takes time for each of its leaves. With more entries than these it may hold as many times more before that, so that the time
-/// for each byte that passes stays the same, …
+/// Reopening sled takes time proportional to its leaf count. Above this many entries, the cache
+/// limit scales with the entry count, which keeps the amortized cost per byte constant.
 const SMALL_ENTRIES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 1 << 19 };
-/// … but no more than this part of the memory that is left, for short entries take several times their bytes.
+/// The scaled cache limit is capped at free memory divided by this value, because small entries
+/// occupy several times their size.
 const FREE_MEMORY_DIVISOR: u64 = 8;
-/// What sled may need besides what it is given: it writes leaves as a whole, and its own lists anew.
+/// Disk space that sled may need beyond the data, because it rewrites entire leaves and its
+/// metadata.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 const FIRST_GENERATION: u32 = 1;
 const TAG_INLINE: u8 = 0;
 const TAG_CHUNKED: u8 = 1;
 const TAG_BLOB: u8 = 2;
-/// How often opening is tried when the store is locked: the threads of one just closed let go a moment later.
+/// Number of attempts to open a locked database. The threads of a closed instance release the lock
+/// after a short delay.
 const LOCK_ATTEMPTS: u32 = 100;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 type Db = sled::Db<FANOUT>;
 
-/// What a batch does to sled's entries, by key.
+/// A batch translated into changes to sled entries, by key.
 type Plan = BTreeMap<Vec<u8>, Change>;
 
-/// One of sled's entries, before and after.
+/// The value of one sled entry before and after a batch.
 struct Change {
     old: Option<sled::InlineArray>,
     new: Option<Vec<u8>>,
 }
 
-/// Where the store is and what it may use.
+/// Location and resource limits of a [`SledBackend`].
 #[derive(Clone, Debug)]
 pub struct SledConfig {
-    /// Its directory, which is nobody else's.
+    /// The directory, owned exclusively by this backend.
     pub dir: PathBuf,
-    /// What sled takes for the limit of what it keeps; it keeps more, see [`SledEngine::reopen_if_over`].
+    /// sled's nominal cache size. sled exceeds it; see [`SledBackend::reopen_if_over`].
     pub cache_bytes: usize,
-    /// Opening and checking may go on for so long without reading; then the store is set aside. A large one on a slow disk
-    /// takes its time and loses nothing.
+    /// The backend is quarantined if opening and checking make no read progress for this long. A
+    /// large backend on a slow disk therefore does not time out.
     pub open_timeout: Duration,
-    /// Entries are counted no faster than this, beside a member that serves; `None` as fast as can be.
+    /// Rate limit for verification in a serving member. `None` means unlimited.
     pub bytes_per_second: Option<u64>,
-    /// Has the keys of values; `None` when they are in clear.
+    /// Provides the data keys. `None` if values are unencrypted.
     pub cipher: Option<Cipher>,
 }
 
@@ -141,55 +152,56 @@ impl SledConfig {
     }
 }
 
-/// A store that was moved out of the way: its owner rebuilds from snapshot and log.
+/// Describes a quarantined backend. The owner must rebuild the content from a snapshot and the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
-    /// Why.
+    /// The reason for the quarantine.
     pub reason: String,
-    /// Where it is now.
+    /// The new path of the directory.
     pub path: PathBuf,
 }
 
-/// See the module.
+/// A [`Backend`] stored in sled, with a content checksum and optional blob files.
 pub struct SledBackend {
     config: SledConfig,
-    /// How many stores stood in this directory before, and one; part of the path of sled's files.
+    /// Starts at 1 and increases with each replacement. Part of the path of sled's files.
     generation: u32,
-    /// Values are encrypted with it, for as long as there is the store.
+    /// The data key that encrypts values. Fixed for the lifetime of the database.
     key: Option<Arc<DataKey>>,
     /// `None` only while reopening.
     db: Option<Db>,
     checksum: ContentChecksum,
-    /// The greatest key ever put; keys above it need not be looked up before a write.
+    /// The highest key ever written. Writes above it skip the lookup of the old value.
     max_key: Vec<u8>,
-    /// Long values that lie beside sled's own files.
+    /// Tracks the blob files, which hold large values outside sled.
     blobs: BlobTracker,
-    /// Whether sled holds batches that were not flushed.
+    /// True if sled holds unflushed batches.
     dirty: Cell<bool>,
-    /// The seal in the manifest.
+    /// The checksum recorded in the manifest.
     manifest_checksum: Option<ContentChecksum>,
-    /// Whether a call failed; then nothing is called any more.
+    /// Set when a call fails. sled is never called afterwards.
     poisoned: Cell<bool>,
-    /// Bytes put and read since sled was opened; it keeps them all in memory.
+    /// Bytes written and read since sled was opened, all of which sled keeps in memory.
     cached_bytes: Cell<u64>,
-    /// Bytes put since the last flush: the disk does not have them yet.
+    /// Bytes written since the last flush.
     unflushed_bytes: Cell<u64>,
-    /// Where the entry lay that was read last.
+    /// Approximate leaf number of the last point read.
     last_leaf: Cell<u64>,
-    /// How often sled was opened anew to be rid of what it held.
+    /// Number of times sled was reopened to release memory.
     reopen_count: u64,
-    /// Whether the entries are still to be counted, and what a scan has found of the revisions among them.
+    /// True until verification starts. Before that, a full scan of the revisions saves its result
+    /// in `revision_summary` so that they are read only once.
     is_unverified: bool,
     revision_summary: Cell<Option<ScanSummary>>,
 }
 
-/// Entries that were counted.
+/// State accumulated by scanning entries during verification.
 #[derive(Default)]
 struct ScanSummary {
     checksum: ContentChecksum,
-    /// The greatest key among them.
+    /// The highest key seen.
     max_key: Vec<u8>,
-    /// What they name.
+    /// The blob references seen.
     blobs: BlobTracker,
 }
 
@@ -205,25 +217,28 @@ impl ScanSummary {
 }
 
 impl SledBackend {
-    /// Opens the store, or makes an empty one where there is none; counts its entries and compares them with the seal
-    /// and the manifest. In the caller's thread, which a damaged store may hold for ever:
-    /// [`SledEngine::open_or_set_aside`] is for servers.
+    /// Opens the backend, or creates it if absent, and verifies its entries against the content
+    /// checksum and the manifest. Runs on the calling thread, which a corrupt database can block
+    /// forever. Servers use [`SledBackend::open_or_quarantine`].
     ///
-    /// Opening runs the program `sync` twice, because sled does; it waits for all dirty pages of the machine. Where no
-    /// such program is on the `PATH` (our own sees to that, in `main/programs`), sled goes on without, and misses nothing.
+    /// sled runs the `sync` command twice on open, which waits for all dirty pages on the machine.
+    /// If `sync` is not on the `PATH`, sled continues without it, and durability is unaffected. The
+    /// kelson binary arranges that in `process::sled_workaround`.
     ///
     /// # Errors
-    /// [`Error`]
+    /// Fails on I/O errors, corruption or a full disk.
     pub fn open(config: SledConfig) -> Result<Self, Error> {
         let is_new = is_absent(&config.dir)?;
         Self::open_with_check(config, is_new, |_| Ok(Ok(()))).map(|opened| opened.expect("the no-op check cannot fail"))
     }
 
-    /// Lets `check` look at the entries before they are counted, so that one scan over the revisions serves both. What it has
-    /// read is worth something only when this returns the engine. `Err` within `Ok` is what it found wrong.
+    /// Opens the backend and runs `check` before verification, so that both share one scan of the
+    /// revisions. Data read by `check` is valid only if the backend is returned. A failed check is
+    /// returned as `Ok(Err(reason))`.
     ///
-    /// `is_new` says whether there was no store when somebody decided to open one. Who comes too late, when another store has
-    /// taken its place, makes none.
+    /// `is_new` is true if the backend was absent when the open was requested. The caller decides
+    /// this so that a thread that runs late, after its backend has been replaced, does not create
+    /// another.
     fn open_with_check(
         config: SledConfig,
         is_new: bool,
@@ -234,11 +249,12 @@ impl SledBackend {
             return Ok(check(&backend)?.map(|()| backend));
         }
         let last_flush = manifest::read(&config.dir)?;
-        // sled writes its lists anew when it opens.
+        // sled rewrites its metadata on open.
         check_free_space(&config.dir, 0)?;
         remove_other_generations(&config.dir, last_flush.generation);
         repair_metadata(&sled_dir(&config.dir, last_flush.generation))?;
-        // What sled runs `sync` for: it builds on files that a killed process may not have synced, nor their names.
+        // This replaces sled's `sync` command. A killed process may have left unsynced files and
+        // directory entries, which sled builds on.
         sync_tree(&sled_dir(&config.dir, last_flush.generation))?;
         config.dir.ancestors().take(2).filter(|dir| !dir.as_os_str().is_empty()).try_for_each(sync_dir)?;
         let key = match last_flush.key_id {
@@ -259,19 +275,19 @@ impl SledBackend {
         Ok(Ok(backend))
     }
 
-    /// Opens the store on a thread of its own and lets `check` look at it there. If that fails, panics or takes too
-    /// long, the directory is renamed to `<dir>.bad-<n>` and an empty store takes its place.
+    /// Opens the backend and runs `check` on a dedicated thread. On failure, panic or timeout,
+    /// renames the directory to `<dir>.bad-<n>` and creates an empty backend.
     ///
-    /// `check` says what does not fit, for instance that the applied state is behind the log's start.
+    /// `check` reports inconsistencies, such as an applied index before the start of the WAL.
     ///
     /// # Errors
-    /// When the machine is at fault and not the store (no permission, no space, a lock held by another process), when
-    /// the directory cannot be renamed, or when the empty store cannot be made.
+    /// Fails on environment errors (missing permission, full disk, lock held by another process),
+    /// or if the rename or the creation of the empty backend fails.
     pub fn open_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
     ) -> Result<(Self, Option<Quarantine>), Error> {
-        // Nobody misses them, and they may be in clear.
+        // Quarantined directories with an outdated key are not needed and may be unencrypted.
         discard_outdated(&config.dir, config.key_id());
         let reason = match Self::open_on_thread(config.clone(), check)? {
             Ok(backend) => return Ok((backend, None)),
@@ -286,11 +302,12 @@ impl SledBackend {
         Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })))
     }
 
-    /// As [`SledEngine::open_or_set_aside`], for a directory that no other process has open: a lock on it is that of an
-    /// engine which failed in this one, and is no obstacle.
+    /// Like [`SledBackend::open_or_quarantine`], for a directory that no other process has open. A
+    /// held lock must then belong to a poisoned instance in this process, so the files move on to a
+    /// new generation.
     ///
     /// # Errors
-    /// As there.
+    /// See [`SledBackend::open_or_quarantine`].
     pub fn reopen_or_quarantine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
@@ -307,11 +324,12 @@ impl SledBackend {
         Self::open_or_quarantine(config, check)
     }
 
-    /// Makes an empty store in the place of one whose values are not encrypted as they would be now, and which is gone on return,
-    /// with all others that were set aside. `None` if there is none. Nobody has it open.
+    /// Replaces the backend with an empty one if its encryption differs from the configuration.
+    /// Deletes the old backend and any outdated quarantined directories. Returns `None` if there is
+    /// nothing to replace. The backend must not be open.
     ///
     /// # Errors
-    /// As [`SledEngine::open_or_set_aside`].
+    /// See [`SledBackend::open_or_quarantine`].
     pub fn replace_outdated(config: &SledConfig) -> Result<Option<Self>, Error> {
         let key = config.key_id();
         if is_absent(&config.dir)? || manifest::read(&config.dir).is_ok_and(|manifest| manifest.key_id == key) {
@@ -323,11 +341,11 @@ impl SledBackend {
         Self::create(config.clone(), generation).map(Some)
     }
 
-    /// Opens the store as [`SledEngine::open_or_set_aside`] does and closes it; if something is wrong with it, it stays where
-    /// it is, and `Err` within `Ok` says what.
+    /// Opens and checks the backend like [`SledBackend::open_or_quarantine`], then closes it.
+    /// Corruption is reported as `Ok(Err(reason))`, and nothing is quarantined.
     ///
     /// # Errors
-    /// When the machine is at fault.
+    /// Returns only environment errors.
     pub fn examine(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
@@ -335,7 +353,7 @@ impl SledBackend {
         Ok(Self::open_on_thread(config, check)?.map(drop))
     }
 
-    /// The engine, or why it is unusable; an error when the machine is at fault.
+    /// Returns the backend, `Ok(Err(reason))` if it is unusable, or `Err` for an environment error.
     fn open_on_thread(
         config: SledConfig,
         check: impl FnOnce(&Self) -> Result<(), String> + Send + 'static,
@@ -347,7 +365,7 @@ impl SledBackend {
         let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(move || {
             register_thread();
             let result = Self::open_with_check(config, is_new, |backend| catch_panic("check", || Ok(check(backend))));
-            // Nobody waits any more after the deadline; the engine is then dropped here.
+            // After a timeout the receiver is gone, and the backend is dropped here.
             drop(done.send(result));
         });
         opener.map_err(io_error("start a thread for", &dir))?;
@@ -386,10 +404,11 @@ impl SledBackend {
         }
     }
 
-    /// Makes an empty store, durably.
+    /// Durably creates an empty backend.
     ///
-    /// The fillers make sled split its first leaf so that the seal and all meta keys lie left of the split: each flush
-    /// rewrites that small leaf and the one at the right edge, not the oldest revisions too.
+    /// Filler entries force sled to split its first leaf, with the checksum and all meta keys on
+    /// the left. Each flush then rewrites that small leaf and the rightmost leaf, but not the
+    /// oldest revisions.
     fn create(config: SledConfig, generation: u32) -> Result<Self, Error> {
         let sled_dir = sled_dir(&config.dir, generation);
         let existing_ancestor = sled_dir.ancestors().find(|dir| dir.is_dir()).map(Path::to_owned);
@@ -410,7 +429,8 @@ impl SledBackend {
         backend.flush()?;
         fs::remove_file(&unfinished).map_err(io_error("remove", &unfinished))?;
         drop(creation_lock);
-        // The flush has synced what is in the directory; its own name is in its parent, and the parent's may be new too.
+        // The flush synced the directory's content. Also sync its entry in the parent, and any
+        // newly created ancestors.
         for dir in backend.config.dir.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty()) {
             sync_dir(dir)?;
             if Some(dir) == existing_ancestor.as_deref() {
@@ -446,8 +466,8 @@ impl SledBackend {
         sled_dir(&self.config.dir, self.generation)
     }
 
-    /// Whether the disk has room for what sled holds and `more` bytes. While it has not, sled is not called: it would fail
-    /// for good.
+    /// Checks that the disk has space for the unflushed data plus `extra_bytes`. Otherwise sled
+    /// must not be called, because it would fail permanently.
     fn check_free_space(&self, extra_bytes: u64) -> Result<(), Error> {
         if self.poisoned.get() {
             return Err(Error::Failed);
@@ -455,13 +475,15 @@ impl SledBackend {
         check_free_space(&self.config.dir, self.unflushed_bytes.get() + extra_bytes)
     }
 
-    /// Closes and opens the store when more than `bytes` were put or read since it was opened, for sled gives such pages
-    /// back only then; a large store is given more. Takes some hundred milliseconds; not for a request's path. Returns whether it did.
+    /// Reopens sled if it has cached more than `bytes`, because sled releases memory only on close.
+    /// The limit is scaled up for large databases. Returns true if sled was reopened.
+    ///
+    /// Takes hundreds of milliseconds, so it must not run on the request path.
     ///
     /// # Errors
-    /// [`Error`]; the store must then be opened anew with [`SledEngine::open_or_set_aside`].
+    /// After an error, open the backend again with [`SledBackend::open_or_quarantine`].
     pub fn reopen_if_over(&mut self, bytes: u64) -> Result<bool, Error> {
-        // Opening takes room as well; while there is none, memory has to do.
+        // Opening needs disk space. While the disk is full, let the cache grow.
         let cached = self.cached_bytes.get();
         if cached <= bytes
             || cached <= scaled_cache_limit(bytes, self.checksum.entries)
@@ -469,13 +491,14 @@ impl SledBackend {
         {
             return Ok(false);
         }
-        // What is flushed here need not be flushed by the drop, which could not say that it failed.
+        // Flush explicitly, because the flush on drop cannot report errors.
         self.flush()?;
         self.reopen(Some(&self.checksum.encode()))?;
         Ok(true)
     }
 
-    /// Closes and opens sled, which has nothing to flush, and must have this seal afterwards.
+    /// Closes and reopens sled, which must have been flushed, and checks that it still holds
+    /// `checksum`.
     fn reopen(&mut self, checksum: Option<&[u8]>) -> Result<(), Error> {
         let db = self.db.take();
         let reopened = catch_panic("reopen", || {
@@ -500,7 +523,7 @@ impl SledBackend {
         Ok(())
     }
 
-    /// Runs a call into sled; whatever it fails with is the last thing this engine does.
+    /// Calls into sled. A panic, or any error other than a visitor's, poisons the backend.
     fn with_db<T>(&self, operation: &'static str, run: impl FnOnce(&Db) -> Result<T, Error>) -> Result<T, Error> {
         let Some(db) = self.db.as_ref().filter(|_| !self.poisoned.get()) else {
             return Err(Error::Failed);
@@ -508,7 +531,7 @@ impl SledBackend {
         catch_panic(operation, || run(db)).inspect_err(|error| self.poisoned.set(!matches!(error, Error::Visitor(_))))
     }
 
-    /// Compares what is there with the seal, and the seal with the manifest.
+    /// Verifies the entries against the stored checksum, and that checksum against the manifest.
     fn verify(&mut self, manifest_checksum: &ContentChecksum) -> Result<(), Error> {
         self.is_unverified = false;
         let scanned = self.revision_summary.take();
@@ -521,7 +544,7 @@ impl SledBackend {
         for &(from, to) in spans {
             let mut from = from.to_vec();
             while let Some(next) = self.verify_batch(&from, to, manifest_checksum.entries, &mut summary)? {
-                // Opening takes room; while there is none, memory has to do.
+                // Opening needs disk space. While the disk is full, let the cache grow.
                 if self.check_free_space(0).is_ok() {
                     self.reopen(stored_checksum.as_deref())?;
                 }
@@ -552,8 +575,8 @@ impl SledBackend {
         Ok(())
     }
 
-    /// Counts entries from a key on, in a store of about so many. Beside a member that serves it stops when sled has read much, and gives
-    /// the first key that is left.
+    /// Adds the entries in `from..to` to `summary`. `entries` is the approximate size of the
+    /// database. If rate limited, stops at the cache limit and returns the key at which to resume.
     fn verify_batch(
         &self,
         from: &[u8],
@@ -593,7 +616,8 @@ impl SledBackend {
 
     fn get_raw(&self, db: &Db, key: &[u8]) -> Result<Option<sled::InlineArray>, Error> {
         let entry = db.get(key).map_err(io_error("read", &self.config.dir))?;
-        // With an entry sled reads its leaf, where neighbouring revisions lie: mostly half as many as there is room for.
+        // sled loads the entry's entire leaf, which holds neighbouring revisions and is typically
+        // half full.
         let leaf = key.first_chunk::<8>().map_or(0, |main| u64::from_be_bytes(*main) / (FANOUT / 2) as u64);
         if self.last_leaf.replace(leaf) != leaf {
             self.charge_cache(entry.as_ref().map_or(0, |entry| (entry.len() * FANOUT / 2) as u64));
@@ -605,7 +629,7 @@ impl SledBackend {
         self.cached_bytes.set(self.cached_bytes.get() + bytes);
     }
 
-    /// Visits sled's entries from a key on, up to another if there is one.
+    /// Visits the raw sled entries from `from` up to, but excluding, the optional bound `to`.
     fn scan_raw(&self, db: &Db, from: &[u8], to: Option<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), Error> {
         for entry in db.range(from..) {
             let (key, value) = entry.map_err(io_error("read", &self.config.dir))?;
@@ -630,7 +654,7 @@ impl SledBackend {
         decrypted.ok_or_else(|| self.corrupt("a value failed to decrypt".to_owned()))
     }
 
-    /// The value of an entry.
+    /// Resolves an entry to its value, reading chunks or a blob file as needed.
     fn read_value<'a>(&self, db: &Db, key: &[u8], entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Error> {
         if let Some(blob) = decode_blob_ref(key, entry) {
             return self.blobs.read(|| self.sled_dir(), &blob).map(Cow::Owned);
@@ -648,7 +672,7 @@ impl SledBackend {
         Ok(value.into())
     }
 
-    /// Adds a change of one of sled's entries to a plan, with what is there now.
+    /// Adds a change to `plan`, along with the entry's current value.
     fn plan_change(&self, db: &Db, plan: &mut Plan, key: Vec<u8>, new: Option<Vec<u8>>) -> Result<(), Error> {
         match plan.entry(key) {
             MapEntry::Occupied(mut planned) => planned.get_mut().new = new,
@@ -660,7 +684,7 @@ impl SledBackend {
         Ok(())
     }
 
-    /// Adds to a plan that an entry takes the place of what is there, and of its pieces.
+    /// Plans the replacement of an entry and the removal of its old chunks.
     fn plan_replace(&self, db: &Db, plan: &mut Plan, key: &[u8], new: Option<Vec<u8>>) -> Result<(), Error> {
         self.plan_change(db, plan, key.to_vec(), new)?;
         let old = plan.get(key).and_then(|change| change.old.as_deref());
@@ -668,7 +692,7 @@ impl SledBackend {
         (0..old_chunks).try_for_each(|number| self.plan_change(db, plan, chunk_key(key, number), None))
     }
 
-    /// Writes a plan and the seal that counts its entries, as one.
+    /// Atomically writes `plan` and the updated checksum.
     fn apply(&mut self, plan: Plan) -> Result<(), Error> {
         let mut checksum = self.checksum;
         let mut bytes = 0;
@@ -703,7 +727,7 @@ impl SledBackend {
         Ok(())
     }
 
-    /// Hands what is pending to the disk, without the manifest.
+    /// Flushes pending batches without updating the manifest.
     fn flush_sled(&self) -> Result<(), Error> {
         if self.dirty.get() {
             self.check_free_space(0)?;
@@ -738,7 +762,7 @@ impl Backend for SledBackend {
     }
 
     fn scan_lazy(&self, from: &[u8], to: &[u8], visit: &mut LazyVisitor<'_>) -> Result<(), Error> {
-        // sled flushes at the end of an iteration and keeps the error to itself; so there must be nothing to flush.
+        // sled flushes when an iterator is dropped and swallows any error, so flush first.
         self.flush_sled()?;
         let is_full_scan = (from, to) == (REVISIONS_START, REVISIONS_END);
         let mut summary = (self.is_unverified && is_full_scan).then(ScanSummary::default);
@@ -801,7 +825,7 @@ impl Backend for SledBackend {
         }
         let manifest = Manifest { generation: self.generation, checksum: self.checksum, key_id: self.key_id() };
         let written = manifest::write(&self.config.dir, &manifest);
-        // After a failed fsync nothing written before it can be trusted.
+        // After a failed fsync, no earlier write can be assumed durable.
         written.inspect_err(|_| self.poisoned.set(true))?;
         self.manifest_checksum = Some(self.checksum);
         self.blobs.remove_unused(&self.sled_dir(), false);
@@ -815,7 +839,7 @@ impl Backend for SledBackend {
     }
 
     fn allocate_blob_file(&mut self, bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
-        // Whoever maps a file cannot decrypt it.
+        // Blob files are read through mmap, so they cannot be encrypted.
         if self.key.is_some() {
             return Ok(None);
         }
@@ -823,11 +847,11 @@ impl Backend for SledBackend {
         self.blobs.allocate(&self.sled_dir()).map(Some)
     }
 
-    /// What is left of such a file moves into sled.
+    /// Moves the live values of mostly dead blob files into sled.
     fn collect_blob_garbage(&mut self) -> Result<(), Error> {
         while let Some((file, first, mut end)) = self.blobs.next_gc_candidate(&self.sled_dir())? {
             end.push(0);
-            // As before a scan.
+            // Flush before iterating, as in `scan_lazy`.
             self.flush_sled()?;
             let mut batch = WriteBatch::default();
             self.with_db("blob garbage collection", |db| {
@@ -871,7 +895,7 @@ impl Drop for SledBackend {
     fn drop(&mut self) {
         let Some(db) = self.db.take() else { return };
         if self.poisoned.get() || (self.dirty.get() && self.check_free_space(0).is_err()) {
-            // Dropping it would flush, and after a failure that waits for ever.
+            // Dropping the handle would flush, which hangs after a failure.
             mem::forget(db);
         } else if let Err(error) = catch_panic("close", || {
             drop(db);
@@ -886,7 +910,7 @@ fn scan_cache_bytes_max() -> u64 {
     SCAN_CACHE_BYTES_MAX.min(memory_budget::CHECKPOINT.bytes() as u64)
 }
 
-/// What sled may hold with so many entries, where a small store may hold `bytes`.
+/// Scales the cache limit `bytes` of a small database to a database with `entries` entries.
 fn scaled_cache_limit(bytes: u64, entries: u64) -> u64 {
     if entries <= SMALL_ENTRIES_MAX {
         return bytes;
@@ -902,15 +926,17 @@ fn sled_dir(dir: &Path, generation: u32) -> PathBuf {
     dir.join(format!("{SLED_DIR}-{generation}"))
 }
 
-/// What this process has read, by the kernel's count; all that can be seen of sled while it opens. What came from the disk counts
-/// once more, for only there mapped files are seen. 0 where nobody counts.
+/// Returns the bytes that this process has read according to the kernel, or 0 if unavailable. This
+/// is the only sign of progress while sled opens. Disk reads may be counted twice, because only
+/// `read_bytes` includes mapped files.
 fn process_bytes_read() -> u64 {
     let counts = fs::read_to_string("/proc/self/io").unwrap_or_default();
     let count = |name: &str| counts.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
     count("rchar:").unwrap_or(0) + count("read_bytes:").unwrap_or(0)
 }
 
-/// Whether the file system of a store has room for so many bytes more. If need be, stores that were set aside make it.
+/// Checks that the file system of `dir` has space to write `bytes`. Deletes quarantined directories
+/// if space is short.
 fn check_free_space(dir: &Path, bytes: u64) -> Result<(), Error> {
     let needed = FREE_BYTES_MIN + 2 * bytes;
     let free = || -> Result<u64, Error> {
@@ -941,7 +967,7 @@ fn open_db(sled_dir: &Path, cache_bytes: usize) -> Result<Db, Error> {
     }
 }
 
-/// Turns a panic into an error, as the library below panics on what it does not expect.
+/// Converts a panic into an error, because sled panics on unexpected data.
 fn catch_panic<T>(operation: &'static str, run: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     let panicked = |payload: Box<dyn Any + Send>| {
         let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
@@ -955,7 +981,7 @@ fn chunk_key(key: &[u8], number: u32) -> Vec<u8> {
     [&RESERVED[..], b"c", key, &number.to_be_bytes()].concat()
 }
 
-/// The entry of a value: the value, or how long it is in pieces.
+/// Encodes the entry for `value`: the value itself, or its length if it is chunked.
 fn encode_entry(value: &[u8]) -> Vec<u8> {
     let mut entry = Vec::with_capacity(1 + value.len().min(CHUNK_BYTES));
     if value.len() <= CHUNK_BYTES {
@@ -968,12 +994,12 @@ fn encode_entry(value: &[u8]) -> Vec<u8> {
     entry
 }
 
-/// The pieces of a value; none of one that is kept whole.
+/// Returns the chunks of `value`. An inline value has none.
 fn split_chunks(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.chunks(CHUNK_BYTES).filter(|_| value.len() > CHUNK_BYTES)
 }
 
-/// How many pieces an entry's value has.
+/// Returns the number of chunks that belong to `entry`.
 fn chunk_count(entry: &[u8]) -> Result<u32, String> {
     let bytes = match entry {
         [TAG_INLINE, ..] => return Ok(0),
@@ -985,8 +1011,8 @@ fn chunk_count(entry: &[u8]) -> Result<u32, String> {
     chunks.ok_or_else(|| "an entry has an invalid tag or length".to_owned())
 }
 
-/// Whether there is no store yet: no directory, an empty one, or one that a killed process has not finished; what is in
-/// that is removed.
+/// Returns true if `dir` holds no backend: it is missing, empty, or left over from an interrupted
+/// creation. Leftovers are deleted.
 fn is_absent(dir: &Path) -> Result<bool, Error> {
     wait_for_creation(&dir.join(UNFINISHED))?;
     match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
@@ -1002,7 +1028,8 @@ fn is_absent(dir: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Waits while a store is made: a member that was killed within this process may have a thread that is still at it.
+/// Waits for a concurrent creation to finish. A member that was killed in-process may still have a
+/// thread that is creating the backend.
 fn wait_for_creation(unfinished: &Path) -> Result<(), Error> {
     let Ok(file) = fs::File::open(unfinished) else { return Ok(()) };
     for _ in 0..LOCK_ATTEMPTS {
@@ -1014,12 +1041,13 @@ fn wait_for_creation(unfinished: &Path) -> Result<(), Error> {
     Err(io_error("lock", unfinished)(ErrorKind::WouldBlock.into()))
 }
 
-/// A store whose process died between writing the metadata snapshot and making the next log has a snapshot and no log.
-/// sled then writes the snapshot again, under the same name, and deletes it as the old one. An empty log prevents it.
+/// Creates an empty metadata log if the metadata snapshot has none, as happens after a crash
+/// between writing the two. sled would otherwise rewrite the snapshot under the same name and then
+/// delete it as obsolete.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if the snapshot or a log after it is missing. sled would open such a store
-/// without some of its leaves, and then spin on the first lookup.
+/// Returns [`Error::Corrupt`] if the snapshot or a later log is missing. sled would open such a
+/// database without some of its leaves, and then spin on the first lookup.
 fn repair_metadata(sled_dir: &Path) -> Result<(), Error> {
     let dir = sled_dir.join("metadata");
     let (mut snapshot, mut logs) = (None, Vec::new());
@@ -1046,7 +1074,7 @@ fn repair_metadata(sled_dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether an error says nothing about the store's bytes.
+/// Returns true if `error` comes from the environment and does not indicate corruption.
 fn is_environment_error(error: &Error) -> bool {
     match error {
         Error::Io { source, .. } if is_transient(source) => true,

@@ -1,12 +1,12 @@
-//! Access to a store without opening it, because opening sled rewrites its files. Used by the
-//! read-only phase of a start and by the offline tools, through `storage::durable`.
+//! Access to a sled backend without opening it, because opening sled rewrites its files. Used
+//! through `backend::open` by the read-only phase of startup and by the offline tools.
 //!
 //! ```text
 //! <dir>/APPLIED := index:u64le  crc32:u32le (of the index)
 //! ```
 //!
-//! `APPLIED` is a hint: it is written before a flush and never synced. It only tells a start
-//! whether a copy of the store is worth examining.
+//! `APPLIED` is a hint: it is written before a flush and never synced. Startup uses it only to
+//! decide whether a copy of the backend is worth examining.
 
 use std::fs;
 use std::io;
@@ -18,7 +18,7 @@ use super::blob_refs::BLOB_DIR;
 use crate::storage::fs::{PAGE_BYTES, is_transient};
 
 const APPLIED: &str = "APPLIED";
-/// Bytes of a file that are copied at a time.
+/// Size of the copy buffer.
 const COPY_BYTES: usize = 1 << 20;
 
 fn encode(index: u64) -> Vec<u8> {
@@ -26,26 +26,28 @@ fn encode(index: u64) -> Vec<u8> {
     [&index[..], &crc32fast::hash(&index).to_le_bytes()].concat()
 }
 
-/// Writes the hint.
+/// Writes the `APPLIED` hint.
 pub fn write_applied(dir: &Path, index: u64) -> io::Result<()> {
     let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(APPLIED))?;
     file.write_all_at(&encode(index), 0)
 }
 
 impl SledBackend {
-    /// The last WAL entry that the store in `dir` probably holds; `None` without a readable hint.
+    /// Returns the index of the last WAL entry that the backend in `dir` probably holds, or `None`
+    /// without a valid hint.
     pub fn applied_hint(dir: &Path) -> Option<u64> {
         let bytes = fs::read(dir.join(APPLIED)).ok()?;
         Some(u64::from_le_bytes(*bytes.first_chunk()?)).filter(|index| encode(*index) == bytes)
     }
 
-    /// Copies the store in `from` to the new directory `to`. Blob files are immutable, so they
-    /// become symbolic links. Unreadable parts are left out or zeroed, and count as corruption
-    /// when the copy is opened.
+    /// Copies the backend in `from` to the new directory `to`. Blob files are immutable, so they
+    /// become symbolic links. Unreadable parts are skipped or zeroed, and count as corruption when
+    /// the copy is opened.
     ///
     /// # Errors
-    /// Any error of the copy; [`io::ErrorKind::FileTooLarge`] if it would exceed `bytes_max`; an
-    /// error of the source that says nothing about its content, such as a missing permission.
+    /// Fails if the copy cannot be written, or on a source error that does not indicate corruption,
+    /// such as a missing permission. Returns [`io::ErrorKind::FileTooLarge`] if the copy would
+    /// exceed `bytes_max`.
     pub fn copy(from: &Path, to: &Path, mut bytes_max: u64) -> io::Result<()> {
         copy_dir(&std::path::absolute(from)?, to, &mut bytes_max)
     }

@@ -1,8 +1,10 @@
-//! What becomes of a store that failed: its files go on as the next generation, or its directory is set aside.
+//! Recovery from a failed sled instance: its files move on to a new generation, or its directory is
+//! quarantined.
 //!
-//! A failed sled can neither be used nor dropped, so it keeps its lock, its memory and its open files until the process
-//! ends. It does nothing more with them, though, and on the disk is what the last flush left, which the seal proves. So
-//! the next generation of the store gets the same files by hard links, in a directory that nobody has locked.
+//! A failed instance can be neither used nor dropped, so it keeps its lock, memory and file handles
+//! until the process exits. It no longer touches the files, which hold the state of the last flush,
+//! as the content checksum confirms. The next generation therefore hard-links the same files into a
+//! new, unlocked directory.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,14 +18,15 @@ use super::sync::{io_error, sync_dir};
 use super::{SLED_DIR, sled_dir};
 use crate::storage::backend::Error;
 
-/// Directories set aside that stay for whoever wants to look; older ones are removed.
+/// Number of quarantined directories kept for inspection. Older ones are deleted.
 const QUARANTINED_MAX: u32 = 3;
 const QUARANTINE_SUFFIX: &str = ".bad-";
-/// How often a lock is tried before it counts as held for ever.
+/// Number of attempts before a lock is considered leaked.
 const LOCK_PROBES: u32 = 20;
 
-/// Whether a failed store in this process, for no other one opens the directory, holds the lock of the current
-/// generation. One that was closed lets go a moment later.
+/// Returns true if a failed instance in this process holds the current generation's lock. No other
+/// process opens the directory. Retries because a closed instance releases its lock after a short
+/// delay.
 pub fn is_lock_leaked(dir: &Path) -> bool {
     let Ok(manifest) = manifest::read(dir) else { return false };
     let Ok(current) = fs::File::open(sled_dir(dir, manifest.generation)) else { return false };
@@ -36,10 +39,11 @@ pub fn is_lock_leaked(dir: &Path) -> bool {
     })
 }
 
-/// Gives the files of the current generation to the next one.
+/// Hard-links the current generation's files into the next generation and switches the manifest to
+/// it.
 ///
 /// # Errors
-/// The disk's; the store is then as it was, or has both.
+/// After an I/O error, the directory is unchanged or contains both generations.
 pub fn advance_generation(dir: &Path) -> Result<(), Error> {
     let Manifest { generation, checksum, key_id } = manifest::read(dir)?;
     let next = last_generation(dir)? + 1;
@@ -65,7 +69,7 @@ fn link_all(from: &Path, to: &Path) -> Result<(), Error> {
     sync_dir(to)
 }
 
-/// Removes what a killed process has left of other generations than the one in the manifest.
+/// Deletes all generations except `current`, such as those left by a killed process.
 pub fn remove_other_generations(dir: &Path, current: u32) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten() {
@@ -81,7 +85,7 @@ fn parse_generation(name: &std::ffi::OsStr) -> Option<u32> {
     name.to_str()?.strip_prefix(SLED_DIR)?.strip_prefix('-')?.parse().ok()
 }
 
-/// The greatest generation that has files in the directory; 0 when none has.
+/// Returns the highest generation in `dir`, or 0 if there is none.
 fn last_generation(dir: &Path) -> Result<u32, Error> {
     let mut last = 0;
     for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
@@ -91,10 +95,11 @@ fn last_generation(dir: &Path) -> Result<u32, Error> {
     Ok(last)
 }
 
-/// Renames the directory to `<dir>.bad-<n>`, with the next number; also returns the next store's generation.
+/// Renames `dir` to `<dir>.bad-<n>`, using the next number. Returns the new path and the generation
+/// for the replacement.
 ///
 /// # Errors
-/// The disk's.
+/// Fails if the directory cannot be listed, renamed or synced.
 pub fn quarantine(dir: &Path) -> Result<(PathBuf, u32), Error> {
     let generation = last_generation(dir)? + 1;
     let earlier = list_quarantined(dir);
@@ -110,20 +115,20 @@ pub fn quarantine(dir: &Path) -> Result<(PathBuf, u32), Error> {
     Ok((target, generation))
 }
 
-/// Removes all stores that were set aside, for room; whether there were any.
+/// Deletes all quarantined directories to free space. Returns true if there were any.
 pub fn discard_quarantined(dir: &Path) -> bool {
     let quarantined = list_quarantined(dir);
     remove(quarantined.iter());
     !quarantined.is_empty()
 }
 
-/// Removes stores that were set aside and have another key than this.
+/// Deletes the quarantined directories whose data key is not `key_id`.
 pub fn discard_outdated(dir: &Path, key_id: u64) {
     let quarantined = list_quarantined(dir);
     remove(quarantined.iter().filter(|(_, path)| manifest::read(path).map_or(0, |manifest| manifest.key_id) != key_id));
 }
 
-/// Numbers and paths, ascending.
+/// Returns the number and path of each quarantined directory, in ascending order.
 fn list_quarantined(dir: &Path) -> Vec<(u32, PathBuf)> {
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name().and_then(|name| name.to_str())) else {
         return Vec::new();
@@ -149,12 +154,13 @@ fn remove<'a>(quarantined: impl Iterator<Item = &'a (u32, PathBuf)>) {
     }
 }
 
-/// A failed store that is still in memory has the files open: their space is free only when they are cut.
+/// Truncates the files under `dir`. A leaked sled instance keeps them open, so unlinking alone
+/// would free no space.
 fn truncate_files(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_name() == BLOB_DIR {
-            // Whoever has these files mapped still reads them.
+            // Blob files may still be memory-mapped and in use.
             continue;
         }
         if path.is_dir() {

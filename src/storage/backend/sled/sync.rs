@@ -1,11 +1,14 @@
-//! Our own fsync of sled's files, and the small pieces of file handling that the engine needs.
+//! The fsyncs that sled omits, and file helpers for the sled backend.
 //!
-//! A flush of sled syncs every slab that it wrote, then its metadata log, then that log's directory (`Heap::write_batch`), and it writes at no
-//! other time; a new snapshot of the metadata is synced and renamed durably. So nothing of ours follows a flush. What it leaves unsynced there
-//! nobody misses: that a slab's free end was cut off, that old logs were removed, and a log that is still empty.
+//! A flush needs no extra fsync. sled writes only during a flush, and syncs each modified slab,
+//! then the metadata log, then that log's directory (`Heap::write_batch`). A new metadata snapshot
+//! is synced and renamed durably. The changes that stay unsynced are safe to lose: truncation of a
+//! slab's free tail, deletion of old logs, and a log that is still empty.
 //!
-//! When it makes a store it does not sync its `durability_cookie`, the place of `metadata` in its directory, nor the directory's place in its
-//! parent: a power cut then leaves a store that never opens again. And what it finds at an opening, a killed process may not have synced.
+//! Create and open do need one. On create, sled does not sync `durability_cookie`, the directory
+//! entry of `metadata`, or its own directory's entry in the parent. A power failure would then
+//! leave a database that can never be opened. On open, sled may find files that a killed process
+//! has not synced.
 
 use std::fs::{self, File};
 use std::io::{self as std_io, ErrorKind};
@@ -13,24 +16,26 @@ use std::path::Path;
 
 use crate::storage::backend::Error;
 
-/// Makes the `map_err` of a file operation.
+/// Returns a `map_err` closure that adds the operation and path to an I/O error.
 pub fn io_error<'a>(operation: &'static str, path: &'a Path) -> impl Fn(std_io::Error) -> Error + 'a {
     move |source| Error::Io { what: operation, path: path.to_owned(), source }
 }
 
-/// Makes the names in a directory durable.
+/// Makes the entries of a directory durable.
 ///
 /// # Errors
-/// [`Error::Io`]
+/// Returns [`Error::Io`] if the directory cannot be opened or synced.
 pub fn sync_dir(dir: &Path) -> Result<(), Error> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
 }
 
-/// Syncs the files and directories of a tree. Empty files are left alone: sled makes one for each of its 78 page sizes and does not miss
-/// them, but syncing them takes a tenth of a second. Files that vanish meanwhile were removed by sled's own housekeeping.
+/// Recursively syncs files and directories.
+///
+/// Empty files are skipped. sled creates one for each of its 78 page sizes and tolerates their
+/// loss, and syncing them takes about 100 ms. Files that sled deletes concurrently are ignored.
 ///
 /// # Errors
-/// [`Error::Io`]; nothing may be trusted to be durable then.
+/// Returns [`Error::Io`], after which nothing can be assumed durable.
 pub fn sync_tree(dir: &Path) -> Result<(), Error> {
     for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
         let path = entry.map_err(io_error("list", dir))?.path();
@@ -46,10 +51,10 @@ pub fn sync_tree(dir: &Path) -> Result<(), Error> {
     sync_dir(dir)
 }
 
-/// Bytes of all files below a directory.
+/// Returns the total size of all files under `dir`.
 ///
 /// # Errors
-/// [`Error::Io`]
+/// Returns [`Error::Io`] if the tree cannot be read.
 pub fn dir_size_bytes(dir: &Path) -> Result<u64, Error> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {

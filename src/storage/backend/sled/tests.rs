@@ -1,4 +1,5 @@
-//! The engine on sled: as the one in memory when all is well, and set aside when its files are damaged.
+//! Tests that the sled backend matches the in-memory backend, and that a corrupt backend is
+//! quarantined.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -112,7 +113,7 @@ proptest! {
         }
         backend.flush().unwrap();
         drop(backend);
-        // What a check scans is not read again to be counted, and counts all the same.
+        // Verification reuses the check's scan and must still arrive at the right checksum.
         let check = |backend: &SledBackend| {
             drop(entries(backend, REVISIONS_START, REVISIONS_END));
             Ok(())
@@ -125,7 +126,7 @@ proptest! {
     }
 }
 
-/// Each pass of the scrub had all of the checkpoint in memory.
+/// A scrub must not load the entire checkpoint into memory.
 #[test]
 fn rate_limited_verification_bounds_memory() {
     let dir = tempfile::tempdir().unwrap();
@@ -143,7 +144,8 @@ fn rate_limited_verification_bounds_memory() {
     }
 }
 
-/// Each time costs as much as the store is large, so that to count twice as much took four times as long.
+/// A reopen takes time proportional to the database size, so a fixed cache limit would make
+/// verification quadratic.
 #[test]
 fn reopen_count_does_not_grow_with_database_size() {
     let reopen_counts = [1, 4].map(|scale| {
@@ -168,7 +170,8 @@ fn scaled_cache_limit_stays_within_memory_budget() {
     assert_eq!(scaled_cache_limit(u64::MAX, u64::MAX), u64::MAX);
 }
 
-/// To take in what was left of one file, behind a compaction, all that is newer was read into memory.
+/// Otherwise, garbage collecting one blob file after a compaction would load every newer entry into
+/// memory.
 #[test]
 fn scan_reads_no_leaves_past_its_end() {
     let dir = tempfile::tempdir().unwrap();
@@ -227,7 +230,8 @@ fn new_and_intact_backends_are_not_quarantined() {
     assert_eq!(backend.get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
 }
 
-/// Fills a store, lets `damage` loose on its directory, and expects it to be set aside and an empty one made.
+/// Fills a backend, applies `corrupt` to its directory, and asserts that it is quarantined and
+/// replaced by an empty backend.
 fn assert_quarantined(corrupt: impl FnOnce(&Path)) -> Quarantine {
     let dir = tempfile::tempdir().unwrap();
     let mut backend = open(dir.path());
@@ -263,7 +267,7 @@ fn missing_metadata_log_is_detected() {
 #[test]
 fn missing_metadata_snapshot_is_detected_before_sled_opens() {
     let quarantined = assert_quarantined(|dir| {
-        // Opening the store merges the first log into a snapshot.
+        // Opening sled merges the first log into a snapshot.
         drop(open(dir.parent().unwrap()));
         let logs = metadata_logs(dir);
         let files = fs::read_dir(dir.join("sled-1/metadata")).unwrap().map(|entry| entry.unwrap().path());
@@ -334,7 +338,8 @@ fn check_failure_panic_or_timeout_quarantines_backend() {
     assert_eq!(third.path, dir.path().join("state.bad-3"));
 }
 
-/// So does sled with some that a power cut has left, and the member said nothing and served nobody until the deadline: five minutes.
+/// sled can hang on files left by a power failure. Without hang detection, the member would be
+/// silently unavailable for the five-minute timeout.
 #[test]
 fn hung_open_is_quarantined_before_timeout() {
     let (dir, (_sender, receiver)) = (tempfile::tempdir().unwrap(), sync_channel::<()>(0));
@@ -342,12 +347,12 @@ fn hung_open_is_quarantined_before_timeout() {
     let hang = move |_: &SledBackend| receiver.recv().map_err(|error| error.to_string());
     let long_timeout = SledConfig { open_timeout: Duration::from_secs(120), ..config(dir.path()) };
     let reason = SledBackend::open_or_quarantine(long_timeout, hang).unwrap().1.unwrap().reason;
-    // Of the thread that waits for this one.
+    // This reads the `wchan` of the main thread, which is blocked waiting for the test.
     let has_wchan = fs::read_to_string("/proc/self/wchan").is_ok_and(|function| function != "0");
     assert!(reason == HANG_REASON || !has_wchan, "{reason}");
 }
 
-/// It was, after five minutes, however healthy it was.
+/// A healthy backend must outlast the open timeout for as long as reads make progress.
 #[test]
 fn slow_open_with_read_progress_is_not_quarantined() {
     let dir = tempfile::tempdir().unwrap();
@@ -359,7 +364,8 @@ fn slow_open_with_read_progress_is_not_quarantined() {
         thread::sleep(Duration::from_secs(1));
         Ok(())
     };
-    // All that the process reads counts. sled first waits for the whole machine's disks, and reads nothing meanwhile.
+    // Any read by the process counts as progress. Read from a second thread, because sled reads
+    // nothing while it waits for its initial `sync`.
     let is_open = AtomicBool::new(false);
     let opened = thread::scope(|scope| {
         scope.spawn(|| {
@@ -382,7 +388,8 @@ fn metadata_snapshot_without_log_survives_reopening() {
     backend.write(&batch(&[(b"k", Some(b"v"))])).unwrap();
     backend.flush().unwrap();
     drop(backend);
-    // One more opening folds the log into the snapshot; the empty log it makes is what the crash took away.
+    // Another open merges the log into the snapshot and creates an empty log. Deleting that log
+    // simulates the crash.
     drop(open(dir.path()));
     metadata_logs(&dir.path().join("state")).iter().for_each(|log| fs::remove_file(log).unwrap());
     for _ in 0..3 {
@@ -394,7 +401,7 @@ fn metadata_snapshot_without_log_survives_reopening() {
 fn locked_backend_fails_without_quarantine() {
     let dir = tempfile::tempdir().unwrap();
     let _held = open(dir.path());
-    // Each try for the lock waits for the machine's disks.
+    // Each lock attempt waits for a machine-wide `sync`.
     let long_timeout = SledConfig { open_timeout: Duration::from_secs(3600), ..config(dir.path()) };
     let result = SledBackend::open_or_quarantine(long_timeout, |_| Ok(()));
     assert!(matches!(result, Err(Error::Io { .. })));
@@ -418,7 +425,7 @@ fn poisoned_backend_rejects_calls_and_can_be_dropped() {
     assert!(matches!(backend.flush(), Err(Error::Failed)));
 }
 
-/// Its lock is held as long as the process lives; it used to be refused for ever.
+/// A poisoned instance holds its lock until the process exits, which must not prevent reopening.
 #[test]
 fn poisoned_backend_reopens_as_next_generation() {
     let dir = tempfile::tempdir().unwrap();
@@ -439,7 +446,8 @@ fn poisoned_backend_reopens_as_next_generation() {
     assert_eq!(fs::read_dir(dir.path().join("state")).unwrap().count(), 2, "one generation and the manifest");
 }
 
-/// It left a `checkpoint.bad-1` and an error at the next start.
+/// An interrupted creation is not corruption, so it must not leave a quarantined directory or log
+/// an error.
 #[test]
 fn interrupted_creation_is_restarted() {
     let dir = tempfile::tempdir().unwrap();
@@ -455,7 +463,7 @@ fn interrupted_creation_is_restarted() {
     assert_eq!(open(dir.path()).get(b"k").unwrap().as_deref(), Some(&b"v"[..]));
 }
 
-/// A member that was killed within this process may still be making it.
+/// A member that was killed in-process may still be creating the backend.
 #[test]
 fn open_waits_for_concurrent_creation() {
     let dir = tempfile::tempdir().unwrap();
@@ -532,7 +540,7 @@ fn kill_preserves_flushed_batches_atomically() {
     }
 }
 
-/// Writes a file with the values of some revisions, and has the engine name its parts.
+/// Writes a blob file with the values of revisions `mains` and adds references to them.
 fn put_blob_file(backend: &mut SledBackend, mains: std::ops::Range<i64>) {
     let (file, path) = backend.allocate_blob_file(0).unwrap().unwrap();
     let (mut bytes, mut batch) = (Vec::new(), WriteBatch::default());
@@ -548,7 +556,7 @@ fn put_blob_file(backend: &mut SledBackend, mains: std::ops::Range<i64>) {
 }
 
 fn long_value(main: i64) -> (Vec<u8>, Vec<u8>) {
-    // Begins as an entry does that names a part of a file.
+    // Start with the blob tag, to check that the value is not mistaken for a reference.
     let value = [&[TAG_BLOB][..], &main.to_le_bytes().repeat(200)].concat();
     (RevisionKey { main, sub: 0, tombstone: false }.encode().to_vec(), value)
 }
@@ -565,7 +573,7 @@ fn blob_values_are_readable_and_dead_files_are_deleted() {
     put_blob_file(&mut backend, 1..20);
     put_blob_file(&mut backend, 20..30);
     backend.flush().unwrap();
-    // Nothing names this one, for its process was killed.
+    // An unreferenced file, as left by a killed process.
     let (_, orphan) = backend.allocate_blob_file(0).unwrap().unwrap();
     fs::write(&orphan, b"left").unwrap();
     let mut expected: Vec<_> = (1..30).map(long_value).collect();

@@ -1,4 +1,5 @@
-//! In place of compression where it is left out: new files are written as they are, and compressed ones are not read.
+//! Stand-in for compression in builds without the `full` feature. New files are written
+//! uncompressed, and compressed files are rejected.
 
 use std::io;
 use std::sync::Arc;
@@ -7,26 +8,26 @@ use super::File;
 
 const MAGIC: &[u8; 8] = b"kelsonzs";
 
-/// The file itself.
+/// Returns `file` unchanged.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 pub fn writer(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     Ok(file)
 }
 
-/// The text's own length.
+/// Returns the uncompressed length.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 pub fn compressed_len(data: &[u8]) -> io::Result<usize> {
     Ok(data.len())
 }
 
-/// The file itself, if it is not compressed.
+/// Returns `file` unchanged if it is not compressed.
 ///
 /// # Errors
-/// The disk's.
+/// Fails if the file is compressed or unreadable.
 pub fn reader(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     let mut header = [0; MAGIC.len()];
     let reader = file.read_at(0, &mut header)?;

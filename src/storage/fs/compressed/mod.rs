@@ -1,13 +1,17 @@
-//! Files that are compressed and look to their readers as if they were not: a member's own snapshots, if they are long. While one is
-//! written the one before is there, too, and each may hold as much as the member does.
+//! Transparent zstd compression for a member's own large snapshots. The previous snapshot stays on
+//! disk while the next one is written, and each can be as large as the member's data.
 //!
-//! Only for what is written once, from its start to its end. The readers of images (`etcd_file`) take either kind.
+//! A compressed file is written once, sequentially, and supports random reads. The readers in
+//! `storage::etcd_snapshot` accept both compressed and plain files.
 //!
 //! ```text
-//! file  := "kelsonzs"  format:u32le (=1)  piece*  index
-//! piece := PIECE_BYTES of the text, the last one fewer, as one frame of zstd
-//! index := end:u64le*  text_bytes:u64le  crc32:u32le (of all before in it)            where each piece ends in the file
+//! file  := "kelsonzs"  format:u32le (=1)  chunk*  index
+//! chunk := one zstd frame of CHUNK_BYTES uncompressed bytes; the last may have fewer
+//! index := end:u64le*  data_bytes:u64le  crc32:u32le
 //! ```
+//!
+//! Each `end` is the file offset at which a chunk ends, and `data_bytes` is the uncompressed
+//! length. The CRC covers the rest of the index.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,43 +26,47 @@ const MAGIC: &[u8; 8] = b"kelsonzs";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = MAGIC.len() + 4;
 const CHUNK_BYTES: usize = 1 << 20;
-/// No piece takes so much in the file.
+/// Upper bound on the compressed size of a chunk.
 const FRAME_BYTES_MAX: u64 = 2 * CHUNK_BYTES as u64;
 const U64_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
-/// The quickest of zstd's usual levels.
+/// The fastest of zstd's standard levels.
 const LEVEL: i32 = 1;
-/// Pieces that a reader keeps at hand: in an image a branch lies behind the leaves that it leads to.
+/// Number of chunks that a reader caches. In a bbolt image a branch comes after its leaves, so
+/// reads alternate between two positions.
 const CACHED_CHUNKS_MAX: usize = 2;
 
-/// Begins a compressed file in an empty one. It can be read, by others, once it was synced with all metadata, and takes nothing more then.
+/// Wraps the empty `file` in a compressing writer. [`File::sync_all`] finishes the file, after
+/// which it is readable through other handles and accepts no more writes.
 ///
 /// # Errors
-/// The disk's.
+/// Fails if the header cannot be written.
 pub fn writer(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     file.write_at(0, &[&MAGIC[..], &FORMAT.to_le_bytes()].concat())?;
     Ok(Arc::new(CompressedWriter { file, state: Mutex::default() }))
 }
 
-/// What a text that is no longer than a piece would take in a file.
+/// Returns the compressed size of `data`, which must fit in one chunk.
 ///
 /// # Errors
-/// When there is no memory for it.
+/// Fails if zstd cannot allocate memory.
 pub fn compressed_len(data: &[u8]) -> io::Result<usize> {
     compress(data).map(|frame| frame.len())
 }
 
 fn compress(chunk: &[u8]) -> io::Result<Vec<u8>> {
     let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
-    // The versions of one object are much alike, and by itself this level looks back for half a piece.
+    // Revisions of the same object are very similar, and this level's default window covers only
+    // half a chunk.
     compressor.set_parameter(CParameter::WindowLog(CHUNK_BYTES.ilog2()))?;
     compressor.compress(chunk)
 }
 
-/// What was written to a file, whether it is compressed or not.
+/// Wraps `file` in a decompressing reader, or returns it unchanged if it is not compressed.
 ///
 /// # Errors
-/// The disk's; [`io::ErrorKind::InvalidData`] when it is damaged, or of a later version.
+/// Returns I/O errors, or [`io::ErrorKind::InvalidData`] if the file is corrupt or has a newer
+/// format.
 pub fn reader(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     let mut header = [0; HEADER_BYTES];
     let read = file.read_at(0, &mut header)?;
@@ -89,25 +97,25 @@ fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a compressed file is corrupt or was written by a newer kelson")
 }
 
-/// A file that is being written.
+/// An append-only [`File`] that compresses its content.
 struct CompressedWriter {
     file: Arc<dyn File>,
-    /// Held while something is added, so that there is one writer at a time.
+    /// The lock serializes writers.
     state: Mutex<WriterState>,
 }
 
 #[derive(Default)]
 struct WriterState {
     data_bytes: u64,
-    /// The end of the text, which is not in the file yet.
+    /// Data that has not been compressed and written yet.
     chunk: Vec<u8>,
     ends: Vec<u64>,
-    /// Nothing can be added any more.
+    /// Set once the index has been written.
     is_finished: bool,
 }
 
 impl WriterState {
-    /// Where the file ends so far.
+    /// Returns the file offset after the last written chunk.
     fn end(&self) -> u64 {
         self.ends.last().copied().unwrap_or(HEADER_BYTES as u64)
     }
@@ -165,7 +173,7 @@ impl File for CompressedWriter {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// What is left of the last piece waits for more.
+    /// Syncs the written chunks. The current chunk stays buffered.
     fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()
     }
@@ -187,18 +195,18 @@ impl File for CompressedWriter {
     }
 }
 
-/// A file that is whole.
+/// A read-only [`File`] that decompresses chunks on demand.
 struct CompressedReader {
     file: Arc<dyn File>,
     data_bytes: u64,
-    /// As many as there are pieces.
+    /// The end offset of each chunk.
     ends: Vec<u64>,
-    /// The pieces that were looked at last, the latest first.
+    /// LRU cache of decompressed chunks, most recent first.
     cache: Mutex<VecDeque<(usize, Vec<u8>)>>,
 }
 
 impl CompressedReader {
-    /// Makes a piece the latest of the recent ones.
+    /// Returns a chunk and moves it to the front of the cache.
     fn load<'a>(&self, cache: &'a mut VecDeque<(usize, Vec<u8>)>, number: usize) -> io::Result<&'a [u8]> {
         let position = cache.iter().position(|(cached, _)| *cached == number);
         let chunk = match position.and_then(|position| cache.remove(position)) {
@@ -210,7 +218,7 @@ impl CompressedReader {
         Ok(&cache[0].1)
     }
 
-    /// A piece, which is as long as it must be.
+    /// Reads and decompresses a chunk, and checks its length.
     fn decompress(&self, number: usize) -> io::Result<Vec<u8>> {
         let from = number.checked_sub(1).map_or(HEADER_BYTES as u64, |previous| self.ends[previous]);
         let frame_bytes = self.ends[number].checked_sub(from).filter(|bytes| *bytes <= FRAME_BYTES_MAX);
@@ -276,7 +284,7 @@ mod tests {
 
     const PATH: &str = "/file";
 
-    /// It is long and says little.
+    /// Returns highly compressible data.
     fn compressible_data(bytes: usize) -> Vec<u8> {
         (0..bytes).map(|offset| (offset / 5000) as u8).collect()
     }

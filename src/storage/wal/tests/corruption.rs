@@ -1,10 +1,11 @@
-//! Disks that fail, fill up, or change what was written: refuse what was promised and is gone, cut what never was.
+//! Tests on disks that fail, fill up or corrupt data. Recovery must reject the loss of acknowledged
+//! data and discard torn writes.
 
 use super::*;
 use crate::storage::fs::{Faults, OpenMode};
 use crate::storage::wal::format::{Position, SegmentHeader, TailPage};
 
-/// A cleanly closed log of a few segments.
+/// Returns a cleanly closed WAL with a few segments, along with its state and entries.
 fn populated_wal() -> (SimDisk, WalState, Vec<LogEntry>) {
     let disk = new_disk();
     let (wal, _) = open(&disk);
@@ -17,7 +18,7 @@ fn populated_wal() -> (SimDisk, WalState, Vec<LogEntry>) {
     (disk, state, entries)
 }
 
-/// What a segment's stubs say, and its bytes with these in their place.
+/// Returns a segment's header, its tail pages, and its record area with the tail pages applied.
 fn read_segment(disk: &SimDisk, number: u32) -> (SegmentHeader, Vec<TailPage>, Vec<u8>) {
     let mut bytes = crate::storage::fs::read(disk, &segment_path(number)).unwrap();
     let header = SegmentHeader::decode(&bytes).unwrap();
@@ -26,7 +27,7 @@ fn read_segment(disk: &SimDisk, number: u32) -> (SegmentHeader, Vec<TailPage>, V
     (header, tail_pages, bytes)
 }
 
-/// Where the valid records of a segment are, by kind, but for those of an idle log.
+/// Returns the kind and byte range of each valid record in a segment, except padding records.
 fn records(disk: &SimDisk, number: u32) -> Vec<(Kind, std::ops::Range<u64>)> {
     all_records(disk, number).into_iter().filter(|(kind, _)| *kind != Kind::Durable).collect()
 }
@@ -78,8 +79,8 @@ fn bit_flip_in_an_acknowledged_record_is_reported_with_its_offset() {
     assert_eq!((recovered, all_entries(&wal)), (state, entries));
 }
 
-/// A key is forgotten as soon as the log needs it no more, and a killed member may not have removed the files yet. It took them for
-/// damaged then, and did not start.
+/// A data key is deleted as soon as its entries are purged. A killed member may not have removed
+/// their segments yet, and must still start.
 #[test]
 fn missing_key_is_tolerated_only_for_purged_segments() {
     let cipher = enable_encryption();
@@ -107,7 +108,7 @@ fn missing_key_is_tolerated_only_for_purged_segments() {
     }
 }
 
-/// Both hold everything once the log is closed, or has been idle.
+/// After a close or an idle period, either tail page holds all records of the last page.
 #[test]
 fn one_corrupt_tail_page_loses_nothing() {
     for number in 0..format::TAIL_PAGES as u64 {
@@ -122,8 +123,8 @@ fn one_corrupt_tail_page_loses_nothing() {
     }
 }
 
-/// Disks whose sectors are larger than 512 bytes leave garbage of the page that they were writing. It used to be the one in
-/// which the log ended, with what had been acknowledged in it.
+/// A disk with sectors larger than 512 bytes can garble the entire page that it is writing. That
+/// page must not hold the only copy of acknowledged records.
 #[test]
 fn garbled_writes_lose_no_acknowledged_entries() {
     let disk = new_disk();
@@ -134,7 +135,7 @@ fn garbled_writes_lose_no_acknowledged_entries() {
         let next = acknowledged.map_or(0, |(index, _)| index + 1);
         append(&wal, vec![entry(next, 1, 300)]).unwrap();
         acknowledged = Some((next, 1));
-        // The power goes before the next one is synced: after its first write, its second, or none.
+        // The power fails after zero, one or two writes of the next append.
         disk.set_faults(Faults { power_off_after: Some(round % 3), ..Faults::default() });
         if append(&wal, vec![entry(next + 1, 1, 300)]).is_ok() {
             acknowledged = Some((next + 1, 1));
@@ -154,7 +155,7 @@ fn corruption_of_the_last_batch_is_detected_after_an_idle_period() {
     while read_segment(&disk, 1).1.iter().all(|tail_page| u64::from(tail_page.durable.offset()) < end) {
         std::thread::sleep(Duration::from_millis(1));
     }
-    // The process is killed, the machine goes on: what was written is there.
+    // Simulate a process kill: all written data survives.
     disk.crash(1.0, 0);
     let range = records(&disk, 1)[1].1.clone();
     disk.flip_bit(&segment_path(1), range.start + 100, 0).unwrap();
@@ -230,7 +231,7 @@ fn encrypted_wal_detects_corruption_and_swapped_payloads() {
     append(&wal, vec![entry(0, 1, 100), entry(1, 1, 100), entry(2, 1, 9_000)]).unwrap();
     drop(wal);
     drop(open(&disk));
-    // With checksums that fit, as only somebody makes them who wants to.
+    // Swap two payloads and fix up the checksums, as an attacker would.
     let [first, second] = [0, 1].map(|entry| records(&disk, 1)[entry + 1].1.clone());
     let file = disk.open(&segment_path(1), OpenMode::Write).unwrap();
     let mut records = [first.clone(), second.clone()].map(|range| vec![0; (range.end - range.start) as usize]);
@@ -249,7 +250,8 @@ fn encrypted_wal_detects_corruption_and_swapped_payloads() {
     assert!(error.to_string().contains("authentication failed"), "{error}");
 }
 
-/// Writes a batch whose sync fails, so that it stands on disk unacknowledged; then the process ends, not the machine.
+/// Writes a batch whose sync fails, then closes the WAL without a power failure. The batch is
+/// readable but unacknowledged. Returns the disk and the batch's offset.
 fn with_unacknowledged_batch() -> (SimDisk, u64) {
     let disk = new_disk();
     let (wal, _) = open(&disk);
@@ -269,7 +271,8 @@ fn torn_tail_is_discarded_permanently() {
         disk.flip_bit(&segment_path(1), start + torn * record_bytes + 100, 1).unwrap();
         let (wal, recovered) = open(&disk);
         assert_eq!(recovered.last, Some((torn, 1)));
-        // A record of the same size goes where the bad one was: those behind it must not fit on.
+        // Replace the bad record with one of the same size. The discarded records after it must not
+        // become valid again.
         append(&wal, vec![entry(torn + 1, 2, 2_500)]).unwrap();
         drop(wal);
         assert_eq!(open(&disk).1.last, Some((torn + 1, 2)));
@@ -281,7 +284,8 @@ fn intact_record_after_a_torn_one_does_not_reappear() {
     let disk = new_disk();
     let options = WalOptions { segment_bytes: 2 * SMALL_SEGMENT_BYTES, ..options() };
     let (wal, _) = open_with(&disk, options).unwrap();
-    // Records that fill a page each: no padding of a later write covers what stands behind it.
+    // Each record fills exactly one page, so the padding of a later write cannot erase the next
+    // record.
     let page = PAGE_BYTES as u64;
     let payload_bytes = PAGE_BYTES - format::RECORD_HEADER_BYTES;
     append(&wal, vec![entry(0, 1, payload_bytes)]).unwrap();
@@ -332,7 +336,7 @@ fn all_calls_fail_after_an_io_error() {
     }
 }
 
-/// Room for two segments and a half.
+/// Limits the disk to two and a half segments.
 fn limit_capacity(disk: &SimDisk) {
     let capacity_bytes = Some(SMALL_SEGMENT_BYTES * 5 / 2);
     disk.set_faults(Faults { capacity_bytes, ..Faults::default() });
@@ -360,7 +364,7 @@ fn full_disk_fails_without_data_loss_when_waiting_is_disabled() {
     }
 }
 
-/// What a killed process leaves that has written this.
+/// Returns the disk left by a process that is killed after running `write`.
 fn killed_after(write: impl Fn(&Wal)) -> SimDisk {
     let disk = new_disk();
     let (wal, _) = open(&disk);
@@ -370,7 +374,8 @@ fn killed_after(write: impl Fn(&Wal)) -> SimDisk {
     disk
 }
 
-/// Starts a log on a full disk, and lets the power go at this step; whether it had come up by then.
+/// Opens the WAL on a full disk and cuts the power after `steps` write boundaries. Returns true if
+/// opening finished first.
 fn open_with_power_cut(disk: &SimDisk, steps: u64) -> bool {
     let capacity_bytes = Some(disk.used_bytes());
     disk.set_faults(Faults { capacity_bytes, power_off_after: Some(steps), ..Faults::default() });
@@ -379,7 +384,8 @@ fn open_with_power_cut(disk: &SimDisk, steps: u64) -> bool {
     is_open
 }
 
-/// The last entries that are found when a disk is full, and the power goes at one step or another of a start.
+/// Cuts the power at each step of a start on a full disk. Returns the last entry recovered after
+/// each cut.
 fn recover_on_full_disk(make_disk: impl Fn() -> SimDisk) -> Vec<Option<(u64, u64)>> {
     let mut recovered = Vec::new();
     for steps in 0.. {
@@ -394,21 +400,22 @@ fn recover_on_full_disk(make_disk: impl Fn() -> SimDisk) -> Vec<Option<(u64, u64
     recovered
 }
 
-/// The end of the log was written over where it stood, while files were kept that could have made room.
+/// Recovery must delete spare files to make space for a copy, rather than repair the last segment
+/// in place.
 #[test]
 fn recovery_on_a_full_disk_deletes_spares_before_repairing_in_place() {
     let write = |wal: &Wal| {
         (0..22).for_each(|index| append(wal, vec![entry(index, 1, 900)]).unwrap());
         wait(|done| wal.purge(20, "purged".into(), done)).unwrap();
-        // Some pages, and nothing behind them says that they are durable.
+        // These entries span several pages, and no later record marks them as durable.
         append(wal, (22..25).map(|index| entry(index, 1, 2_500)).collect()).unwrap();
     };
     let recovered = recover_on_full_disk(|| killed_after(write));
     assert!(recovered.iter().all(|last| *last == Some((24, 1))), "{recovered:?}");
 }
 
-/// Without such files it wrote over pages that were whole, and over the stubs that had held their beginnings. When the power went, and once more
-/// at the next start, they were garbage.
+/// Without spares, the segment is repaired in place. Overwriting intact pages or the tail pages
+/// that back them would lose data after two consecutive power failures.
 #[test]
 fn in_place_repair_survives_repeated_power_failures() {
     let write = |wal: &Wal| (0..5).for_each(|index| append(wal, vec![entry(index, 1, 900)]).unwrap());
@@ -436,7 +443,8 @@ fn in_place_repair_does_not_revive_discarded_records() {
         let disk = new_disk();
         let (wal, _) = open(&disk);
         append(&wal, vec![entry(0, 1, 300)]).unwrap();
-        // The power goes before these are synced. The first ends with its page, and the second is in a stub.
+        // The power fails before the sync. The first entry ends at a page boundary, and the second
+        // is in a tail page.
         disk.set_faults(Faults { power_off_after: Some(2), ..Faults::default() });
         append(&wal, vec![entry(1, 1, 3_696), entry(2, 1, 10)]).unwrap_err();
         disk.crash(1.0, 0);
@@ -449,7 +457,7 @@ fn in_place_repair_does_not_revive_discarded_records() {
     assert!(recovered.iter().all(|last| *last == Some((0, 1))), "{recovered:?}");
 }
 
-/// It used to end the member, and again after each start.
+/// Failing instead would put the member into a crash loop.
 #[test]
 fn writer_waits_for_free_space() {
     let full = || {
@@ -473,7 +481,7 @@ fn writer_waits_for_free_space() {
     assert_eq!(all_entries(&wal).len() as u64, fitting + 1);
 }
 
-/// Each request of the log asked for it anew, and each time there was a line.
+/// A retry on every request would flood the log with warnings.
 #[test]
 fn failed_preallocation_is_not_retried_and_leaves_no_file() {
     let disk = new_disk();
@@ -487,7 +495,7 @@ fn failed_preallocation_is_not_retried_and_leaves_no_file() {
     assert_eq!(files(), ["0000000001.log"]);
 }
 
-/// A bad sector was no damage, and so `--resync-from-peers` did not help against it.
+/// A bad sector must count as corruption, so that `--resync-from-peers` can repair it.
 #[test]
 fn read_errors_count_as_corruption_but_write_errors_do_not() {
     let (disk, ..) = populated_wal();
@@ -534,7 +542,7 @@ fn stale_records_in_a_recycled_segment_are_ignored() {
     let (wal, _) = open(&disk);
     append(&wal, vec![entry(0, 1, 464)]).unwrap();
     drop(wal);
-    // Every entry has the same size, so that old ones stand where new ones would be looked for.
+    // All entries have the same size, so stale records line up with the offsets of new ones.
     for round in 0..60_u64 {
         let (wal, recovered) = open(&disk);
         let next = recovered.last.map_or(recovered.first_index, |(index, _)| index + 1);
@@ -568,7 +576,8 @@ fn spares_are_not_recycled_after_a_segment_size_change() {
     }
 }
 
-/// Changes a part of a segment and gives it a CRC that fits: of its header, or of the record that begins at `start`.
+/// Returns a copy of the disk with one field overwritten and its CRC fixed up. The field is in the
+/// record at `start`, or in the header if `start` is 0.
 fn forge(disk: &SimDisk, number: u32, start: u64, at: u64, value: u64) -> SimDisk {
     let forged = SimDisk::new();
     forged.create_dir_all(segment_path(number).parent().unwrap()).unwrap();
@@ -595,15 +604,16 @@ fn forge(disk: &SimDisk, number: u32, start: u64, at: u64, value: u64) -> SimDis
     forged
 }
 
-/// Found by fuzzing: each of these made opening panic, by a slice that ends before it begins or by counting on from the
-/// last number there is.
+/// Without validation, each of these values would cause a panic through an inverted slice range or
+/// an integer overflow.
 #[test]
 fn out_of_range_fields_are_rejected_despite_a_valid_crc() {
     let disk = new_disk();
     let (wal, _) = open(&disk);
     append(&wal, vec![entry(0, 1, 100), entry(1, 1, 100)]).unwrap();
     wait(|done| wal.purge(0, Bytes::from_static(b"id"), done)).unwrap();
-    // So that all of these are at their place, and one of an idle log as well, which fills the last page.
+    // Push the earlier records out of the tail page. Reopening then pads the last page with a
+    // `Durable` record.
     append(&wal, vec![entry(2, 1, 5_000)]).unwrap();
     drop(wal);
     drop(open(&disk));
@@ -629,7 +639,7 @@ fn out_of_range_fields_are_rejected_despite_a_valid_crc() {
     assert_corrupt(&open_error(&forge(&disk, number, 0, BYTES, 1 << 40)), number, 0..=0);
 }
 
-/// Files are used again with what they held, and that is what clients write.
+/// A recycled file still contains old payloads, which clients control.
 #[test]
 fn client_payloads_cannot_forge_records() {
     let mut forged = Vec::new();

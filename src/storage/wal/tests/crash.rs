@@ -1,31 +1,32 @@
-//! Power cuts at every write boundary: what was acknowledged is there, and what is there is a prefix of what was asked.
+//! Model-based crash tests. After a power failure at any write boundary, the WAL must hold a prefix
+//! of the submitted requests that includes every acknowledged one.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::storage::fs::Faults;
 
-/// What an owner does to its log.
+/// One operation in a test script.
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many entries of so many bytes.
+    /// Appends this many entries with this payload size.
     Append(u64, usize),
     Vote,
     CommitHint,
-    /// Void so many of the last entries.
+    /// Removes this many entries from the end.
     Truncate(u64),
-    /// Keep at most so many entries.
+    /// Purges all but this many entries.
     Purge(u64),
-    /// Purge past the end, as after installing a snapshot.
+    /// Purges past the end, as after installing a snapshot.
     PurgePastEnd(u64),
-    /// The next steps, without waiting between them.
+    /// Submits several steps without waiting between them.
     Batch(Vec<Step>),
-    /// Another key, if the log is encrypted.
+    /// Rotates the data key, if the WAL is encrypted.
     Rekey,
     Reopen,
 }
 
-/// A log's content as the model has it.
+/// The expected contents of a WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
     first: u64,
@@ -34,7 +35,8 @@ struct Model {
     vote: Option<Bytes>,
 }
 
-/// Every content that the log passed through, and which of them was acknowledged last.
+/// Every state that the model has passed through. `acked` is the index of the last acknowledged
+/// one.
 #[derive(Default)]
 struct History {
     states: Vec<Model>,
@@ -64,7 +66,7 @@ impl History {
         self.states.push(next);
     }
 
-    /// Does one step in the model, entry by entry, and gives what to ask the log.
+    /// Applies a step to the model, one entry at a time, and returns the matching WAL request.
     fn plan(&mut self, step: &Step) -> Option<Request> {
         self.term += 1;
         let term = self.term;
@@ -107,7 +109,8 @@ impl History {
         Request::Purge(first - 1, id)
     }
 
-    /// Opens the disk and compares; the error is what a user would have lost. Gives the state found, by number.
+    /// Opens the WAL and returns it with the index of the model state that it matches. The error
+    /// describes the lost data.
     fn check(&self, disk: &SimDisk, options: &WalOptions) -> Result<(Wal, usize), String> {
         let (wal, recovered) = open_with(disk, options.clone()).map_err(|error| error.to_string())?;
         let actual = Model {
@@ -129,7 +132,7 @@ impl History {
     }
 }
 
-/// Runs steps until one fails; counts what was acknowledged.
+/// Runs the steps until one fails, and tracks the last acknowledged state.
 fn run(disk: &SimDisk, options: &WalOptions, steps: &[Step], history: &mut History) {
     let Ok((mut wal, _)) = open_with(disk, options.clone()) else { return };
     for step in steps {
@@ -179,12 +182,13 @@ fn submit(wal: &Wal, request: Request, done: Completion) {
     }
 }
 
-/// One power cut, and life after it.
+/// Runs the steps, crashes, checks recovery, and then checks that the WAL is still usable. Returns
+/// true if the power failed before the script finished.
 fn check_crash(steps: &[Step], options: &WalOptions, faults: Faults, keep: f64, seed: u64) -> Result<bool, String> {
     check_crash_with_failed_sync(steps, options, faults, keep, seed, None)
 }
 
-/// The same with a first start after it in which this sync fails.
+/// Like [`check_crash`], but sync number `failing_sync` fails during the first recovery.
 fn check_crash_with_failed_sync(
     steps: &[Step],
     options: &WalOptions,
@@ -207,7 +211,7 @@ fn check_crash_with_failed_sync(
     }
     disk.set_faults(Faults { fake_sync: faults.fake_sync, ..Faults::default() });
     let (wal, state_index) = history.check(&disk, options)?;
-    // What was found is now promised, and the log goes on.
+    // The recovered state now counts as acknowledged and must survive a second crash.
     history.states.truncate(state_index + 1);
     history.acked = state_index;
     drop(wal);
@@ -217,7 +221,8 @@ fn check_crash_with_failed_sync(
     Ok(reached)
 }
 
-/// Rolls over a dozen segments, recycles some, votes, truncates, purges, reopens.
+/// Returns a script that spans a dozen segments and covers recycling, votes, truncation, purging
+/// and reopening.
 fn script() -> Vec<Step> {
     use Step::*;
     vec![
@@ -247,7 +252,8 @@ fn script() -> Vec<Step> {
     ]
 }
 
-/// Cuts the power at each boundary of the script until it runs through.
+/// Cuts the power at every `stride`-th write boundary, until the script finishes without reaching
+/// the cut.
 fn check_all_crash_points(options: &WalOptions, stride: usize, crash_modes: &[(f64, u64)]) {
     for boundary in (0..).step_by(stride) {
         let mut reached = false;
@@ -297,7 +303,7 @@ fn acknowledged_data_survives_with_segment_indexes() {
     check_all_crash_points(&indexed_options(), 1, &CRASH_MODES);
 }
 
-/// Every segment but the last three is passed over.
+/// Returns options that load all but the last three segments from their indexes.
 fn indexed_options() -> WalOptions {
     WalOptions { indexed_scan_min_bytes: Some(0), ..options() }
 }

@@ -1,10 +1,11 @@
-//! A long log is opened by the outlines of its segments: what that saves, and when damage is noticed then.
+//! Tests for opening a large WAL from its segment indexes: which segments are skipped, and when
+//! corruption in them is detected.
 
 use super::*;
 use crate::storage::fs::{self, OpenMode};
 
 const ENTRIES: u64 = 120;
-/// A segment that a start passes over, and a byte of its first entry.
+/// A segment that the indexed scan skips. `ENTRY_OFFSET` lies within its first entry.
 const OLD_SEGMENT: u32 = 3;
 const ENTRY_OFFSET: u64 = segment::FIRST_OFFSET as u64 + 500;
 
@@ -12,7 +13,7 @@ fn indexed_options() -> WalOptions {
     WalOptions { indexed_scan_min_bytes: Some(4 * SMALL_SEGMENT_BYTES), ..options() }
 }
 
-/// A dozen segments, in which there are votes, changes of term, and truncations that reach into the segment before.
+/// Writes a dozen segments with votes, term changes and truncations that cross segment boundaries.
 fn populated_wal(options: WalOptions) -> (SimDisk, WalState, Vec<LogEntry>) {
     let disk = new_disk();
     let (wal, _) = open_with(&disk, options).unwrap();
@@ -41,7 +42,7 @@ fn blames_old_segment(error: &Error) -> bool {
     matches!(error, Error::Damaged { file, .. } if *file == segment_path(OLD_SEGMENT))
 }
 
-/// Whether a start passes over the old segment: it does not see damage there.
+/// Returns true if opening skips the old segment, as shown by a flipped bit going unnoticed.
 fn skips_old_segment(disk: &SimDisk, options: WalOptions) -> bool {
     disk.flip_bit(&segment_path(OLD_SEGMENT), ENTRY_OFFSET, 0).unwrap();
     let opened = open_with(disk, options).map(drop);
@@ -117,10 +118,10 @@ fn purging_all_entries_of_a_corrupt_segment_removes_it() {
     }
 }
 
-/// The file stayed until as much was purged as it once had, and a start refused it meanwhile.
+/// Truncated entries must not keep a corrupt segment alive, or the next start would reject the WAL.
 #[test]
 fn truncated_entries_do_not_retain_a_corrupt_segment() {
-    // How the log comes to know of the truncation, and whether there are entries in place of the void ones.
+    // Vary how the WAL learns of the truncation, and how many entries replace the truncated ones.
     for (reopened_with, entries) in [(None, 0), (None, 1), (Some(options()), 1), (Some(indexed_options()), ENTRIES)] {
         let disk = new_disk();
         let (mut wal, _) = open_with(&disk, indexed_options()).unwrap();
@@ -152,10 +153,10 @@ fn corrupt_or_foreign_segment_index_is_ignored() {
     let others = [
         good[..good.len() / 2].to_vec(),
         fs::read(&disk, &index_path(OLD_SEGMENT + 1)).unwrap(),
-        // Of a log that had the same entries.
+        // The index from another WAL with the same entries.
         fs::read(&populated_wal(indexed_options()).0, &index_path(OLD_SEGMENT)).unwrap(),
     ];
-    // Whole, but it ends elsewhere than the next segment says.
+    // A valid checksum, but an end position that disagrees with the next segment.
     let mut wrong_end = good[..good.len() - 4].to_vec();
     *wrong_end.last_mut().unwrap() ^= 1;
     wrong_end.extend_from_slice(&crc32fast::hash(&wrong_end).to_le_bytes());

@@ -34,7 +34,8 @@ fn history(options: WalOptions) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
     (0..30).map(step).collect()
 }
 
-/// The file that the refusal names; nothing may have changed.
+/// Returns the file that the corruption error names, and asserts that the failed open changed
+/// nothing.
 fn corrupt_file(before: &BTreeMap<PathBuf, Vec<u8>>, options: WalOptions) -> PathBuf {
     let disk = disk_with(before);
     let error = open_with(&disk, options).map(drop).unwrap_err();
@@ -90,7 +91,7 @@ fn no_new_wal_is_created_beside_a_watermark() {
     assert_eq!(files(&disk), only_watermark);
 }
 
-/// The newest entries are in a stub only, and none is kept in memory.
+/// The newest entries exist only in a tail page, and the cache is disabled.
 #[test]
 fn a_scan_of_a_read_only_disk_reads_every_entry() {
     for (last, mut files) in (0..).zip(history(options())) {

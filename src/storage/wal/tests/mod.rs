@@ -1,4 +1,5 @@
-//! The log against a model, on a disk that loses power, fills up, fails and lies.
+//! Shared helpers for the WAL tests, which run on a simulated disk that loses power, fills up,
+//! fails and ignores syncs.
 
 mod corruption;
 mod crash;
@@ -12,16 +13,16 @@ use std::sync::mpsc::sync_channel;
 use super::*;
 use crate::storage::fs::{Disk, SimDisk};
 
-/// Two segments' worth of records is little, so that every test rolls and recycles.
+/// Small enough that every test rolls over and recycles segments.
 const SMALL_SEGMENT_BYTES: u64 = 24 << 10;
 const NEVER: Duration = Duration::from_secs(3_600);
 
 thread_local! {
-    /// Of the logs that a test opens.
+    /// The cipher for all WALs that the current test opens.
     static CIPHER: RefCell<Option<Cipher>> = const { RefCell::new(None) };
 }
 
-/// Lets a test's logs be encrypted from now on.
+/// Enables encryption for the WALs that this test opens from now on.
 fn enable_encryption() -> Cipher {
     let cipher = crate::storage::encryption::for_test("AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=", &Arc::default());
     CIPHER.set(Some(cipher.clone()));
@@ -64,14 +65,14 @@ fn open_error(disk: &SimDisk) -> Error {
     }
 }
 
-/// Waits for one request.
+/// Submits a request and waits for its completion.
 fn wait(request: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, receiver) = sync_channel(1);
     request(Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv().unwrap()
 }
 
-/// An entry whose payload tells it from every other.
+/// Returns an entry whose payload is unique to its index and term.
 fn entry(index: u64, term: u64, payload_bytes: usize) -> LogEntry {
     let mut payload = format!("{index}/{term}/").into_bytes();
     let filler = (index * 31 + term * 7) as u8 | 1;

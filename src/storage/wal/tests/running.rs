@@ -1,4 +1,4 @@
-//! What a running log answers, without faults of the disk.
+//! Tests for normal WAL operation on a healthy disk.
 
 use super::*;
 use crate::storage::fs::{Faults, RealDisk};
@@ -45,7 +45,7 @@ fn writes_fall_back_to_buffered_io() {
     entries.iter().for_each(|entry| append(&wal, vec![entry.clone()]).unwrap());
     assert!(wal.sizes().segments > 2);
     drop(wal);
-    // And again past it, behind what was written through it.
+    // Append with direct I/O after the buffered writes.
     disk.set_faults(Faults::default());
     let (wal, _) = open(&disk);
     append(&wal, vec![entry(200, 1, 300)]).unwrap();
@@ -73,7 +73,7 @@ fn uncached_entries_can_be_read_and_truncated_after_a_restart() {
     assert_eq!(all_entries(&wal), [&entries[..50], &[entry(50, 2, 300)]].concat());
 }
 
-/// The member panicked at each start while a long log in clear followed what was encrypted, or the other way round.
+/// Covers many unencrypted segments after encrypted ones, and the reverse.
 #[test]
 fn partly_encrypted_wal_opens() {
     let (key, list, disk) = ("AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=", Arc::default(), new_disk());
@@ -212,7 +212,7 @@ fn recycling_resumes_at_the_next_segment_after_removing_spares() {
     }
 }
 
-/// Two files stayed, with what the old key had encrypted, though the member said that everything had the new one.
+/// A spare would keep data under the old key after the rotation is reported as complete.
 #[test]
 fn key_rotation_deletes_spares() {
     let (cipher, disk) = (enable_encryption(), new_disk());
@@ -334,7 +334,8 @@ fn from_hex(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }
 
-/// A file of format 1, byte for byte: a header, and the records Start, Entry, Vote and Durable. Must open for ever.
+/// A fixture of format 1: a header followed by Start, Entry, Vote and Durable records. Every future
+/// version must open it.
 #[test]
 fn format_1_fixture_opens() {
     let header = "6b656c736f6e6c673b0b83ea01000000010000000000000001000000000000000040000000000000";
@@ -359,7 +360,8 @@ fn format_1_fixture_opens() {
     assert_eq!(all_entries(&open(&disk).0), [entry(0, 1, 10), entry(1, 2, 10)]);
 }
 
-/// The same records in a segment of format 2, where they do not fill a page and so stand in a stub. Must open for ever.
+/// A fixture of format 2. Its records do not fill a page, so they are in a tail page. Every future
+/// version must open it.
 #[test]
 fn format_2_fixture_opens() {
     let header = "6b656c736f6e6c678035e02702000000010000000000000001000000000000000060000000000000";
