@@ -1,5 +1,5 @@
-//! Clusters for tests that know no `async`: the same calls, each of which returns when it is done. They panic within a tokio
-//! runtime, where nothing may block.
+//! Blocking wrappers of the test cluster and client, for tests without `async`. The methods panic
+//! if they are called inside a tokio runtime.
 //!
 //! ```
 //! use kelson::testing::blocking::Cluster;
@@ -8,7 +8,7 @@
 //! let client = cluster.client();
 //! client.put("greeting", "hello").unwrap();
 //! cluster.kill(cluster.leader());
-//! assert_eq!(client.get("greeting").unwrap().unwrap().value, "hello", "a write outlasts its member");
+//! assert_eq!(client.get("greeting").unwrap().unwrap().value, "hello", "the write survives");
 //! ```
 
 use std::sync::Arc;
@@ -20,108 +20,110 @@ use tokio::runtime::Runtime;
 use super::{Builder, Error, State};
 use crate::client::{self, Event, KeyValue, Txn, TxnResponse};
 
-/// As [`testing::Cluster`](super::Cluster), which says more about each call. Dropping it ends its members.
+/// A blocking [`testing::Cluster`](super::Cluster); see that type for details. Dropping it stops
+/// all members.
 pub struct Cluster {
     cluster: super::Cluster,
-    // Dropped last: connections live in it.
+    // Dropped last, because it drives the connections.
     runtime: Arc<Runtime>,
 }
 
 impl Cluster {
-    /// A cluster of `size` members in memory that have a leader and answer.
+    /// Starts `size` in-memory members and returns once they have a leader and serve clients.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
+    /// See [`Error`]. Nothing is left running after a failure.
     pub fn start(size: usize) -> Result<Self, Error> {
         Self::build(Builder::default().members(size))
     }
 
-    /// A cluster with other settings.
+    /// Starts a cluster with custom settings.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
+    /// See [`Error`]. Nothing is left running after a failure.
     pub fn build(builder: Builder) -> Result<Self, Error> {
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let cluster = runtime.block_on(builder.start())?;
         Ok(Self { cluster, runtime })
     }
 
-    /// A client of whichever member can serve.
+    /// Returns a client that fails over between members.
     pub fn client(&self) -> Client {
         Client { client: self.cluster.client(), runtime: self.runtime.clone() }
     }
 
-    /// A client of one member.
+    /// Returns a client that uses only the given member.
     pub fn client_of(&self, index: usize) -> Client {
         Client { client: self.cluster.member(index).client(), runtime: self.runtime.clone() }
     }
 
-    /// Client URLs of all members, for other clients.
+    /// Returns the client URLs of all members, for use with other etcd clients.
     pub fn endpoints(&self) -> Vec<String> {
         self.cluster.endpoints()
     }
 
-    /// Who leads among the members that run and are not paused.
+    /// Waits for a leader among the running, unpaused members and returns its index.
     ///
     /// # Panics
-    /// When nobody comes to lead within a minute.
+    /// Panics if there is no leader within a minute.
     pub fn leader(&self) -> usize {
         self.runtime.block_on(self.cluster.leader())
     }
 
-    /// Ends a member as a power cut does.
+    /// Kills a member as a power cut would.
     pub fn kill(&mut self, index: usize) {
         self.runtime.block_on(self.cluster.kill(index));
     }
 
-    /// Starts a member again, on what its disk has, and returns when it answers.
+    /// Restarts a member from its disk and returns once it serves clients.
     ///
     /// # Errors
-    /// [`Error::Member`].
+    /// [`Error::Member`] if the member fails to start.
     pub fn restart(&mut self, index: usize) -> Result<(), Error> {
         self.runtime.block_on(self.cluster.restart(index))
     }
 
-    /// Holds a member still: its connections stay open and it answers nothing.
+    /// Freezes a member. Its connections stay open, but it does not respond.
     pub fn pause(&mut self, index: usize) {
         self.runtime.block_on(self.cluster.pause(index));
     }
 
-    /// Lets a paused member go on.
+    /// Resumes a paused member.
     pub fn resume(&mut self, index: usize) {
         self.cluster.resume(index);
     }
 
-    /// Lets messages pass only between members of the same group.
+    /// Partitions the network so that only members of the same group can communicate.
     pub fn partition(&self, groups: &[&[usize]]) {
         self.cluster.partition(groups);
     }
 
-    /// Lets every message pass again.
+    /// Removes all cuts and partitions.
     pub fn heal(&self) {
         self.cluster.heal();
     }
 
-    /// Turns a member's clock forward.
+    /// Advances a member's clock.
     pub fn skew(&self, index: usize, offset: Duration) {
         self.cluster.skew(index, offset);
     }
 
-    /// Waits until all members that run hold the same revisions.
+    /// Waits until all running members have the same revision and hash.
     ///
     /// # Panics
-    /// When they do not come to agree within a minute.
+    /// Panics if they do not converge within a minute.
     pub fn await_same_state(&self) -> State {
         self.runtime.block_on(self.cluster.await_same_state())
     }
 
-    /// Does whatever else a cluster can: `cluster.with(async |cluster| cluster.add_member().await)`.
+    /// Runs any async cluster method, as in `cluster.with(async |cluster|
+    /// cluster.add_member().await)`.
     pub fn with<T>(&mut self, work: impl AsyncFnOnce(&mut super::Cluster) -> T) -> T {
         self.runtime.block_on(work(&mut self.cluster))
     }
 }
 
-/// As [`client::Client`], which says more about each call.
+/// A blocking [`client::Client`]; see that type for details.
 #[derive(Clone)]
 pub struct Client {
     client: client::Client,
@@ -129,80 +131,80 @@ pub struct Client {
 }
 
 impl Client {
-    /// The same client, which waits so long for each answer and each event.
+    /// Sets the timeout for each call and each watch event.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { client: self.client.with_timeout(timeout), ..self }
     }
 
-    /// Gives a key a value, and returns the revision of that.
+    /// Sets a key and returns the new revision.
     ///
     /// # Errors
-    /// [`client::Error`], here and in every other call.
+    /// See [`client::Error`].
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, client::Error> {
         self.runtime.block_on(self.client.put(key, value))
     }
 
-    /// As [`Client::put`]; the key goes when the lease does.
+    /// Like [`Client::put`], but attaches the key to a lease.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn put_leased(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> Result<i64, client::Error> {
         self.runtime.block_on(self.client.put_leased(key, value, lease))
     }
 
-    /// What a key has, if it is there.
+    /// Reads a key. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, client::Error> {
         self.runtime.block_on(self.client.get(key))
     }
 
-    /// All keys that begin so, in order.
+    /// Reads all keys with the given prefix, in key order.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn get_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<KeyValue>, client::Error> {
         self.runtime.block_on(self.client.get_prefix(prefix))
     }
 
-    /// Deletes a key, and says whether it was there.
+    /// Deletes a key. Returns true if it existed.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn delete(&self, key: impl Into<Bytes>) -> Result<bool, client::Error> {
         self.runtime.block_on(self.client.delete(key))
     }
 
-    /// Deletes all keys that begin so, and says how many there were.
+    /// Deletes all keys with the given prefix and returns their number.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<i64, client::Error> {
         self.runtime.block_on(self.client.delete_prefix(prefix))
     }
 
-    /// Does one list of operations or another, by what the store holds, and all of it at once.
+    /// Executes a transaction atomically.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn txn(&self, txn: Txn) -> Result<TxnResponse, client::Error> {
         self.runtime.block_on(self.client.txn(txn))
     }
 
-    /// Forgets what was replaced or deleted up to a revision.
+    /// Compacts the history up to `revision`.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn compact(&self, revision: i64) -> Result<(), client::Error> {
         self.runtime.block_on(self.client.compact(revision))
     }
 
-    /// Watches a key from its next change on.
+    /// Watches a key for future changes.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn watch(&self, key: impl Into<Bytes>) -> Result<Watch, client::Error> {
         Ok(Watch {
             watch: self.runtime.block_on(self.client.watch(key))?,
@@ -211,10 +213,10 @@ impl Client {
         })
     }
 
-    /// Watches all keys that begin so, from their next change on.
+    /// Watches all keys with the given prefix for future changes.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn watch_prefix(&self, prefix: impl Into<Bytes>) -> Result<Watch, client::Error> {
         Ok(Watch {
             watch: self.runtime.block_on(self.client.watch_prefix(prefix))?,
@@ -223,33 +225,33 @@ impl Client {
         })
     }
 
-    /// Makes a lease, and returns its id.
+    /// Grants a lease and returns its ID.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn grant(&self, ttl: Duration) -> Result<i64, client::Error> {
         self.runtime.block_on(self.client.grant(ttl))
     }
 
-    /// Lets a lease begin anew, and says whether it was still there.
+    /// Renews a lease. Returns false if it no longer exists.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn keep_alive(&self, lease: i64) -> Result<bool, client::Error> {
         self.runtime.block_on(self.client.keep_alive(lease))
     }
 
-    /// Ends a lease, and deletes what was put with it.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// [`client::Error`]
+    /// See [`client::Error`].
     pub fn revoke(&self, lease: i64) -> Result<(), client::Error> {
         self.runtime.block_on(self.client.revoke(lease))
     }
 }
 
-/// Changes as they come. A change that does not come is an error after a while, and the next one is waited for again; behind any
-/// other error there are none.
+/// An iterator over watch events. After a timeout error, iteration can continue. Any other error
+/// ends it.
 pub struct Watch {
     watch: client::Watch,
     is_finished: bool,

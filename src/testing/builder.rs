@@ -1,11 +1,11 @@
-//! What a cluster for tests is made of.
+//! The builder that configures a test cluster.
 
 use std::path::PathBuf;
 
 use super::{Cluster, Error};
 use crate::Config;
 
-/// Settings of a cluster; [`Cluster::builder`] begins one.
+/// Settings for a test cluster, created by [`Cluster::builder`].
 #[derive(Clone, Debug)]
 pub struct Builder {
     pub(super) size: usize,
@@ -17,7 +17,8 @@ pub struct Builder {
 }
 
 impl Default for Builder {
-    /// Three members in memory, a heartbeat every 50 ms, an election after 500: quick, and calm on a busy machine.
+    /// Three in-memory members with a 50 ms heartbeat and a 500 ms election timeout: fast, but
+    /// still stable on a busy machine.
     fn default() -> Self {
         let config = Config { heartbeat_interval_ms: 50, election_timeout_ms: 500, ..Config::for_test() };
         Self { size: 3, on_disk: false, directory: None, is_as_configured: false, seed: 0, config }
@@ -25,14 +26,14 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// How many members the cluster begins with.
+    /// Sets the initial number of members.
     #[must_use]
     pub fn members(mut self, size: usize) -> Self {
         self.size = size;
         self
     }
 
-    /// How often the leader says that it leads, and after how much silence another is elected; milliseconds.
+    /// Sets the heartbeat interval and the election timeout, in milliseconds.
     #[must_use]
     pub fn timing(mut self, heartbeat_interval_ms: u64, election_timeout_ms: u64) -> Self {
         self.config.heartbeat_interval_ms = heartbeat_interval_ms;
@@ -40,24 +41,25 @@ impl Builder {
         self
     }
 
-    /// Keeps the members' data in a directory of the machine's disk, which is removed with the cluster. A member that is
-    /// killed then loses nothing that it had handed to the kernel.
+    /// Stores the data in a temporary directory on the real disk, which is removed with the
+    /// cluster. A killed member then loses nothing that it had written to the kernel.
     #[must_use]
     pub fn on_disk(mut self) -> Self {
         self.on_disk = true;
         self
     }
 
-    /// Keeps the members' data in a directory that stays, each member's in one of its name there. They can be killed and
-    /// started again, but another cluster cannot begin there: its members would have other addresses.
+    /// Stores the data in a persistent directory, with one subdirectory per member. Members can be
+    /// restarted, but a new cluster cannot reuse the directory, because its members would have
+    /// other addresses.
     #[must_use]
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
         self
     }
 
-    /// One member, whose name, addresses, data directory and cluster are what the configuration says. So it may belong to a
-    /// cluster of several processes.
+    /// Starts a single member with the name, URLs, data directory and initial cluster of the
+    /// configuration. The member can be part of a multi-process cluster.
     #[must_use]
     pub fn as_configured(mut self) -> Self {
         self.size = 1;
@@ -65,26 +67,27 @@ impl Builder {
         self
     }
 
-    /// What chance decides by: which unsynced bytes outlast a kill.
+    /// Sets the seed that decides which unsynced writes survive a kill.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
     }
 
-    /// Changes the configuration of every member. Names, URLs of peers, the list of members and the data directory are
-    /// the cluster's to choose; `listen_client_urls` with a port are those of the first member, while the others take free
-    /// ports.
+    /// Modifies the configuration of every member.
+    ///
+    /// The cluster overrides names, peer URLs, the initial cluster and the data directory. A fixed
+    /// port in `listen_client_urls` applies to the first member; the others use free ports.
     #[must_use]
     pub fn config(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut self.config);
         self
     }
 
-    /// Starts the members, all at once; they have a leader and answer.
+    /// Starts all members concurrently and returns once they have a leader and serve clients.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
+    /// See [`Error`]. Nothing is left running after a failure.
     pub async fn start(self) -> Result<Cluster, Error> {
         Cluster::from_builder(self).await
     }

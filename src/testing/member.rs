@@ -1,4 +1,5 @@
-//! One member of a cluster for tests: what outlives its being killed, and what runs.
+//! One member of a test cluster: its running server, and the ports, disk and IDs that survive a
+//! restart.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,24 +18,24 @@ use crate::embed::{MemoryDisk, Overrides, PauseGuard, Server};
 use crate::raft::transport::Links;
 use crate::storage::fs::SimDisk;
 
-/// The share of unsynced changes that chance leaves on a disk in memory.
+/// Fraction of unsynced writes that survive a kill on an in-memory disk.
 const UNSYNCED_SURVIVAL_RATE: f64 = 0.5;
 
-/// A member, running or not.
+/// A member of a test cluster, running or not.
 pub struct Member {
-    // Dropped first: what stands still cannot end.
+    // Dropped first, because a paused server cannot stop.
     pause: Option<PauseGuard>,
     server: Option<Server>,
     config: Config,
-    /// Ports of clients and peers, which are held; a member that was given its clients' port holds only the other.
+    /// The reserved client and peer ports. An explicitly configured client port is not reserved.
     ports: Vec<Port>,
     endpoint: String,
     clock: Clock,
-    /// What a member in memory has for a disk.
+    /// The simulated disk of an in-memory member.
     disk: Option<MemoryDisk>,
-    /// Where its clients' calls go while it runs.
+    /// Routes this member's clients to it while it is running.
     route: Route,
-    /// Its own id and its cluster's, once known.
+    /// The member ID and cluster ID, set on the first start.
     ids: Option<(u64, u64)>,
     removed: bool,
 }
@@ -55,7 +56,7 @@ impl Member {
             return Err(Error::Kept(config.data_dir.unwrap_or_default()));
         }
         let disk = if config.data_dir.is_none() {
-            // Else the member makes it, and waits until the disk has its name.
+            // Create the directory here, because the member would also wait for an fsync.
             std::fs::create_dir(&directory)?;
             Some(MemoryDisk { wal: SimDisk::new(), snapshots: directory })
         } else {
@@ -92,7 +93,7 @@ impl Member {
         })
     }
 
-    /// How `--initial-cluster` names it.
+    /// Returns this member's entry in `--initial-cluster`.
     pub(super) fn initial_cluster_entry(&self) -> (String, Vec<Url>) {
         (self.config.name.clone(), self.config.initial_advertise_peer_urls.clone())
     }
@@ -102,7 +103,7 @@ impl Member {
         self.config.initial_cluster_state = state;
     }
 
-    /// Gives it another port for the other members, from its next start on; where that is.
+    /// Assigns a new peer port for the next start, and returns the new peer URL.
     pub(super) fn relocate(&mut self) -> Result<String, Error> {
         let peer = Port::reserve()?;
         self.config.listen_peer_urls = vec![url("http", peer.number())];
@@ -111,14 +112,14 @@ impl Member {
         Ok(self.peer_url().to_string())
     }
 
-    /// Starts it on what it has on its disk.
+    /// Starts the member from its disk.
     pub(super) async fn start(&mut self, links: &Links) -> Result<(), Error> {
         let server = self.start_server(links).await?;
         self.attach_server(server);
         Ok(())
     }
 
-    /// What there is to wait for until it serves; the member can be looked at meanwhile.
+    /// Returns a future that starts the server without borrowing the member.
     pub(super) fn start_server(&mut self, links: &Links) -> impl Future<Output = Result<Server, Error>> + use<> {
         self.clock = Clock::system();
         let overrides = Overrides {
@@ -135,7 +136,7 @@ impl Member {
         }
     }
 
-    /// It has begun to serve.
+    /// Takes ownership of a started server and routes clients to it.
     pub(super) fn attach_server(&mut self, server: Server) {
         let status = server.node().status();
         self.ids = Some((status.member_id, status.cluster_id));
@@ -147,7 +148,7 @@ impl Member {
     pub(super) async fn kill(&mut self, seed: u64) {
         let Some(server) = self.server.take() else { return };
         self.route.set(None);
-        // First the disk: whatever the member does until its threads have ended, nothing of it is durable.
+        // Crash the disk first, so that nothing written while the threads stop becomes durable.
         if let Some(disk) = &self.disk {
             disk.wal.crash(UNSYNCED_SURVIVAL_RATE, seed);
         }
@@ -155,14 +156,14 @@ impl Member {
         run_blocking(move || server.kill()).await;
     }
 
-    /// Ends it when nobody is to lead after it.
+    /// Stops the member without transferring leadership.
     pub(super) async fn stop(&mut self) {
         if let Some(server) = self.take_server() {
             server.stop().await;
         }
     }
 
-    /// What runs, for whoever ends it in an orderly way.
+    /// Resumes and detaches the server, so that the caller can stop it gracefully.
     pub(super) fn take_server(&mut self) -> Option<Server> {
         self.resume();
         let server = self.server.take()?;
@@ -189,24 +190,25 @@ impl Member {
         self.clock.skew(i64::try_from(offset.as_nanos()).unwrap_or(i64::MAX));
     }
 
-    /// Where the other members reach it.
+    /// Returns the member's peer URL.
     pub fn peer_url(&self) -> &Url {
         &self.config.initial_advertise_peer_urls[0]
     }
 
-    /// In which term it leads, if it does and can.
+    /// Returns the current term if the member is the leader and is not paused.
     pub(super) fn leader_term(&self) -> Option<u64> {
         let server = self.server.as_ref().filter(|_| !self.is_paused())?;
         let leadership = server.node().leadership();
         leadership.is_leading.then_some(leadership.term)
     }
 
-    /// Whether it leads now.
+    /// Returns true if the member is the leader and is not paused.
     pub fn is_leading(&self) -> bool {
         self.leader_term().is_some()
     }
 
-    /// What it holds, if it runs; the future gives nothing when that cannot be hashed.
+    /// Returns a future that hashes the store, or `None` if the member is not running. The future
+    /// yields `None` if hashing fails.
     pub(super) fn state(&self) -> Option<impl Future<Output = Option<State>> + use<>> {
         let store = self.server.as_ref()?.node().store().clone();
         Some(async move {
@@ -215,27 +217,27 @@ impl Member {
         })
     }
 
-    /// Its name.
+    /// Returns the member's name.
     pub fn name(&self) -> &str {
         &self.config.name
     }
 
-    /// Its id in the cluster.
+    /// Returns the member ID.
     pub fn id(&self) -> u64 {
         self.ids.expect("a member is started before it is handed out").0
     }
 
-    /// Where clients reach it, whether it runs or not.
+    /// Returns the member's client URL, even if it is not running.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    /// Its client, which goes on when the member is killed and started again.
+    /// Returns a client for this member. The client stays valid across restarts.
     pub fn client(&self) -> Client {
         Client::with_route(self.route.clone())
     }
 
-    /// Where its clients' calls go now, if it runs.
+    /// Returns the channels to this member, if it is running.
     pub(super) fn channel_pool(&self) -> Option<Arc<ChannelPool>> {
         self.route.current()
     }
@@ -244,33 +246,34 @@ impl Member {
         Endpoint::from_shared(self.endpoint.clone()).expect("the endpoint is a valid URL")
     }
 
-    /// A connection for other clients made with tonic, in clear, made when it is first used, and again when it breaks.
+    /// Returns a plaintext channel for other tonic clients. It connects lazily and reconnects
+    /// automatically.
     ///
     /// # Panics
-    /// Outside a tokio runtime.
+    /// Panics outside a tokio runtime.
     pub fn channel(&self) -> Channel {
         self.grpc_endpoint().connect_lazy()
     }
 
-    /// What runs.
+    /// Returns the running server.
     ///
     /// # Panics
-    /// When it does not.
+    /// Panics if the member is not running.
     pub fn server(&self) -> &Server {
         self.server.as_ref().unwrap_or_else(|| panic!("{} is not running", self.config.name))
     }
 
-    /// Whether it was started and neither killed nor stopped; a paused one runs.
+    /// Returns true if the member is running, even if it is paused.
     pub fn is_running(&self) -> bool {
         self.server.is_some()
     }
 
-    /// Whether it stands still.
+    /// Returns true if the member is paused.
     pub fn is_paused(&self) -> bool {
         self.pause.as_ref().is_some_and(|pause| !pause.has_expired())
     }
 
-    /// Whether it was removed from the cluster.
+    /// Returns true if the member was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.removed
     }
@@ -280,7 +283,7 @@ fn url(scheme: &str, port: u16) -> Url {
     Url::parse(&format!("{scheme}://127.0.0.1:{port}")).expect("a valid URL by construction")
 }
 
-/// Joining threads blocks.
+/// Runs `work` on a blocking thread, because stopping a member joins threads.
 async fn run_blocking(work: impl FnOnce() + Send + 'static) {
     tokio::task::spawn_blocking(work).await.expect("the member's threads stop without panicking");
 }

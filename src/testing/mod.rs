@@ -1,11 +1,12 @@
-//! A real cluster in a test: in milliseconds, in memory, on free ports, gone with the test.
+//! In-process clusters for tests. A cluster starts in milliseconds, keeps its data in memory,
+//! listens on free ports and stops when it is dropped.
 //!
 //! ```
 //! use kelson::testing::Cluster;
 //!
 //! #[tokio::test]
 //! # async fn hidden() {}
-//! async fn a_write_outlasts_its_member() -> Result<(), Box<dyn std::error::Error>> {
+//! async fn write_survives_leader_crash() -> Result<(), Box<dyn std::error::Error>> {
 //!     let mut cluster = Cluster::start(3).await?;
 //!     let client = cluster.client();
 //!     client.put("greeting", "hello").await?;
@@ -15,28 +16,32 @@
 //!     Ok(())
 //! }
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
-//! #     .block_on(a_write_outlasts_its_member()).unwrap();
+//! #     .block_on(write_survives_leader_crash()).unwrap();
 //! ```
 //!
-//! - **No tokio in your tests?** [`blocking::Cluster`] has the same calls without `async`.
-//! - **Another client?** [`Cluster::endpoints`] are URLs that every client of etcd takes.
-//! - **One member?** `Cluster::start(1)`. Tests may run in parallel: each has members of its own.
-//! - **One cluster for many tests?** Keep it in a `static`, such as a [`tokio::sync::OnceCell`]: each test may have a runtime of its own.
-//! - **Other settings?** [`Cluster::builder`]; the flags of `kelson --help` are fields of [`Config`](crate::Config).
+//! - **Without tokio:** [`blocking::Cluster`] has the same methods without `async`.
+//! - **Other clients:** [`Cluster::endpoints`] returns URLs for any etcd client.
+//! - **A single member:** `Cluster::start(1)`. Clusters are independent, so tests can run in
+//!   parallel.
+//! - **A shared cluster:** keep it in a `static`, such as a [`tokio::sync::OnceCell`]. Each test
+//!   may use its own runtime.
+//! - **Other settings:** use [`Cluster::builder`]. Server flags are fields of
+//!   [`Config`](crate::Config).
 //!
-//! # Faults
+//! # Fault injection
 //!
-//! Members are called by number, from 0. `restart` brings back a member that was killed or stopped.
+//! Members are identified by index, starting at 0. `restart` brings back a killed or stopped
+//! member.
 //!
-//! | what | by |
+//! | Fault | Methods |
 //! |---|---|
-//! | a crash | [`kill`](Cluster::kill), [`restart`](Cluster::restart), [`restart_all`](Cluster::restart_all) |
-//! | a member that hangs | [`pause`](Cluster::pause), [`resume`](Cluster::resume) |
-//! | a broken network | [`partition`](Cluster::partition), [`cut`](Cluster::cut), [`heal`](Cluster::heal) |
-//! | a clock that is wrong | [`skew`](Cluster::skew) |
-//! | members that come and go | [`add_member`](Cluster::add_member), [`remove_member`](Cluster::remove_member), [`stop`](Cluster::stop) |
+//! | Crash | [`kill`](Cluster::kill), [`restart`](Cluster::restart), [`restart_all`](Cluster::restart_all) |
+//! | Hang | [`pause`](Cluster::pause), [`resume`](Cluster::resume) |
+//! | Network partition | [`partition`](Cluster::partition), [`cut`](Cluster::cut), [`heal`](Cluster::heal) |
+//! | Clock skew | [`skew`](Cluster::skew) |
+//! | Membership change | [`add_member`](Cluster::add_member), [`remove_member`](Cluster::remove_member), [`stop`](Cluster::stop) |
 //!
-//! A lease that runs out needs no waiting, for the leader's clock says when:
+//! To expire a lease without waiting, advance the leader's clock:
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -54,14 +59,15 @@
 //! # }
 //! ```
 //!
-//! # What is real
+//! # Fidelity
 //!
-//! Members meet over gRPC on ports of 127.0.0.1; what they tell each other and write is what members in processes of their
-//! own do. One in memory has a disk all the same, which loses what was not synced when the member is killed. So a member that
-//! is killed and started again has its votes and its log as of the last sync, as after a power cut, and never more.
+//! Members communicate over gRPC on 127.0.0.1, and send and write the same data as separate
+//! processes would. An in-memory member has a simulated disk that can lose unsynced writes when the
+//! member is killed. As after a power cut, a restarted member can rely only on the votes and log
+//! entries that it synced.
 //!
-//! Some of it is in files all the same, in the system's directory for temporary ones. They go with the cluster, and after a test process that
-//! was killed when the next cluster starts.
+//! Some data is still kept in files under the system's temporary directory. They are removed with
+//! the cluster or, if the test process was killed, when the next cluster starts.
 
 pub mod blocking;
 mod builder;
@@ -88,84 +94,88 @@ use crate::raft::membership::{self, Change, ChangeError};
 use crate::raft::transport::Links;
 use crate::storage::temp_dir::ScratchDir;
 
-/// How often something that is waited for is looked at.
+/// Interval for polling a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Longer than anything that is waited for takes on a busy machine; only a test that fails waits for it.
+/// Timeout for waiting on a condition. It allows for a busy machine, so only a failing test reaches
+/// it.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member that nobody resumes stands still for so long.
+/// A paused member resumes automatically after this time.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// After so many election timeouts the members of a cluster that is well have been connected for long enough.
+/// Election timeouts after which a healthy cluster has been connected long enough to accept a
+/// membership change.
 const RECONFIG_ELECTION_TIMEOUTS: u32 = 60;
 
-/// How many election timeouts a member that is stopped looks for somebody to lead after it: on a busy machine it takes long.
+/// Election timeouts allowed for leadership transfer when a member stops. The transfer is slow on a
+/// busy machine.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
-/// Files that a process of tests may have open, if the system permits: a member has some 20, with its connections, and runners start a test
-/// on each core.
+/// Target open-file limit of a test process. A member uses about 20 descriptors including
+/// connections, and test runners start one test per core.
 const OPEN_FILES_TARGET: u64 = 16 << 10;
 
-/// Why a cluster or a member of it could not start, or the membership not be changed.
+/// A failure to start a cluster or member, or to change the membership.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A directory or a port could not be had.
+    /// A directory could not be created or a port could not be reserved.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// A member did not start.
+    /// A member failed to start.
     #[error("{name}: {error}")]
     Member {
-        /// Which.
+        /// The member's name.
         name: String,
-        /// Why not.
+        /// The cause.
         error: embed::Error,
     },
-    /// There are members' data in the directory that was given.
+    /// The configured directory already holds another cluster's data.
     #[error("{} belongs to another cluster, whose members had other addresses: choose a new directory", .0.display())]
     Kept(PathBuf),
-    /// The membership was not changed, or perhaps.
+    /// A membership change failed, or its outcome is unknown.
     #[error(transparent)]
     Change(#[from] ChangeError),
 }
 
-/// What all members have come to.
+/// The state on which all running members agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
-    /// The newest revision.
+    /// The latest revision.
     pub revision: i64,
-    /// `HashKV` of everything up to it.
+    /// The `HashKV` result at that revision.
     pub hash: u32,
 }
 
-/// Members that were started again.
+/// Restarted servers, to be passed to [`Cluster::end_restart`].
 #[doc(hidden)]
 pub struct RestartedMembers(Vec<(usize, Server)>);
 
-/// Members of one cluster in this process. They are called by the order in which they were made, from 0; a member that
-/// was removed keeps its number. Dropping the cluster ends them all.
+/// An in-process cluster. Dropping it stops all members.
+///
+/// Members are indexed from 0 in order of creation. A removed member keeps its index.
 pub struct Cluster {
     members: Vec<Member>,
     builder: Builder,
     links: Links,
-    /// Where the calls of its own clients go.
+    /// Selects the member that [`Cluster::client`] talks to.
     route: Route,
-    /// Enters what survives of unsynced bytes; counts the kills.
+    /// Number of kills so far. Varies the seed that decides which unsynced writes survive.
     kills: u64,
-    // Dropped last: the members' directories are in it.
+    // Dropped last, because it contains the members' directories.
     directory: ScratchDir,
 }
 
 impl Cluster {
-    /// A cluster of `size` members in memory that have a leader and answer. Its elections are faster than etcd's
-    /// defaults: see [`Builder`] for other settings.
+    /// Starts `size` in-memory members and returns once they have a leader and serve clients. The
+    /// election timeout is shorter than etcd's default; use [`Builder`] to change it.
     ///
     /// # Errors
-    /// [`Error`]; nothing is left running.
+    /// See [`Error`]. Nothing is left running after a failure.
     pub async fn start(size: usize) -> Result<Self, Error> {
         Self::builder().members(size).start().await
     }
 
-    /// A cluster with other settings.
+    /// Returns a builder for a cluster with custom settings.
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -184,7 +194,8 @@ impl Cluster {
                 member.set_initial_cluster(&initial_cluster, ClusterState::New);
             }
         }
-        // One of several processes may wait for the others for long, and says so.
+        // A member of a multi-process cluster may wait a long time for its peers, and should log
+        // that.
         links.set_quiet(!builder.is_as_configured);
         try_join_all(members.iter_mut().map(|member| member.start(&links))).await?;
         links.set_quiet(false);
@@ -193,26 +204,27 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// How many members there have been.
+    /// Returns the number of members ever created, including removed ones.
     pub fn size(&self) -> usize {
         self.members.len()
     }
 
-    /// A member.
+    /// Returns the member at `index`.
     ///
     /// # Panics
-    /// When there is none of that number, here and in every call that takes one.
+    /// Panics if there is no such member, as do all methods that take an index.
     pub fn member(&self, index: usize) -> &Member {
         &self.members[index]
     }
 
-    /// A client of whichever member can serve: one that is killed, paused or cut off from most others is left for another. A
-    /// call that is under way just then fails, as it would with any client; a watch goes on and misses nothing.
+    /// Returns a client that fails over when its member is killed, paused or partitioned from the
+    /// majority. In-flight calls fail, as with any client. Watches resume without missing events.
     pub fn client(&self) -> Client {
         Client::with_route(self.route.clone())
     }
 
-    /// Leads the cluster's clients to the member that reaches the most others, of several the first.
+    /// Routes the cluster's clients to the member that reaches the most peers, preferring the
+    /// lowest index.
     fn reroute(&self) {
         let running = || self.members.iter().filter(|member| member.is_running());
         let reachable_count = |from: &Member| {
@@ -220,36 +232,39 @@ impl Cluster {
                 |to: &&Member| self.links.is_open(from.id(), to.id()) && self.links.is_open(to.id(), from.id());
             running().filter(|member| !member.is_paused()).filter(is_open).count()
         };
-        // Of equals the last is taken. Where all stand still one is waited for, which goes on by itself some time.
+        // `max_by_key` picks the last of equal elements. If all members are paused, clients wait
+        // for the pause to expire.
         let best = running().rev().max_by_key(|member| (!member.is_paused(), reachable_count(member)));
         self.route.set(best.and_then(Member::channel_pool));
     }
 
-    /// The numbers of the members that run.
+    /// Returns the indexes of the running members.
     pub fn running(&self) -> Vec<usize> {
         (0..self.members.len()).filter(|&index| self.members[index].is_running()).collect()
     }
 
-    /// Client URLs of all members that were not removed, whether they run or not: a member that is started again has the
-    /// ports that it had.
+    /// Returns the client URLs of all members that were not removed, including stopped ones. A
+    /// member keeps its ports across restarts.
     pub fn endpoints(&self) -> Vec<String> {
         self.members.iter().filter(|member| !member.is_removed()).map(|member| member.endpoint().to_owned()).collect()
     }
 
-    /// Who leads among the members that run and are not paused.
+    /// Waits for a leader among the running, unpaused members and returns its index.
     ///
     /// # Panics
-    /// When nobody comes to lead within a minute.
+    /// Panics if there is no leader within a minute.
     pub async fn leader(&self) -> usize {
         let all: Vec<usize> = (0..self.members.len()).collect();
         self.leader_among(&all).await
     }
 
-    /// As [`Cluster::leader`], among these; for when some are cut off. An old leader counts until it has noticed, for an
-    /// election timeout at most, so that a test names those who can elect a new one.
+    /// Like [`Cluster::leader`], but considers only the given members.
+    ///
+    /// A partitioned leader takes up to an election timeout to step down, so pass the members on
+    /// the majority side.
     ///
     /// # Panics
-    /// When none of them comes to lead within a minute.
+    /// Panics if none of them is the leader within a minute.
     pub async fn leader_among(&self, indexes: &[usize]) -> usize {
         let waiting = async {
             loop {
@@ -265,7 +280,8 @@ impl Cluster {
             .unwrap_or_else(|_| panic!("timed out waiting for a leader among {indexes:?}"))
     }
 
-    /// Lets messages pass only between members of the same group. Who is named in none of them reaches nobody.
+    /// Partitions the network so that only members of the same group can communicate. A member in
+    /// no group is isolated.
     pub fn partition(&self, groups: &[&[usize]]) {
         self.links.heal();
         let group_of = |index| groups.iter().position(|group| group.contains(&index));
@@ -279,26 +295,28 @@ impl Cluster {
         self.reroute();
     }
 
-    /// Lets no message of one member reach another any more; those of the other way pass, though without an answer to
-    /// them, for an answer is a message too.
+    /// Drops all messages from `from` to `to`. Requests in the other direction still arrive, but
+    /// their responses are dropped.
     pub fn cut(&self, from: usize, to: usize) {
         self.links.cut(self.members[from].id(), self.members[to].id());
         self.reroute();
     }
 
-    /// Whether messages of one member may reach another: neither [`Cluster::cut`] nor [`Cluster::partition`] keeps them back.
+    /// Returns true if neither [`Cluster::cut`] nor [`Cluster::partition`] blocks messages from
+    /// `from` to `to`.
     pub fn is_open(&self, from: usize, to: usize) -> bool {
         self.links.is_open(self.members[from].id(), self.members[to].id())
     }
 
-    /// Lets every message pass again.
+    /// Removes all cuts and partitions.
     pub fn heal(&self) {
         self.links.heal();
         self.reroute();
     }
 
-    /// Ends a member as a power cut does: nothing is flushed, drained or told, and a disk in memory keeps of what was not
-    /// synced only what chance leaves there, the same at every run. Nothing to do if it does not run.
+    /// Kills a member as a power cut would, without flushing, draining or notifying peers. An
+    /// in-memory disk keeps a pseudorandom, reproducible subset of its unsynced writes. Does
+    /// nothing if the member is not running.
     pub async fn kill(&mut self, index: usize) {
         self.kills += 1;
         let seed = self.builder.seed.wrapping_add(self.kills);
@@ -306,27 +324,29 @@ impl Cluster {
         self.reroute();
     }
 
-    /// Starts a member that was killed or stopped, on its disk and its ports; one that runs is killed first. Returns when
-    /// it answers, which takes a quorum of members that run and reach it.
+    /// Restarts a member with the same disk and ports, killing it first if it is running. Returns
+    /// once it serves clients, which requires a reachable quorum.
     ///
     /// # Errors
-    /// [`Error::Member`].
+    /// [`Error::Member`] if the member fails to start.
     pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
         self.restart_all(&[index]).await
     }
 
-    /// Starts several members at once, for when they are a quorum only together; otherwise as [`Cluster::restart`].
+    /// Like [`Cluster::restart`], but starts several members concurrently. Use it when they form a
+    /// quorum only together.
     ///
     /// # Errors
-    /// [`Error::Member`].
+    /// [`Error::Member`] if a member fails to start.
     pub async fn restart_all(&mut self, indexes: &[usize]) -> Result<(), Error> {
         let started = self.begin_restart(indexes).await.await?;
         self.end_restart(started);
         Ok(())
     }
 
-    /// As [`Cluster::restart_all`], but the cluster can be used while the members start: what comes of it is for
-    /// [`Cluster::end_restart`]. Dropped before, it leaves them as if they had been killed.
+    /// Like [`Cluster::restart_all`], but the cluster stays usable while the members start. Pass
+    /// the output of the returned future to [`Cluster::end_restart`]. Dropping the future leaves
+    /// the members killed.
     #[doc(hidden)]
     pub async fn begin_restart(
         &mut self,
@@ -346,7 +366,7 @@ impl Cluster {
         async move { try_join_all(starting).await.map(RestartedMembers) }
     }
 
-    /// Lets members serve that have started.
+    /// Attaches the restarted servers to their members.
     #[doc(hidden)]
     pub fn end_restart(&mut self, started: RestartedMembers) {
         for (index, server) in started.0 {
@@ -355,8 +375,8 @@ impl Cluster {
         self.reroute();
     }
 
-    /// Stops a member in an orderly way, as SIGTERM does: one that leads gives the leadership to another first.
-    /// [`Cluster::restart`] starts it again. Nothing to do if it does not run.
+    /// Stops a member gracefully, as SIGTERM does. A leader transfers leadership first.
+    /// [`Cluster::restart`] starts the member again. Does nothing if it is not running.
     pub async fn stop(&mut self, index: usize) {
         if let Some(server) = self.members[index].take_server() {
             server.transfer_leadership(server.node().election_timeout() * TRANSFER_ELECTION_TIMEOUTS).await;
@@ -365,45 +385,47 @@ impl Cluster {
         self.reroute();
     }
 
-    /// Holds a member still as SIGSTOP does: its sockets stay open and it does nothing, until it is resumed, killed or
-    /// dropped, or two minutes have passed. Nothing to do if it does not run.
+    /// Freezes a member as SIGSTOP does, leaving its sockets open. The pause lasts until the member
+    /// is resumed, killed or dropped, and at most two minutes. Does nothing if it is not running.
     pub async fn pause(&mut self, index: usize) {
         self.members[index].pause(PAUSE_MAX).await;
         self.reroute();
     }
 
-    /// Lets a paused member go on.
+    /// Resumes a paused member.
     pub fn resume(&mut self, index: usize) {
         self.members[index].resume();
         self.reroute();
     }
 
-    /// Turns a member's clock forward, and so shortens the leases if it leads; until it is started again.
+    /// Advances a member's clock until its next restart. On the leader, this makes leases expire
+    /// sooner.
     pub fn skew(&self, index: usize, offset: Duration) {
         self.members[index].skew(offset);
     }
 
-    /// Makes a member write its snapshot file and purge its log behind it, which it otherwise does when the log is long.
+    /// Makes a member write a snapshot and purge its log now, instead of when the log has grown
+    /// large.
     ///
     /// # Panics
-    /// When the member does not run or has failed.
+    /// Panics if the member is not running or has failed.
     pub async fn snapshot(&self, index: usize) {
         let node = self.members[index].server().node().clone();
         node.snapshot_now().await.expect("a running member accepts a snapshot request");
     }
 
-    /// Adds a member with a vote and starts it; returns its number once it answers.
+    /// Adds and starts a voting member. Returns its index once it serves clients.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the membership change or the start fails.
     pub async fn add_member(&mut self) -> Result<usize, Error> {
         self.add(false).await
     }
 
-    /// Adds a member without a vote and starts it; returns its number once it answers.
+    /// Adds and starts a learner. Returns its index once it serves clients.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the membership change or the start fails.
     pub async fn add_learner(&mut self) -> Result<usize, Error> {
         self.add(true).await
     }
@@ -423,10 +445,11 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Gives a member another address for the others, as an operator does: the cluster is told by `by`, then the member is started there.
+    /// Moves a member to a new peer URL, as an operator would: updates the membership through
+    /// member `via`, then restarts the moved member.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Fails if the membership change or the restart fails.
     #[doc(hidden)]
     pub async fn relocate(&mut self, index: usize, via: usize) -> Result<(), Error> {
         let url = self.members[index].relocate()?;
@@ -434,7 +457,8 @@ impl Cluster {
         self.restart(index).await
     }
 
-    /// Changes the membership; a cluster that is too young for that, as etcd sees it, is given the time.
+    /// Changes the membership through member `via`. Retries while etcd's health check rejects the
+    /// change because the members connected too recently.
     async fn change_membership(&self, via: usize, change: Change) -> Result<(), ChangeError> {
         let node = self.members[via].server().node();
         let deadline = tokio::time::Instant::now() + node.election_timeout() * RECONFIG_ELECTION_TIMEOUTS;
@@ -448,8 +472,8 @@ impl Cluster {
         }
     }
 
-    /// Returns when all members that run have been connected to each other for as long as etcd's rules ask of those who
-    /// decide on another member. Never, if one does not run.
+    /// Waits until all members have been connected long enough to pass etcd's health check for
+    /// membership changes. Never returns while a member is down.
     pub async fn await_connections(&self) {
         while !self
             .members
@@ -461,10 +485,10 @@ impl Cluster {
         }
     }
 
-    /// Removes a member from the cluster and ends it.
+    /// Removes a member from the cluster and stops it.
     ///
     /// # Errors
-    /// [`Error::Change`]; the member runs on then.
+    /// [`Error::Change`] if the change fails. The member then keeps running.
     pub async fn remove_member(&mut self, index: usize) -> Result<(), Error> {
         let others: Vec<usize> = self.running().into_iter().filter(|&other| other != index).collect();
         let via = others.into_iter().find(|&other| !self.members[other].is_paused()).unwrap_or(index);
@@ -474,10 +498,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all members that run hold the same revisions, and says which.
+    /// Waits until all running members have the same revision and hash, and returns them.
     ///
     /// # Panics
-    /// When they do not come to agree within a minute, with what each holds.
+    /// Panics with each member's state if they do not converge within a minute.
     pub async fn await_same_state(&self) -> State {
         let mut last = Vec::new();
         let waiting = async {
@@ -498,18 +522,19 @@ impl Cluster {
         }
     }
 
-    /// The members as those that run know them; empty if none does.
+    /// Returns the member list of the first running member, or an empty list if none is running.
     pub fn membership(&self) -> Vec<pb::Member> {
         let running = self.members.iter().find(|member| member.is_running());
         running.map(|member| member.server().node().members()).unwrap_or_default()
     }
 
-    /// Returns when a member has failed by itself, with its name and the reason; never if none runs.
+    /// Waits until a member fails, and returns its name and the reason. Never returns if no member
+    /// is running.
     pub async fn failed(&self) -> String {
         self.first_failed().await.1
     }
 
-    /// The same, with the member's number.
+    /// Like [`Cluster::failed`], but also returns the member's index.
     pub async fn first_failed(&self) -> (usize, String) {
         let running = self.members.iter().enumerate().filter(|(_, member)| member.is_running());
         let failures: Vec<_> = running
@@ -523,7 +548,8 @@ impl Cluster {
         select_all(failures).await.0
     }
 
-    /// Ends a member that has failed because a client has removed it; `false` if it has not, or was the last one. The others go on.
+    /// Stops a member that failed because a client removed it. Returns false, and does nothing, if
+    /// it was not removed or is the last running member.
     pub async fn stop_if_removed(&mut self, index: usize) -> bool {
         let is_removed = self.running().len() > 1 && self.members[index].server().was_removed();
         if is_removed {
@@ -533,13 +559,13 @@ impl Cluster {
         is_removed
     }
 
-    /// Stops all members in an orderly way.
+    /// Stops all members gracefully.
     pub async fn shutdown(mut self) {
         join_all(self.members.iter_mut().map(Member::stop)).await;
     }
 }
 
-/// Lets this process open [`FILES`], or as many as it may. It usually begins with 1024.
+/// Raises the soft open-file limit, typically 1024, to [`OPEN_FILES_TARGET`] or the hard limit.
 fn raise_files_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_TARGET);

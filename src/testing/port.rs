@@ -1,33 +1,33 @@
-//! A port of 127.0.0.1 that stays the same member's while the member is down.
+//! Reserves a port on 127.0.0.1, so that a test member keeps its address while it is down.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Holds a port without listening on it: the member may listen there, connections are refused while it does not, and the
-/// kernel gives the port to nobody who asks for any.
+/// A port that is bound but not listening. A member can still listen on it. Until then connections
+/// are refused, and the kernel does not assign the port to other sockets.
 pub struct Port {
     _holder: Socket,
     number: u16,
 }
 
 impl Port {
-    /// A free port.
+    /// Reserves a free port.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no port is available.
     pub fn reserve() -> io::Result<Self> {
         let holder = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
         holder.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
-        // Two sockets may share a port if both say so and only one of them listens.
+        // Two sockets can share a port if both set `SO_REUSEADDR` and at most one listens.
         holder.set_reuse_address(true)?;
         let address =
             holder.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the bound socket has no port"))?;
         Ok(Self { _holder: holder, number: address.port() })
     }
 
-    /// Its number.
+    /// Returns the port number.
     pub fn number(&self) -> u16 {
         self.number
     }

@@ -1,4 +1,5 @@
-//! The cluster's own promises: what is kept and lost over a kill, and who reaches whom.
+//! Tests of the test cluster and its client: durability across kills, partitions and membership
+//! changes.
 
 mod stopping;
 
@@ -28,7 +29,8 @@ async fn small_clusters_start_and_converge() {
     }
 }
 
-/// Raft hears of no answer that commits nothing, if another one is to come; of the last one it must.
+/// An acknowledgement that commits nothing is withheld from Raft if another will follow. The last
+/// one must be delivered.
 #[tokio::test]
 async fn leader_learns_every_followers_match_index() {
     let cluster = Cluster::start(3).await.unwrap();
@@ -113,13 +115,13 @@ async fn members_can_be_added_paused_and_removed() {
     assert_eq!((cluster.membership().len(), cluster.endpoints().len(), cluster.running()), (3, 3, vec![0, 1, 2]));
     let learner = cluster.add_learner().await.unwrap();
     assert!(cluster.member(learner).server().node().is_learner());
-    // A paused member ends like any other.
+    // Shutdown also works with a paused member.
     cluster.pause(0).await;
     cluster.shutdown().await;
 }
 
-/// Followers first spoke to each other after five seconds, and five more passed until one of them, leading by then, could take
-/// another member.
+/// Otherwise a newly elected leader rejects membership changes until its connections are old
+/// enough.
 #[tokio::test]
 async fn followers_connect_to_each_other_promptly() {
     let cluster = Cluster::start(3).await.unwrap();
@@ -140,8 +142,8 @@ async fn followers_connect_to_each_other_promptly() {
     cluster.shutdown().await;
 }
 
-/// The leader before had begun to remove it. Its next change was made upon that half, so that it had no place in the
-/// membership any more when it was to write the second half of its own: a broken invariant where there are debug assertions.
+/// A previous leader may leave a joint configuration that removes this leader. A new change on top
+/// of it would drop the leader from the membership midway and violate an openraft invariant.
 #[tokio::test]
 async fn leader_completes_own_pending_removal_before_next_change() {
     let mut cluster = Cluster::start(3).await.unwrap();
@@ -152,7 +154,7 @@ async fn leader_completes_own_pending_removal_before_next_change() {
     let removal = node.change_membership(Change::Remove(cluster.member(victim).id()));
     tokio::select! {
         reason = cluster.failed() => assert!(reason.contains("permanently removed"), "{reason}"),
-        // Whoever leads next has done it.
+        // The next leader may complete the removal; the outcome does not matter.
         _ = async { drop(removal.await); std::future::pending::<()>().await } => unreachable!("the future never completes"),
     }
     cluster.kill(leader).await;
@@ -162,10 +164,10 @@ async fn leader_completes_own_pending_removal_before_next_change() {
     cluster.shutdown().await;
 }
 
-/// It was called certain that nothing had been proposed; the next leader may have it in its log all the same.
+/// The entry may still be in the next leader's log, so the error must not claim a definite failure.
 #[tokio::test]
 async fn proposal_outcome_is_unknown_after_quorum_loss() {
-    // It is to be the leader still when it is asked, on whatever machine.
+    // The long election timeout keeps the member leader until the proposal, even on a slow machine.
     let cluster = Cluster::builder().timing(50, 3000).start().await.unwrap();
     let leader = cluster.leader().await;
     let node = cluster.member(leader).server().node().clone();
@@ -179,7 +181,7 @@ async fn proposal_outcome_is_unknown_after_quorum_loss() {
     cluster.shutdown().await;
 }
 
-/// Its answer is lost, and whether it was made nobody knows; it used to be called timed out.
+/// The response is lost and the outcome unknown, so the follower retries instead of timing out.
 #[tokio::test]
 async fn removal_is_retried_if_leader_dies() {
     let mut cluster = Cluster::start(3).await.unwrap();
@@ -197,7 +199,7 @@ async fn removal_is_retried_if_leader_dies() {
     cluster.shutdown().await;
 }
 
-/// Until it is whole, nothing is decided without a majority of those who were there before.
+/// In a joint configuration, every commit still needs a majority of the old members.
 #[tokio::test]
 async fn joint_removal_completes_without_retry() {
     let mut cluster = Cluster::start(3).await.unwrap();
@@ -208,7 +210,7 @@ async fn joint_removal_completes_without_retry() {
     let reason = cluster.failed().await;
     assert!(reason.contains("permanently removed"), "{reason}");
     cluster.kill(victim).await;
-    // Whoever was removed may know it sooner.
+    // The removed member may learn of the change before the leader applies it.
     while node.members().len() != 2 {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
@@ -216,8 +218,7 @@ async fn joint_removal_completes_without_retry() {
     cluster.shutdown().await;
 }
 
-/// It had no business to: openraft is no leader any more and still takes what it is given, which ended the member with a
-/// broken invariant where there are debug assertions.
+/// openraft still accepts changes from a removed leader, and then fails a debug assertion.
 #[tokio::test]
 async fn removed_leader_makes_no_further_membership_changes() {
     let mut cluster = Cluster::start(2).await.unwrap();
@@ -230,7 +231,7 @@ async fn removed_leader_makes_no_further_membership_changes() {
     let (removed, reason) = tokio::join!(removal, async {
         tokio::select! {
             reason = cluster.failed() => reason,
-            // Its turn comes right behind the removal; by whom it is done in the end does not matter.
+            // The addition is queued right after the removal. Either member may complete it.
             _ = async { drop(addition.await); std::future::pending::<()>().await } => unreachable!("the future never completes"),
         }
     });
@@ -241,7 +242,7 @@ async fn removed_leader_makes_no_further_membership_changes() {
     cluster.shutdown().await;
 }
 
-/// Test runners use all cores, and the usual 1024 are too few for twenty clusters at a time.
+/// Test runners use all cores, and the usual limit of 1024 is too low for twenty clusters.
 #[tokio::test]
 async fn open_file_limit_is_raised() {
     let limit = getrlimit(Resource::Nofile);
@@ -274,7 +275,6 @@ async fn cluster_client_fails_over() {
     assert_eq!((kv.value, kv.mod_revision, kv.version), ("3".into(), 5, 4));
 }
 
-/// It ended with its member, and while that was paused it heard nothing of what others took.
 #[tokio::test]
 async fn watch_fails_over_without_missing_events() {
     let mut cluster = Cluster::start(3).await.unwrap();
@@ -284,7 +284,7 @@ async fn watch_fails_over_without_missing_events() {
     cluster.kill(0).await;
     client.put("k", "1").await.unwrap();
     cluster.restart(0).await.unwrap();
-    // So that the next watch begins behind it.
+    // The linearizable read ensures that the next watch starts after this write.
     assert_eq!(client.get("k").await.unwrap().unwrap().value, "1");
     let mut paused_watch = client.watch("k").await.unwrap();
     cluster.pause(0).await;
@@ -296,7 +296,7 @@ async fn watch_fails_over_without_missing_events() {
     cluster.shutdown().await;
 }
 
-/// It counted as paused from then on: nobody led, and the cluster's client was told that no member runs.
+/// After the timeout the member must count as unpaused, or it is never reported as the leader.
 #[tokio::test]
 async fn pause_expires_automatically() {
     let mut cluster = Cluster::start(1).await.unwrap();
@@ -317,7 +317,7 @@ async fn client_supports_kv_watch_txn_and_lease() {
     let cluster = Cluster::start(1).await.unwrap();
     let client = cluster.client();
     let mut watch = client.watch_prefix("a/").await.unwrap();
-    // So impatient a client may not live to see its own watch begin.
+    // With such a short timeout, creating the watch may itself time out.
     let short_timeout = client.with_timeout(Duration::from_millis(20));
     let mut other = loop {
         match short_timeout.watch("b").await {
@@ -368,8 +368,8 @@ async fn client_supports_kv_watch_txn_and_lease() {
     assert!(matches!(ended, Error::WatchEnded(_)), "{ended}");
 }
 
-/// Each `#[tokio::test]` has a runtime of its own. The client's connection was in that of the test which had started the cluster: the
-/// others waited in vain, and when that test was over, no call worked any more.
+/// Each `#[tokio::test]` has its own runtime, so the client must not depend on the runtime that
+/// started the cluster.
 #[test]
 fn cluster_is_usable_from_several_runtimes() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -1,4 +1,4 @@
-//! What clients notice when a member stops in good order, and how the leadership moves without an election.
+//! Tests of graceful shutdown as clients see it, and of leadership transfer.
 
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -11,7 +11,7 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use super::*;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 
-/// Nobody stands for election by itself any more: whoever leads next has been given the leadership.
+/// Starts a cluster with elections disabled, so that only a transfer can change the leader.
 async fn without_elections() -> Cluster {
     let cluster = Cluster::builder().timing(50, 2000).start().await.unwrap();
     cluster.leader().await;
@@ -36,7 +36,8 @@ async fn stopping_leader_transfers_leadership() {
     cluster.shutdown().await;
 }
 
-/// openraft tells it once, and its leader is silent from then on: everybody waited for an election.
+/// openraft sends the transfer request once and then stops heartbeats. Without a retry, a lost
+/// request costs an election timeout.
 #[tokio::test]
 async fn lost_leadership_transfer_is_retried() {
     let cluster = without_elections().await;
@@ -54,13 +55,12 @@ async fn lost_leadership_transfer_is_retried() {
     cluster.shutdown().await;
 }
 
-/// Their leader went on looking for somebody to lead after it.
 #[tokio::test]
 async fn leadership_transfer_ends_when_all_peers_stop() {
     let mut cluster = without_elections().await;
     let leader = cluster.leader().await;
     let others = [(leader + 1) % 3, (leader + 2) % 3];
-    // Nobody hears of the offer.
+    // Drop the transfer requests.
     others.into_iter().for_each(|other| cluster.cut(leader, other));
     let server = cluster.members[leader].take_server().unwrap();
     let stopping = async {
@@ -75,8 +75,8 @@ async fn leadership_transfer_ends_when_all_peers_stop() {
     server.stop().await;
 }
 
-/// The port for other members closed with that for clients, while the next leader was looking for where this member's log agrees with its
-/// own. So what these calls waited for did not come any more, and after a second they were refused.
+/// The peer port must stay open during the drain. The new leader is still probing this member's
+/// log, and in-flight calls wait for its entries.
 #[tokio::test]
 async fn in_flight_calls_complete_when_leader_stops() {
     let mut cluster = without_elections().await;
@@ -101,7 +101,7 @@ async fn in_flight_calls_complete_when_leader_stops() {
     server.transfer_leadership(WAIT_TIMEOUT).await;
     server.stop_within(WAIT_TIMEOUT).await;
     for writer in writers {
-        // In the end there is nobody at that port, which is not the member's word.
+        // The only acceptable error is a transport error from the closed port.
         let error = writer.await.unwrap();
         assert!(!error.message().starts_with("etcdserver"), "{error}");
     }
@@ -114,7 +114,7 @@ async fn stopping_member_replicates_until_clients_drain() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.leader().await;
     let stopped = (leader + 1) % 3;
-    // A call that ends when its client likes.
+    // This call stays open until the client ends it.
     let (requests, receiver) = tokio::sync::mpsc::channel::<ServerReflectionRequest>(1);
     let mut reflection = ServerReflectionClient::new(cluster.member(stopped).channel());
     let responses = reflection.server_reflection_info(ReceiverStream::new(receiver)).await.unwrap();
@@ -125,7 +125,7 @@ async fn stopping_member_replicates_until_clients_drain() {
     let stopping = tokio::spawn(server.stop_within(WAIT_TIMEOUT));
     while states.message().await.unwrap().unwrap().status != ServingStatus::NotServing as i32 {}
 
-    // Whoever leads has to begin the stream of entries anew.
+    // Force the leader to open a new replication stream.
     cluster.cut(leader, stopped);
     put(&cluster, leader, "k").await.unwrap();
     cluster.heal();
@@ -141,7 +141,7 @@ async fn stopping_member_replicates_until_clients_drain() {
     cluster.shutdown().await;
 }
 
-/// It waited for a second, and left nothing of that for the state that the next process begins with.
+/// Waiting for the drain timeout would use up the time for writing the index image.
 #[tokio::test]
 async fn shutdown_does_not_wait_for_keepalive_streams() {
     let mut cluster = Cluster::start(1).await.unwrap();
@@ -155,7 +155,6 @@ async fn shutdown_does_not_wait_for_keepalive_streams() {
     drop(requests);
 }
 
-/// As long as they were there it waited, for up to a second and a half.
 #[tokio::test]
 async fn shutdown_does_not_wait_for_health_watchers() {
     let mut cluster = Cluster::start(1).await.unwrap();
