@@ -1,4 +1,5 @@
-//! In place of TLS where it is left out: who asks for it is refused, and nobody else is met by it.
+//! Stub for `tls` in builds without TLS. It has the same API and rejects any configuration that
+//! enables TLS.
 
 mod sniff;
 
@@ -12,13 +13,13 @@ pub use sniff::Begun;
 use crate::base::clock::Clock;
 use crate::config::{self, Config, TlsConfig};
 
-/// Why there is no encrypted connection.
+/// A TLS configuration error or a failed handshake.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Nobody here speaks TLS.
+    /// This build does not include TLS.
     #[error("{}", config::missing_feature("TLS"))]
     Absent,
-    /// The other side did not say anything in time.
+    /// The remote end sent nothing in time.
     #[error("TLS handshake timed out after {0:?}")]
     Timeout(Duration),
     /// The connection failed.
@@ -27,25 +28,25 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the other side merely went away.
+    /// Always returns false.
     pub fn is_hangup(&self) -> bool {
         false
     }
 }
 
-/// A connection that cannot be had.
+/// Placeholder for an encrypted stream.
 pub type TlsStream<S> = S;
 
-/// Whoever connects.
+/// Details of an incoming connection.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeInfo {
-    /// From where; `None` over a Unix socket.
+    /// The client's address, or `None` on a Unix socket.
     pub address: Option<SocketAddr>,
-    /// Whom the visitor takes this member for.
+    /// The server name that the client requested (SNI).
     pub server_name: String,
 }
 
-/// There is none.
+/// Uninhabited: this build cannot create an acceptor.
 pub enum Acceptor {}
 
 impl Acceptor {
@@ -66,32 +67,32 @@ impl Acceptor {
     }
 }
 
-/// Reaches nobody.
+/// A dialer that always fails.
 pub struct Dialer;
 
 impl Dialer {
-    /// None for another cluster either.
+    /// Stands in for the dialer to an external cluster.
     ///
     /// # Errors
-    /// Always.
+    /// Always returns [`Error::Absent`].
     pub fn for_cluster(_: &Config, _: &str) -> Result<Self, Error> {
         Err(Error::Absent)
     }
 
-    /// Refuses.
+    /// Stands in for the client handshake.
     ///
     /// # Errors
-    /// Always.
+    /// Always returns [`Error::Absent`].
     pub async fn connect<S>(&self, _: &str, _: S) -> Result<TlsStream<S>, Error> {
         Err(Error::Absent)
     }
 }
 
-/// In the extensions of every request that came encrypted: of none.
+/// Request extension for TLS connections. Never set in this build.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encrypted;
 
-/// Who showed a certificate: nobody.
+/// A verified client certificate. Never created in this build.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientIdentity {
     /// The subject's common name.
@@ -99,13 +100,13 @@ pub struct ClientIdentity {
 }
 
 impl ClientIdentity {
-    /// Nobody.
+    /// Always returns `None`.
     pub fn from_stream<S>(_: &S) -> Option<Self> {
         None
     }
 }
 
-/// All of a member's TLS, which is none.
+/// A member's TLS acceptors, which are always `None`, and its dialer.
 #[derive(Clone)]
 #[expect(missing_docs, reason = "stubs for the fields documented in tls.rs")]
 pub struct Transports {
@@ -115,10 +116,10 @@ pub struct Transports {
 }
 
 impl Transports {
-    /// Nothing to open.
+    /// Checks that the configuration does not use TLS.
     ///
     /// # Errors
-    /// [`Error::Absent`] if the configuration asks for TLS.
+    /// Returns [`Error::Absent`] if it does.
     pub fn open(config: &Config, _: &Clock) -> Result<Self, Error> {
         let urls = config.listen_client_urls.iter().chain(&config.listen_peer_urls).chain(&config.listen_metrics_urls);
         let is_configured = |tls: &TlsConfig| *tls != TlsConfig::default();

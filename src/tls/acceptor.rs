@@ -1,4 +1,4 @@
-//! The server's half: an accepted socket becomes an encrypted one, or an error.
+//! Server side of TLS: runs the handshake on the sockets that listeners accept.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,37 +20,37 @@ use super::{Error, HANDSHAKE_TIMEOUT, resolver, san_check};
 use crate::config::Config;
 use crate::config::tls::Side;
 
-/// What may follow the handshake, the better first.
+/// Application protocols, in order of preference.
 const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
-/// Go's answer to a browser or curl that forgot the s.
+/// Go's response to a plain HTTP request on a TLS port.
 const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
-/// How long, and for how many bytes, a refused client may go on before it is cut.
+/// Time for which a rejected connection is drained before it is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
-/// Whoever connects, as far as is known before the handshake is over.
+/// Details of an incoming connection, available even if its handshake fails.
 #[derive(Clone, Debug, Default)]
 pub struct HandshakeInfo {
-    /// From where; `None` over a Unix socket.
+    /// The client's address, or `None` on a Unix socket.
     pub address: Option<SocketAddr>,
-    /// Whom the visitor takes this member for; empty as long as it has not said so.
+    /// The server name that the client requested (SNI); empty if it has sent none.
     pub server_name: String,
 }
 
-/// Makes encrypted connections of accepted ones.
+/// Accepts TLS connections from clients or from peers.
 pub struct Acceptor {
     files: Arc<Reloader<ServerConfig>>,
-    /// Whether a certificate must name the address that it comes from.
+    /// True if a client certificate's SANs must cover its source address.
     checks_addresses: bool,
     handshake_timeout: Duration,
 }
 
 impl Acceptor {
-    /// Reads the files of one side; `None` when it has no certificate to show.
+    /// Loads the files for `side`. Returns `None` if it has no certificate.
     ///
     /// # Errors
-    /// When a file is missing or broken, or the settings leave nothing to speak.
+    /// Fails if a file is missing or invalid, or the settings allow no cipher suite.
     pub(super) fn new(side: Side, config: &Config, sources: Sources) -> Result<Option<Self>, Error> {
         if sources.pair.is_none() {
             return Ok(None);
@@ -71,11 +71,12 @@ impl Acceptor {
         }))
     }
 
-    /// Shakes hands, for [`HANDSHAKE_TIMEOUT`] at most. Handshakes do not wait for each other; whoever accepts gives
-    /// each a task of its own.
+    /// Runs the handshake, for at most [`HANDSHAKE_TIMEOUT`]. The caller should spawn a task per
+    /// connection, so that handshakes do not wait for each other.
     ///
     /// # Errors
-    /// When the other side is refused, silent or does not speak TLS, or a file is missing or broken.
+    /// Fails if the client is rejected, times out or sends plaintext, or if a file is missing or
+    /// invalid.
     pub async fn accept<S>(&self, stream: S, info: &mut HandshakeInfo) -> Result<TlsStream<SniffedStream<S>>, Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -85,10 +86,10 @@ impl Acceptor {
         self.with_timeout(handshake).await
     }
 
-    /// As [`Acceptor::accept`], on a connection that has begun.
+    /// Like [`Acceptor::accept`], for a stream whose first byte has already been sniffed.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Acceptor::accept`].
     pub async fn accept_sniffed<S>(
         &self,
         stream: SniffedStream<S>,
@@ -142,7 +143,7 @@ impl Acceptor {
         Ok(stream)
     }
 
-    /// Cuts the patience with silent clients short.
+    /// Overrides the handshake timeout.
     #[cfg(test)]
     pub(super) fn set_handshake_timeout(&mut self, timeout: Duration) {
         self.handshake_timeout = timeout;
@@ -167,14 +168,15 @@ fn server_config(
     let pair = material.pair.expect("an acceptor has a certificate");
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
-    // A session taken up again would skip the check of its certificate, which may have been revoked meanwhile.
+    // Disable resumption, which would skip the check of a certificate that may since have been
+    // revoked.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
 }
 
-/// Tells whoever speaks without TLS that it should not. HTTP/1 is told in its own words; gRPC would not understand an
-/// answer.
+/// Rejects a connection that does not start with a TLS handshake. An HTTP/1 client gets an error
+/// response; a gRPC client could not parse one.
 async fn reject_plaintext<S>(mut stream: SniffedStream<S>) -> Result<SniffedStream<S>, Error>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -191,8 +193,8 @@ where
     Err(Error::Plaintext)
 }
 
-/// Closes a connection so that the other side can still read why: a socket closed over bytes that were not read is
-/// reset, and many a client then reports the reset instead of the reason.
+/// Half-closes and drains a connection. Closing a socket with unread data sends a TCP reset, which
+/// many clients report instead of the TLS alert.
 async fn lingering_close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain = async {
         stream.shutdown().await?;

@@ -1,4 +1,4 @@
-//! The client's half: a socket connected to another member becomes an encrypted one, or an error.
+//! Client side of TLS: runs the handshake on connections to peers and to external clusters.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -19,18 +19,20 @@ use super::{Error, HANDSHAKE_TIMEOUT, anchors};
 use crate::config::Config;
 use crate::config::tls::Side;
 
-/// Makes encrypted connections of those to other members.
+/// Establishes TLS on outgoing connections.
 pub struct Dialer {
     files: Arc<Reloader<ClientConfig>>,
 }
 
 impl Dialer {
-    /// Reads the files of the peers' side. Shown is `--peer-client-cert-file`, else what the listeners show; without
-    /// either nothing is. Without `--peer-trusted-ca-file` the system's CAs vouch, and with `--peer-auto-tls` nobody
-    /// needs to.
+    /// Creates the dialer for peers.
+    ///
+    /// It presents `--peer-client-cert-file`, or else the peer listener's certificate, if any.
+    /// Servers are verified against `--peer-trusted-ca-file`, or else the system's CAs.
+    /// `--peer-auto-tls` disables verification.
     ///
     /// # Errors
-    /// When a file is missing or broken, or the settings leave nothing to speak.
+    /// Fails if a file is missing or invalid, or the settings allow no cipher suite.
     pub(super) fn new(config: &Config, listener_sources: &Sources) -> Result<Self, Error> {
         let tls = &config.peer_tls;
         let file = |key: &str, path| TlsFile::new(Side::Peer, key, path);
@@ -41,10 +43,11 @@ impl Dialer {
         Self::from_sources(config, sources, AllowedNames::new(tls), tls.makes_certificate())
     }
 
-    /// For a cluster that this process is no part of. `flags` is what the names of the flags begin with, for errors.
+    /// Creates a dialer for an external cluster from `config.discovery`. `flag_prefix` is prepended
+    /// to flag names in errors.
     ///
     /// # Errors
-    /// When a file is missing or broken, or the settings leave nothing to speak.
+    /// Fails if a file is missing or invalid, or the settings allow no cipher suite.
     pub fn for_cluster(config: &Config, flag_prefix: &str) -> Result<Self, Error> {
         let discovery = &config.discovery;
         let file = |flag: &str, path: &Option<PathBuf>| {
@@ -87,8 +90,8 @@ impl Dialer {
                 Ok(config)
             }
         };
-        // The system's CAs are left alone until somebody is dialed: most members ask nothing of them, and where there
-        // are none that is no reason not to start.
+        // Load the system's CAs on first use. Most members never need them, and their absence must
+        // not prevent startup.
         let files = match sources.ca.is_some() || skips_verification {
             true => Reloader::open(sources, provider, build)?,
             false => Reloader::open_lazy(sources, provider, build)?,
@@ -96,10 +99,12 @@ impl Dialer {
         Ok(Self { files: Arc::new(files) })
     }
 
-    /// Shakes hands with the member at `host`, a name or an IP address, which its certificate must carry.
+    /// Runs the handshake. The server's certificate must be valid for `host`, a name or an IP
+    /// address.
     ///
     /// # Errors
-    /// When the other side is not believed, refuses or is silent, or a file is missing or broken.
+    /// Fails if either side rejects the other, the handshake times out, or a file is missing or
+    /// invalid.
     pub async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,

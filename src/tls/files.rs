@@ -1,9 +1,12 @@
-//! The files behind one side's TLS, and what is made of them, made anew when one of them has changed.
+//! Hot reloading of certificate, key, CA and CRL files, for `acceptor` and `dialer`.
 //!
-//! Every connection reads the files again, as with etcd; that costs a fraction of its handshake, and no clock or inode
-//! can say that a file is the same as surely as its bytes. A file that is missing or broken fails the handshake, for
-//! what it held may have been withdrawn. Only of a certificate and a key that do not belong together the pair before is
-//! kept: they are replaced one after the other.
+//! As in etcd, the files are read for every connection. That costs a fraction of the handshake, and
+//! comparing contents is more reliable than comparing mtimes or inodes. They are parsed again only
+//! if they changed.
+//!
+//! A missing or invalid file fails the handshake, because its old contents may have been withdrawn
+//! on purpose. The exception is a mismatched certificate and key: the two files are replaced one at
+//! a time, so the previous pair stays in use.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,51 +23,51 @@ use crate::base::blocking::Pool;
 use crate::config::TlsConfig;
 use crate::config::tls::Side;
 
-/// How often, and how long apart, files are read before a handshake fails because of them: one that is being written
-/// is whole a moment later.
+/// Attempts to load the files before a handshake fails. Retrying covers a file that is being
+/// rewritten.
 const READ_ATTEMPTS_MAX: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Threads that read files for handshakes, and handshakes that wait for them.
+/// Threads that read files for handshakes.
 const READ_THREADS: usize = 2;
 const QUEUED_READS_MAX: usize = 4096;
 
 /// A file and the flag that names it.
 #[derive(Clone, Debug)]
 pub struct TlsFile {
-    /// With its dashes.
+    /// The flag, including its leading dashes.
     pub flag: String,
-    /// Where it is.
+    /// The flag's value.
     pub path: PathBuf,
 }
 
-/// Where a certificate with its key comes from.
+/// The source of a certificate and its private key.
 #[derive(Clone)]
 pub enum KeyPairSource {
-    /// Two files.
+    /// PEM files on disk.
     Files {
-        /// The chain.
+        /// The certificate chain.
         cert: TlsFile,
-        /// The key.
+        /// The private key.
         key: TlsFile,
     },
-    /// Made for this process, which keeps nothing on disk.
+    /// A generated pair, for a member without a data directory.
     InMemory(Arc<CertifiedKey>),
 }
 
-/// The files of one side.
+/// The TLS files for either client or peer connections.
 #[derive(Clone)]
 pub struct Sources {
-    /// What listeners show.
+    /// The certificate to present.
     pub pair: Option<KeyPairSource>,
-    /// Who vouches for the other side.
+    /// The CAs that verify the remote end.
     pub ca: Option<TlsFile>,
-    /// Whom nobody may vouch for.
+    /// The certificate revocation list.
     pub crl: Option<TlsFile>,
 }
 
 impl Sources {
-    /// The files that a configuration names; `made` is the certificate made for lack of one.
+    /// Collects the configured files. `generated` is used if no certificate is configured.
     pub fn new(side: Side, tls: &TlsConfig, generated: Option<KeyPairSource>) -> Self {
         let file = |key: &str, path: &Option<PathBuf>| TlsFile::new(side, key, path);
         Self {
@@ -75,13 +78,13 @@ impl Sources {
     }
 }
 
-/// Two files, if both are named.
+/// Returns a key pair source if both files are configured.
 pub fn pair(cert: Option<TlsFile>, key: Option<TlsFile>) -> Option<KeyPairSource> {
     cert.zip(key).map(|(cert, key)| KeyPairSource::Files { cert, key })
 }
 
 impl TlsFile {
-    /// The file of a key of the configuration's block, if it is named.
+    /// Returns the file for the configuration key `key`, or `None` if it is unset.
     pub fn new(side: Side, key: &str, path: &Option<PathBuf>) -> Option<Self> {
         path.clone().map(|path| Self { flag: side.flag(key), path })
     }
@@ -94,23 +97,23 @@ impl TlsFile {
         })
     }
 
-    /// The error for a file that does not hold what it should.
+    /// Builds the error for invalid contents.
     pub fn invalid(&self, reason: impl Into<String>) -> Error {
         Error::Broken { flag: self.flag.clone(), path: self.path.clone(), reason: reason.into() }
     }
 }
 
-/// What the files hold, parsed.
+/// The parsed contents of the [`Sources`].
 pub struct Material {
-    /// What is shown.
+    /// The certificate to present, with its key.
     pub pair: Option<Arc<CertifiedKey>>,
     /// The trust anchors.
     pub roots: Option<Vec<Certificate>>,
-    /// Whom nobody may vouch for.
+    /// Revoked certificates.
     pub revoked: RevocationList,
 }
 
-/// The files' bytes.
+/// The raw contents of the [`Sources`], compared to detect changes.
 #[derive(PartialEq, Eq)]
 struct Contents {
     pair: Option<(Vec<u8>, Vec<u8>)>,
@@ -120,13 +123,13 @@ struct Contents {
 
 type BuildFn<T> = Box<dyn Fn(Material) -> Result<T, Error> + Send + Sync>;
 
-/// What is made of the files as they are now.
+/// A value built from TLS files, and rebuilt when they change.
 pub struct Reloader<T> {
     sources: Sources,
     provider: Arc<CryptoProvider>,
     build: BuildFn<T>,
     read_pool: Pool,
-    // Guards what was made last. Threads that load block each other for as long as parsing takes, never a task.
+    // Held while parsing. Handshakes lock it on the read pool, so it never blocks an async task.
     cached: Mutex<Option<Cached<T>>>,
 }
 
@@ -137,10 +140,10 @@ struct Cached<T> {
 }
 
 impl<T: Send + Sync + 'static> Reloader<T> {
-    /// Reads the files for the first time.
+    /// Loads the files and builds the initial value.
     ///
     /// # Errors
-    /// When one is missing or broken, or `build` refuses.
+    /// Fails if a file is missing or invalid, or if `build` fails.
     pub fn open(
         sources: Sources,
         provider: Arc<CryptoProvider>,
@@ -151,10 +154,10 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         Ok(reloader)
     }
 
-    /// As [`Self::open`], but leaves `build` for when it is first needed.
+    /// Validates the files, but defers `build` until first use.
     ///
     /// # Errors
-    /// When a file is missing or broken.
+    /// Fails if a file is missing or invalid.
     pub fn open_lazy(
         sources: Sources,
         provider: Arc<CryptoProvider>,
@@ -168,10 +171,10 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         Ok(Self { sources, provider, build: Box::new(build), read_pool, cached: Mutex::new(None) })
     }
 
-    /// What the files make now.
+    /// Returns the value for the files' current contents.
     ///
     /// # Errors
-    /// When one is missing or broken, and stays so.
+    /// Fails if a file is still missing or invalid after several attempts.
     pub async fn current(self: &Arc<Self>) -> Result<Arc<T>, Error> {
         let mut attempts = 1;
         loop {

@@ -1,4 +1,5 @@
-//! Who is at the other end of an encrypted connection, as services and pages find it in a request's extensions.
+//! Request extensions that tell services and HTTP endpoints about the TLS connection and its
+//! client.
 
 use std::sync::Arc;
 
@@ -7,21 +8,21 @@ use tokio_rustls::server::TlsStream;
 use super::key_file;
 use super::x509::Certificate;
 
-/// In the extensions of every request that came encrypted. The URL of a request is no sign of that: the client writes
-/// it.
+/// Request extension that marks a TLS connection. The URL scheme cannot be trusted for this,
+/// because the client sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encrypted;
 
-/// The verified certificate of the client, in the extensions of its requests; absent when none was demanded.
+/// Request extension with the client's verified certificate. Absent if the listener requires none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientIdentity {
-    /// The subject's common name, empty if it has none; with several the last, as Go takes it.
+    /// The subject's common name, or empty. If there are several, the last is used, as in Go.
     pub common_name: Arc<str>,
 }
 
 impl ClientIdentity {
-    /// Who is at the other end; `None` if it was not asked for a certificate. A certificate that is here was verified,
-    /// for the handshake does not end otherwise.
+    /// Returns the client's identity, or `None` if no certificate was requested. The completed
+    /// handshake guarantees that the certificate was verified.
     pub fn from_stream<S>(stream: &TlsStream<S>) -> Option<Self> {
         let (_, connection) = stream.get_ref();
         let certificate = connection.peer_certificates()?.first()?;

@@ -1,9 +1,10 @@
-//! TLS: who this member is to whoever connects to it or is connected to, and whom it lets in.
+//! TLS for client and peer connections.
 //!
-//! An [`Acceptor`] turns an accepted socket into an encrypted one, a [`Dialer`] one that was connected. Both are made
-//! from the settings of one side, towards clients or between members, and read their files anew for every connection,
-//! so that certificates, CAs and lists of revoked ones change without a restart. `server` owns them; it listens and
-//! `raft` dials, this module opens no socket.
+//! An [`Acceptor`] runs the server handshake on an accepted socket, and a [`Dialer`] runs the
+//! client handshake on a connected one. Both reread their files for every connection, so
+//! certificates, CAs and CRLs can be rotated without a restart.
+//!
+//! The server owns both. This module opens no sockets: `net` listens and `raft::transport` dials.
 
 mod acceptor;
 mod anchors;
@@ -40,33 +41,33 @@ use crate::base::clock::Clock;
 use crate::config::tls::Side;
 use crate::config::{self, Config};
 
-/// How long a handshake may take, as with etcd; whoever says nothing is cut after it.
+/// Time limit for a handshake, as in etcd. It also disconnects clients that send nothing.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no encrypted connection, or at the start no TLS.
+/// A TLS configuration error or a failed handshake.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file cannot be read.
     #[error("{flag}: cannot read {} ({source}): check the path and the file's permissions", .path.display())]
     Read {
-        /// The flag that names it.
+        /// The flag that names the file.
         flag: String,
         /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A file does not hold what it should.
+    /// A file has invalid contents.
     #[error("{flag}: {} {reason}", .path.display())]
     Broken {
-        /// The flag that names it.
+        /// The flag that names the file.
         flag: String,
         /// The file.
         path: PathBuf,
-        /// What is wrong and what to do.
+        /// The problem and its remedy, phrased to follow the path.
         reason: String,
     },
-    /// Certificate and key are of two pairs.
+    /// The private key does not match the certificate.
     #[error(
         "the key in {} ({key_flag}) does not belong to the certificate in {} ({cert_flag}): use a matching pair, \
          with the member's own certificate first in its file",
@@ -82,38 +83,38 @@ pub enum Error {
         /// The key's file.
         key: PathBuf,
     },
-    /// Settings that leave nothing to speak.
+    /// The TLS settings are inconsistent or unusable.
     #[error("{0}")]
     Settings(String),
-    /// The certificate of `--auto-tls` cannot be made or kept.
+    /// A self-signed certificate cannot be generated or saved.
     #[error("{flag}: cannot create a self-signed certificate in {} ({reason})", .directory.display())]
     SelfSigned {
         /// `--auto-tls` or `--peer-auto-tls`.
         flag: String,
-        /// Where it should be.
+        /// The directory for the certificate.
         directory: PathBuf,
-        /// What went wrong.
+        /// The cause.
         reason: String,
     },
-    /// The other side did not finish the handshake in time.
+    /// The remote end did not complete the handshake in time.
     #[error("TLS handshake timed out after {0:?}")]
     Timeout(Duration),
-    /// The other side does not speak TLS.
+    /// The client sent plaintext to a TLS listener.
     #[error("tls: first record does not look like a TLS handshake: the client must use https://")]
     Plaintext,
     /// The handshake failed.
     #[error("{}", describe(.0))]
     Handshake(#[source] io::Error),
-    /// The certificate does not name the address that it came from.
+    /// A peer's certificate does not cover its source address.
     #[error("{0}")]
     Address(String),
-    /// What was dialed has no name that a certificate could carry.
+    /// The dialed host is not a name that a certificate could contain.
     #[error("{0:?} is neither a host name nor an IP address")]
     Host(String),
 }
 
 impl Error {
-    /// Whether the other side merely went away, as whoever only tries whether a port is open.
+    /// Returns true if the remote end just closed the connection, as a TCP health check does.
     pub fn is_hangup(&self) -> bool {
         match self {
             Self::Handshake(error) => matches!(
@@ -145,7 +146,7 @@ fn describe(error: &io::Error) -> String {
     }
 }
 
-/// What the other side says before it hangs up.
+/// Returns Go's description of a TLS alert.
 fn alert_name(alert: AlertDescription) -> String {
     let name = match alert {
         AlertDescription::HandshakeFailure => "handshake failure",
@@ -164,25 +165,27 @@ fn alert_name(alert: AlertDescription) -> String {
     name.to_owned()
 }
 
-/// All of a member's TLS.
+/// A member's TLS acceptors and dialer.
 #[derive(Clone)]
 pub struct Transports {
-    /// For https:// URLs of clients; `None` when there is no certificate for them.
+    /// Acceptor for `https://` client URLs; `None` without a certificate.
     pub client: Option<Arc<Acceptor>>,
-    /// For https:// URLs of peers; `None` when there is no certificate for them.
+    /// Acceptor for `https://` peer URLs; `None` without a certificate.
     pub peer: Option<Arc<Acceptor>>,
-    /// For connections to other members whose URLs say https.
+    /// Dialer for peers with `https://` URLs.
     pub dialer: Arc<Dialer>,
 }
 
 impl Transports {
-    /// Reads and checks all files that the configuration names, and makes the certificates that it asks for.
+    /// Loads and validates all configured files, and generates certificates for auto TLS. Problems
+    /// surface here instead of at the first connection, unless a file changes in between.
     ///
     /// # Errors
-    /// [`Error`] naming flag and file, or settings that contradict each other. Nothing that would fail at the first
-    /// connection is left for then, but for what changes until then.
+    /// Fails if a file is unreadable or invalid, or the settings conflict. The error names the flag
+    /// and the file.
     pub fn open(config: &Config, clock: &Clock) -> Result<Self, Error> {
-        // Whoever embeds a member makes its configuration without the flags' checks. What merely warns was told there.
+        // Embedders build a `Config` without flag validation, so repeat it. Its warnings are
+        // reported by flag parsing.
         let config = &mut config.clone();
         config::tls::check(config).map_err(Error::Settings)?;
         let generated = |side| self_signed::load_or_generate(side, config, clock);

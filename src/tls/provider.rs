@@ -1,4 +1,5 @@
-//! Versions and cipher suites: the TLS library's, narrowed to what the operator chose.
+//! Restricts rustls's protocol versions and cipher suites to those configured, for `acceptor` and
+//! `dialer`.
 
 use std::sync::Arc;
 
@@ -8,7 +9,8 @@ use rustls::crypto::CryptoProvider;
 use super::Error;
 use crate::config::{Config, TlsVersion};
 
-/// The cryptography to use. As with etcd, whose library does not let them be chosen, the suites of TLS 1.3 stay on.
+/// Returns the crypto provider. TLS 1.3 suites are always enabled, as in etcd, because Go does not
+/// make them configurable.
 pub fn provider(config: &Config) -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     // The default has X25519MLKEM768 first. Go also offers this hybrid, for clients without X25519.
@@ -22,7 +24,7 @@ pub fn provider(config: &Config) -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The versions to speak.
+/// Returns the enabled protocol versions.
 pub fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
     let newest = config.tls_max_version.unwrap_or(TlsVersion::Tls13);
     let all = [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
@@ -30,7 +32,7 @@ pub fn versions(config: &Config) -> Vec<&'static SupportedProtocolVersion> {
     enabled.map(|(_, version)| version).collect()
 }
 
-/// What the library says of settings that leave it nothing to speak.
+/// Wraps rustls's error for settings that allow no cipher suite.
 pub fn settings_error(error: &rustls::Error) -> Error {
     Error::Settings(format!(
         "--cipher-suites, --tls-min-version and --tls-max-version leave no usable cipher suite: {error}"

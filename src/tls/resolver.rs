@@ -1,7 +1,7 @@
-//! Forward and reverse lookups for `names`.
+//! Forward and reverse lookups for `san_check`.
 //!
-//! `getnameinfo` returns one name per address, but etcd tries all of them. Reverse lookups therefore
-//! read the hosts file and the PTR records directly, in the order of Go's resolver.
+//! `getnameinfo` returns one name per address, but etcd tries all of them. Reverse lookups
+//! therefore read the hosts file and the PTR records directly, in the order of Go's resolver.
 
 use std::io;
 use std::net::IpAddr;

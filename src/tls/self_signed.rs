@@ -1,11 +1,12 @@
-//! The certificates of `--auto-tls` and `--peer-auto-tls`: signed by themselves, kept over restarts.
+//! Self-signed certificates for `--auto-tls` and `--peer-auto-tls`, generated at startup and reused
+//! across restarts.
 //!
 //! ```text
 //! <data-dir>/fixtures/client/cert.pem, key.pem    for clients
 //! <data-dir>/fixtures/peer/cert.pem, key.pem      for peers
 //! ```
 //!
-//! etcd's are on the curve P-521, which the cryptography here does not have; ours are on P-384.
+//! Keys use the curve P-384, where etcd uses P-521.
 
 use std::fs;
 use std::io::{self, Write};
@@ -29,15 +30,16 @@ use crate::base::clock::Clock;
 use crate::config::tls::Side;
 use crate::config::{Config, Url};
 
-/// Days in a year of `--self-signed-cert-validity`, as etcd counts.
+/// Length of a year in `--self-signed-cert-validity`, as in etcd.
 const DAYS_PER_YEAR: i64 = 365;
-/// Certificates write years with four digits.
+/// X.509 dates have four-digit years.
 const NOT_AFTER_MAX: OffsetDateTime = time::Date::MAX.midnight().assume_utc();
 
-/// The pair of one side, if its certificate is to be made: the one that is there, or a new one.
+/// Returns the self-signed pair for `side`, generating it if needed, or `None` if that side does
+/// not use auto TLS.
 ///
 /// # Errors
-/// [`Error::SelfSigned`] when it cannot be made or written.
+/// Returns [`Error::SelfSigned`] if the pair cannot be generated or written.
 pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Option<KeyPairSource>, Error> {
     let (tls, name) = match side {
         Side::Client => (&config.client_tls, "client"),
@@ -75,8 +77,8 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
     Ok(Some(KeyPairSource::Files { cert: cert_file, key: key_file }))
 }
 
-/// Whether there is a pair that still serves. One that does not is nobody's loss: none but this member can have relied
-/// on it.
+/// Returns true if the files hold a matching, unexpired pair. Anything else is safe to replace,
+/// because only this member depends on it.
 fn is_usable(cert: &TlsFile, key: &TlsFile, provider: &Arc<CryptoProvider>, now: OffsetDateTime) -> bool {
     let (Ok(chain), Ok(key_pem)) = (fs::read(&cert.path), fs::read(&key.path)) else { return false };
     match files::parse_pair(cert, &chain, key, &key_pem, provider) {
@@ -90,8 +92,8 @@ fn is_usable(cert: &TlsFile, key: &TlsFile, provider: &Arc<CryptoProvider>, now:
     }
 }
 
-/// A certificate and its key, PEM. What does not change from etcd's: the organization, the usages, and that a peer may
-/// show it when it connects.
+/// Generates a certificate and its key in PEM. The organization and key usages match etcd's; a peer
+/// certificate also allows client authentication.
 fn generate(side: Side, config: &Config, now: OffsetDateTime) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
     let mut params = CertificateParams::default();
@@ -113,7 +115,7 @@ fn generate(side: Side, config: &Config, now: OffsetDateTime) -> Result<(String,
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-/// The hosts that the side listens on.
+/// Returns a SAN for each host that `side` listens on.
 fn subject_alt_names(side: Side, config: &Config) -> Result<Vec<SanType>, rcgen::Error> {
     let urls: Vec<&Url> = match side {
         Side::Client => config.listen_client_urls.iter().chain(&config.listen_client_http_urls).collect(),
@@ -129,8 +131,8 @@ fn subject_alt_names(side: Side, config: &Config) -> Result<Vec<SanType>, rcgen:
     hosts.into_iter().filter(|host| !host.is_empty()).map(to_san).collect()
 }
 
-/// Writes a file that only its owner reads, in place of whatever is there. A crash leaves the old one, or half of a new
-/// one, which the next start does not take for one.
+/// Atomically replaces `path` with a file of mode 0600. A crash may leave a partial temporary file,
+/// which the next start ignores.
 fn write_file(path: &Path, text: &str) -> io::Result<()> {
     let temp_path = path.with_extension("new");
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;

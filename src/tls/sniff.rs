@@ -1,4 +1,5 @@
-//! A connection of which the first byte was read: it tells who speaks TLS from who does not.
+//! Protocol sniffing: reads a connection's first byte so that listeners can tell TLS from
+//! plaintext.
 
 use std::io;
 use std::pin::Pin;
@@ -6,10 +7,10 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-/// What every handshake begins with.
+/// Content type of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 22;
 
-/// The connection as if nothing had been read of it.
+/// A stream that replays the sniffed byte before the rest of its data.
 #[derive(Debug)]
 pub struct SniffedStream<S> {
     first_byte: Option<u8>,
@@ -17,16 +18,16 @@ pub struct SniffedStream<S> {
 }
 
 impl<S: AsyncRead + Unpin> SniffedStream<S> {
-    /// Waits for the first byte.
+    /// Waits for the first byte of `stream`.
     ///
     /// # Errors
-    /// The connection's; its end is [`io::ErrorKind::UnexpectedEof`].
+    /// Returns the stream's error, or [`io::ErrorKind::UnexpectedEof`] if it closes first.
     pub async fn sniff(mut stream: S) -> io::Result<Self> {
         let first_byte = Some(stream.read_u8().await?);
         Ok(Self { first_byte, stream })
     }
 
-    /// Whether the other side begins a TLS handshake.
+    /// Returns true if the stream starts with a TLS handshake. Valid only before the first read.
     pub fn is_tls(&self) -> bool {
         self.first_byte == Some(HANDSHAKE_RECORD)
     }

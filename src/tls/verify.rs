@@ -22,8 +22,8 @@ const HINT_BYTES_MAX: usize = 60_000;
 const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
 
 tokio::task_local! {
-    /// The reason that the current handshake was rejected. It bypasses rustls, which answers every
-    /// error that has a custom message with the `certificate_unknown` alert.
+    /// The reason that the current handshake was rejected. It bypasses rustls, which sends the
+    /// `certificate_unknown` alert for every error that has a custom message.
     static REASON: Cell<Option<String>>;
     /// The host of the current outgoing handshake, as it was typed. rustls's `ServerName` drops a
     /// trailing dot and cannot hold every name that Go verifies.

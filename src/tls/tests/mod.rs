@@ -1,4 +1,5 @@
-//! Both halves against each other, over real sockets, with certificates made for the occasion.
+//! Handshake tests between the dialer and the acceptor, over loopback sockets with generated
+//! certificates.
 
 #[path = "../../../tests/common/authority.rs"]
 pub mod authority;
@@ -26,7 +27,7 @@ use crate::config::tls::CIPHER_SUITES;
 use crate::config::{TlsConfig, TlsVersion, Url};
 use authority::{Authority, Leaf};
 
-/// A peer's settings over files in a directory of their own.
+/// Peer TLS settings with their files in a temporary directory.
 struct Files {
     directory: TempDir,
     authority: Authority,
@@ -91,7 +92,7 @@ async fn handshake_pair(dialer: &Dialer, acceptor: &Acceptor) -> HandshakeResult
     tokio::join!(dialer.connect("127.0.0.1", connected), accept(acceptor, accepted))
 }
 
-/// As somebody who is no member: believes `authority` and shows `leaf`.
+/// Connects as a plain rustls client that trusts `authority` and presents `leaf`.
 async fn connect_as(acceptor: &Acceptor, authority: &Authority, leaf: Option<&Leaf>) -> Result<ClientIdentity, Error> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
@@ -174,7 +175,7 @@ async fn dialer_prefers_its_client_certificate_and_defaults_to_system_cas() {
     assert_eq!(&*ClientIdentity::from_stream(&accepted.unwrap()).unwrap().common_name, "dialer");
     let open = Config { peer_tls: TlsConfig::default(), listen_peer_urls: vec![], ..files.config() };
     let (connected, _) = handshake_pair(&self::open(&open).unwrap().dialer, &acceptor).await;
-    // Whether the system has CAs or not, ours is none of them.
+    // The system may have no CAs at all. Either way, it does not trust the test CA.
     let error = connected.map(drop).unwrap_err().to_string();
     assert!(error.contains("unknown authority") || error.starts_with("no trusted CA"), "{error}");
 }
@@ -200,7 +201,7 @@ async fn allowed_common_names_and_host_names_are_enforced() {
     let error = connect_as(&acceptor, &files.authority, Some(&other)).await.unwrap_err().to_string();
     assert!(error.starts_with("client certificate authentication failed: the certificate of \"other\""), "{error}");
 
-    // Whoever is connected to has to have one as well, and hears of it.
+    // The dialer applies the allowlist to the server too, and sends an alert.
     files.tls.allowed_cns = vec!["a".into()];
     let (connected, accepted) = handshake_pair(&files.open().dialer, &acceptor).await;
     let error = connected.map(drop).unwrap_err().to_string();
@@ -212,11 +213,11 @@ async fn allowed_common_names_and_host_names_are_enforced() {
     let acceptor = files.open().peer.unwrap();
     let wildcard = files.authority.issue("other", &["*.example.com"]);
     connect_as(&acceptor, &files.authority, Some(&wildcard)).await.unwrap();
-    // A common name is no host name, whatever it looks like.
+    // The common name is never treated as a host name.
     let named = files.authority.issue("b.example.com", &["c.example.com"]);
     assert!(connect_as(&acceptor, &files.authority, Some(&named)).await.is_err());
 
-    // Members of a StatefulSet have a wildcard in their certificates, and the same in their flags. It stopped their start.
+    // StatefulSet members use the same wildcard in their certificates and in the flag.
     files.tls.allowed_hostnames = vec!["*.Example.com".into()];
     let acceptor = files.open().peer.unwrap();
     connect_as(&acceptor, &files.authority, Some(&wildcard)).await.unwrap();
@@ -241,7 +242,7 @@ async fn both_sides_reject_revoked_certificates_in_pem_and_der() {
     files.write("crl", files.authority.revoke(&[&own]).1);
     let (connected, accepted) = handshake_pair(&transports.dialer, &acceptor).await;
     assert!(connected.map(drop).unwrap_err().to_string().contains("evoked") && accepted.is_err());
-    // A list that cannot be read may have been anything.
+    // An unreadable CRL fails closed.
     files.write("crl", "nothing");
     let error = connect_as(&acceptor, &files.authority, Some(&other)).await.unwrap_err().to_string();
     assert!(error.contains("is not a certificate revocation list"), "{error}");
@@ -380,7 +381,7 @@ async fn self_signed_certificate_is_reused_and_accepted_by_peers() {
     let generated = std::fs::read(path("cert.pem")).unwrap();
     open(&config).unwrap();
     assert_eq!(std::fs::read(path("cert.pem")).unwrap(), generated, "reused after a restart");
-    // Half a pair, as after a crash, and one that has expired, are made anew.
+    // An incomplete pair, as after a crash, and an expired pair are regenerated.
     std::fs::remove_file(path("key.pem")).unwrap();
     open(&config).unwrap();
     let expired = Authority::new("made long ago").issue_expired("", &[]);
@@ -388,7 +389,7 @@ async fn self_signed_certificate_is_reused_and_accepted_by_peers() {
     std::fs::write(path("key.pem"), &expired.key).unwrap();
     open(&config).unwrap();
     assert_ne!(std::fs::read_to_string(path("cert.pem")).unwrap(), expired.cert);
-    // A member in memory writes nothing.
+    // An in-memory member needs no files.
     let transports = open(&Config { data_dir: None, ..config }).unwrap();
     assert!(handshake_pair(&transports.dialer, &transports.peer.unwrap()).await.1.is_ok());
 }
@@ -454,8 +455,9 @@ async fn peer_with_wrong_san_is_rejected_unless_verification_is_skipped() {
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tls");
 
-/// Made with openssl: an authority on P-521 and what it has signed, by SHA-512 and by openssl's own choice, SHA-256; and a
-/// certificate of version 1, as `openssl x509 -req` makes them when it is told of no extensions.
+/// Reads a fixture generated with openssl. They include a P-521 CA, leaves that it signed with
+/// SHA-512 and with openssl's default SHA-256, and an X.509 v1 certificate, which
+/// `openssl x509 -req` produces when given no extensions.
 fn fixture(name: &str) -> String {
     std::fs::read_to_string(format!("{FIXTURES}/{name}")).unwrap()
 }
@@ -492,12 +494,12 @@ async fn x509_v1_client_certificate_is_accepted() {
         let (_, accepted) = handshake_pair(&transports.dialer, &transports.peer.unwrap()).await;
         assert_eq!(&*ClientIdentity::from_stream(&accepted.unwrap()).unwrap().common_name, "v1");
     }
-    // The key must be its own all the same.
+    // The key must still match the certificate.
     files.write("v1.key", fixture("p521.key"));
     assert!(matches!(open(&files.config()), Err(Error::Mismatch { .. })));
 }
 
-/// What the rules of the public web refuse and Go does not.
+/// Go accepts these certificates, although Web PKI rules reject them.
 #[tokio::test]
 async fn leaf_with_ca_flag_or_any_key_usage_is_accepted() {
     use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa};
@@ -510,7 +512,7 @@ async fn leaf_with_ca_flag_or_any_key_usage_is_accepted() {
     let issue = |change: &dyn Fn(&mut CertificateParams)| files.authority.issue_with("someone", &["127.0.0.1"], change);
     for change in [&as_ca as &dyn Fn(&mut CertificateParams), &with_usage(ExtendedKeyUsagePurpose::Any)] {
         connect_as(&acceptor, &files.authority, Some(&issue(change))).await.unwrap();
-        // A member itself may show it, too.
+        // A member can use such a certificate as its own, too.
         let own = Files::new();
         own.authority.issue_with("peer", &["127.0.0.1"], change).write(own.directory.path(), "peer");
         let transports = own.open();
@@ -519,7 +521,7 @@ async fn leaf_with_ca_flag_or_any_key_usage_is_accepted() {
     }
     let for_servers = issue(&with_usage(ExtendedKeyUsagePurpose::ServerAuth));
     assert!(connect_as(&acceptor, &files.authority, Some(&for_servers)).await.is_err(), "as with Go");
-    // One that might be an authority vouches for nobody unless it says that it is one.
+    // The CA flag does not make a certificate from an unknown issuer trusted.
     let untrusted = Authority::new("ours").issue_with("someone", &[], as_ca);
     assert!(
         connect_as(&acceptor, &files.authority, Some(&untrusted)).await.is_err(),
@@ -545,7 +547,7 @@ async fn self_signed_certificate_can_be_its_own_trust_anchor() {
     }
 }
 
-/// The library believes whoever stands in the file.
+/// rustls's own verifier would trust any certificate in the CA file.
 #[tokio::test]
 async fn non_ca_or_expired_anchor_cannot_issue_certificates() {
     let changes: [fn(&mut rcgen::CertificateParams); 3] = [
