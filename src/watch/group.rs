@@ -1,8 +1,10 @@
-//! The watchers of one range, and the recent batches that touched it.
+//! Watch groups and stream inboxes. A group holds the streams that watch one key range, and the
+//! recent batches that matched it.
 //!
-//! A group keeps a batch only until every stream with a watcher here has taken it; what streams take late, the hub's
-//! window takes back (see `hub`), and the late ones read history. Locks are taken in the order hub registry, group,
-//! inbox, and none is held while a client is served.
+//! A group buffers a batch until every subscribed stream has taken it. If a stream is too slow, the
+//! hub's window evicts the batch (see `hub`) and the stream reads the history instead.
+//!
+//! The lock order is hub registry, group, inbox. No lock is held while sending to a client.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -17,7 +19,7 @@ use tonic::Status;
 use super::range_index::KeyRange;
 use crate::state::EventBatch;
 
-/// What the metrics show. Only ever added to and subtracted from, so relaxed order is enough.
+/// Counters for the metrics. They synchronize nothing, so relaxed ordering suffices.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub watchers: AtomicUsize,
@@ -26,29 +28,31 @@ pub(super) struct Counters {
     pub events_sent: AtomicUsize,
 }
 
-/// A batch as one group sees it.
+/// A batch buffered in a group.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub batch: Arc<EventBatch>,
-    /// Where the changes within the range stand, ascending; `None` means all of them.
+    /// The ascending index ranges of the changes that match the group, or `None` if all match.
     pub matched: Option<Arc<[Range<u32>]>>,
-    /// What the batch holds in memory.
+    /// The memory that the batch retains.
     pub bytes: usize,
 }
 
-/// Where the hub leaves news for one stream, and where its client's requests ring: it is the waker with which the stream waits for
-/// those, so that it need not ask for requests with each event.
+/// A stream's mailbox, in which the hub lists the groups that have new events.
+///
+/// The inbox is also the waker for the client's request stream, so that the stream need not poll
+/// for requests on every event.
 #[derive(Debug)]
 pub(super) struct Inbox {
-    /// Whether there may be a request.
+    /// True if the request stream should be polled.
     may_have_request: AtomicBool,
-    // Guards a list that is swapped and a waker; held for nanoseconds.
+    // Held only to move the ready list or the waker, which takes nanoseconds.
     state: Mutex<InboxState>,
 }
 
 impl Default for Inbox {
     fn default() -> Self {
-        // Nobody has looked yet.
+        // The request stream has not been polled yet.
         Self { may_have_request: AtomicBool::new(true), state: Mutex::default() }
     }
 }
@@ -60,7 +64,7 @@ impl Wake for Inbox {
 
     fn wake_by_ref(self: &Arc<Self>) {
         self.may_have_request.store(true, Ordering::Release);
-        // Whoever falls asleep has either seen that, or left a waker before.
+        // No wakeup is lost: `register_waker` either sees the flag or has already stored its waker.
         let waker = self.state.lock().waker.take();
         waker.into_iter().for_each(Waker::wake);
     }
@@ -68,22 +72,24 @@ impl Wake for Inbox {
 
 #[derive(Debug, Default)]
 struct InboxState {
-    /// The stream's numbers of groups with news, each at most once between two takes. Mostly there is one, for which no other memory
-    /// is touched; `others` is empty without it.
+    /// The stream-local IDs of the groups with new events, each listed at most once between two
+    /// takes. There is usually only one, so the first is stored inline. `other_ready` is empty
+    /// while this is `None`.
     first_ready: Option<usize>,
     other_ready: Vec<usize>,
-    /// Set while the stream sleeps; taken by the first news, so that one publish wakes a stream once.
+    /// Set while the stream is parked. The first notification takes it, so that one publish wakes a
+    /// stream only once.
     waker: Option<Waker>,
     close_status: Option<Status>,
 }
 
 impl Inbox {
-    /// Whether there may be a request since the last call.
+    /// Returns true if a request may have arrived since the last call.
     pub fn take_request_signal(&self) -> bool {
         self.may_have_request.load(Ordering::Relaxed) && self.may_have_request.swap(false, Ordering::Acquire)
     }
 
-    /// Says that there may be more requests.
+    /// Notes that more requests may be available, without waking the stream.
     pub fn signal_request(&self) {
         self.may_have_request.store(true, Ordering::Relaxed);
     }
@@ -97,22 +103,22 @@ impl Inbox {
         wakers.extend(state.waker.take());
     }
 
-    /// Makes the stream look again.
+    /// Adds the stream's waker to `wakers`, so that the stream is polled again.
     pub fn notify(&self, wakers: &mut Vec<Waker>) {
         wakers.extend(self.state.lock().waker.take());
     }
 
-    /// Ends the stream with a status; the first one counts.
+    /// Terminates the stream with `status`. Only the first status is kept.
     pub fn close(&self, status: Status, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         state.close_status.get_or_insert(status);
         wakers.extend(state.waker.take());
     }
 
-    /// Gives the number of the first group with news, and moves those of the others to `into`.
+    /// Returns the ID of the first ready group, and moves the remaining IDs to `into`.
     ///
     /// # Errors
-    /// The status the stream has to end with.
+    /// Returns the stream's final status if it has been closed.
     pub fn take_ready(&self, into: &mut VecDeque<usize>) -> Result<Option<usize>, Status> {
         let mut state = self.state.lock();
         if let Some(status) = &state.close_status {
@@ -124,7 +130,8 @@ impl Inbox {
         Ok(state.first_ready.take())
     }
 
-    /// Asks for `waker` to be woken by the next news or request; false when there are some already.
+    /// Registers `waker` for the next event or request. Returns false if there is already work to
+    /// do.
     pub fn register_waker(&self, waker: &Waker) -> bool {
         let mut state = self.state.lock();
         if state.first_ready.is_some() || state.close_status.is_some() || self.may_have_request.load(Ordering::Acquire)
@@ -139,11 +146,12 @@ impl Inbox {
     }
 }
 
-/// All watchers of one range, on whatever stream.
+/// All watchers of one key range, across streams.
 #[derive(Debug)]
 pub(super) struct Group {
     pub range: KeyRange,
-    /// Guards everything below; the writer holds it to append one entry and mark the members, a stream to take entries.
+    /// The writer locks this to append an entry and notify the subscribers. A stream locks it to
+    /// take entries.
     state: Mutex<GroupState>,
 }
 
@@ -151,20 +159,20 @@ const _: () = assert!(size_of::<Group>() == 88, "a group and its reference count
 
 #[derive(Debug)]
 struct GroupState {
-    /// `entries` are all matching batches after this revision.
+    /// Invariant: `entries` holds every matching batch after this revision.
     base: i64,
     entries: VecDeque<Entry>,
     subscribers: Subscribers,
-    /// How many members have yet to take something; at zero nothing needs to be kept.
+    /// The number of subscribers with batches still to take. At zero, `entries` is cleared.
     pending_subscribers: u32,
 }
 
-/// Most groups have one member, for which nothing is allocated: a key that one client watches.
+/// A group's subscribers. The common case, one client watching one key, needs no allocation.
 #[derive(Debug, Default)]
 enum Subscribers {
     #[default]
     Empty,
-    /// Its place is 0.
+    /// A single subscriber, in slot 0.
     One(Subscriber),
     Many(Box<Slab<Subscriber>>),
 }
@@ -173,42 +181,43 @@ enum Subscribers {
 #[derive(Debug)]
 struct Subscriber {
     inbox: Arc<Inbox>,
-    /// Whether there are news that the stream was told of and has not taken all of.
+    /// True if the stream has been notified of batches and has not taken them all.
     has_pending: bool,
-    /// From which revision on they are; the stream took everything before.
+    /// The first pending revision. The stream has taken everything before it.
     pending_from: i64,
-    /// The stream's own number for this group.
+    /// The stream-local ID of this group.
     group_id: u32,
 }
 
-/// What a stream took from a group.
+/// The batches that a stream took from a group.
 #[derive(Debug, Default)]
 pub(super) struct GroupSlice {
     /// All matching batches with `after` < revision ≤ `last`.
     pub entries: Vec<Entry>,
-    /// The group kept nothing up to here. Not greater than `after`, which is what the taker has seen already, if more.
+    /// The group had nothing buffered up to this revision. `after` is the greater of this and the
+    /// last revision that the stream had seen.
     pub base: i64,
     pub after: i64,
     pub last: i64,
     /// A synced watcher needs nothing from before this revision.
     pub first: i64,
-    /// Limits cut it short.
+    /// True if a limit was reached and more batches remain.
     pub more: bool,
 }
 
-/// How a cursor stands to what a group keeps.
+/// A cursor's position relative to a group's buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CursorStatus {
-    /// Some that it needs may be gone.
+    /// Batches that the cursor needs may have been dropped.
     Unsynced,
-    /// Nothing is waiting for it.
+    /// No batches are pending for the cursor.
     UpToDate,
-    /// The group holds batches it needs.
+    /// The buffer holds batches that the cursor needs.
     Pending,
 }
 
 impl Group {
-    /// A group that misses nothing after `revision`.
+    /// Creates a group that will receive every matching batch after `revision`.
     pub fn new(range: KeyRange, revision: i64) -> Self {
         let state = GroupState {
             base: revision,
@@ -219,13 +228,13 @@ impl Group {
         Self { range, state: Mutex::new(state) }
     }
 
-    /// Adds a stream; gives back its place.
+    /// Subscribes a stream and returns its slot.
     pub fn join(&self, inbox: Arc<Inbox>, group_id: usize) -> u32 {
         let subscriber = Subscriber { inbox, has_pending: false, pending_from: 0, group_id: group_id as u32 };
         self.state.lock().subscribers.insert(subscriber)
     }
 
-    /// Removes a stream; true when it was the last.
+    /// Unsubscribes a stream. Returns true if it was the last subscriber.
     pub fn leave(&self, slot: u32, counters: &Counters) -> bool {
         let mut state = self.state.lock();
         if state.subscribers.remove(slot).has_pending {
@@ -234,18 +243,18 @@ impl Group {
         state.subscribers.len() == 0
     }
 
-    /// Streams with watchers here.
+    /// Returns the number of subscribed streams.
     pub fn subscriber_count(&self) -> usize {
         self.state.lock().subscribers.len()
     }
 
-    /// Adds a batch and tells every stream that does not know of news yet.
+    /// Buffers a batch and notifies every stream that has no notification pending.
     pub fn push(&self, entry: Entry, counters: &Counters, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         let revision = entry.batch.revision;
         assert!(revision > state.last_revision(), "batch {revision} published after {}", state.last_revision());
         if state.entries.capacity() == 0 {
-            // Mostly it is taken before the next one comes.
+            // An entry is usually taken before the next one arrives.
             state.entries.reserve_exact(1);
         }
         state.entries.push_back(entry);
@@ -253,14 +262,15 @@ impl Group {
         state.notify_subscribers(revision, wakers);
     }
 
-    /// Forgets everything up to the end of `missed`, for these batches never came; everybody has to read history.
+    /// Clears the buffer up to the end of `missed`, a range of revisions that was never published.
+    /// All subscribers must read it from the history.
     pub fn reset(&self, missed: &RangeInclusive<i64>, counters: &Counters, wakers: &mut Vec<Waker>) {
         let mut state = self.state.lock();
         state.clear_up_to(*missed.end(), counters);
         state.notify_subscribers(*missed.start(), wakers);
     }
 
-    /// Drops what is not newer than `revision`, to hold the window's limit.
+    /// Drops the entries up to `revision`, to enforce the window's limit.
     pub fn trim(&self, revision: i64, counters: &Counters) {
         let mut state = self.state.lock();
         while let Some(entry) = state.entries.front()
@@ -272,7 +282,8 @@ impl Group {
         }
     }
 
-    /// Takes batches newer than `seen` for the stream at `place`, at most about `bytes_max` bytes and `count_max` batches.
+    /// Takes batches newer than `seen` for the stream in `slot`: at most `count_max` batches and
+    /// about `bytes_max` bytes.
     pub fn take(&self, slot: u32, seen: i64, count_max: usize, bytes_max: usize, counters: &Counters) -> GroupSlice {
         let mut state = self.state.lock();
         let (base, last) = (state.base, state.last_revision());
@@ -296,8 +307,8 @@ impl Group {
         slice
     }
 
-    /// Where a cursor of the stream at `place` stands that needs everything from `next` on. What is here for it stays until the
-    /// stream takes it.
+    /// Returns the status of a cursor that needs every revision from `next` on. If the buffer holds
+    /// such batches, marks the stream in `slot` as pending, so that they are kept for it.
     pub fn sync_cursor(&self, slot: u32, next: i64) -> CursorStatus {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -319,12 +330,12 @@ impl Group {
 }
 
 impl GroupState {
-    /// The newest revision that was pushed or forgotten.
+    /// Returns the newest revision that was buffered or dropped.
     fn last_revision(&self) -> i64 {
         self.entries.back().map_or(self.base, |entry| entry.batch.revision)
     }
 
-    /// Of news from revision `first` on.
+    /// Marks every idle subscriber as pending from revision `first`, and notifies it.
     fn notify_subscribers(&mut self, first: i64, wakers: &mut Vec<Waker>) {
         let Self { subscribers, pending_subscribers, .. } = self;
         if *pending_subscribers as usize == subscribers.len() {
@@ -379,7 +390,7 @@ impl Subscribers {
         }
     }
 
-    /// Gives back the new one's place, which it keeps.
+    /// Adds a subscriber and returns its slot, which never changes.
     fn insert(&mut self, subscriber: Subscriber) -> u32 {
         let mut subscribers = match std::mem::take(self) {
             Self::Empty => {

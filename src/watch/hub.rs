@@ -1,7 +1,7 @@
-//! The meeting place of the writer and all watch streams.
+//! The watch hub, which fans out the writer's event batches to all watch streams.
 //!
-//! One lock (the registry) guards who watches what; the writer holds it while it hands out one log entry's batches,
-//! streams only to add and remove watchers. Delivering to clients never takes it.
+//! One lock, the registry, guards all subscriptions. The writer holds it while publishing a log
+//! entry's batches. Streams take it only to add and remove watchers, never to deliver events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -22,27 +22,30 @@ use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::state::EventBatch;
 
-/// Makes a response header of a revision.
+/// Builds the response header for a revision.
 type HeaderFn = dyn Fn(i64) -> pb::ResponseHeader + Send + Sync;
 
-/// How many groups a closing stream leaves before it lets the writer have the registry again.
+/// The groups that a closing stream leaves before it releases the registry to the writer.
 const UNSUBSCRIBES_PER_LOCK: usize = 64;
-/// Groups that are looked at before the writer may have the registry.
+/// The groups that [`Hub::for_each_range`] visits before it releases the registry to the writer.
 const VISITS_PER_LOCK: usize = 1024;
 
-/// What a request of a stream may change about it.
+/// Per-stream options from the request's metadata.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StreamOptions {
-    /// The client sent `hasleader: true`: the stream ends when the member has no leader.
+    /// True if the client sent `hasleader: true`. The stream is then closed when the member has no
+    /// leader.
     pub require_leader: bool,
 }
 
-/// Decides what the client of one stream may watch.
+/// Decides which ranges a stream's client may watch.
 pub trait AccessPolicy: Send + Sync {
-    /// A number that changes whenever an answer of [`Guard::refusal`] may change. Streams look at it with each event.
+    /// Returns a counter that advances whenever the result of [`AccessPolicy::denial_reason`] may
+    /// change. Streams check it on every event.
     fn change_counter(&self) -> Arc<AtomicU64>;
 
-    /// Why the client may not watch a range, written as in a request, in words for him; `None` if he may.
+    /// Returns the client-facing reason to reject a new watch on a range, or `None` if it is
+    /// permitted. `range_end` follows the etcd API's convention.
     fn denial_reason(&self, key: &[u8], range_end: &[u8]) -> Option<String>;
 
     /// Returns the reason to cancel an existing watch on a range, or `None` if it may continue.
@@ -55,8 +58,9 @@ pub struct Hub {
     pub(super) header: Box<HeaderFn>,
     pub(super) options: Options,
     pub(super) counters: Arc<Counters>,
-    /// Every batch up to here is in the groups. Written under the registry's lock, after the groups and inboxes were,
-    /// so that a stream that reads it and then finds its inbox empty has missed nothing up to it.
+    /// Every batch up to this revision has been pushed to the groups. It is written under the
+    /// registry lock, after the groups and inboxes. A stream that reads it and then finds its inbox
+    /// empty has therefore missed nothing up to it.
     published: AtomicI64,
     registry: Mutex<Registry>,
 }
@@ -67,9 +71,10 @@ struct Registry {
     groups: Slab<GroupEntry>,
     window: Window,
     streams: Slab<StreamEntry>,
-    /// Streams to nudge when the published revision gets to a number, though no event may come for them.
+    /// Streams to wake when a revision is published, even if it has no events for them. Keyed by
+    /// revision and stream ID.
     revision_waiters: BTreeMap<(i64, usize), Arc<Inbox>>,
-    /// Ends every new stream once the hub is closed.
+    /// Set once the hub is closed. New streams terminate with this status.
     closed: Option<Status>,
     leader_lost: bool,
     hits: Hits,
@@ -83,24 +88,25 @@ struct StreamEntry {
 
 #[derive(Debug)]
 struct GroupEntry {
-    /// Nobody needs a weak reference, so that there is no count of them.
+    /// A `triomphe::Arc` saves the weak count, which is not needed.
     group: triomphe::Arc<Group>,
-    /// Its number among the hits of the batch at hand; [`NOT_HIT`] in between.
+    /// The group's index in [`Hits`] while a batch is being pushed, and otherwise [`NOT_HIT`].
     hit: u32,
 }
 
 const NOT_HIT: u32 = u32::MAX;
 
-/// The groups in whose ranges changes of the batch at hand lie. Between batches there are none, and only the room for them stays.
+/// Scratch space for the groups that match the current batch. It is empty between batches, but
+/// keeps its allocations.
 #[derive(Debug, Default)]
 struct Hits {
     groups: Vec<usize>,
-    /// For each of these, and for as many as there ever were, the places of its changes.
+    /// The index ranges of the changes that match each group. Surplus vectors are kept for reuse.
     ranges: Vec<Vec<Range<u32>>>,
 }
 
 impl Hits {
-    /// Adds a group that is not there yet; gives back its number.
+    /// Adds a group that is not yet listed, and returns its index.
     fn add(&mut self, group: usize) -> usize {
         self.groups.push(group);
         if self.ranges.len() < self.groups.len() {
@@ -110,11 +116,11 @@ impl Hits {
     }
 }
 
-/// The most recent batches that anybody watched, by weight: groups keep nothing older. It bounds what stuck streams can
-/// hold in memory, whatever the number of groups and streams.
+/// A size-bounded window over the most recent watched batches. Groups buffer nothing older, which
+/// limits the memory that stalled streams can retain, however many groups and streams there are.
 #[derive(Debug, Default)]
 struct Window {
-    /// (revision, bytes, number of its groups), oldest first.
+    /// `(revision, bytes, group count)` for each batch, oldest first.
     batches: VecDeque<(i64, usize, usize)>,
     /// The groups of those batches, in the same order.
     groups: VecDeque<usize>,
@@ -131,7 +137,8 @@ impl fmt::Debug for Hub {
 }
 
 impl Hub {
-    /// A hub over a state; `header` fills in ids and term.
+    /// Creates a hub. `header` builds response headers with the cluster ID, member ID and Raft
+    /// term.
     pub fn new(
         history: Arc<dyn History>,
         header: impl Fn(i64) -> pb::ResponseHeader + Send + Sync + 'static,
@@ -142,11 +149,12 @@ impl Hub {
         Self { history, header: Box::new(header), options, counters, published, registry: Mutex::default() }
     }
 
-    /// Hands out what one log entry changed. `revision` is the state's revision after it; when it is ahead of what the
-    /// batches lead to (a snapshot was installed), watchers read the difference from the history.
+    /// Publishes the batches of one log entry. `revision` is the store's revision after that entry.
+    /// If it is beyond the last batch, as after installing a snapshot, watchers read the gap from
+    /// the history.
     ///
-    /// Called by the writer alone, in order, after the state shows the changes and before anybody is answered. Batches
-    /// handed out before are skipped.
+    /// Only the writer may call this, in log order, after the changes become visible and before any
+    /// proposer gets its response. Batches that were already published are skipped.
     pub fn publish(&self, batches: &[Arc<EventBatch>], revision: i64) {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
@@ -163,7 +171,8 @@ impl Hub {
             }
             registry.push(batch, &self.options, &self.counters, &mut wakers);
             published = batch.revision;
-            // Very many ranges may hold a key; who opens a watch meanwhile waits for one batch.
+            // A key can match very many ranges. Yield the lock, so that a new watch waits for at
+            // most one batch.
             self.published.fetch_max(published, Ordering::Release);
             MutexGuard::bump(&mut registry);
         }
@@ -177,7 +186,8 @@ impl Hub {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Whether changes of these keys are told to more than `ranges_max` ranges that are watched, a range counting for each.
+    /// Returns true if `keys` match more than `ranges_max` watched ranges in total. A range counts
+    /// once for each key that it contains.
     pub fn fan_out_exceeds<'a>(&self, ranges_max: usize, keys: impl ExactSizeIterator<Item = &'a [u8]>) -> bool {
         let registry = self.registry.lock();
         if registry.groups.len().saturating_mul(keys.len()) <= ranges_max {
@@ -190,7 +200,8 @@ impl Hub {
         })
     }
 
-    /// Serves one gRPC stream; `inbound` are the client's requests. The stream must be polled inside a tokio runtime.
+    /// Serves one gRPC stream, whose requests arrive on `inbound`. The result must be polled inside
+    /// a tokio runtime.
     pub fn stream<S>(self: &Arc<Self>, inbound: S, options: StreamOptions) -> WatchStream<S>
     where
         S: Stream<Item = Result<pb::WatchRequest, Status>> + Unpin,
@@ -209,7 +220,7 @@ impl Hub {
         WatchStream::new(self.clone(), stream_id, inbox, inbound)
     }
 
-    /// Ends every stream, and each one made later, with `status`.
+    /// Terminates all current and future streams with `status`.
     pub fn close(&self, status: Status) {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
@@ -221,7 +232,8 @@ impl Hub {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends the streams that asked for a leader, and refuses such streams until [`Hub::leader_found`].
+    /// Terminates the streams that require a leader, and rejects new ones until
+    /// [`Hub::leader_found`].
     pub fn leader_lost(&self) {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
@@ -235,7 +247,7 @@ impl Hub {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Has every stream ask its [`Guard`] again.
+    /// Wakes every stream to recheck its [`AccessPolicy`].
     pub fn permissions_changed(&self) {
         let mut wakers = Vec::new();
         let registry = self.registry.lock();
@@ -244,42 +256,43 @@ impl Hub {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// The member knows a leader again.
+    /// Resumes accepting streams that require a leader.
     pub fn leader_found(&self) {
         self.registry.lock().leader_lost = false;
     }
 
-    /// Everything up to this revision was handed out.
+    /// Returns the highest published revision.
     pub fn published(&self) -> i64 {
         self.published.load(Ordering::Acquire)
     }
 
-    /// Open watch streams.
+    /// Returns the number of open watch streams.
     pub fn streams(&self) -> usize {
         self.registry.lock().streams.len()
     }
 
-    /// Watchers on all streams.
+    /// Returns the number of watchers across all streams.
     pub fn watchers(&self) -> usize {
         self.counters.watchers.load(Ordering::Relaxed)
     }
 
-    /// Watchers that are reading history.
+    /// Returns the number of watchers that are catching up from the history.
     pub fn unsynced_watchers(&self) -> usize {
         self.counters.unsynced.load(Ordering::Relaxed)
     }
 
-    /// Batches that groups keep for streams that have not taken them yet.
+    /// Returns the number of batches buffered in groups.
     pub fn pending_batches(&self) -> usize {
         usize::try_from(self.counters.pending.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
-    /// Events sent since the hub was made.
+    /// Returns the number of events sent since the hub was created.
     pub fn events_sent(&self) -> usize {
         self.counters.events_sent.load(Ordering::Relaxed)
     }
 
-    /// Visits the first key of every watched range, with the number of streams that watch it. The writer is let in between.
+    /// Calls `visit` with the start key and stream count of every watched range. Releases the
+    /// registry periodically, so that the writer can proceed.
     pub fn for_each_range(&self, mut visit: impl FnMut(&[u8], usize)) {
         let mut from = 0;
         loop {
@@ -297,7 +310,8 @@ impl Hub {
         }
     }
 
-    /// Enters a stream's first watcher of a range; gives back the group and the stream's place in it.
+    /// Subscribes a stream to `range` for its first watcher on that range. Returns the group and
+    /// the stream's slot in it.
     pub(super) fn join(&self, range: &KeyRange, inbox: &Arc<Inbox>, group_id: usize) -> (triomphe::Arc<Group>, u32) {
         let mut registry = self.registry.lock();
         let group = match registry.index.get(range) {
@@ -314,7 +328,7 @@ impl Hub {
         (group, slot)
     }
 
-    /// Takes a stream out of groups, given with its places in them; a group that nobody is left in goes.
+    /// Unsubscribes a stream from each `(group, slot)`, and removes groups that become empty.
     pub(super) fn leave(&self, subscriptions: impl IntoIterator<Item = (triomphe::Arc<Group>, u32)>) {
         let mut subscriptions = subscriptions.into_iter().peekable();
         while subscriptions.peek().is_some() {
@@ -330,7 +344,7 @@ impl Hub {
         }
     }
 
-    /// Forgets a stream that was dropped.
+    /// Unregisters a dropped stream.
     pub(super) fn remove_stream(&self, stream_id: usize, awaited: Option<i64>) {
         let mut registry = self.registry.lock();
         registry.streams.remove(stream_id);
@@ -339,7 +353,8 @@ impl Hub {
         }
     }
 
-    /// Has a stream nudged when `revision` is published, in place of what it awaited before; false when it is already.
+    /// Arranges to wake a stream when `revision` is published, replacing its wait for `previous`.
+    /// Returns false if `revision` is already published.
     pub(super) fn notify_at_revision(&self, revision: i64, stream_id: usize, previous: Option<i64>) -> bool {
         let mut registry = self.registry.lock();
         if let Some(previous) = previous {
@@ -362,7 +377,8 @@ impl Registry {
         let Self { index, groups, hits, window, .. } = self;
         let changes = &batch.changes;
         if changes.len() > groups.len() && changes.is_sorted_by(|a, b| a.record.key() < b.record.key()) {
-            // A deletion of many keys, of which each range holds one run.
+            // Fast path for a large range delete: the keys are sorted, so each group matches one
+            // contiguous run.
             for (group_key, GroupEntry { group, .. }) in &*groups {
                 let start = changes.partition_point(|change| change.record.key() < group.range.to_request().0);
                 let len = changes[start..].partition_point(|change| group.range.contains(change.record.key()));
@@ -434,17 +450,17 @@ impl Window {
         self.bytes += bytes;
     }
 
-    /// Drops the oldest batch, telling its groups.
+    /// Evicts the oldest batch and calls `trim` for each of its groups.
     fn pop(&mut self, mut trim: impl FnMut(usize, i64)) {
         let (revision, bytes, groups) = self.batches.pop_front().expect("a window with bytes has a batch");
         self.bytes -= bytes;
-        // A group that went meanwhile may have left its number to another, which has to forget that much no more than
-        // any: what it drops is read from the history.
+        // A removed group's key may have been reused. Trimming the wrong group is harmless, because
+        // its streams can read dropped batches from the history.
         self.groups.drain(..groups).for_each(|group_key| trim(group_key, revision));
     }
 }
 
-/// What a batch holds in memory, roughly.
+/// Estimates the memory that a batch retains.
 fn retained_bytes(batch: &EventBatch) -> usize {
     let records = batch.changes.iter().map(|change| {
         let previous = change.previous.as_ref().map_or(0, |record| record.size());

@@ -1,16 +1,21 @@
-//! Watches: from applied changes to the streams of clients.
+//! Delivers applied changes to clients' watch streams. This is the counterpart of etcd's
+//! `watchableStore`.
 //!
-//! A watcher is a cursor: the next revision it owes its client. Watchers of the same range share a group, which keeps
-//! the batches that its streams have yet to take. A watcher whose cursor is within what the group keeps is *synced*; one
-//! behind it reads [`History`] again, in bounded slices. There is no queue per watcher, and nothing a slow client does
-//! reaches the writer.
+//! A watcher is a cursor: the next revision to send to its client. Watchers of the same range share
+//! a group, which buffers the batches that its streams have not yet taken. A watcher whose cursor
+//! is within that buffer is *synced*. An *unsynced* watcher catches up by reading [`History`] in
+//! bounded slices. There are no per-watcher queues, and a slow client never delays the writer.
 //!
-//! The raft thread calls [`Hub::publish`] once per applied log entry, after the state shows the changes and before the
-//! proposers are answered; `rpc` makes a [`WatchStream`] of each gRPC stream. What this module is not: it checks no
-//! permission, knows no Raft and stores nothing.
+//! The Raft thread calls [`Hub::publish`] once per applied log entry, after the changes become
+//! visible and before the proposers get their responses. `api::grpc` creates a [`WatchStream`] for
+//! each gRPC stream. This module defines no permissions, does not depend on Raft and persists
+//! nothing.
 //!
-//! The way of an event: `Hub::publish` → [`range_index`] (which groups) → `Group::push` → the stream's inbox (one
-//! wake-up) → `WatchStream::poll_next` (when HTTP/2 has room) → client.
+//! An event takes this path:
+//!
+//! 1. `Hub::publish` finds the matching groups in the [`range_index`].
+//! 2. `Group::push` buffers the batch and notifies each stream's inbox, with one wakeup per stream.
+//! 3. `WatchStream::poll_next` sends the event when HTTP/2 flow control allows.
 
 mod group;
 mod hub;
@@ -31,20 +36,22 @@ pub use stream::WatchStream;
 
 use crate::state::EventBatch;
 
-/// What the hub asks of the state. Every method may be called from any thread, also while the writer works, and must
-/// not make the writer wait for long.
+/// The hub's interface to the store. Methods may be called from any thread, concurrently with the
+/// writer, and must not block the writer for long.
 pub trait History: Send + Sync {
-    /// The newest revision that reads can see; never behind what was published to the hub.
+    /// Returns the latest revision visible to reads. It is never below the hub's published
+    /// revision.
     fn revision(&self) -> i64;
 
-    /// The compacted revision; 0 or less when nothing was compacted.
+    /// Returns the compacted revision, or at most 0 if never compacted.
     fn compact_revision(&self) -> i64;
 
-    /// The batches of revisions in `(after, up_to]`, oldest first: at most `revisions_max`, and about `bytes_max` bytes,
-    /// yet at least one when there is one.
+    /// Returns the batches with revisions in `(after, up_to]`, oldest first. The result has at most
+    /// `revisions_max` batches and about `bytes_max` bytes, but at least one batch if any is in
+    /// range.
     ///
     /// # Errors
-    /// [`CompactedAt`] when `after + 1` is less than the compacted revision.
+    /// Returns [`CompactedAt`] if `after + 1` is below the compacted revision.
     fn history(
         &self,
         after: i64,
@@ -54,27 +61,29 @@ pub trait History: Send + Sync {
     ) -> Result<Vec<Arc<EventBatch>>, CompactedAt>;
 }
 
-/// The history asked for is gone; holds the compacted revision.
+/// The requested history has been compacted. Holds the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactedAt(pub i64);
 
-/// How the hub behaves, and its limits.
+/// The hub's settings and limits.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Time between progress notifications of a stream; up to a tenth is added, so that streams do not tick together.
+    /// The interval between a stream's progress notifications. Up to 10% jitter is added to spread
+    /// the streams out.
     pub progress_interval: Duration,
-    /// A response at least this long is split for watchers that asked for fragments; etcd: max-request-bytes + 512 KiB.
+    /// The size at which a response is split for watchers that enabled `fragment`. etcd uses
+    /// `--max-request-bytes` plus 512 KiB.
     pub fragment_bytes: usize,
-    /// Watchers on one stream; one more is refused.
+    /// The most watchers per stream. Further create requests are rejected.
     pub watchers_per_stream_max: usize,
-    /// Bytes of recent batches that all groups together may keep for streams that have not taken them yet.
+    /// The total size of the recent batches that groups may buffer for their streams.
     pub window_bytes_max: usize,
-    /// Bytes that a stream takes at once, from its groups or from the history; one batch may be larger. Of small records so many
-    /// take two milliseconds, for which others on the thread wait.
+    /// The bytes that a stream takes at once from its groups or from the history. A single batch
+    /// may exceed this. With small records, a full slice occupies the thread for about 2 ms.
     pub slice_bytes_max: usize,
 }
 
-/// Distinct revisions in one response, as in etcd.
+/// The most revisions in one response, as in etcd.
 const SLICE_REVISIONS_MAX: usize = 1000;
 
 impl Default for Options {

@@ -1,8 +1,8 @@
-//! Which watched ranges a key falls into.
+//! Finds the watched ranges that contain a key.
 //!
-//! Single keys are one hash lookup; ranges stand in an interval tree, so that a change costs
-//! O(log ranges + hits) whatever is watched elsewhere. Knows nothing of watchers: a value is the number of a group.
-//! Called by the hub only, under its lock.
+//! As in etcd's `watcherGroup`, single keys are in a hash map and ranges are in an interval tree. A
+//! lookup costs O(log ranges + matches), whatever else is watched. The values are the hub's group
+//! keys; this module knows nothing about watchers. Only the hub calls it, under its lock.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -14,7 +14,8 @@ use std::ops::{Index, IndexMut};
 use slab::Slab;
 use triomphe::ThinArc;
 
-/// Where a range of keys ends, as a request writes it: before a key, or with one zero byte never, which is the greatest.
+/// An exclusive range end in the etcd API's encoding. A single zero byte is unbounded and sorts
+/// last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RangeEnd<'a>(&'a [u8]);
 
@@ -40,25 +41,26 @@ impl PartialOrd for RangeEnd<'_> {
     }
 }
 
-/// The keys of a watch: one key, or all from a first one on up to an end. One word; clones share the bytes. Ordered by where ranges
-/// start, and then by where they end.
+/// The keys that a watch selects: a single key or a half-open range. It is one word wide, and
+/// clones share the bytes. Ordered by start and then by end.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct KeyRange(
-    /// The length of the key; the key and the end as in a request, where no end means that key alone.
+    /// The header is the key's length. The slice is the key followed by `range_end`, which is empty
+    /// for a single key.
     ThinArc<usize, u8>,
 );
 
-/// The range holds no key, because it ends where it starts or before.
+/// The error for a range whose end is not after its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EmptyRange;
 
 impl KeyRange {
-    /// Reads `key` and `range_end` of a watch request as etcd does: an empty key is the smallest one, an empty end
-    /// means that key alone, an end of one zero byte means no end. Copies, for a request's bytes are slices of a much
-    /// larger receive buffer.
+    /// Interprets a watch request's `key` and `range_end` as etcd does. An empty key is the
+    /// smallest key, an empty end selects a single key, and an end of one zero byte is unbounded.
+    /// The bytes are copied, because they are slices of a much larger receive buffer.
     ///
     /// # Errors
-    /// [`EmptyRange`] when the end is not behind the key.
+    /// Returns [`EmptyRange`] if the end is not after the key.
     pub fn new(key: &[u8], range_end: &[u8]) -> Result<Self, EmptyRange> {
         let key: &[u8] = if key.is_empty() { &[0] } else { key };
         if !range_end.is_empty() && !RangeEnd(range_end).is_after(key) {
@@ -67,12 +69,12 @@ impl KeyRange {
         Ok(Self(ThinArc::from_header_and_slice(key.len(), &[key, range_end].concat())))
     }
 
-    /// As a request writes it.
+    /// Returns `(key, range_end)` in the etcd API's encoding.
     pub fn to_request(&self) -> (&[u8], &[u8]) {
         self.0.slice.split_at(self.0.header.header)
     }
 
-    /// Whether `key` is one of them.
+    /// Returns true if the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self.to_request() {
             (start, []) => key == start,
@@ -111,7 +113,7 @@ impl fmt::Debug for KeyRange {
     }
 }
 
-/// A range that is one key, to be found by that.
+/// A single-key range that hashes and compares as its key, so that it can be looked up by `&[u8]`.
 #[derive(Debug)]
 struct SingleKey(KeyRange);
 
@@ -135,7 +137,7 @@ impl Hash for SingleKey {
     }
 }
 
-/// Maps ranges to numbers below 2³², and finds the numbers of all ranges that hold a key.
+/// Maps ranges to values below 2³², and finds the values of all ranges that contain a key.
 #[derive(Debug, Default)]
 pub struct RangeIndex {
     keys: HashMap<SingleKey, u32>,
@@ -143,13 +145,13 @@ pub struct RangeIndex {
 }
 
 impl RangeIndex {
-    /// The number of exactly this range.
+    /// Returns the value for exactly this range.
     pub fn get(&self, range: &KeyRange) -> Option<usize> {
         let value = if range.is_single_key() { self.keys.get(range.start()).copied() } else { self.ranges.get(range) };
         value.map(|value| value as usize)
     }
 
-    /// Adds a range that is not there yet.
+    /// Adds a range, which must not be present yet.
     pub fn insert(&mut self, range: &KeyRange, value: usize) {
         let value = value as u32;
         if range.is_single_key() {
@@ -160,7 +162,7 @@ impl RangeIndex {
         }
     }
 
-    /// Takes a range out; nothing when it is not there.
+    /// Removes a range if it is present.
     pub fn remove(&mut self, range: &KeyRange) {
         if range.is_single_key() {
             self.keys.remove(range.start());
@@ -169,7 +171,7 @@ impl RangeIndex {
         }
     }
 
-    /// Calls `found` once with the number of each range that holds `key`.
+    /// Calls `on_match` once with the value of each range that contains `key`.
     pub fn for_each_match(&self, key: &[u8], mut on_match: impl FnMut(usize)) {
         if !self.keys.is_empty()
             && let Some(&value) = self.keys.get(key)
@@ -179,17 +181,18 @@ impl RangeIndex {
         self.ranges.stab(key, &mut on_match);
     }
 
-    /// Whether no range is watched.
+    /// Returns true if no range is watched.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.ranges.root == NIL
     }
 }
 
-/// No child.
+/// The node ID of a missing child.
 const NIL: u32 = u32::MAX;
 
-/// An AVL tree ordered by start and end; each node knows the greatest end below it. Balanced by rule and not by chance,
-/// because clients choose the ranges: no order of requests makes it deep.
+/// An AVL tree ordered by start and end, with each node augmented by the greatest end in its
+/// subtree. Clients choose the ranges, so balancing is deterministic rather than randomized: no
+/// request order can make the tree deep.
 #[derive(Debug)]
 struct IntervalTree {
     nodes: Slab<Node>,
@@ -199,12 +202,12 @@ struct IntervalTree {
 #[derive(Debug)]
 struct Node {
     range: KeyRange,
-    /// Of the ranges in this node's subtree, itself included, one that ends last.
+    /// A range with the greatest end in this subtree, including this node.
     max_end: KeyRange,
     value: u32,
     left: u32,
     right: u32,
-    /// 1 in a leaf. Invariant: the heights of the children differ by one at most.
+    /// 1 for a leaf. Invariant: the children's heights differ by at most one.
     height: u8,
 }
 
@@ -254,7 +257,7 @@ impl IntervalTree {
         self.root = self.remove_from(self.root, range);
     }
 
-    /// Visits every range with start ≤ key < end: a subtree that ends at or before the key is not entered.
+    /// Visits every range with `start <= key < end`, skipping subtrees that end at or before `key`.
     fn stab(&self, key: &[u8], on_match: &mut impl FnMut(usize)) {
         self.stab_subtree(self.root, key, on_match);
     }
@@ -311,7 +314,7 @@ impl IntervalTree {
         self.rebalance(id)
     }
 
-    /// Takes the leftmost node out of a subtree; gives back what remains, and that node.
+    /// Detaches the leftmost node of a subtree. Returns the new subtree root and the detached node.
     fn remove_first(&mut self, id: u32) -> (u32, u32) {
         let left = self[id].left;
         if left == NIL {
@@ -322,7 +325,8 @@ impl IntervalTree {
         (self.rebalance(id), first)
     }
 
-    /// Restores height and end of a node whose children changed, and the balance below it; gives back its new top.
+    /// Rebalances a node whose children changed, and updates its height and `max_end`. Returns the
+    /// new subtree root.
     fn rebalance(&mut self, id: u32) -> u32 {
         let Node { left, right, .. } = self[id];
         let new_root = if self.height(left) > self.height(right) + 1 {
@@ -395,7 +399,7 @@ mod tests {
         values
     }
 
-    /// Checks order, heights and ends of a subtree; gives back its height.
+    /// Asserts a subtree's order, balance and `max_end`, and returns its height.
     fn check(tree: &IntervalTree, id: u32) -> u8 {
         if id == NIL {
             return 0;

@@ -1,8 +1,11 @@
-//! One gRPC watch stream: requests in, responses out, made only when they are asked for.
+//! Server side of one gRPC watch stream. Responses are built lazily, when the stream is polled.
 //!
-//! tonic polls it when HTTP/2 flow control has room, so a client that does not read costs what one slice holds, and no
-//! task of its own is needed. Each poll makes one response. The work takes turns: requests, news at the tip,
-//! catching up; progress is told when the tip is idle.
+//! tonic polls the stream only while the HTTP/2 flow-control window is open. A client that stops
+//! reading therefore holds at most one slice of events in memory, and the stream needs no task of
+//! its own. Each poll yields at most one response.
+//!
+//! Polling alternates between client requests, synced watchers and unsynced watchers. Progress
+//! notifications are sent when the synced watchers have no pending events.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -28,77 +31,83 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::Event;
 
-/// The id in the refusal of a watch, and in the answer to a progress request.
+/// Watch ID in the response to a rejected create request or to a progress request.
 const INVALID_WATCH_ID: i64 = -1;
 
-/// Steps of delivering between two looks at the client's requests, when there is no end of news.
+/// Delivery steps between checks for client requests, so that a steady flow of events cannot starve
+/// requests.
 const STEPS_BETWEEN_REQUESTS: u32 = 16;
 
-/// Work of one poll before other streams of the thread get their turn; one unit is about ten nanoseconds.
+/// Work budget of one poll, after which the stream yields to other tasks. One unit is about 10 ns.
 const WORK_PER_POLL: usize = 20_000;
 
-/// Requests are read together while fewer responses wait, so that watches opened together read the history together.
+/// The stream keeps reading requests until this many responses are queued, so that watches created
+/// together share their history reads.
 const QUEUED_RESPONSES_MAX: usize = 64;
 
-/// Work of a step that looks at no changes, and of taking a request.
+/// Cost of handling a request, or of a step that scans no changes.
 const WORK_PER_STEP: usize = 10;
 
-/// Progress requests that are answered one by one; more that come before the first answer share the last.
+/// Maximum number of pending progress requests that each get their own response. Further requests
+/// share the last response.
 const PROGRESS_REQUESTS_MAX: u32 = 1024;
 
-/// A watch stream, as `rpc` hands it to tonic; made by [`Hub::stream`]. Dropping it ends its watches.
+/// A watch response stream, created by [`Hub::stream`] and passed to tonic by `api::grpc`. Dropping
+/// the stream cancels its watches.
 ///
-/// Its requests may end (the client has no more to ask) without ending it. It yields at most one error, as the last.
+/// The stream stays open after the client half-closes. It yields at most one error, as its last
+/// item.
 pub struct WatchStream<S> {
-    /// `None` when the client closed its side.
+    /// Client requests. `None` after the client has half-closed.
     inbound: Option<S>,
-    /// Rings at the inbox when there is a request.
+    /// Waker for `inbound`. Signals the inbox when a request arrives.
     request_waker: Waker,
     state: StreamState,
 }
 
-/// What a stream's client may watch.
+/// Authorization state of a stream's client.
 struct Permissions {
     guard: Box<dyn AccessPolicy>,
     version: Arc<AtomicU64>,
-    /// What `changes` said when all watches were permitted.
+    /// Value of `version` when the stream's watches were last authorized.
     checked_version: u64,
 }
 
-/// All of a stream but the type of its requests.
+/// The part of a [`WatchStream`] that is not generic over the request stream.
 struct StreamState {
     hub: Arc<Hub>,
-    /// The stream's number with the hub.
+    /// Identifies the stream in the hub.
     stream_id: usize,
     inbox: Arc<Inbox>,
     set: WatchSet,
     synced: SyncedDispatcher,
     unsynced: UnsyncedQueue,
-    /// Whose turn it is when both have work.
+    /// True if unsynced watchers go next when both kinds of watcher have work.
     unsynced_next: bool,
-    /// Made and not asked for yet: what one request or one batch of fragments came to.
+    /// Responses that are built but not yet polled: replies to requests, or the fragments of one
+    /// batch.
     ready: ResponseQueue,
-    /// The greatest revision in a header so far; progress is not told below it.
+    /// Highest header revision so far. Progress is never reported below this revision.
     header_revision_max: i64,
     pending_progress: Option<PendingProgress>,
-    /// What the hub was asked to nudge this stream at.
+    /// Revision at which the hub has been asked to wake this stream.
     wake_revision: Option<i64>,
     ticker: Option<Pin<Box<Sleep>>>,
-    /// Watchers to be told of progress since the last tick.
+    /// IDs of watchers that are still owed a progress notification from the last tick.
     progress_due: VecDeque<i64>,
     steps: u32,
     finished: bool,
-    /// Counted here first, for the hub's counter is shared by all threads.
+    /// Counted locally to avoid contention on the hub's counter, which all threads share.
     events_sent: usize,
-    /// `None`: everything.
+    /// `None` if the client may watch every key.
     permissions: Option<Permissions>,
 }
 
-/// Responses in their order. Mostly there is one, for which no other memory is touched.
+/// FIFO queue of responses. The common case of a single response is stored inline.
 #[derive(Default)]
 struct ResponseQueue {
     first: Option<pb::WatchResponse>,
-    /// Has room only until the stream sleeps.
+    /// Deallocated whenever the stream parks.
     overflow: VecDeque<pb::WatchResponse>,
 }
 
@@ -119,11 +128,12 @@ impl ResponseQueue {
     }
 }
 
-/// Progress requests without an answer.
+/// Progress requests that are waiting for a response.
 #[derive(Clone, Copy, Debug)]
 struct PendingProgress {
     requests: u32,
-    /// The state's revision when the last one came; the answer is at least that.
+    /// Store revision when the latest request arrived. The response must not report an older
+    /// revision.
     revision_min: i64,
 }
 
@@ -157,7 +167,7 @@ impl<S> WatchStream<S> {
         Self { inbound: Some(inbound), request_waker: state.inbox.clone().into(), state }
     }
 
-    /// The same stream, for a client who may not watch everything.
+    /// Restricts the stream to the key ranges that `guard` permits.
     #[must_use]
     pub fn with_guard(mut self, guard: Box<dyn AccessPolicy>) -> Self {
         let version = guard.change_counter();
@@ -165,25 +175,25 @@ impl<S> WatchStream<S> {
         self
     }
 
-    /// Does what the end of a progress interval does.
+    /// Simulates the expiry of the progress interval.
     #[cfg(test)]
     pub(super) fn tick(&mut self) {
         self.state.tick();
     }
 
-    /// Decides whose turn it is, as no order of turns may matter to what a client is told.
+    /// Forces which kind of watcher is served next. Delivery must be correct under any schedule.
     #[cfg(test)]
     pub(super) fn set_unsynced_next(&mut self, unsynced_next: bool) {
         self.state.unsynced_next = unsynced_next;
     }
 
-    /// Responses for which there is room.
+    /// Returns the capacity of the response queue.
     #[cfg(test)]
     pub(super) fn response_capacity(&self) -> usize {
         1 + self.state.ready.overflow.capacity()
     }
 
-    /// Watchers in line for the history, stale ones too.
+    /// Returns the length of the unsynced queue, including stale entries.
     #[cfg(test)]
     pub(super) fn unsynced_queue_len(&self) -> usize {
         self.state.unsynced.len()
@@ -229,7 +239,8 @@ where
                     Poll::Ready(Some(Err(status))) => return state.finish(status),
                     Poll::Ready(None) => *inbound = None,
                     Poll::Pending => {
-                        // They may have rung at once, to be asked in their next turn: that must not last for ever here.
+                        // The request stream may have woken itself in order to yield. Charge the
+                        // budget so that this loop cannot spin forever.
                         work += WORK_PER_STEP;
                         break;
                     }
@@ -252,10 +263,10 @@ impl StreamState {
         Poll::Ready(Some(Err(status)))
     }
 
-    /// Does one step of what is owed to the client; gives back its cost, 0 when nothing is owed now.
+    /// Performs one delivery step. Returns the cost, or 0 if there is nothing to deliver.
     ///
     /// # Errors
-    /// The status the stream has to end with.
+    /// Returns the status with which the stream must terminate.
     fn deliver(&mut self) -> Result<usize, Status> {
         if self.permissions_changed() {
             self.recheck_permissions();
@@ -301,7 +312,7 @@ impl StreamState {
     }
 
     fn send(&mut self, (mut subscription_id, mut index): (usize, usize), events: Vec<Event>, revision: i64) {
-        // What was written after a permission was taken is not for this client.
+        // The client must not see events that were written after its permission was revoked.
         if self.permissions_changed() {
             let id = self.set.subscriptions[subscription_id].watchers[index].id;
             self.recheck_permissions();
@@ -320,7 +331,8 @@ impl StreamState {
         ready.push_back(last);
     }
 
-    /// The header of a response. Revisions in a stream's headers never go back: `revision`, or one named before.
+    /// Builds a response header for `revision`, raised if necessary so that header revisions never
+    /// decrease within a stream.
     fn header(&mut self, revision: i64) -> pb::ResponseHeader {
         self.header_revision_max = self.header_revision_max.max(revision);
         (self.hub.header)(self.header_revision_max)
@@ -331,7 +343,7 @@ impl StreamState {
             Some(RequestUnion::CreateRequest(request)) => self.create(&request),
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.request_progress(),
-            // Something a later version of the API may know.
+            // Ignore request types from newer API versions.
             None => {}
         }
     }
@@ -386,7 +398,7 @@ impl StreamState {
             .is_some_and(|permissions| permissions.version.load(Ordering::Acquire) != permissions.checked_version)
     }
 
-    /// Ends the watches that their client may not have any more.
+    /// Cancels the watches for which the client has lost permission.
     fn recheck_permissions(&mut self) {
         let Some(Permissions { guard, version, checked_version }) = &mut self.permissions else { return };
         *checked_version = version.load(Ordering::Acquire);
@@ -412,7 +424,7 @@ impl StreamState {
         }
     }
 
-    /// Refuses a watch, in the shape that etcd gives all refusals.
+    /// Rejects a create request as etcd does, with both `created` and `canceled` set.
     fn reject(&mut self, reason: &str) {
         let header = self.current_header();
         let cancel_reason = reason.to_owned();
@@ -427,7 +439,8 @@ impl StreamState {
         self.header(self.hub.history.revision())
     }
 
-    /// Tells of a watch whose history is gone; etcd leaves the header's revision 0 and gives no reason.
+    /// Builds the cancellation of a compacted watch. As in etcd, the header revision is 0 and there
+    /// is no cancel reason.
     fn compacted_response(&self, id: i64, compacted: i64) -> pb::WatchResponse {
         pb::WatchResponse {
             header: Some((self.hub.header)(0)),
@@ -448,8 +461,9 @@ impl StreamState {
             Some(PendingProgress { requests: (requests + 1).min(PROGRESS_REQUESTS_MAX), revision_min });
     }
 
-    /// Tells of progress that was asked for or is due, when every synced watcher has all up to `covered`. True when a
-    /// response was made, or something was given up.
+    /// Sends one periodic or requested progress notification, given that every synced watcher has
+    /// all events through `delivered_revision`. Returns true if a response was queued or a request
+    /// was discarded.
     fn send_progress(&mut self, delivered_revision: i64) -> bool {
         if delivered_revision < self.header_revision_max {
             return false;
@@ -472,7 +486,7 @@ impl StreamState {
             && delivered_revision >= pending.revision_min
             && self.set.progress_from() <= delivered_revision;
         if !can_respond {
-            // Those who ask again while they wait are content with one answer.
+            // Requests that have to wait are coalesced into one response.
             pending.requests = 1;
             return false;
         }
@@ -489,7 +503,7 @@ impl StreamState {
         self.ready.push_back(pb::WatchResponse { header, watch_id, ..Default::default() });
     }
 
-    /// Looks whether a progress interval is over; true when it was.
+    /// Polls the progress timer. Returns true if the timer fired.
     fn poll_ticker(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(ticker) = &mut self.ticker else { return false };
         if ticker.as_mut().poll(cx).is_pending() {
@@ -500,7 +514,7 @@ impl StreamState {
         true
     }
 
-    /// One progress interval is over.
+    /// Schedules periodic progress notifications at the end of an interval.
     fn tick(&mut self) {
         self.progress_due.clear();
         for watcher in self.set.iter_mut() {
@@ -512,7 +526,8 @@ impl StreamState {
         }
     }
 
-    /// The end of the next progress interval. Streams are spread over a tenth of it, by their numbers.
+    /// Returns the timer for the next progress interval, with up to 10% jitter derived from the
+    /// stream ID.
     fn next_tick(&self) -> Pin<Box<Sleep>> {
         let interval = self.hub.options.progress_interval;
         let spread = (self.stream_id as u32).wrapping_mul(0x9e37_79b9) >> 16;
@@ -520,18 +535,19 @@ impl StreamState {
         Box::pin(tokio::time::sleep(interval + jitter))
     }
 
-    /// Arranges to be polled when there is news; false when there is some already.
+    /// Registers the task's waker. Returns false if work is already pending.
     fn try_park(&mut self, cx: &mut Context<'_>) -> bool {
         let events_sent = std::mem::take(&mut self.events_sent);
         if events_sent > 0 {
             self.hub.counters.events_sent.fetch_add(events_sent, Ordering::Relaxed);
         }
         self.ready.overflow.shrink_to_fit();
-        // Looked at behind the sleep, for a change wakes only who sleeps.
+        // Check permissions after registering, because a permission change wakes only parked
+        // streams.
         if !self.inbox.register_waker(cx.waker()) || self.permissions_changed() {
             return false;
         }
-        // Progress that is due may wait for a revision that brings no events to this stream.
+        // A pending progress notification may need a revision that has no events for this stream.
         let awaited = self.awaited_revision();
         if awaited != self.wake_revision
             && let Some(revision) = awaited

@@ -1,7 +1,8 @@
-//! Synced watchers of one stream: what their groups hold for them is sent, group after group.
+//! Delivers events to the synced watchers of one stream, one watcher group at a time. Driven by
+//! `watch::stream`.
 //!
-//! Responses are made one at a time, when the client has room for one. Meanwhile the stream holds the entries of one
-//! group, within the limits of a slice.
+//! Responses are built one by one, as the client is able to receive them. Between responses the
+//! stream holds the entries of a single group, bounded by the slice limits.
 
 use std::collections::VecDeque;
 
@@ -15,43 +16,45 @@ use super::watch_set::WatchSet;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::mvccpb::Event;
 
-/// Revisions that a planted bug sends again.
+/// Number of revisions that [`Mutant::InstallReplays`] delivers twice.
 const MUTANT_REPLAY_REVISIONS: i64 = 20;
-/// Watchers looked at in one step when none has anything to send.
+/// Maximum number of watchers that one step scans without finding events to send.
 const WATCHERS_PER_STEP: usize = 64;
 
-/// The walk through a stream's groups with news.
+/// Iterates over the groups that have new events for a stream.
 #[derive(Debug, Default)]
 pub(super) struct SyncedDispatcher {
-    /// Subscriptions to visit; a number may be stale or come twice, then a visit finds nothing.
+    /// IDs of the subscriptions to serve. Stale and duplicate IDs are harmless: they yield no
+    /// entries.
     pub pending: VecDeque<usize>,
     delivery: Option<Delivery>,
-    /// What was published when `todo` was last filled from the inbox.
+    /// The hub's published revision when `pending` was last refilled from the inbox.
     published_revision: i64,
-    /// Every synced watcher was sent all its events up to this revision.
+    /// Every synced watcher has been sent all its events through this revision.
     delivered_revision: i64,
 }
 
-/// Entries taken from one group, on their way to its watchers.
+/// Entries taken from one group that are being delivered to a subscription's watchers.
 #[derive(Debug)]
 struct Delivery {
     subscription_id: usize,
-    /// The subscription's.
+    /// Serial number of the subscription, to detect reuse of its ID.
     serial: u32,
     slice: GroupSlice,
-    /// Watchers with a place below this one have not been served. Counted downwards, so that one that is removed, and
-    /// replaced by the last, hides nobody.
+    /// Watchers below this index have not been served yet. Counts down so that a `swap_remove`
+    /// between steps cannot cause a watcher to be skipped.
     remaining: usize,
 }
 
-/// What one step came to.
+/// Outcome of [`SyncedDispatcher::step`].
 #[derive(Debug)]
 pub(super) enum Step {
-    /// No group has news; every synced watcher has all up to this revision.
+    /// No group has new events. Every synced watcher is up to date through this revision.
     Idle(i64),
-    /// It moved on.
+    /// The step did some work but produced no events.
     Advanced,
-    /// These events go to the watcher at this place; `revision` is one that the state shows, not before theirs.
+    /// Events for the watcher at `position`. `revision` is visible in the store and is no older
+    /// than any of the events.
     Events { position: (usize, usize), events: Vec<Event>, revision: i64 },
 }
 
@@ -59,7 +62,7 @@ impl SyncedDispatcher {
     /// Serves the next watcher.
     ///
     /// # Errors
-    /// The status the stream has to end with.
+    /// Returns the status with which the stream must terminate.
     pub fn step(
         &mut self,
         hub: &Hub,
@@ -70,7 +73,8 @@ impl SyncedDispatcher {
         if self.delivery.is_none() {
             let mut next = self.pending.pop_front();
             if next.is_none() {
-                // In this order: what was published before the inbox was found empty has been sent.
+                // Read the revision first: if the inbox then turns out to be empty, everything
+                // through that revision has been sent.
                 self.published_revision = hub.published();
                 next = inbox.take_ready(&mut self.pending)?;
             }
@@ -111,7 +115,7 @@ impl SyncedDispatcher {
             }
             if watcher.next_revision <= delivery.slice.base {
                 watcher.synced = false;
-                // What lies before has nothing for it, and may have been compacted.
+                // Earlier revisions have no events for this watcher and may have been compacted.
                 watcher.next_revision = watcher.next_revision.max(delivery.slice.first);
                 if planted(Mutant::InstallReplays) {
                     watcher.next_revision = (watcher.next_revision - MUTANT_REPLAY_REVISIONS).max(1);
@@ -121,7 +125,8 @@ impl SyncedDispatcher {
                 continue;
             }
             if watcher.next_revision <= delivery.slice.after {
-                // It caught up since these were taken and needs older ones, too: the visit it asked for brings both.
+                // The watcher became synced after these entries were taken and also needs older
+                // entries. It has queued another delivery, which will include both.
                 continue;
             }
             let events = watcher.advance(&delivery.slice.entries, delivery.slice.last);

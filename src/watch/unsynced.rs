@@ -1,8 +1,10 @@
-//! Watchers behind what their groups keep, served from the history.
+//! Serves unsynced watchers from the MVCC history. A watcher is unsynced when it needs revisions
+//! that its group no longer buffers. Driven by `watch::stream`.
 //!
-//! They take turns. A slice of the history is read for the one whose turn it is, and serves every other one that is
-//! within it, so that many watchers opened at the same old revision read the history once. A slice is bounded in
-//! revisions and bytes, and is the only thing a stream holds for all of them.
+//! Watchers are served round-robin. A slice of history is read for the watcher at the head of the
+//! queue and then offered to the others, so watchers that start at the same old revision share one
+//! read. A slice is bounded in revisions and bytes, and is the only history that a stream holds for
+//! its unsynced watchers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,70 +18,72 @@ use crate::base::mutants::{Mutant, planted};
 use crate::proto::mvccpb::Event;
 use crate::state::EventBatch;
 
-/// How many changes a change counts for whose previous record may have to come from a disk.
+/// Cost multiplier for a change whose previous record may have to be read from disk.
 const COLD_CHANGE_COST: usize = 300;
 
-/// Stale entries that are not worth a pass over the queue.
+/// Number of stale queue entries that is too small to justify pruning.
 const STALE_MIN: usize = 64;
 
-/// A stream's watchers that read history.
+/// Round-robin queue of a stream's unsynced watchers.
 #[derive(Debug, Default)]
 pub(super) struct UnsyncedQueue {
-    /// (id, serial), whose turn it is first. An entry whose watcher is gone or synced is stale and skipped.
+    /// `(watch ID, serial)` in service order. An entry is stale, and skipped, if its watcher has
+    /// been removed or is synced.
     queue: VecDeque<(i64, u32)>,
     slice: Option<Slice>,
 }
 
-/// A stretch of the history.
+/// A contiguous range of revisions read from the history.
 #[derive(Debug)]
 struct Slice {
     /// `batches` is complete for revisions in `from..=to`.
     from: i64,
     to: i64,
-    /// What was published when it was read.
+    /// The hub's published revision when the slice was read.
     published_revision: i64,
     batches: Vec<Arc<EventBatch>>,
     changes: usize,
-    /// The compacted revision when it was read.
+    /// The compacted revision when the slice was read.
     compacted: i64,
-    /// Entries of the queue that have not been offered it.
+    /// Number of queue entries that have not yet been offered this slice.
     remaining: usize,
 }
 
-/// What one step of catching up came to.
+/// Outcome of [`UnsyncedQueue::step`].
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Nobody needs it.
+    /// There are no unsynced watchers.
     Idle,
-    /// It moved on, at a cost in changes looked at.
+    /// The step produced no events. The value is its cost, in changes scanned.
     Advanced(usize),
-    /// These events go to the watcher at this place; `revision` was published.
+    /// Events for the watcher at `position`. `revision` is a published revision.
     Events { position: (usize, usize), events: Vec<Event>, revision: i64, changes: usize },
-    /// The history a watcher needs is gone; it has to be cancelled.
+    /// The watcher's next revision has been compacted, so the watcher must be cancelled.
     Compacted { id: i64, compacted: CompactedAt },
 }
 
 impl UnsyncedQueue {
-    /// Gives a watcher its turns, from now on.
+    /// Appends a watcher to the queue.
     pub fn push(&mut self, id: i64, serial: u32) {
         self.queue.push_back((id, serial));
     }
 
-    /// Drops stale entries when they outnumber the others, so that watches opened and cancelled in turn do not pile up.
+    /// Drops stale entries once they outnumber live entries, so that create/cancel churn cannot
+    /// grow the queue without bound.
     pub fn prune(&mut self, set: &WatchSet) {
         if self.queue.len() > 2 * set.unsynced_count() + STALE_MIN {
             self.queue.retain(|&(id, serial)| is_waiting(set, id, serial));
         }
     }
 
-    /// How many entries stand in the queue.
+    /// Returns the number of queue entries.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Serves the next in turn. Numbers of subscriptions whose group holds news for a watcher that caught up go to
-    /// `news`.
+    /// Serves the next watcher. If the watcher becomes synced and its group has events for it, its
+    /// subscription ID is appended to `pending`.
     pub fn step(&mut self, hub: &Hub, set: &mut WatchSet, pending: &mut VecDeque<usize>) -> Step {
         match &mut self.slice {
             Some(slice) if slice.remaining > 0 => slice.remaining -= 1,
@@ -140,11 +144,12 @@ impl UnsyncedQueue {
         }
     }
 
-    /// Reads the slice that the first in the queue needs; false when that one is stale, and was dropped, or there is none.
+    /// Reads the slice needed by the head of the queue. Returns false if the queue is empty, or if
+    /// the head was stale and has been dropped.
     fn read_slice(&mut self, hub: &Hub, set: &WatchSet) -> Result<bool, (i64, CompactedAt)> {
         self.slice = None;
         let Some(&(id, serial)) = self.queue.front() else {
-            // Most never need it again.
+            // Most streams never use the queue again.
             self.queue.shrink_to_fit();
             return Ok(false);
         };
@@ -164,7 +169,7 @@ impl UnsyncedQueue {
                 .map_err(|compacted| (id, compacted))?
         };
         let to = batches.last().map_or(published_revision, |last| last.revision);
-        // Where the previous records may have to come from a disk, others have their turn sooner.
+        // Yield sooner if previous records may have to be read from disk.
         let cost = if mmap::is_oversubscribed() { COLD_CHANGE_COST } else { 1 };
         let changes = cost * batches.iter().map(|batch| batch.changes.len()).sum::<usize>();
         self.slice =
@@ -173,7 +178,7 @@ impl UnsyncedQueue {
     }
 }
 
-/// Whether an entry of the queue is not stale.
+/// Returns true if the queue entry `(id, serial)` is not stale.
 fn is_waiting(set: &WatchSet, id: i64, serial: u32) -> bool {
     set.get(id).is_some_and(|watcher| watcher.serial == serial && !watcher.synced)
 }

@@ -1,4 +1,5 @@
-//! The watchers of one stream: who has which id, and which of them share a group.
+//! The watchers of one stream, indexed by watch ID and grouped by key range. Owned by
+//! `watch::stream`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,25 +12,25 @@ use super::hub::Hub;
 use super::range_index::KeyRange;
 use super::watcher::{Watcher, Watchers};
 
-/// The stream's watchers of one range.
+/// A stream's membership in a group, with the stream's watchers on that key range.
 #[derive(Debug)]
 pub(super) struct Subscription {
-    /// Tells it from an earlier one with the same number.
+    /// Distinguishes this subscription from earlier ones that had the same ID.
     pub serial: u32,
-    /// The stream's place in the group.
+    /// The stream's member slot in the group.
     pub slot: u32,
     pub group: triomphe::Arc<Group>,
-    /// Entries up to this revision were taken from the group already.
+    /// Entries through this revision have already been taken from the group.
     pub taken_revision: i64,
     pub watchers: Watchers,
 }
 
 const _: () = assert!(size_of::<Subscription>() == 56, "a subscription is seven words, including its inline watcher");
 
-/// Groups that a stream which ends leaves in one turn.
+/// Number of groups that a closed stream leaves between yields.
 const LEAVE_BATCH_SIZE: usize = 4096;
 
-/// Why a watch id cannot be given.
+/// The requested watch ID is already in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DuplicateId;
 
@@ -39,16 +40,17 @@ pub(super) struct WatchSet {
     hub: Arc<Hub>,
     pub subscriptions: Slab<Subscription>,
     subscription_ids: HashMap<KeyRange, u32>,
-    /// From id to (subscription, place among its watchers).
+    /// Maps a watch ID to `(subscription ID, index in the subscription's watchers)`.
     positions: HashMap<i64, (u32, u32)>,
-    /// Ids of watchers that compaction ended and their client has not cancelled: still in use, as in etcd.
+    /// IDs of watchers that the server terminated, for example on compaction. As in etcd, they stay
+    /// reserved until the client cancels them.
     terminated: HashSet<i64>,
-    /// The smallest id never chosen by this side.
+    /// Next candidate for an auto-assigned ID.
     next_id: i64,
     next_serial: u32,
-    /// Watchers that are not synced.
+    /// Number of unsynced watchers.
     unsynced: usize,
-    /// How many watchers begin to know of progress at which revision.
+    /// Number of watchers for each value of [`Watcher::progress_from`].
     progress_from: BTreeMap<i64, usize>,
 }
 
@@ -67,7 +69,7 @@ impl WatchSet {
         }
     }
 
-    /// Ids in use.
+    /// Returns the number of watch IDs in use.
     pub fn id_count(&self) -> usize {
         self.positions.len() + self.terminated.len()
     }
@@ -76,17 +78,17 @@ impl WatchSet {
         self.positions.is_empty()
     }
 
-    /// Watchers that read history.
+    /// Returns the number of unsynced watchers.
     pub fn unsynced_count(&self) -> usize {
         self.unsynced
     }
 
-    /// Whether no watcher reads history.
+    /// Returns true if every watcher is synced.
     pub fn is_synced(&self) -> bool {
         self.unsynced == 0
     }
 
-    /// The revision before which some watcher cannot be told of progress.
+    /// Returns the lowest revision at which progress may be reported to all watchers.
     pub fn progress_from(&self) -> i64 {
         self.progress_from.last_key_value().map_or(0, |(revision, _)| *revision)
     }
@@ -104,12 +106,13 @@ impl WatchSet {
         Some(&self.subscriptions[subscription_id].watchers[index])
     }
 
-    /// Where a watcher is: its subscription and its place there.
+    /// Returns a watcher's subscription ID and its index within the subscription.
     pub fn position(&self, id: i64) -> Option<(usize, usize)> {
         self.positions.get(&id).map(|&(subscription_id, index)| (subscription_id as usize, index as usize))
     }
 
-    /// Gives the id asked for; for 0 the next one that was never given by itself and is not in use, as etcd counts.
+    /// Returns `requested` if that ID is free. As in etcd, 0 selects the next ID that is neither in
+    /// use nor previously auto-assigned.
     pub fn allocate_id(&mut self, requested: i64) -> Result<i64, DuplicateId> {
         let in_use = |id| self.positions.contains_key(&id) || self.terminated.contains(&id);
         if requested != 0 {
@@ -122,8 +125,8 @@ impl WatchSet {
         Ok(self.next_id - 1)
     }
 
-    /// Enters a watcher that `make` creates from a serial number. It runs after the group was joined: what the state
-    /// shows only then will be told.
+    /// Inserts the watcher that `make` builds from a serial number. `make` runs after the stream
+    /// has joined the group, so every revision that becomes visible later is delivered.
     pub fn insert(&mut self, range: &KeyRange, inbox: &Arc<Inbox>, make: impl FnOnce(u32) -> Watcher) -> &Watcher {
         self.next_serial = self.next_serial.wrapping_add(1);
         let serial = self.next_serial;
@@ -133,7 +136,7 @@ impl WatchSet {
                 let entry = self.subscriptions.vacant_entry();
                 let subscription_id = entry.key();
                 let (group, slot) = self.hub.join(range, inbox, subscription_id);
-                // All streams share the bytes of the group's range.
+                // Clone the group's range so that all streams share its allocation.
                 self.subscription_ids.insert(group.range.clone(), subscription_id as u32);
                 entry.insert(Subscription { serial, slot, group, taken_revision: 0, watchers: Watchers::default() });
                 subscription_id
@@ -153,18 +156,19 @@ impl WatchSet {
         &watchers[watchers.len() - 1]
     }
 
-    /// Takes a watcher out, if it was ever in, and keeps its id in use until the client cancels it.
+    /// Removes the watcher, if present, and reserves its ID until the client cancels the watch.
     pub fn terminate(&mut self, id: i64) {
         self.remove(id);
         self.terminated.insert(id);
     }
 
-    /// Frees an id for the client, who cancelled it; false when it is not in use.
+    /// Cancels a watch at the client's request and frees its ID. Returns false if the ID is not in
+    /// use.
     pub fn cancel(&mut self, id: i64) -> bool {
         self.terminated.remove(&id) || self.remove(id)
     }
 
-    /// Takes a watcher out; false when there is none of this id.
+    /// Removes a watcher. Returns false if there is no watcher with this ID.
     fn remove(&mut self, id: i64) -> bool {
         let Some((subscription_id, index)) = self.positions.remove(&id) else { return false };
         let subscription = &mut self.subscriptions[subscription_id as usize];
@@ -190,13 +194,13 @@ impl WatchSet {
         true
     }
 
-    /// Notes that a watcher fell behind what its group keeps.
+    /// Records that `watchers` watchers have become unsynced.
     pub fn record_unsynced(&mut self, watchers: usize) {
         self.unsynced += watchers;
         self.hub.counters.unsynced.fetch_add(watchers, Ordering::Relaxed);
     }
 
-    /// Notes that a watcher needs no history any more.
+    /// Records that `watchers` watchers are no longer unsynced.
     pub fn record_synced(&mut self, watchers: usize) {
         self.unsynced -= watchers;
         self.hub.counters.unsynced.fetch_sub(watchers, Ordering::Relaxed);
@@ -219,7 +223,7 @@ impl Drop for WatchSet {
                         break;
                     }
                     hub.leave(batch);
-                    // Others have their turns between.
+                    // Let other tasks run between batches.
                     tokio::task::yield_now().await;
                 }
             })),

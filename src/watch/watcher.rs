@@ -1,4 +1,5 @@
-//! One watch: a cursor, what its client asked for, and the responses made of it.
+//! A single watcher: its revision cursor, its options, and the conversion of changes into watch
+//! responses. Used by both the synced and the unsynced delivery paths.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -14,20 +15,24 @@ use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 use crate::state::{Change, ChangeKind, EventBatch};
 
-/// One watch of one stream.
+/// One watch on one stream.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub id: i64,
-    /// Tells this watcher from an earlier one with the same id. Begins again after four billion, when nobody remembers that one.
+    /// Distinguishes this watcher from earlier ones that had the same ID. Wraps after 2^32
+    /// watchers, long after any stale reference is gone.
     pub serial: u32,
-    /// Every event of its range before this revision was sent or is not wanted; none from it on was sent.
+    /// The cursor. Every matching event before this revision has been sent or filtered out. No
+    /// event at or after it has been sent.
     pub next_revision: i64,
-    /// The group keeps, or will be given, all from `next` on. Otherwise the watcher stands in the stream's catch-up.
+    /// True if the group has, or will receive, every batch from `next_revision` on. Otherwise the
+    /// watcher is in the stream's unsynced queue.
     pub synced: bool,
-    /// No progress below this revision is told to it: the start asked for, or what the created response said.
+    /// Lowest revision that may be reported as progress: the requested start revision, or else the
+    /// revision of the created response.
     pub progress_from: i64,
     pub progress: Progress,
-    /// What its client asked for: [`PREV_KV`], [`FRAGMENT`], [`NO_PUT`], [`NO_DELETE`].
+    /// Bit set of request options: [`PREV_KV`], [`FRAGMENT`], [`NO_PUT`], [`NO_DELETE`].
     flags: u8,
 }
 
@@ -36,7 +41,7 @@ const FRAGMENT: u8 = 1 << 1;
 const NO_PUT: u8 = 1 << 2;
 const NO_DELETE: u8 = 1 << 3;
 
-/// The watchers of one range on one stream. Mostly there is one, for which nothing is allocated.
+/// A stream's watchers on one key range. The common case of a single watcher needs no allocation.
 #[derive(Debug)]
 pub(super) enum Watchers {
     One(Watcher),
@@ -45,14 +50,14 @@ pub(super) enum Watchers {
 
 const _: () = assert!(size_of::<Watchers>() == 32, "both variants fit in four words");
 
-/// Whether a watcher is told of progress at the next tick.
+/// A watcher's state for periodic progress notifications.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// It did not ask for it.
+    /// The client did not set `progress_notify`.
     Never,
-    /// It did.
+    /// The next tick sends a notification.
     Due,
-    /// It did, but had events since the last tick.
+    /// The next tick is skipped because the watcher has received events since the last tick.
     Skipped,
 }
 
@@ -84,7 +89,8 @@ impl Watcher {
         self.flags & flag != 0
     }
 
-    /// The events of a group's entries from `next` on; moves the cursor behind `last`, up to which they are complete.
+    /// Returns the events in `entries` from the cursor on, and moves the cursor past `last`.
+    /// `entries` must be complete through `last`.
     pub fn advance(&mut self, entries: &[Entry], last: i64) -> Vec<Event> {
         let mut events = Vec::new();
         let first = entries.partition_point(|entry| entry.batch.revision < self.next_revision);
@@ -103,8 +109,9 @@ impl Watcher {
         events
     }
 
-    /// The events among a batch of the history that `wanted` picks. At the compacted revision there are no previous values,
-    /// as in etcd, where they would have to be read one revision earlier.
+    /// Appends the events of a history batch whose keys satisfy `matches_key`. Events at the
+    /// compacted revision have no `prev_kv`, as in etcd, which would have to read it from the
+    /// preceding revision.
     pub fn collect_events(
         &self,
         batch: &EventBatch,
@@ -139,8 +146,9 @@ impl Watcher {
         Some(Event { r#type: kind.into(), kv: Some(change.record.clone()), prev_kv })
     }
 
-    /// Makes a response of events, or several for a watcher that asked for fragments, each below `fragment_bytes`
-    /// where events allow it. Gives the last one back and the others to `before`.
+    /// Builds the response for `events`. If the client enabled fragmentation, the response is split
+    /// into fragments below `fragment_bytes`, as far as event sizes allow. Returns the last
+    /// response and passes earlier fragments to `emit`.
     pub fn respond(
         &self,
         header: pb::ResponseHeader,
@@ -200,7 +208,7 @@ impl DerefMut for Watchers {
 }
 
 impl Watchers {
-    /// Adds a watcher behind the others.
+    /// Appends a watcher.
     pub fn push(&mut self, watcher: Watcher) {
         *self = match std::mem::take(self) {
             Self::One(first) => Self::Many(vec![first, watcher]),
@@ -212,7 +220,7 @@ impl Watchers {
         };
     }
 
-    /// Takes one out, whose place the last one takes.
+    /// Removes the watcher at `index` and moves the last watcher into its position.
     pub fn swap_remove(&mut self, index: usize) -> Watcher {
         match std::mem::take(self) {
             Self::One(watcher) => watcher,
@@ -228,19 +236,20 @@ impl Watchers {
 /// The field number of `WatchResponse.events`.
 const EVENTS_TAG: u32 = 11;
 
-/// What the keys of one batch had before it: a transaction may have written a key twice, and etcd looks one revision earlier
-/// for each change. Filled when it is first needed, which is seldom.
+/// Maps each key of a batch to its record before the batch. A transaction can write a key twice,
+/// and etcd reads `prev_kv` from the preceding revision for both events. That case is rare, so the
+/// map is built lazily.
 #[derive(Default)]
 struct PrevKvCache<'a>(BTreeMap<&'a [u8], Option<&'a Record>>);
 
 impl<'a> PrevKvCache<'a> {
-    /// For a change that found `previous`.
+    /// Returns the `prev_kv` of a change that replaced `previous`.
     fn resolve(&mut self, batch: &'a EventBatch, previous: &'a Record) -> Option<&'a Record> {
         if previous.mod_revision() < batch.revision {
             return Some(previous);
         }
         if self.0.is_empty() {
-            // Backwards, so that the first change of a key is what stays.
+            // Iterate in reverse so that the first change to each key wins.
             self.0.extend(batch.changes.iter().rev().map(|change| (change.record.key(), change.previous.as_ref())));
         }
         self.0.get(previous.key()).copied().flatten()

@@ -1,4 +1,4 @@
-//! etcd's watch contract, shape by shape.
+//! Checks watch responses against etcd's behaviour, case by case.
 
 use futures_util::StreamExt;
 
@@ -9,7 +9,7 @@ fn bytes(text: &str) -> bytes::Bytes {
     text.to_owned().into()
 }
 
-/// (kind, key, value, revision) of each event, as text.
+/// Formats the type, key, value, revision and previous value of each event.
 pub(super) fn format_events(response: &pb::WatchResponse) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let event = |event: &crate::proto::mvccpb::Event| {
@@ -534,7 +534,8 @@ fn unsynced_watcher_gets_events_already_sent_to_its_group() {
     client.watch(starting_at(2, key("a")));
     client.watch(starting_at(2, key("a")));
     while client.next().events.is_empty() {}
-    // One of the two has read the history up to 2; before the other is served, the first watcher is told of 3.
+    // One unsynced watcher has read the history through revision 2. The synced watcher receives
+    // revision 3 before the other unsynced watcher is served.
     write(&history, &hub, &[("a", Some("2"))]);
     let mut event_counts = [0; 3];
     for response in client.drain() {
@@ -546,7 +547,8 @@ fn unsynced_watcher_gets_events_already_sent_to_its_group() {
     assert_eq!(event_counts[0], 1);
 }
 
-/// A watcher may become synced while entries newer than those it needs are on their way to the others of its group.
+/// A watcher can become synced while its group is delivering entries newer than the ones the
+/// watcher needs next.
 #[test]
 fn watcher_synced_during_delivery_misses_nothing() {
     for (others, pause) in (0..8).flat_map(|others| (1..5).map(move |pause| (others, pause))) {
@@ -658,7 +660,7 @@ fn idle_watcher_survives_compaction_of_unrelated_revisions() {
         write(&history, &hub, &[("b", Some("1"))]);
     }
     history.compact(6);
-    // More than the window holds, so that it is read from the history.
+    // The value exceeds the hub's window, so the event is read from the history.
     write(&history, &hub, &[("a", Some(&"x".repeat(200)))]);
     let response = client.next();
     assert_eq!((response.canceled, response.events.len()), (false, 1), "{response:?}");

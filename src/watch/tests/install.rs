@@ -1,10 +1,10 @@
-//! A snapshot is put in the place of the state under open watches: a real store behind the hub, as on a follower.
+//! Tests snapshot installation on a follower with open watches, using a real store.
 
 use super::contract::format_events;
 use super::*;
 use crate::state::{Command, Store};
 
-/// A leader's store that the follower's was a copy of once, and the follower's with its hub.
+/// A leader's store, and a follower's store with its hub.
 struct Fixture {
     leader: Store,
     follower: Arc<Store>,
@@ -18,14 +18,14 @@ impl Fixture {
         Self { leader: Store::new(), follower, hub }
     }
 
-    /// A write that both apply.
+    /// Applies a put on both members.
     fn put(&self, key: &str, value: &str) {
         self.put_on_leader(key, value);
         let (_, effects) = self.follower.apply(&put(key, value));
         self.hub.publish(&[effects.events.unwrap()], self.follower.revision());
     }
 
-    /// A write that comes to the follower in a snapshot alone.
+    /// Applies a put that reaches the follower only through a snapshot.
     fn put_on_leader(&self, key: &str, value: &str) {
         assert!(self.leader.apply(&put(key, value)).0.response.is_ok());
     }
@@ -35,7 +35,7 @@ impl Fixture {
         assert!(self.leader.apply(&compact).0.response.is_ok());
     }
 
-    /// The state and then the hub, as install does it.
+    /// Replaces the store and then notifies the hub, in the same order as a real snapshot install.
     fn install(&self) {
         self.replace_store();
         self.hub.publish(&[], self.follower.revision());
@@ -56,7 +56,7 @@ fn with_prev_kv(request: pb::WatchCreateRequest) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { prev_kv: true, ..request }
 }
 
-/// A client with one watch, whose creation it has seen.
+/// Opens a stream with one watch and consumes the created response.
 fn open_watch(fixture: &Fixture, request: pb::WatchCreateRequest) -> Client {
     let mut client = Client::new(&fixture.hub);
     client.watch(request);
@@ -64,7 +64,7 @@ fn open_watch(fixture: &Fixture, request: pb::WatchCreateRequest) -> Client {
     client
 }
 
-/// The events of all responses that are there.
+/// Returns the events of all responses that are ready.
 fn events(client: &mut Client) -> Vec<String> {
     client.drain().iter().flat_map(format_events).collect()
 }

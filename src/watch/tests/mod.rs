@@ -1,4 +1,4 @@
-//! Streams against a history held in a map, polled by hand.
+//! Fixtures for the watch tests: an in-memory history and a client that polls its stream manually.
 
 mod contract;
 mod install;
@@ -23,7 +23,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::{Put, Record};
 use crate::state::{Change, ChangeKind, EventBatch};
 
-/// A history in a map, which can be told to forget or to lie.
+/// An in-memory [`History`] that supports compaction and fault injection.
 #[derive(Debug, Default)]
 struct FakeHistory(Mutex<HistoryState>);
 
@@ -33,9 +33,10 @@ struct HistoryState {
     records: BTreeMap<Vec<u8>, Record>,
     revision: i64,
     compacted: i64,
-    /// Batches in one answer at most, whatever is asked for.
+    /// Caps the number of batches per read, regardless of the caller's limit.
     batches_max: usize,
-    /// Leaves out the batches of revisions that this divides; 0 = none. For the proof that tests notice.
+    /// Omits revisions that are a multiple of this value (0 disables), to verify that the tests
+    /// detect lost events.
     drop_every: i64,
     reads: usize,
 }
@@ -54,11 +55,11 @@ impl Default for HistoryState {
     }
 }
 
-/// An operation of one revision: a key, and the value to put or `None` to delete.
+/// A key with the value to put, or with `None` to delete the key.
 type Op<'a> = (&'a str, Option<&'a str>);
 
 impl FakeHistory {
-    /// Applies operations as one revision; `None` when they change nothing.
+    /// Applies `ops` as one revision. Returns `None` if nothing changed.
     fn apply(&self, ops: &[Op<'_>]) -> Option<Arc<EventBatch>> {
         let mut state = self.0.lock();
         let revision = state.revision + 1;
@@ -147,7 +148,7 @@ fn hub(options: Options) -> (Arc<FakeHistory>, Arc<Hub>) {
     (history, hub)
 }
 
-/// Applies operations as one revision and publishes it, as the raft thread does.
+/// Applies `ops` as one revision and publishes the batch, as the Raft thread does.
 fn write(history: &FakeHistory, hub: &Hub, ops: &[Op<'_>]) -> i64 {
     let batch = history.apply(ops).expect("the operations change something");
     hub.publish(std::slice::from_ref(&batch), batch.revision);
@@ -163,7 +164,7 @@ impl Wake for WakeFlag {
     }
 }
 
-/// A client of one stream.
+/// The client side of one watch stream.
 struct Client {
     stream: WatchStream<ReceiverStream<Result<pb::WatchRequest, Status>>>,
     requests: Option<mpsc::Sender<Result<pb::WatchRequest, Status>>>,
@@ -203,7 +204,7 @@ impl Client {
         loop {
             self.wake_flag.0.store(false, Ordering::SeqCst);
             let poll = Pin::new(&mut self.stream).poll_next(&mut Context::from_waker(&waker));
-            // A stream that gave up its turn woke itself.
+            // A stream that yields wakes itself and must be polled again.
             if poll.is_ready() || !self.woken() {
                 return poll;
             }
@@ -214,7 +215,7 @@ impl Client {
         self.wake_flag.0.load(Ordering::SeqCst)
     }
 
-    /// The next response, which has to be there.
+    /// Returns the next response. Panics if none is ready.
     fn next(&mut self) -> pb::WatchResponse {
         match self.poll() {
             Poll::Ready(Some(Ok(response))) => response,
@@ -222,7 +223,7 @@ impl Client {
         }
     }
 
-    /// All responses that are there.
+    /// Returns all responses that are ready.
     fn drain(&mut self) -> Vec<pb::WatchResponse> {
         let mut responses = Vec::new();
         while let Poll::Ready(Some(Ok(response))) = self.poll() {
@@ -250,7 +251,7 @@ fn range(key: &str, range_end: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { range_end: range_end.to_owned().into(), ..self::key(key) }
 }
 
-/// Everything on and after a revision.
+/// Sets the start revision of `request`.
 fn starting_at(start_revision: i64, request: pb::WatchCreateRequest) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { start_revision, ..request }
 }

@@ -1,5 +1,6 @@
-//! Random writes, watchers, readers' paces and compactions, against what each watcher should have been told; and the
-//! proof that the check notices what it is for.
+//! Property tests for watch delivery. Random writes, watches, read rates and compactions are
+//! checked against a model of the events each watcher must receive. Injected faults verify that the
+//! checker detects violations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,16 +21,16 @@ const FRAGMENT_BYTES: usize = 120;
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// One revision, applied and not yet published: (put or delete, key).
+    /// Applies one revision without publishing it. Each operation is `(is_put, key index)`.
     Write(Vec<(bool, usize)>),
-    /// Hands out what was applied, as one log entry.
+    /// Publishes the applied revisions as one log entry.
     Publish,
-    /// A snapshot is installed: the state is ahead, and the batches in between never come. The hub is told at once, or
-    /// finds out by the next batch.
+    /// Simulates a snapshot install: the store advances, but the intervening batches are never
+    /// published. The hub is either notified immediately or detects the gap at the next batch.
     Jump {
         notified: bool,
     },
-    /// The same, with a compacted revision of its own, which may lie in what the hub was never given.
+    /// Like `Jump`, but the snapshot has its own compacted revision, which may fall inside the gap.
     Install {
         notified: bool,
         back: i64,
@@ -55,11 +56,11 @@ enum Action {
     Tick {
         stream: usize,
     },
-    /// Whoever catches up is next, or who is synced.
+    /// Chooses whether unsynced or synced watchers are served next.
     Schedule {
         unsynced_next: bool,
     },
-    /// The client has room for so many responses.
+    /// Reads at most `responses` responses.
     Read {
         stream: usize,
         responses: usize,
@@ -77,7 +78,8 @@ fn action() -> impl Strategy<Value = Action> {
         1 => any::<bool>().prop_map(|notified| Action::Jump { notified }),
         1 => (any::<bool>(), 0_i64..8).prop_map(|(notified, back)| Action::Install { notified, back }),
         1 => (0_i64..8).prop_map(|back| Action::Compact { back }),
-        // Starts: 0 = now, 1.. = that far back, negative = that far ahead or, rarely, invalid.
+        // `start` is 0 for the current revision, positive for a distance into the past, and
+        // negative for a distance into the future or, rarely, an invalid revision.
         6 => (stream.clone(), 0..RANGES.len(), -3_i64..20, -2_i64..4, any::<u8>(), 1_usize..5)
             .prop_map(|(stream, range, start, id, flags, times)| Action::Create { times, stream, range, start, id: id.max(0), flags }),
         1 => (stream.clone(), 0_usize..8).prop_map(|(stream, nth)| Action::Cancel { stream, nth }),
@@ -89,8 +91,9 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Watchers on two keys, opened many at a time, some behind and some not; a stream that is read response by response,
-/// and another that watches the same and is not read, so that the groups keep what the first may still need.
+/// Generates bursts of synced and unsynced watchers on two keys, on a stream that is read one
+/// response at a time. A second stream watches the same keys but is not read, so the groups retain
+/// entries that the first stream may still need.
 fn watcher_bursts() -> impl Strategy<Value = Vec<Action>> {
     let create = |(range, start)| Action::Create { stream: 0, range, start, id: 0, flags: 0, times: 1 };
     let write = |key| vec![Action::Write(vec![(true, key)]), Action::Publish];
@@ -106,47 +109,47 @@ fn watcher_bursts() -> impl Strategy<Value = Vec<Action>> {
     prop::collection::vec(phase, 1..4).prop_map(move |phases| [setup.clone(), phases.concat()].concat())
 }
 
-/// What is broken on purpose.
+/// An injected bug that the checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     NoFault,
-    /// The history leaves out some batches.
+    /// The history omits some batches.
     LostInHistory,
-    /// Groups are given batches without their last change.
+    /// Published batches lack their last change.
     LostOnPublish,
-    /// A revision comes to the groups in two parts.
+    /// The last change of each published batch is moved to the front.
     ReorderedOnPublish,
-    /// Groups are given batches of a revision where the values before are not.
+    /// Published batches lack their previous values.
     NoPrevious,
-    /// The client is told of progress one revision ahead.
+    /// Progress is reported one revision too high.
     ProgressAhead,
-    /// Compaction forgets without saying so.
+    /// Compaction discards history without reporting a compacted revision.
     SilentCompaction,
 }
 
-/// A watch as its client sees it.
+/// The client's view of a watch.
 #[derive(Debug)]
 struct Watch {
     range: KeyRange,
     request: pb::WatchCreateRequest,
-    /// The first revision it should be told of.
+    /// The first revision that the watch must receive.
     start: i64,
     received: Vec<Event>,
-    /// The response before was a fragment and more was announced.
+    /// True if the previous response was a non-final fragment.
     in_fragments: bool,
 }
 
-/// A client that checks what it is told.
+/// A client that validates every response against the model.
 struct Checker {
     client: Client,
     pending_creates: VecDeque<pb::WatchCreateRequest>,
     watches: BTreeMap<i64, Watch>,
-    /// Compacted and not cancelled.
+    /// IDs of compacted watches that the client has not cancelled.
     ended: BTreeSet<i64>,
     header_revision_max: i64,
 }
 
-/// The whole truth.
+/// The reference model: every applied batch and the compacted revision.
 #[derive(Debug, Default)]
 struct Model {
     batches: Vec<Arc<EventBatch>>,
@@ -164,7 +167,8 @@ macro_rules! check {
 }
 
 impl Watch {
-    /// Whether what was received is exactly what happened from the start on up to `up_to`, or only the beginning of it.
+    /// Checks that the received events match the model from `start` through `up_to`. Unless
+    /// `complete` is set, a prefix is accepted.
     fn check(&self, model: &Model, up_to: i64, complete: bool) -> CheckResult {
         let mut received = self.received.iter();
         let batches = model.batches.iter().filter(|batch| (self.start..=up_to).contains(&batch.revision));
@@ -183,7 +187,8 @@ impl Watch {
                 "expected {change:?}, got {event:?}"
             );
             let at_compacted = change.record.mod_revision() <= model.compacted && event.prev_kv.is_none();
-            // What the key had before the revision, which may have written it before.
+            // A revision can write a key more than once. The first change holds the value from
+            // before the revision.
             let first = batch.changes.iter().find(|first| first.record.key() == change.record.key()).unwrap();
             let expects_prev_kv = self.request.prev_kv && change.previous.is_some();
             let previous = first.previous.as_ref().filter(|_| expects_prev_kv);
@@ -299,7 +304,7 @@ impl Checker {
         Ok(())
     }
 
-    /// Reads what it has room for.
+    /// Reads and validates up to `responses` responses.
     fn read(&mut self, responses: usize, model: &Model, revision: i64, fault: Fault) -> CheckResult {
         for _ in 0..responses {
             match self.client.poll() {
@@ -312,19 +317,19 @@ impl Checker {
     }
 }
 
-/// So tight that groups and history give a few batches at a time.
+/// Returns limits so small that groups and history yield only a few batches at a time.
 fn small_limits() -> Options {
     Options { fragment_bytes: FRAGMENT_BYTES, window_bytes_max: 900, slice_bytes_max: 400, ..Options::default() }
 }
 
-/// So roomy that only the order of events and reads matters.
+/// Returns limits so large that only the order of events and reads matters.
 fn large_limits() -> Options {
     Options { fragment_bytes: FRAGMENT_BYTES, ..Options::default() }
 }
 
-/// Runs a script; what is broken, if anything.
+/// Runs `actions` and returns the first violation, if any.
 fn run(actions: &[Action], options: Options, fault: Fault) -> CheckResult {
-    // Ticks are done by hand, yet the stream wants a runtime for its own.
+    // Ticks are triggered manually, but the stream still needs a runtime to create its timer.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let _guard = runtime.enter();
     let batches_max = if options.window_bytes_max < 1000 { 3 } else { usize::MAX };
@@ -424,7 +429,8 @@ fn compact(history: &FakeHistory, model: &mut Model, compacted: i64, fault: Faul
     }
 }
 
-/// Reads to the end: then everything was told, and asking for progress is answered.
+/// Drains the stream, then checks that every event was delivered and that a progress request gets a
+/// response.
 fn drain_and_check(checker: &mut Checker, model: &Model, revision: i64, fault: Fault) -> CheckResult {
     checker.read(usize::MAX, model, revision, fault)?;
     check!(checker.pending_creates.is_empty(), "no response to {:?}", checker.pending_creates);

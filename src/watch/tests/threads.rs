@@ -1,5 +1,6 @@
-//! A writer and several readers at the same time, as in the server: whatever the interleaving, each watcher is told
-//! all, once, in order, and no progress is told ahead of events.
+//! Runs one writer and several readers concurrently, as the server does. Under any interleaving,
+//! each watcher must receive every event exactly once and in order, and progress must never
+//! overtake events.
 
 use std::thread;
 
@@ -10,7 +11,7 @@ const ROUNDS: u64 = 6;
 const REVISIONS: i64 = 4000;
 const KEYS: [&str; 4] = ["a", "b", "ba", "c"];
 
-/// Wakes a thread that polls.
+/// A waker that unparks the polling thread.
 struct Unpark(thread::Thread);
 
 impl Wake for Unpark {
@@ -19,7 +20,7 @@ impl Wake for Unpark {
     }
 }
 
-/// What one watch was told.
+/// The events and progress received by one watch.
 struct WatchLog {
     range: KeyRange,
     start: i64,
@@ -38,7 +39,8 @@ fn next(client: &mut Client) -> pb::WatchResponse {
     }
 }
 
-/// Opens watches while the writer works, and reads until progress says that the last revision is in.
+/// Opens watches while the writer runs, and reads until a progress response reports the final
+/// revision.
 fn read(hub: &Arc<Hub>, seed: u64) -> Vec<WatchLog> {
     let mut client = Client::new(hub);
     let mut watches = Vec::new();
@@ -47,7 +49,7 @@ fn read(hub: &Arc<Hub>, seed: u64) -> Vec<WatchLog> {
     while !done {
         rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         if watches.len() < 12 && rng >> 60 == 0 || watches.is_empty() {
-            // The first is told of every revision, so that the reader never sleeps for good.
+            // The first watch matches every revision, so the reader cannot park forever.
             let kind = if watches.is_empty() { 2 } else { (rng >> 33) as usize % 4 };
             let (key, range_end) = [("a", ""), ("b", "c"), ("a", "\0"), ("ba", "")][kind];
             let start = if rng & (1 << 40) > 0 { 0 } else { (hub.published() - (rng >> 50 & 127) as i64).max(1) };
