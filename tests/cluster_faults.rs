@@ -1,6 +1,7 @@
-//! Clusters under faults, over gRPC: what several members promise while some of them are dead, cut off or asleep.
+//! Tests cluster guarantees over gRPC while members are killed, partitioned or paused.
 //!
-//! Nothing here is decided by how long something takes; a test that needs time to pass turns a member's clock.
+//! No result depends on how long an operation takes. A test that needs time to pass advances a
+//! member's clock.
 
 #[path = "cluster_faults/chaos.rs"]
 mod chaos;
@@ -45,30 +46,31 @@ fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Channel> {
     MaintenanceClient::new(cluster.member(member).channel())
 }
 
-/// Three members of which nobody stands for election only because the machine is busy.
+/// Starts three members with an election timeout long enough to avoid spurious elections on a busy
+/// machine.
 async fn steady() -> Cluster {
     Cluster::builder().timing(50, 1000).start().await.expect("a cluster starts")
 }
 
-/// Writes by one member; the revision after it.
+/// Writes a key through `member` and returns the new revision.
 async fn write(cluster: &Cluster, member: usize, key: &str, value: &str) -> i64 {
     let answer = kv(cluster, member).put(put(key, value)).await.expect("a put").into_inner();
     answer.header.expect("a header").revision
 }
 
-/// Reads by one member.
+/// Reads a key through `member`.
 async fn read(cluster: &Cluster, member: usize, key: &str, serializable: bool) -> Result<Option<String>, Status> {
     let request = pb::RangeRequest { serializable, ..range(key, "") };
     let answer = kv(cluster, member).range(request).await?.into_inner();
     Ok(answer.kvs.first().map(|kv| text(kv.value())))
 }
 
-/// What all but `leader` are.
+/// Returns the indexes of all members except `leader`.
 fn followers(cluster: &Cluster, leader: usize) -> Vec<usize> {
     (0..cluster.size()).filter(|&member| member != leader).collect()
 }
 
-/// A watch of everything from the first revision on, by one member.
+/// A watch on all keys from revision 1, served by one member.
 struct Watching(Duplex<pb::WatchRequest, pb::WatchResponse>);
 
 impl Watching {
@@ -89,7 +91,7 @@ impl Watching {
         watching
     }
 
-    /// The events up to `revision`: each revision once, in order.
+    /// Collects events, in delivery order, up to and including `revision`.
     async fn up_to(&mut self, revision: i64) -> Vec<(String, i64)> {
         let mut events: Vec<(String, i64)> = Vec::new();
         while events.last().is_none_or(|(_, last)| *last < revision) {
@@ -102,7 +104,7 @@ impl Watching {
 }
 
 #[tokio::test]
-async fn a_write_by_any_member_is_read_by_every_other_at_once() {
+async fn write_through_any_member_is_immediately_readable_on_all() {
     let cluster = steady().await;
     for by in 0..3 {
         for round in 0..5 {
@@ -123,7 +125,7 @@ async fn a_write_by_any_member_is_read_by_every_other_at_once() {
 }
 
 #[tokio::test]
-async fn binary_values_and_transactions_are_the_same_on_every_member() {
+async fn binary_values_and_txns_replicate_identically() {
     let cluster = steady().await;
     let binary: bytes::Bytes = (0..=255).collect::<Vec<u8>>().into();
     let request = pb::PutRequest { key: binary.clone(), value: binary.clone(), ..pb::PutRequest::default() };
@@ -148,7 +150,7 @@ async fn binary_values_and_transactions_are_the_same_on_every_member() {
 }
 
 #[tokio::test]
-async fn watches_by_followers_miss_and_repeat_nothing_when_the_leader_dies() {
+async fn follower_watches_deliver_exactly_once_across_leader_crash() {
     let mut cluster = steady().await;
     let leader = cluster.leader().await;
     let others = followers(&cluster, leader);
@@ -160,7 +162,8 @@ async fn watches_by_followers_miss_and_repeat_nothing_when_the_leader_dies() {
     for n in 0..30 {
         if n == 10 {
             cluster.kill(leader).await;
-            // A write that was on its way would be unknown, and this test knows them all.
+            // Wait for the new leader. A write sent during the election would have an unknown
+            // outcome.
             cluster.leader().await;
         }
         let revision = write(&cluster, others[n % 2], "k", &n.to_string()).await;
@@ -196,7 +199,7 @@ async fn remaining(cluster: &Cluster, member: usize, id: i64) -> i64 {
 }
 
 #[tokio::test]
-async fn a_leader_that_wakes_up_ends_no_lease_that_its_successor_has_renewed() {
+async fn resumed_leader_does_not_expire_lease_renewed_by_successor() {
     let mut cluster = steady().await;
     let asleep = cluster.leader().await;
     let others = followers(&cluster, asleep);
@@ -204,7 +207,7 @@ async fn a_leader_that_wakes_up_ends_no_lease_that_its_successor_has_renewed() {
     assert_eq!(renew(&cluster, others[1], id).await, 60);
     let term = cluster.member(asleep).server().node().leadership().term;
     cluster.pause(asleep).await;
-    // By its own clock the lease has ended while it slept.
+    // By the paused leader's clock, the lease has expired.
     cluster.skew(asleep, Duration::from_secs(1000));
     cluster.leader().await;
     for &by in &others {
@@ -216,7 +219,7 @@ async fn a_leader_that_wakes_up_ends_no_lease_that_its_successor_has_renewed() {
         leadership.leader.is_some() && leadership.term > term
     })
     .await;
-    // What it may have wanted to do is behind this in its log, or nowhere.
+    // Any revocation that the old leader proposed either precedes this write or never commits.
     write(&cluster, asleep, "k", "v").await;
     cluster.await_same_state().await;
     for at in 0..3 {
@@ -226,9 +229,10 @@ async fn a_leader_that_wakes_up_ends_no_lease_that_its_successor_has_renewed() {
     assert_eq!(renew(&cluster, asleep, id).await, 60);
 }
 
-/// They share rounds, and those for a lease that is not there take a longer way.
+/// Keep-alives are batched, and those for a missing lease take a slower path. Neither may reorder
+/// responses.
 #[tokio::test]
-async fn a_crowd_of_renewals_is_answered_in_its_order_and_so_is_one_behind_it() {
+async fn pipelined_keepalives_get_responses_in_order() {
     let cluster = steady().await;
     let leader = cluster.leader().await;
     let id = grant(&cluster, leader, 60).await;
@@ -246,9 +250,10 @@ async fn a_crowd_of_renewals_is_answered_in_its_order_and_so_is_one_behind_it() 
     }
 }
 
-/// It answered what had waited at its door while it slept, with the whole TTL, for its clocks had stood still with it.
+/// The leader's clocks stop while it is paused. On resuming, it must not respond to queued
+/// keep-alives with the full TTL.
 #[tokio::test]
-async fn a_leader_that_wakes_up_renews_no_lease_that_its_successor_has_ended() {
+async fn resumed_leader_does_not_renew_lease_expired_by_successor() {
     let mut cluster = Cluster::builder().timing(50, 1000).config(|config| config.io_threads = 2).start().await.unwrap();
     let asleep = cluster.leader().await;
     let others = followers(&cluster, asleep);
@@ -272,15 +277,15 @@ async fn a_leader_that_wakes_up_renews_no_lease_that_its_successor_has_ended() {
     .await;
     cluster.resume(asleep);
     for mut stream in streams {
-        // It may find nobody to ask.
+        // The request may fail if the member does not know the new leader yet.
         if let Some(Ok(answer)) = stream.next().await {
             assert_eq!(answer.ttl, 0);
         }
     }
 }
 
-/// Makes a leader hand the leadership over and then not hear that this has happened: for an election timeout, which
-/// should be long, it believes to lead. Gives the new leader.
+/// Transfers leadership away from `old` while dropping all messages to it. `old` then considers
+/// itself the leader for one more election timeout, which should be long. Returns the new leader.
 async fn hand_over_unheard(cluster: &Cluster, old: usize) -> usize {
     let others = followers(cluster, old);
     for &other in &others {
@@ -290,7 +295,7 @@ async fn hand_over_unheard(cluster: &Cluster, old: usize) -> usize {
     let mut client = maintenance(cluster, old);
     let asked = tokio::spawn(async move { client.move_leader(pb::MoveLeaderRequest { target_id }).await });
     let new = cluster.leader_among(&others).await;
-    // Whether it is answered is not what this is about.
+    // The response to `MoveLeader` is irrelevant here.
     asked.abort();
     new
 }
@@ -301,7 +306,7 @@ async fn until_noticed(cluster: &Cluster, old: usize) {
 }
 
 #[tokio::test]
-async fn a_leader_that_was_deposed_unheard_ends_no_lease_that_its_successor_has_renewed() {
+async fn stale_leader_does_not_expire_lease_renewed_by_successor() {
     let cluster = steady().await;
     let old = cluster.leader().await;
     let id = grant(&cluster, old, 60).await;
@@ -317,10 +322,10 @@ async fn a_leader_that_was_deposed_unheard_ends_no_lease_that_its_successor_has_
     }
 }
 
-/// By its own clock the lease had ended, and it said so, while its revocation waited for a quorum that it had lost; the
-/// successor gave the lease its whole time again, and a client that had been told of its end met it alive.
+/// The lease has expired by the stale leader's clock, but the revocation cannot commit and the
+/// successor restarts the TTL. Reporting expiry would let a client see the lease come back to life.
 #[tokio::test]
-async fn a_leader_that_was_deposed_unheard_calls_no_lease_gone_that_its_successor_has_renewed() {
+async fn stale_leader_does_not_report_renewed_lease_as_expired() {
     let cluster = Cluster::builder().timing(20, 1000).start().await.unwrap();
     let old = cluster.leader().await;
     let id = grant(&cluster, old, 60).await;
@@ -335,7 +340,7 @@ async fn a_leader_that_was_deposed_unheard_calls_no_lease_gone_that_its_successo
     });
     until_noticed(&cluster, old).await;
     cluster.heal();
-    // It may find nobody to ask; but what it says must be so.
+    // The request may fail for lack of a leader, but a successful response must be correct.
     if let Ok(answer) = asked.await.unwrap() {
         assert_eq!(answer.ttl, 60);
     }
@@ -343,7 +348,7 @@ async fn a_leader_that_was_deposed_unheard_calls_no_lease_gone_that_its_successo
 }
 
 #[tokio::test]
-async fn a_leader_that_was_deposed_unheard_answers_no_read() {
+async fn stale_leader_serves_no_stale_read() {
     let cluster = steady().await;
     let old = cluster.leader().await;
     write(&cluster, old, "k", "old").await;
@@ -368,13 +373,13 @@ async fn a_leader_that_was_deposed_unheard_answers_no_read() {
 }
 
 #[tokio::test]
-async fn a_new_leader_gives_a_lease_its_whole_time_again_and_then_ends_it() {
+async fn new_leader_restarts_lease_ttl_then_expires_it() {
     let mut cluster = steady().await;
     let old = cluster.leader().await;
     let id = grant(&cluster, old, 1000).await;
     cluster.skew(old, Duration::from_secs(900));
     if remaining(&cluster, old, id).await >= 200 {
-        // Another leads by now, which has given it its whole time already.
+        // Leadership has already changed, and the new leader has restarted the TTL.
         assert_ne!(cluster.leader().await, old);
     }
     cluster.kill(old).await;
@@ -384,7 +389,7 @@ async fn a_new_leader_gives_a_lease_its_whole_time_again_and_then_ends_it() {
     let term = cluster.member(new).server().node().leadership().term;
     cluster.skew(new, Duration::from_secs(2000));
     until("the lease ends", || async {
-        // On a busy machine another may have been elected, which begins the lease's time anew.
+        // On a busy machine another election may have restarted the TTL.
         let leader = cluster.leader().await;
         let now = cluster.member(leader).server().node().leadership();
         if now.term != term {
@@ -401,13 +406,13 @@ async fn a_new_leader_gives_a_lease_its_whole_time_again_and_then_ends_it() {
 }
 
 #[tokio::test]
-async fn a_minority_refuses_what_it_cannot_know_and_serves_what_it_has() {
+async fn minority_serves_only_serializable_requests() {
     let cluster = steady().await;
     let old = cluster.leader().await;
     let others = followers(&cluster, old);
     write(&cluster, old, "k", "old").await;
     cluster.partition(&[&[old], &others]);
-    // They wait for a quorum until their deadline; meanwhile the others go on.
+    // These requests wait for a quorum until they time out, while the majority makes progress.
     let (mut reads, mut writes) = (kv(&cluster, old), kv(&cluster, old));
     let (mut lists, mut adds) = (membership(&cluster, old), membership(&cluster, old));
     let refused_all = async {
@@ -430,7 +435,8 @@ async fn a_minority_refuses_what_it_cannot_know_and_serves_what_it_has() {
     };
     let ((reads, writes, lists, adds), ()) = tokio::join!(refused_all, served);
     let timed_out = refused(Code::Unavailable, TIMED_OUT);
-    // The first read may have got through before the new leader wrote.
+    // A linearizable read needs a quorum, so it must fail even if it precedes the new leader's
+    // write.
     if let Ok(answer) = &reads {
         panic!("cut off, the old leader answered a linearizable read: {answer:?}");
     }
@@ -440,7 +446,7 @@ async fn a_minority_refuses_what_it_cannot_know_and_serves_what_it_has() {
     assert_eq!(refusal(adds).0, Code::Unavailable);
     cluster.heal();
     assert_eq!(read(&cluster, old, "k", false).await.unwrap().as_deref(), Some("new"));
-    // The refused write is unknown: there or not, but the same everywhere.
+    // The timed-out write may or may not have been applied, but all members must agree.
     cluster.await_same_state().await;
     let lost = read(&cluster, 0, "lost", false).await.unwrap();
     for at in 1..3 {
@@ -449,7 +455,7 @@ async fn a_minority_refuses_what_it_cannot_know_and_serves_what_it_has() {
 }
 
 #[tokio::test]
-async fn no_linearizable_read_is_ever_older_than_an_acknowledged_write() {
+async fn linearizable_reads_see_all_acknowledged_writes() {
     let mut cluster = steady().await;
     for (round, asleep, cut_off) in [(0, true, true), (1, false, true), (2, true, false)] {
         let old = cluster.leader().await;
@@ -461,13 +467,14 @@ async fn no_linearizable_read_is_ever_older_than_an_acknowledged_write() {
             cluster.partition(&[&[old], &others]);
         }
         if asleep {
-            // When it wakes up it believes to lead, and the reads are the first that it hears.
+            // On resuming, the member still considers itself the leader, and the reads are the
+            // first messages it receives.
             cluster.pause(old).await;
         }
         let new = cluster.leader_among(&others).await;
         let newest = format!("{round}-new");
         write(&cluster, new, "k", &newest).await;
-        // From now on the old value is history, to the old leader as well, whatever it knows.
+        // From here on, no member may return the old value, including the old leader.
         let asked: Vec<_> = (0..20)
             .map(|n| {
                 let mut client = client.clone();
@@ -494,8 +501,9 @@ async fn no_linearizable_read_is_ever_older_than_an_acknowledged_write() {
 }
 
 #[tokio::test]
-async fn a_member_that_hears_nothing_disturbs_nobody() {
-    // No machine rests so long that a follower that hears the leader gives it up.
+async fn member_with_inbound_partition_triggers_no_election() {
+    // The election timeout is long enough that a machine stall cannot make a connected follower
+    // campaign.
     let cluster = Cluster::builder().timing(50, 5000).start().await.unwrap();
     cluster.await_connections().await;
     let leader = cluster.leader().await;
@@ -514,10 +522,11 @@ async fn a_member_that_hears_nothing_disturbs_nobody() {
     assert_eq!(cluster.member(leader).server().node().leadership().term, term, "nobody was elected");
 }
 
-/// Followers may have written an entry that the leader's own disk has lost when it was killed. Back in the same term it
-/// would give another entry the same place, and the members would differ for ever without seeing it.
+/// Followers may have persisted an entry that the leader lost in the crash. If the leader resumed
+/// in the same term, it could write a different entry at that index, and the members would diverge
+/// undetected.
 #[tokio::test]
-async fn a_leader_that_was_killed_leads_again_only_in_a_new_term() {
+async fn crashed_leader_leads_again_only_in_a_new_term() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let term = async |cluster: &Cluster, member: usize| {
         let answer = kv(cluster, member).put(put("k", "v")).await.expect("a put").into_inner();
@@ -532,10 +541,11 @@ async fn a_leader_that_was_killed_leads_again_only_in_a_new_term() {
     cluster.shutdown().await;
 }
 
-/// Deleting some hundred thousand keys is work for seconds on each member. Such work was done on the thread that sends
-/// heartbeats and answers clients: others were elected, who did the same.
+/// Deleting several hundred thousand keys takes seconds on each member. That work must stay off the
+/// thread that sends heartbeats and serves clients, or each successive leader would be deposed
+/// while applying it.
 #[tokio::test]
-async fn transactions_that_take_many_seconds_cost_no_leader_and_hold_up_no_read() {
+async fn slow_txn_causes_no_election_and_blocks_no_reads() {
     let config = |config: &mut kelson::Config| config.max_txn_ops = 2_000;
     let cluster = Cluster::builder().timing(50, 1000).config(config).start().await.expect("a cluster starts");
     write(&cluster, 0, "a", "1").await;
@@ -549,7 +559,7 @@ async fn transactions_that_take_many_seconds_cost_no_leader_and_hold_up_no_read(
     let (term, applied) = (status(leader).term, status(leader).applied_index);
 
     let txn = then(vec![delete_op("k", "l"), put_op("a", "2")]);
-    // Whether the client waits so long is another matter.
+    // The request may time out, which is irrelevant here.
     let long = tokio::spawn({
         let mut client = kv(&cluster, leader);
         async move { drop(client.txn(txn).await) }
@@ -562,7 +572,7 @@ async fn transactions_that_take_many_seconds_cost_no_leader_and_hold_up_no_read(
         reads += 1;
         let before = tokio::time::Instant::now();
         tokio::time::sleep(Duration::from_millis(20)).await;
-        // The whole machine has, and with it the leader's heartbeats.
+        // A stall of the entire machine also delays heartbeats, which excuses an election.
         has_rested |= before.elapsed() > Duration::from_millis(500);
     }
     assert!(reads > 2, "{reads}: it was no long work");

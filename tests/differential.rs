@@ -1,14 +1,16 @@
-//! The same random requests to etcd 3.7.3 and to kelson; every field of every answer must be equal.
+//! Differential test: sends identical random requests to etcd 3.7.3 and kelson, and compares every
+//! field of every response.
 //!
-//! Needs an etcd binary, so plain `cargo test` only says how to run it:
+//! It needs an etcd binary, so a plain `cargo test` only prints how to run it:
 //!
 //! ```text
 //! KELSON_DIFFERENTIAL=1 cargo test --test differential -- --requests 20000 --seed 7
 //! ```
 //!
-//! The differences that are allowed stand in `differential/allowed.rs`. A run is repeated by its seed. `--control`
-//! compares etcd with itself, `--plant 1000` spoils one answer in a thousand and fails unless each is found, and
-//! `--record FILE` writes steps and answers for `recorded.rs`.
+//! Permitted differences are listed in `differential/allowed.rs`. The seed reproduces a run.
+//! `--control` compares etcd with itself. `--plant 1000` corrupts one response in a thousand and
+//! fails unless every corruption is detected. `--record FILE` saves the steps and responses for
+//! `recorded.rs`.
 
 #[path = "differential/accounts.rs"]
 mod accounts;

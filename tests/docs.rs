@@ -1,5 +1,6 @@
-//! The documentation against the rest of the repository: links lead somewhere, commands and flags exist, error texts are the
-//! program's, figures are those of the runs that they point to. What the examples do is tried by `docs/test.py`.
+//! Checks the documentation against the repository: links resolve, commands and flags exist, error
+//! messages match the source, and figures match the results they link to. `docs/test.py` executes
+//! the examples.
 
 #[path = "docs/literals.rs"]
 mod literals;
@@ -17,10 +18,10 @@ use std::sync::LazyLock;
 use literals::{Literal, is_said_by, literals};
 use markdown::Page;
 
-/// Directories that hold what others wrote, or what was built.
+/// Directories with third-party or generated files.
 const NOT_OURS: [&str; 6] = ["target", "node_modules", "dist", "runs", "book", "default.etcd"];
 
-/// Errors that nobody sees but other code, as files with nothing else, and as texts.
+/// Internal errors that users never see, listed by message or by file.
 const INNER_ERRORS: [&str; 17] = [
     "entries before … are purged",
     "fatal: …",
@@ -41,16 +42,16 @@ const INNER_ERRORS: [&str; 17] = [
     "testing.rs",
 ];
 
-/// What may stand behind `sh` above a block; `docs/test.py` has their meaning.
+/// Annotations allowed after `sh` in a code fence. They are defined in `docs/test.py`.
 const SHELL_WORDS: [&str; 3] = ["serves", "fails", "needs="];
 
-/// The repository, without links in its path: pages are known by where they really are.
+/// Returns the canonical repository root. Pages are identified by their canonical paths.
 fn root() -> &'static Path {
     static ROOT: LazyLock<PathBuf> = LazyLock::new(|| fs::canonicalize(env!("CARGO_MANIFEST_DIR")).unwrap());
     &ROOT
 }
 
-/// All files of a kind below a directory, in order.
+/// Returns all files with `extension` under a directory, sorted.
 fn files(below: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(below).unwrap() {
@@ -87,7 +88,7 @@ fn expect_none(findings: Vec<String>) {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn all_links_resolve() {
     let pages = pages();
     let anchors: BTreeMap<&Path, BTreeSet<String>> =
         pages.iter().map(|page| (page.path.as_path(), page.anchors())).collect();
@@ -115,18 +116,19 @@ fn every_link_leads_somewhere() {
 }
 
 #[test]
-fn every_page_of_the_site_is_in_its_summary() {
+fn summary_lists_every_page() {
     let summary = Page::read(root().join("docs/src/SUMMARY.md"));
     let named: BTreeSet<PathBuf> = summary.links().iter().map(|link| root().join("docs/src").join(link)).collect();
     let all = files(&root().join("docs/src"), "md").into_iter().filter(|path| *path != summary.path);
     expect_none(all.filter(|path| !named.contains(path)).map(|path| format!("{} is not", name(&path))).collect());
 }
 
-/// Runs the program on a command line that asks for help, and does nothing else.
+/// Runs the binary with `args` plus `--help`, which validates the arguments without executing the
+/// command.
 fn help(args: &[String]) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kelson"));
     command.args(args).arg("--help").current_dir(env!("CARGO_TARGET_TMPDIR"));
-    // What the examples set, and what whoever runs this may have set.
+    // Ignore variables set by the examples or by the developer's shell.
     command.env_clear().stdin(Stdio::null());
     let output = command.output().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
@@ -137,7 +139,7 @@ fn help(args: &[String]) -> Result<String, String> {
 }
 
 #[test]
-fn every_command_in_an_example_exists_with_its_flags() {
+fn example_commands_and_flags_exist() {
     let mut asked = BTreeMap::new();
     for page in pages() {
         for block in page.blocks().iter().filter(|block| block.language() == "sh") {
@@ -157,14 +159,14 @@ fn every_command_in_an_example_exists_with_its_flags() {
     expect_none(refused.collect());
 }
 
-/// Words of a text that are flags.
+/// Returns the `--flags` mentioned in `text`.
 fn flags(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
     words.filter(|word| word.starts_with("--") && word.len() > 3).collect()
 }
 
 #[test]
-fn every_flag_and_metric_that_a_page_of_the_site_names_exists() {
+fn documented_flags_and_metrics_exist() {
     let own = ["snapshot save", "snapshot status", "snapshot hashkv", "snapshot restore", "export etcd-data-dir"];
     let own = own.iter().chain(&["backup restore", "backup save", "migrate", "verify", "recover", "inspect"]);
     let own = own.chain(&["gateway start", "grpc-proxy start"]).map(|command| {
@@ -183,7 +185,7 @@ fn every_flag_and_metric_that_a_page_of_the_site_names_exists() {
     pages.push(Page::read(root().join("README.md")));
     for page in &pages {
         for code in page.code_spans() {
-            // Behind a program of its own they are that program's.
+            // Check only bare flags. Flags that follow a program name belong to that program.
             if code.starts_with("--") {
                 let unknown = flags(&code).into_iter().filter(|flag| !known.contains(flag));
                 findings.extend(unknown.map(|flag| format!("{}: there is no {flag}", name(&page.path))));
@@ -198,7 +200,7 @@ fn every_flag_and_metric_that_a_page_of_the_site_names_exists() {
 }
 
 #[test]
-fn every_metric_in_the_source_is_on_its_page() {
+fn every_metric_is_documented() {
     let page = read("docs/src/reference/metrics.md");
     let mut sources = files(&root().join("src/metrics"), "rs");
     sources.retain(|path| !path.ends_with("tests.rs"));
@@ -213,7 +215,7 @@ fn every_metric_in_the_source_is_on_its_page() {
     expect_none(missing.map(|literal| format!("{} is missing", literal.text)).collect());
 }
 
-/// All texts of the program, by file below `src/`.
+/// Returns every string literal in the source, with its path relative to `src/`.
 fn texts() -> Vec<(String, Literal)> {
     let src = root().join("src");
     let paths = files(&src, "rs").into_iter();
@@ -224,7 +226,7 @@ fn texts() -> Vec<(String, Literal)> {
     paths.flat_map(read).collect()
 }
 
-/// The texts that the page of errors explains, with the gRPC code where it gives one.
+/// Returns the messages in the error reference, each with its gRPC code if one is listed.
 fn explained() -> Vec<(String, Option<String>)> {
     let page = Page::read(root().join("docs/src/reference/errors.md"));
     let rows = page.rows().into_iter().filter(|row| row[0].starts_with('`'));
@@ -232,8 +234,8 @@ fn explained() -> Vec<(String, Option<String>)> {
 }
 
 #[test]
-fn every_error_that_is_explained_is_one_of_the_programs() {
-    // Its last part is a table of codes, which a test there compares with etcd's.
+fn documented_errors_exist_in_source() {
+    // The file ends with a table of codes, which its unit test compares with etcd's.
     let (texts, status) = (texts(), read("src/rpc/status.rs"));
     let codes = status.split_once("let table").expect("the table of codes").1;
     let mut findings = Vec::new();
@@ -253,7 +255,7 @@ fn every_error_that_is_explained_is_one_of_the_programs() {
 }
 
 #[test]
-fn every_error_of_the_program_is_explained() {
+fn every_error_is_documented() {
     let explained = explained();
     let errors = texts().into_iter().filter(|(_, literal)| literal.is_error);
     let errors =
@@ -265,7 +267,7 @@ fn every_error_of_the_program_is_explained() {
     expect_none(missing.map(|(file, literal)| format!("src/{file}: {}", literal.text)).collect());
 }
 
-/// Whether a number stands in a text as it is, not as a part of another.
+/// Returns true if `text` contains `number` on its own, not as part of a longer number.
 fn has_number(text: &str, number: &str) -> bool {
     let is_part = |c: char| c.is_ascii_digit();
     text.match_indices(number).any(|(at, _)| {
@@ -277,7 +279,7 @@ fn has_number(text: &str, number: &str) -> bool {
 }
 
 #[test]
-fn every_figure_of_the_comparison_stands_where_its_link_leads() {
+fn comparison_figures_match_their_linked_sources() {
     let page = Page::read(root().join("docs/src/comparison.md"));
     let mut findings = Vec::new();
     let mut figures = 0;

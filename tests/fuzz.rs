@@ -1,18 +1,20 @@
-//! Fuzzing of everything that reads bytes from outside, on stable Rust: the disk, peers, clients, the operator's files.
+//! Fuzzes every parser of external input on stable Rust: on-disk data, peer messages, client
+//! requests and configuration files.
 //!
 //! ```text
-//! cargo test --test fuzz                                    a fixed number of inputs from a fixed seed, as CI does
-//! KELSON_FUZZ_SECONDS=3600 cargo test --test fuzz           an hour, shared by all targets; with progress
-//! KELSON_FUZZ_SECONDS=600 cargo test --test fuzz requests   ten minutes of one target
-//! KELSON_FUZZ_SEED=7 ...                                    other inputs
-//! KELSON_FUZZ_INPUT=FILE cargo test --test fuzz TARGET      one input, such as one that a failed run left
-//! KELSON_FUZZ_KINDS=1 ... -- --nocapture                    the kinds of answers that inputs got
-//! KELSON_FUZZ_KEEP=1 ...                                    adds what got new answers to the corpus
+//! cargo test --test fuzz                                    fixed seed and input count, as in CI
+//! KELSON_FUZZ_SECONDS=3600 cargo test --test fuzz           one hour in total, with progress
+//! KELSON_FUZZ_SECONDS=600 cargo test --test fuzz requests   ten minutes on one target
+//! KELSON_FUZZ_SEED=7 ...                                    use a different seed
+//! KELSON_FUZZ_INPUT=FILE cargo test --test fuzz TARGET      replay one input
+//! KELSON_FUZZ_KINDS=1 ... -- --nocapture                    list the distinct outcomes
+//! KELSON_FUZZ_KEEP=1 ...                                    add novel inputs to the corpus
 //! ```
 //!
-//! A target is a file in `fuzz/`; its corpus is `fuzz/corpus/TARGET/`, where the input of every bug that was found stays.
-//! A finding is written below `target/tmp/fuzz/`, and the failure says how to run it again. Should the process die
-//! without a word, the input that it was reading is `target/tmp/fuzz/TARGET/current`.
+//! Each target is a file in `fuzz/`. Its corpus in `fuzz/corpus/TARGET/` keeps the input of every
+//! bug found. Failing inputs are written under `target/tmp/fuzz/`, and the failure message shows
+//! how to replay them. If the process aborts, the input it was running is in
+//! `target/tmp/fuzz/TARGET/current`.
 
 #[path = "fuzz/authorities.rs"]
 mod authorities;
@@ -56,7 +58,7 @@ mod urls;
 
 use engine::fuzz;
 
-/// Every target; the names of the tests.
+/// All fuzz targets. Each has a test of the same name.
 const TARGETS: [&str; 14] = [
     "authorities",
     "commands",
@@ -74,9 +76,9 @@ const TARGETS: [&str; 14] = [
     "urls",
 ];
 
-/// So that a clone of the repository stays small.
+/// Keeps the repository small.
 #[test]
-fn the_corpus_is_of_known_targets_and_small() {
+fn corpus_is_small_and_has_only_known_targets() {
     let mut bytes = 0;
     for entry in std::fs::read_dir(engine::corpus_dir("")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
@@ -126,7 +128,8 @@ fn metadata() {
     fuzz(|| metadata::Metadata);
 }
 
-/// Only when it is named: each start of a member waits until sled has had all disks of the machine synced.
+/// Runs only when named on the command line, because each member start waits for sled to sync every
+/// disk on the machine.
 #[test]
 fn member_directory() {
     if engine::is_named("member_directory") {

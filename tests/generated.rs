@@ -1,12 +1,13 @@
-//! `proto/generated/` is what `proto/` says: Rust made of it is kept with the sources, so that whoever builds kelson need not
-//! build a compiler for protocols first.
+//! Checks that `proto/generated/` is up to date with `proto/`. The generated code is checked in so
+//! that building kelson does not require a protobuf compiler.
 //!
-//! After a change: `KELSON_GENERATE=1 cargo test --test generated`. No protoc is needed: protox parses, tonic-prost-build
-//! generates.
+//! After changing a `.proto` file, run `KELSON_GENERATE=1 cargo test --test generated`. This does
+//! not need protoc: protox parses the files and tonic-prost-build generates the code.
 //!
-//! `mvccpb.KeyValue` is not generated: `proto::Record` stands for it and keeps the encoded bytes, so that answers are
-//! spliced from what is stored instead of being built field by field. Nor are the operations of transactions, which are
-//! nested more deeply than prost's code reads (`proto::txn`).
+//! `mvccpb.KeyValue` is not generated. `proto::Record` replaces it and keeps the encoded bytes, so
+//! that responses are spliced from stored data instead of being built field by field. Transaction
+//! operations are not generated either, because they can nest deeper than prost's recursion limit
+//! (see `proto::txn`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +15,7 @@ use std::path::Path;
 
 use prost::Message;
 
-/// What clients see; reflection lists these and no others.
+/// The client API. gRPC reflection lists only these files.
 const CLIENT_PROTOS: [&str; 6] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
@@ -24,7 +25,7 @@ const CLIENT_PROTOS: [&str; 6] = [
     "etcd/election.proto",
 ];
 
-/// What members say to each other, and what others read that are no clients.
+/// The peer protocol and other non-client formats.
 const OTHER_PROTOS: [&str; 5] =
     ["kelson/peer.proto", "kelson/keys.proto", "other/kms.proto", "other/traces.proto", "other/profile.proto"];
 
@@ -51,7 +52,7 @@ fn files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn generated_code_is_of_these_protocols() {
+fn generated_code_is_up_to_date() {
     let protos = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
     let kept = protos.join("generated");
     if std::env::var_os("KELSON_GENERATE").is_some() {

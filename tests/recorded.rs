@@ -1,6 +1,7 @@
-//! What etcd 3.7.3 answered to a recorded conversation, and what an embedded kelson answers to the same; no etcd needed.
+//! Replays a session recorded from etcd 3.7.3 against an embedded kelson and compares the
+//! responses. No etcd binary is needed.
 //!
-//! The fixture has one step and its answer a line. To record it anew:
+//! Each line of the fixture holds one step and its response. To record it again:
 //!
 //! ```text
 //! KELSON_DIFFERENTIAL=1 cargo test --test differential -- --control --requests 700 --seed 42 \
@@ -37,14 +38,14 @@ use session::Session;
 use step::Step;
 
 const RECORDED: &str = include_str!("fixtures/etcd-3.7.3-answers.jsonl");
-/// How much longer or shorter than the recording this test may take.
+/// Tolerance for the difference in running time between the replay and the recording.
 const LEASE_TTL_TOLERANCE_SECONDS: u64 = 300;
-/// Differences after which the test stops; later ones mostly follow from the first.
+/// Number of differences after which the test stops. Later ones usually follow from the first.
 const DIFFERENCES_MAX: usize = 5;
 const STEPS_SHOWN: usize = 6;
 
 #[test]
-fn recorded_requests_are_encoded_as_they_were() {
+fn recorded_requests_round_trip_through_protobuf() {
     let schema = Schema::load();
     for line in RECORDED.lines() {
         let mut line: Value = serde_json::from_str(line).unwrap();
@@ -57,7 +58,7 @@ fn recorded_requests_are_encoded_as_they_were() {
 }
 
 #[tokio::test]
-async fn every_answer_is_the_one_that_etcd_gave() {
+async fn responses_match_etcd_recording() {
     let config = kelson::Config { name: "one".to_owned(), ..kelson::Config::for_test() };
     let server = kelson::Server::start(config).await.unwrap();
     let endpoint = server.client_endpoint();
@@ -88,7 +89,7 @@ async fn every_answer_is_the_one_that_etcd_gave() {
     assert!(told.is_empty(), "answers differ from etcd's:\n{}", told.join("\n"));
 }
 
-/// The remaining seconds count from the grant, which was then and is now.
+/// Normalises a lease's remaining TTL, which depends on the time since the grant.
 fn settle_lease_ttl(step: &Step, etcd: &Value, kelson: &mut Value) {
     let (one, two) = (etcd["ok"]["TTL"].as_i64(), kelson["ok"]["TTL"].as_i64());
     if let (Some(one), Some(two), "Lease/LeaseTimeToLive") = (one, two, step.method())

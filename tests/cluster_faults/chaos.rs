@@ -1,5 +1,7 @@
-//! Random faults under load, decided by a seed: what was answered is there, once; what was refused for certain is not;
-//! of the rest nobody says anything, but it is the same everywhere.
+//! Seeded random faults under write load.
+//!
+//! Every acknowledged write must be applied exactly once, and no definitely rejected write may be
+//! applied. A write with an unknown outcome may go either way, as long as all members agree.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,10 +10,10 @@ use super::random::Random;
 use super::*;
 
 const ROUNDS: usize = 8;
-/// A client that waits longer has no answer.
+/// Client timeout, after which the outcome of a write is unknown.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// What a writer knows of one write.
+/// The outcome of a write as the client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Known {
     Done(i64),
@@ -22,7 +24,7 @@ enum Known {
 fn known(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Known {
     match answer {
         Ok(answer) => Known::Done(answer.into_inner().header.expect("a header").revision),
-        // Only these say that nothing was proposed.
+        // Only these errors guarantee that nothing was proposed.
         Err(status) if ["etcdserver: no leader", "etcdserver: not leader"].contains(&status.message()) => {
             Known::NotDone
         }
@@ -30,7 +32,7 @@ fn known(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Known {
     }
 }
 
-/// Writes a new key after another by one member until told to end.
+/// Writes unique keys through one member until `end` is set.
 async fn keep_writing(mut client: KvClient<Channel>, name: usize, end: Arc<AtomicBool>) -> Vec<(String, Known)> {
     let mut written = Vec::new();
     while !end.load(Ordering::Relaxed) {
@@ -38,7 +40,7 @@ async fn keep_writing(mut client: KvClient<Channel>, name: usize, end: Arc<Atomi
         let answer = tokio::time::timeout(DEADLINE, client.put(put(&key, &key))).await;
         let known = answer.map_or(Known::Nothing, known);
         written.push((key, known));
-        // A member that is down refuses without end.
+        // Back off, because requests to a stopped member fail immediately.
         tokio::time::sleep(Duration::from_millis(if known == Known::Nothing { 10 } else { 1 })).await;
     }
     written
@@ -92,7 +94,7 @@ async fn chaos(seed: u64) {
     for writer in writers {
         written.extend(writer.await.unwrap());
     }
-    // A barrier behind everything that is still on its way to the log.
+    // This write is a barrier for proposals that are still in flight.
     until("a last write", || async { kv(&cluster, 0).put(put("last", "v")).await.is_ok() }).await;
     cluster.await_same_state().await;
 
@@ -114,11 +116,11 @@ async fn chaos(seed: u64) {
 }
 
 #[tokio::test]
-async fn what_was_answered_outlasts_every_fault_once_and_what_was_refused_is_not_there() {
+async fn acknowledged_writes_apply_exactly_once_under_faults_seed_1() {
     chaos(1).await;
 }
 
 #[tokio::test]
-async fn another_seed_tells_the_same() {
+async fn acknowledged_writes_apply_exactly_once_under_faults_seed_2() {
     chaos(2).await;
 }

@@ -1,8 +1,9 @@
-//! Members that come, change, lead and go, and those without a vote.
+//! Tests of membership changes, learners and leadership transfer.
 
 use super::*;
 
-/// Who knows of his removal ends in a second or two.
+/// Generous timeout for a membership change to take effect. A member that learns of its removal
+/// exits within a second or two.
 const HEARD_MAX: Duration = Duration::from_secs(30);
 
 async fn list(cluster: &Cluster, by: usize) -> Vec<pb::Member> {
@@ -10,14 +11,14 @@ async fn list(cluster: &Cluster, by: usize) -> Vec<pb::Member> {
     membership(cluster, by).member_list(request).await.unwrap().into_inner().members
 }
 
-/// What a change that is refused by `by` says.
+/// Sends a `MemberAdd` that must fail to member `by`, and returns the error.
 async fn refused_add(cluster: &Cluster, by: usize, urls: &[&str], is_learner: bool) -> (Code, String) {
     let peer_ur_ls = urls.iter().map(ToString::to_string).collect();
     refusal(membership(cluster, by).member_add(pb::MemberAddRequest { peer_ur_ls, is_learner }).await)
 }
 
 #[tokio::test]
-async fn a_learner_answers_for_itself_alone_and_votes_once_promoted() {
+async fn learner_serves_only_local_requests_until_promoted() {
     let mut cluster = steady().await;
     write(&cluster, 0, "k", "v").await;
     let learner = cluster.add_learner().await.unwrap();
@@ -49,14 +50,14 @@ async fn a_learner_answers_for_itself_alone_and_votes_once_promoted() {
     let mut watch = Duplex::open(|requests| async move { client.watch(requests).await });
     assert_eq!(refusal(watch.next().await.expect("an answer")), not_for_learners);
 
-    // A second one is one too many, and nobody without a vote can lead.
+    // A second learner exceeds the limit, and a learner cannot be made leader.
     let too_many = refused(Code::FailedPrecondition, "etcdserver: too many learner members in cluster");
     assert_eq!(refused_add(&cluster, 0, &["http://127.0.0.1:1"], true).await, too_many);
     let leader = cluster.leader().await;
     let bad = refused(Code::FailedPrecondition, "etcdserver: bad leader transferee");
     assert_eq!(refusal(maintenance(&cluster, leader).move_leader(pb::MoveLeaderRequest { target_id: id }).await), bad);
 
-    // Promoted by a follower, it is as good as any other.
+    // After promotion through a follower, the learner is a regular voter.
     let by = followers(&cluster, leader)[0];
     let promoted = membership(&cluster, by).member_promote(pb::MemberPromoteRequest { id }).await.unwrap().into_inner();
     assert!(promoted.members.iter().all(|member| !member.is_learner) && promoted.members.len() == 4);
@@ -68,7 +69,7 @@ async fn a_learner_answers_for_itself_alone_and_votes_once_promoted() {
 }
 
 #[tokio::test]
-async fn a_learner_that_never_started_is_not_promoted() {
+async fn unstarted_learner_cannot_be_promoted() {
     let cluster = steady().await;
     cluster.await_connections().await;
     let request = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
@@ -86,7 +87,7 @@ async fn a_learner_that_never_started_is_not_promoted() {
 }
 
 #[tokio::test]
-async fn members_are_added_changed_and_removed_by_whoever_is_asked() {
+async fn membership_changes_work_through_any_member() {
     let mut cluster = steady().await;
     for n in 0..20 {
         write(&cluster, 0, &format!("k{n}"), "v").await;
@@ -100,7 +101,7 @@ async fn members_are_added_changed_and_removed_by_whoever_is_asked() {
     assert_eq!((one.name.as_str(), one.is_learner), (cluster.member(added).name(), false));
     assert_eq!(one.client_ur_ls, [cluster.member(added).endpoint()]);
 
-    // By a follower, so that what the leader refuses travels.
+    // Go through a follower to check that the leader's errors are forwarded.
     let used = &one.peer_ur_ls[0];
     let exists = refused(Code::FailedPrecondition, "etcdserver: Peer URLs already exists");
     assert_eq!(refused_add(&cluster, by, &[used], false).await, exists);
@@ -115,7 +116,7 @@ async fn members_are_added_changed_and_removed_by_whoever_is_asked() {
     let promote = pb::MemberPromoteRequest { id: 1 };
     assert_eq!(refusal(membership(&cluster, by).member_promote(promote).await), unknown);
 
-    // A member may have several URLs, one of which works.
+    // A member may have several peer URLs as long as one is reachable.
     let urls = vec!["http://127.0.0.1:1".to_owned(), used.clone()];
     let update = pb::MemberUpdateRequest { id: one.id, peer_ur_ls: urls.clone() };
     let updated = membership(&cluster, by).member_update(update).await.unwrap().into_inner();
@@ -131,9 +132,10 @@ async fn members_are_added_changed_and_removed_by_whoever_is_asked() {
     cluster.await_same_state().await;
 }
 
-/// It asked at the leader's old address whether the leader's messages were its own, and listened to none for as long as that one led.
+/// The returning member knows only the leader's old address. Peer authentication must not depend on
+/// that address, or the member would reject the leader for its entire term.
 #[tokio::test]
-async fn a_member_that_was_away_follows_a_leader_that_has_moved_since() {
+async fn restarted_member_follows_leader_whose_address_changed() {
     let mut cluster = steady().await;
     let leader = cluster.leader().await;
     let [away, moves] = followers(&cluster, leader)[..] else { panic!("three members") };
@@ -151,7 +153,7 @@ async fn a_member_that_was_away_follows_a_leader_that_has_moved_since() {
 }
 
 #[tokio::test]
-async fn a_removed_member_ends_and_the_leader_can_be_removed() {
+async fn removed_leader_exits_and_cluster_continues() {
     let cluster = steady().await;
     cluster.await_connections().await;
     let leader = cluster.leader().await;
@@ -165,9 +167,10 @@ async fn a_removed_member_ends_and_the_leader_can_be_removed() {
     assert_eq!(list(&cluster, others[1]).await.len(), 2);
 }
 
-/// It waited for the entry by which it was removed, which nobody sends it, until it ended and the connection broke.
+/// The member never receives the entry that removes it, so it must respond without waiting to apply
+/// that entry.
 #[tokio::test]
-async fn a_member_that_is_asked_to_remove_itself_says_when_that_is_done() {
+async fn member_acknowledges_its_own_removal() {
     let cluster = steady().await;
     cluster.await_connections().await;
     let leader = cluster.leader().await;
@@ -180,22 +183,22 @@ async fn a_member_that_is_asked_to_remove_itself_says_when_that_is_done() {
     assert_eq!(list(&cluster, other).await.len(), 2);
 }
 
-/// Of the two that are left one is gone, so that no leader can confirm who is in the cluster. The removed one lived on, and served
-/// old data.
+/// One of the two remaining members is down, so no leader can confirm the membership. The removed
+/// member must still exit instead of serving stale data.
 #[tokio::test]
-async fn a_removed_member_ends_although_the_others_have_no_quorum_any_more() {
+async fn removed_member_exits_even_if_cluster_has_lost_quorum() {
     let mut cluster = steady().await;
     cluster.await_connections().await;
     let leader = cluster.leader().await;
     let [gone, last] = followers(&cluster, leader)[..] else { panic!("three members") };
     let id = cluster.member(gone).id();
-    // Answered when the last one has applied it.
+    // Returns once `last` has applied the removal.
     membership(&cluster, last).member_remove(pb::MemberRemoveRequest { id }).await.unwrap();
     cluster.kill(leader).await;
     let reason = tokio::time::timeout(HEARD_MAX, cluster.member(gone).server().failed()).await;
     let reason = match reason {
         Ok(reason) => reason,
-        // The leader died before it had told anybody but the last one, and has to come back.
+        // The leader died after informing only `last`, so it has to be restarted.
         Err(_) => {
             cluster.restart(leader).await.unwrap();
             cluster.member(gone).server().failed().await
@@ -205,13 +208,13 @@ async fn a_removed_member_ends_although_the_others_have_no_quorum_any_more() {
 }
 
 #[tokio::test]
-async fn no_change_leaves_a_cluster_that_cannot_decide() {
+async fn membership_change_that_risks_quorum_is_rejected() {
     let mut cluster = steady().await;
     cluster.await_connections().await;
     let leader = cluster.leader().await;
     let [down, other] = followers(&cluster, leader)[..] else { panic!("three members") };
     cluster.kill(down).await;
-    // Another member is refused, without a vote as well; the one that is down may be removed.
+    // Adding a voter or a learner is rejected. Removing the stopped member is allowed.
     let unhealthy = refused(Code::Unavailable, "etcdserver: unhealthy cluster");
     until("its absence is noticed", || async {
         let leader = cluster.member(leader).server().node();
@@ -220,7 +223,7 @@ async fn no_change_leaves_a_cluster_that_cannot_decide() {
     .await;
     assert_eq!(refused_add(&cluster, other, &["http://127.0.0.1:1"], true).await, unhealthy);
     assert_eq!(refused_add(&cluster, other, &["http://127.0.0.1:1"], false).await, unhealthy);
-    // Without the other, the leader alone could not decide.
+    // Removing the healthy follower would leave the leader without a quorum.
     let id = cluster.member(other).id();
     let removed = membership(&cluster, other).member_remove(pb::MemberRemoveRequest { id }).await;
     assert_eq!(refusal(removed), unhealthy);
@@ -230,16 +233,16 @@ async fn no_change_leaves_a_cluster_that_cannot_decide() {
     write(&cluster, other, "k", "v").await;
 }
 
-/// Else a member that was removed and added again could take its old id from one that has not heard of it, by which nobody
-/// speaks to it.
+/// Otherwise a member that was removed and re-added could get its old ID from a peer with a stale
+/// list, and the cluster would never contact it under that ID.
 #[tokio::test]
-async fn a_member_that_joins_is_told_when_the_list_may_be_old() {
+async fn joining_member_is_told_when_member_list_is_unconfirmed() {
     let cluster = steady().await;
     let leader = cluster.leader().await;
     let [cut_off, other] = followers(&cluster, leader)[..] else { panic!("three members") };
     cluster.partition(&[&[leader, other], &[cut_off]]);
     let url = "http://127.0.0.1:1";
-    // Nobody may be added while one of three is away, but any member may have another URL.
+    // Adding a member is rejected while one of three is unreachable, so update a peer URL instead.
     let known = list(&cluster, leader).await;
     let one = known.iter().find(|member| member.id == cluster.member(cut_off).id()).unwrap();
     let peer_ur_ls = vec![one.peer_ur_ls[0].clone(), url.to_owned()];
@@ -257,7 +260,7 @@ async fn a_member_that_joins_is_told_when_the_list_may_be_old() {
 }
 
 #[tokio::test]
-async fn the_leadership_moves_to_whom_the_leader_is_told() {
+async fn move_leader_transfers_leadership_to_target() {
     let cluster = steady().await;
     let old = cluster.leader().await;
     let [to, by] = followers(&cluster, old)[..] else { panic!("three members") };
@@ -268,7 +271,7 @@ async fn the_leadership_moves_to_whom_the_leader_is_told() {
     let bad = refused(Code::FailedPrecondition, "etcdserver: bad leader transferee");
     assert_eq!(refusal(maintenance(&cluster, old).move_leader(nobody).await), bad);
     write(&cluster, by, "k", "before").await;
-    // On a busy machine it may take another attempt, by whoever leads then.
+    // On a busy machine this may need a retry against the current leader.
     until("it leads", || async {
         let by = cluster.leader().await;
         by == to || maintenance(&cluster, by).move_leader(target).await.is_ok()
@@ -282,15 +285,16 @@ async fn the_leadership_moves_to_whom_the_leader_is_told() {
     cluster.await_same_state().await;
 }
 
-/// etcd counts those who have been connected for five seconds without a break: one of four may be down, one of three may not.
+/// etcd counts a member as healthy after five seconds of uninterrupted connection. One of four
+/// members may be down, but not one of three.
 #[tokio::test]
-async fn a_young_cluster_takes_nobody_and_one_of_four_may_be_down() {
+async fn member_add_needs_stable_connections_and_tolerates_one_of_four_down() {
     let mut cluster = Cluster::builder().members(4).timing(50, 1000).start().await.unwrap();
     let unhealthy = refused(Code::Unavailable, "etcdserver: unhealthy cluster");
     let early = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };
     match membership(&cluster, 0).member_add(early).await {
         Err(status) => assert_eq!((status.code(), status.message().to_owned()), unhealthy),
-        // It took so long to start that it is not young any more.
+        // Startup was slow enough that the connections already count as stable.
         Ok(added) => {
             let id = added.into_inner().member.unwrap().id;
             membership(&cluster, 0).member_remove(pb::MemberRemoveRequest { id }).await.unwrap();
@@ -312,9 +316,9 @@ async fn a_young_cluster_takes_nobody_and_one_of_four_may_be_down() {
     assert_eq!(used, unhealthy, "before the URLs are looked at");
 }
 
-/// openraft's leader falls silent until whom it has told to lead does.
+/// During a transfer, openraft's leader sends no heartbeats until the target takes over.
 #[tokio::test]
-async fn a_leadership_that_nobody_can_take_stays_where_it_is() {
+async fn move_leader_to_stopped_member_is_rejected() {
     let mut cluster = steady().await;
     let leader = cluster.leader().await;
     let [down, other] = followers(&cluster, leader)[..] else { panic!("three members") };

@@ -1,4 +1,5 @@
-//! A member whose log ends before the leader's begins is sent the leader's snapshot.
+//! Tests that a follower receives a snapshot when the entries it needs have been purged from the
+//! leader's log.
 
 use super::*;
 
@@ -12,7 +13,7 @@ fn log_entries(cluster: &Cluster, member: usize) -> u64 {
     cluster.member(member).server().node().wal().sizes().entries
 }
 
-/// Makes the members purge their logs; `behind` is one that is out of reach.
+/// Makes every member except the unreachable `behind` take a snapshot and purge its log.
 async fn purge(cluster: &Cluster, behind: usize) {
     for member in followers(cluster, behind) {
         cluster.snapshot(member).await;
@@ -29,7 +30,7 @@ async fn writes(cluster: &Cluster, by: usize) -> i64 {
 }
 
 #[tokio::test]
-async fn a_member_that_was_dead_is_caught_up_by_a_snapshot() {
+async fn restarted_member_catches_up_from_snapshot() {
     let mut cluster = cluster().await;
     let leader = cluster.leader().await;
     let [dead, other] = followers(&cluster, leader)[..] else { panic!("three members") };
@@ -45,14 +46,14 @@ async fn a_member_that_was_dead_is_caught_up_by_a_snapshot() {
     assert_eq!(expected.len(), WRITES + 1);
     assert_eq!(Watching::begin(&cluster, dead).await.up_to(revision).await, expected);
     assert!(remaining(&cluster, dead, id).await > 0);
-    // Once more, on the snapshot and the log behind it.
+    // Restart again, this time from the snapshot plus the entries after it.
     let revision = write(&cluster, dead, "more", "v").await;
     cluster.restart(dead).await.unwrap();
     assert_eq!(cluster.await_same_state().await.revision, revision);
 }
 
 #[tokio::test]
-async fn watches_go_on_while_their_member_is_caught_up_by_a_snapshot() {
+async fn watches_continue_across_snapshot_install() {
     let cluster = cluster().await;
     let leader = cluster.leader().await;
     let [behind, other] = followers(&cluster, leader)[..] else { panic!("three members") };

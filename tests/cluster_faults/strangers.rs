@@ -1,5 +1,8 @@
-//! Somebody who is no member speaks at the peers' ports, or listens at a member's address. Without client certificates
-//! anybody can, and knows the members' names and addresses from any of them.
+//! Tests of peer authentication: a non-member sends requests to a peer port or listens at a
+//! member's address.
+//!
+//! Without peer client certificates, any host can do both, and can learn the members' names and
+//! addresses from any member.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -24,7 +27,7 @@ fn peer_url(cluster: &Cluster, member: usize) -> String {
     members.iter().find(|member| member.id == id).expect("it is listed").peer_ur_ls[0].clone()
 }
 
-/// Speaks to `to` in the name of `from`.
+/// An unauthenticated peer client that claims to be member `from` when calling member `to`.
 struct Stranger {
     client: PeerClient<Channel>,
     envelope: Option<peer::Envelope>,
@@ -47,10 +50,10 @@ fn grant_for_ever() -> bytes::Bytes {
     kelson::internal::persist::raft_types::Proposal::finish(payload, 1).bytes().clone()
 }
 
-/// Each of these did what it says: deposed the leader, gave a follower entries that no other has, raised the term so far that
-/// nobody could be elected any more, removed a member, gave away all data.
+/// If accepted, these requests would depose the leader, inject entries into a follower, raise the
+/// term far enough to prevent elections, remove a member or leak all data.
 #[tokio::test]
-async fn nothing_that_is_said_in_a_members_name_is_believed() {
+async fn spoofed_peer_requests_are_rejected() {
     let cluster = steady().await;
     write(&cluster, 0, "k", "before").await;
     let leader = cluster.leader().await;
@@ -113,16 +116,16 @@ async fn nothing_that_is_said_in_a_members_name_is_believed() {
     assert!(cluster.member(leader).server().node().store().lease(9).is_none());
 }
 
-/// Members put many in one call.
+/// Members multiplex many requests over one stream.
 #[tokio::test]
-async fn each_question_of_a_call_is_answered_or_refused_by_itself() {
+async fn multiplexed_requests_are_authenticated_individually() {
     let cluster = steady().await;
     let Stranger { mut client, envelope } = Stranger::connect(&cluster, cluster.member(1).id(), 0).await;
     let question = |number, method: &str, shown| {
         let message = peer::ConfirmRequest { envelope, shown, ..Default::default() }.encode_to_vec().into();
         peer::Question { number, method: method.to_owned(), message }
     };
-    // Whether a secret is its own a member says to anybody.
+    // Asking a member whether a secret is its own requires no authentication.
     let questions = [question(1, "Confirm", None), question(2, "Confirm", Some(7)), question(3, "None", None)];
     let mut replies = client.talk(futures_util::stream::iter(questions)).await.unwrap().into_inner();
     let mut codes = Vec::new();
@@ -133,16 +136,18 @@ async fn each_question_of_a_call_is_answered_or_refused_by_itself() {
     assert_eq!(codes, [(1, Code::Unauthenticated), (2, Code::Ok), (3, Code::Unimplemented)]);
 }
 
-/// The longest message held thirty million entries of two bytes each, which took gigabytes, and a second of the thread that runs Raft.
+/// A maximum-size message can hold thirty million two-byte entries. Decoding it would take
+/// gigabytes of memory and block the Raft thread for a second.
 #[tokio::test]
-async fn what_a_stranger_sends_is_not_read() {
+async fn unauthenticated_messages_are_not_decoded() {
     let cluster = steady().await;
     let Stranger { envelope, .. } = Stranger::connect(&cluster, cluster.member(1).id(), 0).await;
     let endpoint = Endpoint::from_shared(peer_url(&cluster, 0)).expect("a URL");
     let mut client = tonic::client::Grpc::new(endpoint.connect().await.expect("it listens"));
     for method in ["Append", "Propose"] {
         client.ready().await.expect("it is connected");
-        // Whoever reads this as what it is sent for refuses it for that.
+        // This is the wrong message type, so a server that decoded it would return a different
+        // error.
         let nonsense = tonic::Request::new(peer::HashKvRequest { envelope, revision: 1 });
         let path = format!("/kelson_peer.Peer/{method}").parse().expect("a path");
         let codec = kelson::proto::Codec::<peer::HashKvRequest, peer::ProposeResponse>::default();
@@ -151,9 +156,10 @@ async fn what_a_stranger_sends_is_not_read() {
     }
 }
 
-/// It became one of the others to itself, whom it asks whether it was removed: its own word was enough to stay for ever.
+/// Otherwise the member would register itself as a peer. It asks its peers whether it has been
+/// removed, so its own reply would keep it running forever.
 #[tokio::test]
-async fn nobody_speaks_to_a_member_in_its_own_name() {
+async fn member_rejects_requests_claiming_its_own_id() {
     let cluster = steady().await;
     let id = cluster.member(0).id();
     let Stranger { mut client, envelope } = Stranger::connect(&cluster, id, 0).await;
@@ -163,7 +169,8 @@ async fn nobody_speaks_to_a_member_in_its_own_name() {
     assert!(cluster.member(0).server().node().peers().get(id).is_none());
 }
 
-/// Answers every request over HTTP/2 with this status, and counts them, until it is dropped.
+/// Responds to every HTTP/2 request with `status` and counts the requests, until the future is
+/// dropped.
 async fn answer_all(listener: TcpListener, status: StatusCode, asked: Arc<AtomicUsize>) {
     let mut connections = JoinSet::new();
     loop {
@@ -181,7 +188,7 @@ async fn answer_all(listener: TcpListener, status: StatusCode, asked: Arc<Atomic
     }
 }
 
-/// Listens where a member did.
+/// Binds the peer address of a stopped member.
 fn in_place_of(url: &str) -> TcpListener {
     let address: std::net::SocketAddr = url.strip_prefix("http://").expect("no TLS").parse().expect("an address");
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -192,9 +199,10 @@ fn in_place_of(url: &str) -> TcpListener {
     TcpListener::from_std(socket.into()).unwrap()
 }
 
-/// It was taken for the word of a member that they had been removed: both ended, with the advice to remove their data.
+/// An unrelated server's response must not be mistaken for a removal notice. Both remaining members
+/// would exit and advise deleting their data.
 #[tokio::test]
-async fn a_stranger_at_a_dead_members_address_ends_nobody() {
+async fn unrelated_server_at_dead_members_address_stops_no_member() {
     for status in [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND, StatusCode::OK] {
         let mut cluster = steady().await;
         let dead = cluster.leader().await;
@@ -225,9 +233,10 @@ async fn not_failed(cluster: &Cluster, work: impl Future<Output = ()>) {
     }
 }
 
-/// It was away while the member that leads now was added, so that its own log does not know that one.
+/// The follower is partitioned while the future leader joins, so its log does not mention that
+/// member.
 #[tokio::test]
-async fn a_member_that_lags_follows_a_leader_that_it_has_never_heard_of() {
+async fn lagging_follower_accepts_leader_missing_from_its_membership() {
     let mut cluster = Cluster::builder()
         .timing(50, 1000)
         .config(|config| config.strict_reconfig_check = false)
@@ -240,7 +249,7 @@ async fn a_member_that_lags_follows_a_leader_that_it_has_never_heard_of() {
     let new = cluster.add_member().await.unwrap();
     cluster.partition(&[&[away], &[leader, other, new]]);
     let target_id = cluster.member(new).id();
-    // It is given its vote first, when it has caught up.
+    // Retry, because the new member becomes a voter only after it has caught up.
     until("the new member leads", || async {
         let led = cluster.leader_among(&[leader, other, new]).await;
         led == new || maintenance(&cluster, led).move_leader(pb::MoveLeaderRequest { target_id }).await.is_ok()

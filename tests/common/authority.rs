@@ -1,4 +1,4 @@
-//! Certificates for tests: authorities, and what they vouch for and revoke.
+//! Certificate authorities that issue and revoke certificates for the TLS tests.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +7,10 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 
-/// Who vouches.
+/// A self-signed certificate authority.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// A certificate and its key, PEM.
+/// A certificate and its private key, both PEM-encoded.
 pub struct Leaf {
     pub cert: String,
     pub key: String,
@@ -22,7 +22,7 @@ impl Authority {
         Self::new_with(name, |_| ())
     }
 
-    /// One with another certificate than it should have.
+    /// Like [`Self::new`], but lets `change` modify the CA certificate before it is signed.
     pub fn new_with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -36,18 +36,18 @@ impl Authority {
         self.0.pem()
     }
 
-    /// Vouches for a common name with these host names and addresses.
+    /// Issues a certificate with common name `name` and the given subject alternative names.
     pub fn issue(&self, name: &str, alternatives: &[&str]) -> Leaf {
         self.issue_with(name, alternatives, |_| {})
     }
 
-    /// As [`Self::issue`], with something changed before it is signed.
+    /// Like [`Self::issue`], but lets `change` modify the certificate before it is signed.
     pub fn issue_with(&self, name: &str, alternatives: &[&str], change: impl FnOnce(&mut CertificateParams)) -> Leaf {
         let alternatives: Vec<_> = alternatives.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(alternatives).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().unwrap();
-        // Its high bit is off, as a positive number's must be.
+        // The leading byte keeps the high bit clear, because a serial number must be positive.
         let serial = SerialNumber::from_slice(&[&[1], &key.public_key_raw()[1..9]].concat());
         params.serial_number = Some(serial.clone());
         change(&mut params);
@@ -55,12 +55,12 @@ impl Authority {
         Leaf { cert: cert.pem(), key: key.serialize_pem(), serial }
     }
 
-    /// A certificate whose time is over.
+    /// Issues a certificate that has already expired.
     pub fn issue_expired(&self, name: &str, alternatives: &[&str]) -> Leaf {
         self.issue_with(name, alternatives, |params| params.not_after = date_time_ymd(2020, 1, 1))
     }
 
-    /// A list of revoked certificates, PEM and DER.
+    /// Returns a CRL that revokes `leaves`, as PEM and as DER.
     pub fn revoke(&self, leaves: &[&Leaf]) -> (String, Vec<u8>) {
         let revoked = |leaf: &&Leaf| RevokedCertParams {
             serial_number: leaf.serial.clone(),
@@ -82,7 +82,7 @@ impl Authority {
 }
 
 impl Leaf {
-    /// Writes both files, one after the other, as an operator who copies them does.
+    /// Writes the certificate and then the key, non-atomically, like an operator copying the files.
     pub fn write(&self, directory: &Path, name: &str) -> (PathBuf, PathBuf) {
         let (cert, key) = (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
         std::fs::write(&cert, &self.cert).unwrap();

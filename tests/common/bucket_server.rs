@@ -1,6 +1,8 @@
-//! A server that speaks as much of S3 as backups need, which is what Google's store takes, too, holds its objects in memory, and fails on purpose: it refuses, hangs up
-//! before or after it has done what it was asked for, sends half an answer, or keeps half of what it was sent and says that
-//! all is well.
+//! In-memory mock of the S3 subset that backups use. Google Cloud Storage accepts the same
+//! requests.
+//!
+//! The server can inject faults: reject a request, disconnect before or after executing it, send
+//! half a response, or store half an upload and report success.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -9,17 +11,17 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Keys in one answer to a list, so that there are several.
+/// Keys per list response. Kept small to exercise pagination.
 const KEYS_A_PAGE: usize = 7;
 
 #[derive(Default)]
 struct Held {
-    /// By path, with the bucket before it.
+    /// Objects keyed by `bucket/path`.
     objects: BTreeMap<String, Vec<u8>>,
     uploads: BTreeMap<String, BTreeMap<u32, Vec<u8>>>,
-    /// One in so many requests fails; none at 0.
+    /// One in this many requests fails. 0 disables fault injection.
     one_in: u64,
-    /// Of the chance by which they do.
+    /// PRNG state for fault injection.
     state: u64,
     failures: u64,
     /// The URL to which every request is redirected.
@@ -28,7 +30,7 @@ struct Held {
     heads: Vec<String>,
 }
 
-/// A running server; it ends with the process.
+/// Handle to a mock server that runs until the process exits.
 #[derive(Clone)]
 pub struct BucketServer {
     pub url: String,
@@ -48,7 +50,7 @@ struct Request {
     method: String,
     path: String,
     query: BTreeMap<String, String>,
-    /// The first byte wanted, where an answer was cut off and is gone on with.
+    /// Start offset from the `Range` header, sent when the client resumes a truncated download.
     from: Option<usize>,
     body: Vec<u8>,
 }
@@ -75,7 +77,7 @@ impl BucketServer {
         server
     }
 
-    /// Lets one in so many requests fail; 0 lets none.
+    /// Makes one in `one_in` requests fail. 0 disables fault injection.
     pub fn fail_one_in(&self, one_in: u64) {
         self.held.lock().one_in = one_in;
     }
@@ -84,7 +86,7 @@ impl BucketServer {
         self.held.lock().failures
     }
 
-    /// Changes an object, or removes it.
+    /// Modifies a stored object in place.
     pub fn change(&self, path: &str, change: impl FnOnce(&mut Vec<u8>)) {
         change(self.held.lock().objects.get_mut(path).unwrap_or_else(|| panic!("no object {path}")));
     }
@@ -105,7 +107,7 @@ impl BucketServer {
         self.held.lock().objects.keys().cloned().collect()
     }
 
-    /// Answers until the client, or a fault, hangs up.
+    /// Serves requests until the client or an injected fault closes the connection.
     fn serve(&self, stream: &TcpStream) {
         let mut reader = BufReader::new(stream);
         while let Some(request) = read(&mut reader) {
@@ -157,7 +159,8 @@ fn read(reader: &mut impl BufRead) -> Option<Request> {
     Some(Request { head: lines.join("\n"), method, path, query, from: number("range"), body })
 }
 
-/// What is written `%2F` and so on; for Google's store that is everything but letters and digits.
+/// Decodes percent-encoding. The Google Cloud Storage client encodes everything except letters and
+/// digits.
 fn decode(text: &str) -> String {
     let mut parts = text.split('%');
     let mut decoded = parts.next().unwrap_or_default().to_owned();
@@ -169,7 +172,8 @@ fn decode(text: &str) -> String {
     decoded
 }
 
-/// Whether the connection may go on.
+/// Writes the response, or half of its body if `tears` is set. Returns true if the connection is
+/// still usable.
 fn write(mut stream: &TcpStream, answer: &Answer, tears: bool) -> bool {
     let Answer { status, headers, body } = answer;
     let length =

@@ -1,5 +1,5 @@
-//! Clients as programs have them: they know several endpoints and try the next one when one fails. And writers that
-//! remember what was acknowledged, so that a test can ask afterwards whether it is there.
+//! Test clients that fail over between endpoints, and background writers that record acknowledged
+//! writes so that a test can verify them later.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,22 +31,22 @@ use crate::authority::{Authority, Leaf};
 use crate::common::{PATIENCE, put, range, text, until};
 use crate::processes::Member;
 
-/// How long a client waits for one member before it tries the next: longer than an election.
+/// Timeout for one attempt before the client fails over. It is longer than an election.
 const ATTEMPT: Duration = Duration::from_secs(10);
 /// Pause after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How a member is reached.
+/// Transport settings for connecting to a member.
 #[derive(Clone, Default)]
 pub struct Route {
-    /// Encrypted, and as whom.
+    /// TLS configuration, including the client certificate, if any.
     pub tls: Option<Arc<ClientConfig>>,
-    /// From within a network namespace.
+    /// Network namespace to connect from.
     pub namespace: Option<String>,
 }
 
 impl Route {
-    /// With TLS: believes the authorities, and shows a certificate.
+    /// Creates a TLS route that trusts `authorities` and presents `leaf` as its client certificate.
     pub fn tls(authorities: &[&Authority], leaf: Option<&Leaf>) -> Self {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
@@ -69,7 +69,7 @@ impl Route {
         Self { tls: Some(Arc::new(config)), namespace: None }
     }
 
-    /// A channel to a URL, which connects when it is used and again when its connection is lost.
+    /// Returns a channel to `url` that connects lazily and reconnects after a failure.
     pub fn channel(&self, url: &str) -> Channel {
         let address = url.split_once("://").unwrap().1.to_owned();
         let route = self.clone();
@@ -77,7 +77,7 @@ impl Route {
             let (route, address) = (route.clone(), address.clone());
             async move { route.connect(&address).await.map(TokioIo::new) }
         });
-        // The connector does what https means; the channel itself sees what comes out of that.
+        // The connector handles TLS, so the channel itself uses plain HTTP.
         Endpoint::from_static("http://member").connect_with_connector_lazy(connector)
     }
 
@@ -124,7 +124,8 @@ impl Route {
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// A socket belongs to the network namespace of the thread that made it, for good.
+/// Connects from a temporary thread, because a socket stays in the network namespace of the thread
+/// that created it.
 async fn connect_within(namespace: String, address: String) -> io::Result<TcpStream> {
     let (answer, connected) = tokio::sync::oneshot::channel::<io::Result<std::net::TcpStream>>();
     std::thread::spawn(move || {
@@ -135,33 +136,33 @@ async fn connect_within(namespace: String, address: String) -> io::Result<TcpStr
             stream.set_nonblocking(true)?;
             Ok(stream)
         };
-        // Whoever waited may have given up.
+        // The caller may have timed out.
         drop(answer.send(connect()));
     });
     TcpStream::from_std(connected.await.map_err(io::Error::other)??)
 }
 
-/// Whoever knows the members of a cluster.
+/// A client with one channel per cluster member.
 #[derive(Clone)]
 pub struct Client {
     channels: Vec<Channel>,
-    /// Where the next attempt goes.
+    /// Index of the member for the next attempt.
     next: Arc<AtomicUsize>,
 }
 
 impl Client {
-    /// Knows these members.
+    /// Creates a client for the given members.
     pub fn new<'a>(members: impl IntoIterator<Item = &'a &'a Member>) -> Self {
         let channels = members.into_iter().map(|member| member.route.channel(&member.client_url)).collect();
         Self { channels, next: Arc::default() }
     }
 
-    /// Knows all of these.
+    /// Like [`Self::new`], for a slice of members.
     pub fn of(members: &[Member]) -> Self {
         Self::new(&members.iter().collect::<Vec<_>>())
     }
 
-    /// As [`Self::of`], by another route than the members' own.
+    /// Like [`Self::of`], but connects through `route` instead of each member's own route.
     pub fn by(route: &Route, members: &[Member]) -> Self {
         let channels = members.iter().map(|member| route.channel(&member.client_url)).collect();
         Self { channels, next: Arc::default() }
@@ -184,7 +185,8 @@ impl Client {
         within(ATTEMPT, maintenance.status(pb::StatusRequest {})).await
     }
 
-    /// Writes a key at the first member that takes it; the revision, and how many attempts it took.
+    /// Writes a key, failing over until a member accepts it. Returns the revision and the number of
+    /// attempts.
     pub async fn put(&self, key: &str, value: &str) -> (i64, usize) {
         let writing = async {
             let mut attempts = 0;
@@ -203,20 +205,20 @@ impl Client {
         tokio::time::timeout(PATIENCE, writing).await.unwrap_or_else(|_| panic!("{key} could not be written"))
     }
 
-    /// All keys, linearizably, from the member at a place, and the revision.
+    /// Reads all keys linearizably from the member at index `place`. Also returns the revision.
     pub async fn all(&self, place: usize) -> Result<(BTreeMap<String, String>, i64), Status> {
         let answer = within(ATTEMPT, self.kv(place).range(range("\0", "\0"))).await?;
         let kvs = answer.kvs.iter().map(|kv| (text(kv.key()), text(kv.value()))).collect();
         Ok((kvs, answer.header.expect("a header").revision))
     }
 
-    /// What is in a key, linearizably.
+    /// Reads one key linearizably from the member at index `place`.
     pub async fn get(&self, place: usize, key: &str) -> Result<Option<String>, Status> {
         let answer = within(ATTEMPT, self.kv(place).range(range(key, ""))).await?;
         Ok(answer.kvs.first().map(|kv| text(kv.value())))
     }
 
-    /// The members, as the first one knows them.
+    /// Returns the member list from the first member.
     pub async fn members(&self) -> Result<Vec<pb::Member>, Status> {
         let mut cluster = self.cluster();
         let answer = within(ATTEMPT, cluster.member_list(pb::MemberListRequest { linearizable: true })).await?;
@@ -224,7 +226,7 @@ impl Client {
     }
 }
 
-/// An answer in time.
+/// Awaits `call` and fails with `DeadlineExceeded` after `deadline`.
 pub async fn within<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
@@ -235,31 +237,31 @@ pub async fn within<T>(
     }
 }
 
-/// What whoever comes to a peer port is told of the cluster.
+/// Requests the member list from a peer port without claiming to be a member.
 pub async fn ask_peer(route: &Route, url: &str) -> Result<MembersResponse, Status> {
     let mut client = PeerClient::new(route.channel(url));
     let request = MembersRequest { envelope: Some(Envelope::default()), linearizable: false };
     within(ATTEMPT, client.members(request)).await
 }
 
-/// Writes one key after the other until it is told to stop.
+/// A background task that writes sequential keys until stopped.
 pub struct Writer {
     done: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
     task: JoinHandle<Written>,
 }
 
-/// What a writer has done.
+/// The result of a [`Writer`] run.
 #[derive(Default)]
 pub struct Written {
     /// Every acknowledged key with its value.
     pub acknowledged: BTreeMap<String, String>,
-    /// The most attempts that one write took.
+    /// The highest number of attempts that a single write needed.
     pub attempts_max: usize,
 }
 
 impl Writer {
-    /// Writes below `prefix`, through a client of its own.
+    /// Starts writing keys under `prefix` through `client`.
     pub fn start(client: Client, prefix: &str) -> Self {
         let (done, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let task = {
@@ -276,7 +278,7 @@ impl Writer {
                     written.attempts_max = written.attempts_max.max(attempts);
                     written.acknowledged.insert(key, value);
                     acknowledged.store(number + 1, Ordering::Relaxed);
-                    // So that it leaves the machine to others, too.
+                    // Leave some CPU for other tests.
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
                 written
@@ -285,26 +287,26 @@ impl Writer {
         Self { done, acknowledged, task }
     }
 
-    /// Waits for so many more acknowledged writes.
+    /// Waits until `more` additional writes have been acknowledged.
     pub async fn writes(&self, more: usize) {
         await_more(&self.acknowledged, more, &self.task).await;
     }
 
-    /// Ends it.
+    /// Stops the writer and returns its result.
     pub async fn stop(self) -> Written {
         self.done.store(true, Ordering::Relaxed);
         self.task.await.unwrap()
     }
 }
 
-/// All members have all that was acknowledged, and the same of everything.
+/// Asserts that every member has all acknowledged writes and that their KV hashes match.
 pub async fn assert_same(members: &[Member], acknowledged: &BTreeMap<String, String>) {
     let client = Client::of(members);
     let mut hashes = Vec::new();
     let mut at = i64::MAX;
     for (place, member) in members.iter().enumerate() {
         let (found, revision) = client.all(place).await.unwrap_or_else(|error| panic!("{}: {error}", member.name));
-        // Others may write meanwhile, and who was asked first need not have the newest yet.
+        // Writes may be in progress, so compare hashes at the lowest revision seen.
         at = at.min(revision);
         for (key, value) in acknowledged {
             assert_eq!(found.get(key), Some(value), "{key}, acknowledged, at {}", member.name);
@@ -318,7 +320,7 @@ pub async fn assert_same(members: &[Member], acknowledged: &BTreeMap<String, Str
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
 }
 
-/// Writes over a new connection each time, and gets along without a second attempt.
+/// A background writer that opens a new connection for every write and never retries.
 pub struct Renewing {
     route: Arc<Mutex<Route>>,
     done: Arc<AtomicBool>,
@@ -351,17 +353,17 @@ impl Renewing {
         Self { route, done, acknowledged, task }
     }
 
-    /// Goes another way from the next write on.
+    /// Uses `route` for all subsequent writes.
     pub fn turn_to(&self, route: &Route) {
         *self.route.lock() = route.clone();
     }
 
-    /// Waits for so many more writes.
+    /// Waits until `more` additional writes have been acknowledged.
     pub async fn writes(&self, more: usize) {
         await_more(&self.acknowledged, more, &self.task).await;
     }
 
-    /// Ends it: what was written.
+    /// Stops the writer and returns the acknowledged writes.
     pub async fn stop(self) -> BTreeMap<String, String> {
         self.done.store(true, Ordering::Relaxed);
         self.task.await.unwrap()

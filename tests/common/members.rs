@@ -1,4 +1,4 @@
-//! Several members of one cluster in this process, in memory, and clients of each.
+//! Helpers for running an in-memory cluster inside the test process and connecting to its members.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::port::free_url;
 
-/// The settings of `count` members in memory, told apart by their peers' ports.
+/// Returns configurations for `count` in-memory members, each with its own peer port.
 pub fn configs(count: usize) -> Vec<Config> {
     let url = || Url::parse(&free_url()).unwrap();
     let members: BTreeMap<String, Vec<Url>> = (0..count).map(|n| (format!("m{n}"), vec![url()])).collect();
@@ -34,7 +34,7 @@ pub fn id(server: &Server) -> u64 {
 
 pub async fn leader_at(servers: &[Server]) -> usize {
     loop {
-        // On a busy machine a member may miss its leader for a while.
+        // On a busy machine a member may briefly have no leader.
         let Some(leader) = servers[0].node().status().leader else {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
             continue;

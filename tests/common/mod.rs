@@ -1,7 +1,9 @@
-//! A member to test over real gRPC, and the clients to do it with.
+//! Shared harness for integration tests: a member served over real gRPC, its clients, and request
+//! builders.
 //!
-//! With `KELSON_TEST_ETCD=PATH` the same tests run against that etcd binary instead, which shows that what they expect
-//! is etcd's behaviour; where ours differs on purpose a test asks [`Member::is_etcd`].
+//! With `KELSON_TEST_ETCD=PATH`, the tests run against that etcd binary instead, which verifies
+//! that their expectations match etcd. Tests check [`Member::is_etcd`] where kelson differs on
+//! purpose.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 pub mod members;
@@ -26,7 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
-/// Longer than anything here takes on a busy machine; only a failing test waits for it.
+/// Timeout for any wait. It is long enough for a busy machine, so only a failing test reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A running member.
@@ -54,7 +56,7 @@ impl Drop for Etcd {
 }
 
 impl Member {
-    /// A fresh member in memory, or etcd.
+    /// Starts a fresh in-memory member, or etcd if `KELSON_TEST_ETCD` is set.
     pub async fn start() -> Self {
         match std::env::var_os("KELSON_TEST_ETCD") {
             Some(binary) => Self::start_etcd(Path::new(&binary)).await,
@@ -62,7 +64,7 @@ impl Member {
         }
     }
 
-    /// Ours with these settings.
+    /// Starts a kelson member with `config`.
     pub async fn start_with(config: Config) -> Self {
         let server = Server::start(config).await.expect("a member starts");
         let endpoint = server.client_endpoint();
@@ -70,7 +72,7 @@ impl Member {
         Self { endpoint, channel, running: Running::Kelson(Box::new(server)) }
     }
 
-    /// etcd.
+    /// Starts the given etcd binary in a temporary data directory.
     pub async fn start_etcd(binary: &Path) -> Self {
         let data = tempfile::tempdir().expect("a directory");
         let [client, peer] = [(); 2].map(|()| port::free_url());
@@ -92,12 +94,12 @@ impl Member {
         matches!(self.running, Running::Etcd(_))
     }
 
-    /// Stops ours gracefully.
+    /// Shuts the member down gracefully. Panics for etcd.
     pub async fn shutdown(self) {
         self.server().shutdown().await;
     }
 
-    /// Ends ours as a killed process ends.
+    /// Stops the member as if its process had been killed. Panics for etcd.
     pub fn kill(self) {
         self.server().kill();
     }
@@ -137,7 +139,7 @@ impl Member {
         self.channel.clone()
     }
 
-    /// Writes a key; the revision after it.
+    /// Writes a key and returns the new revision.
     pub async fn put(&self, key: &str, value: &str) -> i64 {
         let answer = self.kv().put(put(key, value)).await.expect("a put").into_inner();
         answer.header.expect("a header").revision
@@ -148,13 +150,13 @@ impl Member {
         self.kv().range(request).await.expect("a range").into_inner()
     }
 
-    /// A key's value.
+    /// Returns the value of `key`, if it exists.
     pub async fn get(&self, key: &str) -> Option<String> {
         let answer = self.range(range(key, "")).await;
         answer.kvs.first().map(|kv| text(kv.value()))
     }
 
-    /// Keys of a range as text.
+    /// Returns the keys in a range as strings.
     pub async fn keys(&self, key: &str, range_end: &str) -> Vec<String> {
         keys(&self.range(range(key, range_end)).await)
     }
@@ -170,7 +172,8 @@ async fn connect(endpoint: &str) -> Channel {
         loop {
             if let Ok(channel) = endpoint.connect().await {
                 let answer = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await;
-                // Where there are users, nobody is refused in these words.
+                // With auth enabled, a ready member rejects anonymous requests with
+                // `InvalidArgument`.
                 if answer.map_or_else(|status| status.code() == Code::InvalidArgument, |_| true) {
                     return channel;
                 }
@@ -218,7 +221,7 @@ pub fn then(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// `MOD(key) == revision`, Kubernetes' compare.
+/// Builds `MOD(key) == revision`, the compare that Kubernetes uses.
 pub fn unchanged_since(key: &str, revision: i64) -> pb::Compare {
     pb::Compare {
         key: bytes(key),
@@ -240,7 +243,7 @@ pub fn keys(answer: &pb::RangeResponse) -> Vec<String> {
     answer.kvs.iter().map(|kv| text(kv.key())).collect()
 }
 
-/// `PUT key=value` or `DELETE key`, and the revision.
+/// Formats an event as `PUT key=value` or `DELETE key`, paired with its revision.
 pub fn event(event: &mvccpb::Event) -> (String, i64) {
     let kv = event.kv.as_ref().expect("an event has a key");
     let line = match event.r#type() {
@@ -250,8 +253,8 @@ pub fn event(event: &mvccpb::Event) -> (String, i64) {
     (line, kv.mod_revision())
 }
 
-/// A stream of requests and answers. etcd sends the head of its answer only with the first message, so that waiting for
-/// it must not hold up the first request: a task of its own waits.
+/// A bidirectional gRPC stream. etcd sends response headers only with its first message, so a
+/// separate task waits for them to avoid blocking the first request.
 pub struct Duplex<Q, A> {
     requests: mpsc::Sender<Q>,
     answers: mpsc::Receiver<Result<A, Status>>,
@@ -283,12 +286,12 @@ impl<Q: Send + 'static, A: Send + 'static> Duplex<Q, A> {
         self.requests.send(request).await.expect("the stream is open");
     }
 
-    /// The next answer, `None` at the stream's end.
+    /// Returns the next response, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Result<A, Status>> {
         tokio::time::timeout(PATIENCE, self.answers.recv()).await.expect("an answer in time")
     }
 
-    /// Ends the client's half; the answers that still come.
+    /// Half-closes the stream and returns the remaining responses.
     pub async fn finish(self) -> Vec<Result<A, Status>> {
         let Self { requests, mut answers } = self;
         drop(requests);
@@ -300,19 +303,19 @@ impl<Q: Send + 'static, A: Send + 'static> Duplex<Q, A> {
     }
 }
 
-/// Code and text of a refusal.
+/// Returns the status code and message of a result that must be an error.
 #[track_caller]
 pub fn refusal<T: std::fmt::Debug>(result: Result<T, Status>) -> (Code, String) {
     let status = result.expect_err("a refusal");
     (status.code(), status.message().to_owned())
 }
 
-/// What `refusal` should give.
+/// Builds an expected value to compare with the result of [`refusal`].
 pub fn refused(code: Code, text: &str) -> (Code, String) {
     (code, text.to_owned())
 }
 
-/// Waits until something has come about.
+/// Polls until `holds` returns true. Panics with `what` on timeout.
 pub async fn until<F: Future<Output = bool>>(what: &str, mut holds: impl FnMut() -> F) {
     let waiting = async {
         while !holds().await {

@@ -1,21 +1,21 @@
-//! Machines of a network that exists only here: a namespace each, joined by a bridge in one more. Nothing of it is seen
-//! from outside. Needs root and Linux' `ip`.
+//! An isolated virtual network for partition tests: one network namespace per machine, connected by
+//! a bridge in another namespace. Requires root and Linux's `ip` command.
 
 use std::process::Command;
 
-/// As many machines as were asked for.
+/// A set of bridged network namespaces, deleted on drop.
 pub struct Network {
     names: Vec<String>,
 }
 
 impl Network {
-    /// Makes the namespaces.
+    /// Creates the bridge and one namespace per machine.
     ///
     /// # Errors
-    /// What this machine has against it.
+    /// Returns the failing `ip` command's message if this host cannot create them.
     pub fn new(machines: usize) -> Result<Self, String> {
         let prefix = format!("kelson-{}", std::process::id());
-        // Dropped on the way out, it removes what was made until then.
+        // On an early return, dropping this deletes the namespaces created so far.
         let mut network = Self { names: Vec::new() };
         let hub = format!("{prefix}-hub");
         network.add(&hub)?;
@@ -39,23 +39,23 @@ impl Network {
         Ok(())
     }
 
-    /// A machine's namespace.
+    /// Returns the name of a machine's namespace.
     pub fn name(&self, place: usize) -> &str {
-        // The bridge's is the first.
+        // Index 0 is the bridge's namespace.
         &self.names[place + 1]
     }
 
-    /// A machine's address.
+    /// Returns a machine's IP address.
     pub fn address(place: usize) -> String {
         format!("10.99.0.{}", place + 1)
     }
 
-    /// Pulls a machine's cable.
+    /// Takes a machine's link down.
     pub fn cut(&self, place: usize) {
         ip(&["-n", self.name(place), "link", "set", "eth0", "down"]).unwrap();
     }
 
-    /// Puts it back.
+    /// Brings a machine's link back up.
     pub fn heal(&self, place: usize) {
         ip(&["-n", self.name(place), "link", "set", "eth0", "up"]).unwrap();
     }

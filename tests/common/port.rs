@@ -1,4 +1,4 @@
-//! Ports of 127.0.0.1 for servers that a test starts.
+//! Reserves loopback ports for the servers that tests start.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 
@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 static HELD: Mutex<Vec<Port>> = Mutex::new(Vec::new());
 
-/// A port that nobody else is given before this process ends, whether a server listens there or is down for a while.
+/// Returns a port that stays reserved until this process exits, even while no server is listening
+/// on it.
 pub fn free_port() -> u16 {
     let port = Port::reserve().expect("a free port");
     let number = port.number();
@@ -15,7 +16,7 @@ pub fn free_port() -> u16 {
     number
 }
 
-/// An address there.
+/// Returns an HTTP URL on a newly reserved port.
 pub fn free_url() -> String {
     format!("http://127.0.0.1:{}", free_port())
 }

@@ -1,8 +1,8 @@
-//! Members that are processes of the built program, for tests of what only processes show: signals, exit codes, data
-//! directories, ports, and several of them in one cluster.
+//! Runs members as child processes of the built binary, for tests of signals, exit codes, data
+//! directories, ports and multi-process clusters.
 //!
-//! A process is ended by its own pid when its [`Member`] goes; its data and its log go with the directory that the test
-//! made.
+//! Dropping a [`Member`] kills its process by PID. Its data and log are deleted with the test's
+//! temporary directory.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::clients::{Client, Route};
 use crate::common::PATIENCE;
 use crate::common::port::free_port;
 
-/// The program under test.
+/// Path of the binary under test.
 pub const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
 
 /// One member, running or not.
@@ -24,18 +24,19 @@ pub struct Member {
     pub name: String,
     pub client_url: String,
     pub peer_url: String,
-    /// Where its data is.
+    /// The data directory.
     pub data: PathBuf,
-    /// How clients get to it; the process lives in the network namespace, if one is named there.
+    /// Transport settings for clients. If they name a network namespace, the process runs in it
+    /// too.
     pub route: Route,
     log: PathBuf,
-    /// Given at every start, beside those that every member has.
+    /// Extra flags passed on every start.
     flags: Vec<String>,
-    /// Files that it may have open, where that is less than usual.
+    /// A reduced open-file limit, if any.
     pub files_max: Option<u64>,
-    /// Shell commands that run before it, in a mount namespace of its own.
+    /// Shell commands to run before the member starts, in a private mount namespace.
     pub mounts: Option<String>,
-    /// What its environment holds besides `PATH`.
+    /// Environment variables in addition to `PATH`.
     pub environment: Vec<(&'static str, String)>,
     /// `--initial-cluster` and `--initial-cluster-state` of the last start.
     beginning: [String; 2],
@@ -43,12 +44,12 @@ pub struct Member {
 }
 
 impl Member {
-    /// A member that has not been started, on free ports of 127.0.0.1.
+    /// Creates an unstarted member on free loopback ports.
     pub fn new(root: &Path, name: &str) -> Self {
         Self::at(root, name, "http", "http")
     }
 
-    /// As [`Self::new`], with the schemes of its client and its peer URL.
+    /// Like [`Self::new`], with the given schemes for the client and peer URLs.
     pub fn at(root: &Path, name: &str, client: &str, peer: &str) -> Self {
         let [client_port, peer_port] = [free_port(), free_port()];
         Self {
@@ -67,7 +68,7 @@ impl Member {
         }
     }
 
-    /// In a network namespace, at an address of it.
+    /// Creates an unstarted member that runs in `namespace` and listens for peers on `address`.
     pub fn within(root: &Path, name: &str, namespace: &str, address: &str) -> Self {
         let mut member = Self::new(root, name);
         member.client_url = "http://127.0.0.1:2379".to_owned();
@@ -76,19 +77,20 @@ impl Member {
         member
     }
 
-    /// Gives it more flags.
+    /// Adds command-line flags.
     pub fn with(mut self, flags: &[String]) -> Self {
         self.flags.extend_from_slice(flags);
         self
     }
 
-    /// Starts it as a member of a cluster, `new` or `existing`, as `--initial-cluster` names it; an empty name says nothing.
+    /// Starts the member with the given `--initial-cluster` and `--initial-cluster-state`. An empty
+    /// `cluster` omits both flags.
     pub fn start(&mut self, cluster: &str, state: &str) {
         self.beginning = [cluster.to_owned(), state.to_owned()];
         self.restart();
     }
 
-    /// Starts it with the flags of the last start.
+    /// Starts the member with the same flags as last time.
     pub fn restart(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
         let [cluster, state] = &self.beginning;
@@ -127,15 +129,16 @@ impl Member {
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// A client of this member alone.
+    /// Returns a client connected only to this member.
     pub fn client(&self) -> Client {
         Client::new(&[self])
     }
 
-    /// Waits until it answers.
+    /// Waits until the member is ready to serve client requests.
     pub async fn ready(&mut self) {
         let client = self.client();
-        // It answers before it says this, while the cluster may not know its name yet.
+        // `Status` succeeds before this line is logged, when the member may not have published its
+        // name yet.
         let serves = "ready to serve client requests";
         let answers = async {
             while client.status(0).await.is_err() || !self.log().contains(serves) {
@@ -148,7 +151,7 @@ impl Member {
         assert!(answered.is_ok(), "{} does not answer:\n{}", self.name, self.log());
     }
 
-    /// The most memory that it has had at once, by the kernel's count.
+    /// Returns the process's peak RSS.
     pub fn peak_bytes(&self) -> u64 {
         let status = format!("/proc/{}/status", self.child.as_ref().expect("it runs").id());
         let status = std::fs::read_to_string(status).unwrap();
@@ -156,26 +159,26 @@ impl Member {
         peak.trim_end_matches("kB").trim().parse::<u64>().unwrap() << 10
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(self.child.as_ref().expect("it runs")), signal).unwrap();
     }
 
-    /// Kills it, as a power cut would, but for what the kernel still has.
+    /// Kills the process with SIGKILL. Unlike a power failure, this preserves the page cache.
     pub fn kill(&mut self) {
         let mut child = self.child.take().expect("it runs");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Asks it to stop, and waits until it has.
+    /// Sends SIGTERM and waits for a clean exit.
     pub async fn stop(&mut self) {
         self.signal(Signal::TERM);
         let (code, log) = self.ended().await;
         assert_eq!(code, Some(0), "{log}");
     }
 
-    /// Waits until it has ended by itself: its exit code and what it logged.
+    /// Waits for the process to exit, and returns its exit code and log.
     pub async fn ended(&mut self) -> (Option<i32>, String) {
         let child = self.child.as_mut().expect("it was started");
         let waiting = async {
@@ -193,7 +196,7 @@ impl Member {
         (code, self.log())
     }
 
-    /// What it has logged since its last start.
+    /// Returns the log output since the last start.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
@@ -202,7 +205,7 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself; a stopped one ends as well.
+            // The process may have exited already. SIGKILL also works on a suspended process.
             if child.kill().is_ok() {
                 child.wait().expect("a child can be waited for");
             }
@@ -210,7 +213,7 @@ impl Drop for Member {
         if std::thread::panicking()
             && let Ok(log) = std::fs::read_to_string(&self.log)
         {
-            // The test fails, and its directory is about to go.
+            // The test is failing, so print the end of the log before its directory is deleted.
             let tail: Vec<_> = log.lines().rev().take(30).collect();
             let tail: Vec<_> = tail.into_iter().rev().collect();
             eprintln!("--- {}:\n{}", self.name, tail.join("\n"));
@@ -218,13 +221,13 @@ impl Drop for Member {
     }
 }
 
-/// What `--initial-cluster` says of these members.
+/// Returns the `--initial-cluster` value for `members`.
 pub fn initial_cluster<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let entries: Vec<_> = members.into_iter().map(|member| format!("{}={}", member.name, member.peer_url)).collect();
     entries.join(",")
 }
 
-/// Starts a new cluster of these members, and waits for all of them.
+/// Starts `members` as a new cluster and waits until all are ready.
 pub async fn start_all(members: &mut [Member]) {
     let cluster = initial_cluster(members.iter());
     for member in members.iter_mut() {
@@ -235,14 +238,14 @@ pub async fn start_all(members: &mut [Member]) {
     }
 }
 
-/// A cluster of three.
+/// Starts a three-member cluster.
 pub async fn start_three(root: &Path) -> Vec<Member> {
     let mut members: Vec<_> = ["a", "b", "c"].iter().map(|name| Member::new(root, name)).collect();
     start_all(&mut members).await;
     members
 }
 
-/// The place of the member that leads, once all agree on it.
+/// Waits until all members agree on a leader and returns its index.
 pub async fn leader(members: &[Member]) -> usize {
     let agreed = async {
         loop {
@@ -262,12 +265,12 @@ pub async fn leader(members: &[Member]) -> usize {
     tokio::time::timeout(PATIENCE, agreed).await.expect("one leader in the end")
 }
 
-/// Says that a test is left out, and why.
+/// Prints the reason why a test is skipped.
 pub fn skip(reason: &str) {
     println!("left out: {reason}");
 }
 
-/// A tool of etcd's, if it is there.
+/// Returns the path of an etcd binary, if it is installed.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let directory = std::env::var_os("KELSON_PEERS").map(PathBuf::from).or_else(|| {
         let home = std::env::var_os("HOME")?;

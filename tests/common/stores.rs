@@ -1,4 +1,5 @@
-//! Members of kelson and of etcd as processes, and everything in them that must survive a move from one to the other.
+//! Fixtures for snapshot and migration tests: kelson and etcd processes, and a data set that covers
+//! everything a migration must preserve.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::port::free_url;
 
 pub const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
-/// Attempts to get a first answer, and the pause between them; machines that build all day are slow.
+/// Number of readiness checks at startup. It is high because build machines can be slow.
 pub const START_ATTEMPTS: u32 = 600;
 pub const START_PAUSE: Duration = Duration::from_millis(100);
 pub const LEASE: i64 = 0x1234;
@@ -26,7 +27,7 @@ pub const LEASE_TTL: i64 = 600;
 pub const BUMP: i64 = 1_000_000_000;
 pub const BIG_BYTES: usize = 300_000;
 
-/// Where etcd's programs are.
+/// Returns the directory with etcd's binaries, or prints a skip notice if they are missing.
 pub fn peers() -> Option<PathBuf> {
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/kelson-peers"));
     let dir = std::env::var_os("KELSON_PEERS").map(PathBuf::from).or_else(home)?;
@@ -44,7 +45,7 @@ pub fn run(program: impl AsRef<Path>, args: &[&str]) -> Output {
     Command::new(program.as_ref()).args(args).stdin(Stdio::null()).output().expect("the program starts")
 }
 
-/// What a program prints that must succeed.
+/// Runs a command that must succeed and returns its stdout.
 pub fn text(program: impl AsRef<Path>, args: &[&str]) -> String {
     let output = run(program, args);
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -52,14 +53,14 @@ pub fn text(program: impl AsRef<Path>, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Why `kelson` refuses.
+/// Runs `kelson` with arguments that must fail and returns its stderr.
 pub fn refusal(args: &[&str]) -> String {
     let output = run(KELSON, args);
     assert!(!output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8(output.stderr).unwrap()
 }
 
-/// A directory for one test, and paths in it.
+/// A temporary directory for one test.
 pub struct Scratch(pub tempfile::TempDir);
 
 impl Scratch {
@@ -72,7 +73,7 @@ impl Scratch {
     }
 }
 
-/// A running member, kelson or etcd; it ends with the value.
+/// A running kelson or etcd process, killed on drop.
 pub struct Member {
     pub child: Child,
     pub url: String,
@@ -86,19 +87,19 @@ impl Drop for Member {
     }
 }
 
-/// Starts a program that says nothing but errors.
+/// Spawns `command` with stdout discarded and stderr inherited.
 pub fn spawn(command: &mut Command) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()
 }
 
 impl Member {
-    /// Starts a program with etcd's flags on a directory and waits until it answers. A restored etcd must be told its
-    /// peer URL again.
+    /// Starts `program` on `data_dir` with etcd's flags and waits until it serves requests. A
+    /// restored etcd needs the `peer_url` that it was restored with.
     pub async fn start(program: impl AsRef<Path>, data_dir: &str, peer_url: Option<&str>) -> Self {
         Self::start_with(program, data_dir, peer_url, None, &[]).await
     }
 
-    /// As [`Member::start`], with more flags, and clients served at another URL besides.
+    /// Like [`Member::start`], with extra flags and an optional second client URL.
     pub async fn start_with(
         program: impl AsRef<Path>,
         data_dir: &str,
@@ -127,7 +128,7 @@ impl Member {
         member.answering().await
     }
 
-    /// Waits until it answers.
+    /// Waits until the member serves requests.
     pub async fn answering(mut self) -> Self {
         for _ in 0..START_ATTEMPTS {
             if let Some(status) = self.child.try_wait().unwrap() {
@@ -135,7 +136,8 @@ impl Member {
             }
             if let Ok(channel) = Endpoint::from_shared(self.url.clone()).unwrap().connect().await {
                 let get = pb::RangeRequest { key: "x".into(), ..Default::default() };
-                // Where there are users, nobody is refused in these words.
+                // With auth enabled, a ready member rejects anonymous requests with
+                // `InvalidArgument`.
                 let answer = KvClient::new(channel).range(get).await;
                 if answer.map_or_else(|status| status.code() == Code::InvalidArgument, |_| true) {
                     return self;
@@ -150,22 +152,23 @@ impl Member {
         Client(Endpoint::from_shared(self.url.clone()).unwrap().connect().await.unwrap())
     }
 
-    /// Ends it in the orderly way.
+    /// Shuts the member down gracefully.
     pub fn stop(mut self) {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         self.child.wait().unwrap();
     }
 }
 
-/// Everything that must survive, as a client sees it.
+/// The client-visible state that a restore or migration must preserve.
 #[derive(Debug, PartialEq)]
 pub struct Seen {
     pub revision: i64,
     pub compact_revision: i64,
-    /// Of every revision from the compacted revision on: HashKV, and what a range over everything gives. No hash at an older
-    /// compacted revision: until it is restarted etcd answers there with one that it made before it compacted.
+    /// The HashKV result and all keys at each revision since the last compaction. The hash is
+    /// omitted at the compact revision unless that is the latest one, because etcd returns a cached
+    /// pre-compaction hash there until it restarts.
     pub past: Vec<(i64, Option<u32>, Vec<Record>)>,
-    /// Id, granted TTL, keys.
+    /// The ID, granted TTL and attached keys of each lease.
     pub leases: Vec<(i64, i64, Vec<Vec<u8>>)>,
     pub alarms: Vec<pb::AlarmMember>,
 }
@@ -210,7 +213,7 @@ impl Client {
         self.kv().range(range).await.map(tonic::Response::into_inner)
     }
 
-    /// Makes a user who may do everything, and then lets in nobody else.
+    /// Creates a user with the root role and enables auth.
     pub async fn let_in_only(&self, name: &str, password: &str) {
         let mut auth = AuthClient::new(self.0.clone());
         let (name, password) = (name.to_owned(), password.to_owned());
@@ -221,8 +224,8 @@ impl Client {
         auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     }
 
-    /// Keys written, rewritten and removed, one by one and many in one revision; a long value; leases with and without
-    /// keys; a compaction in the middle; an alarm.
+    /// Writes the fixture: created, overwritten and deleted keys (singly and several per revision),
+    /// a large value, leases with and without keys, a compaction midway, and an alarm.
     pub async fn fill(&self) {
         for number in 0..40 {
             self.put(&format!("/a/{number:02}"), format!("first {number}").as_bytes(), 0).await;
@@ -285,7 +288,7 @@ impl Client {
         self.maintenance().status(pb::StatusRequest {}).await.unwrap().into_inner().raft_term
     }
 
-    /// Lowers the alarm, after which a write gets the next revision.
+    /// Disarms the fixture's alarm and asserts that the next write gets `revision + 1`.
     pub async fn goes_on_behind(&self, revision: i64) {
         let alarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Deactivate.into(),
@@ -297,14 +300,14 @@ impl Client {
     }
 }
 
-/// That the fixture holds what the tests are about.
+/// Asserts that `seen` contains the fixture's compaction, leases and alarm.
 pub fn expect_everything(seen: &Seen) {
     assert!(seen.compact_revision > 40 && seen.revision > seen.compact_revision + 10, "{seen:?}");
     assert_eq!(seen.leases, [(77, 300, vec![]), (LEASE, LEASE_TTL, vec![b"/leased/two".to_vec()])]);
     assert_eq!(seen.alarms.len(), 1);
 }
 
-/// An etcd on what `etcdutl snapshot restore` makes.
+/// Restores `file` with `etcdutl snapshot restore` and starts etcd on the result.
 pub async fn restored_etcd(peers: &Path, file: &str, dir: &str, more: &[&str]) -> Member {
     let peer = free_url();
     let cluster = format!("default={peer}");

@@ -1,7 +1,8 @@
-//! Users and roles: they are changed at random, and now and then authentication is on for a while, during which random users
-//! ask for random things.
+//! Generates auth steps for the differential test. Users and roles change at random, and auth is
+//! occasionally enabled for a series of random requests by random users.
 //!
-//! Each user's password is his name, so that somebody can always log in as root and end it.
+//! Each user's password equals the user name, so the test can always log in as root and disable
+//! auth again.
 
 use bytes::Bytes;
 use kelson::proto::{authpb, etcdserverpb as pb};
@@ -15,8 +16,9 @@ use crate::step::Step;
 const ROOT: &str = "root";
 const USERS: [&str; 6] = [ROOT, "u1", "u2", "bare", "u3", ""];
 const ROLES: [&str; 6] = [ROOT, "r1", "r2", "r3", "r4", ""];
-/// What roles permit. Each key has one end: etcd takes the second range that begins at a key for a new one each time it is
-/// given, so that nobody can take writing from it and leave reading.
+/// Key ranges that roles are granted. Each start key appears once: etcd adds a second range with
+/// the same start key as a new permission on every grant, so it cannot be downgraded from
+/// read-write to read-only.
 const PERMITTED: [(&[u8], &[u8]); 10] = [
     (b"a", b""),
     (b"a/", b"a0"),
@@ -29,16 +31,16 @@ const PERMITTED: [(&[u8], &[u8]); 10] = [
     (b"", b"b"),
     (b"\xff", b"\0"),
 ];
-/// Requests while authentication is on.
+/// Number of requests sent while auth is enabled.
 const GUARDED_STEPS: usize = 60;
-/// The number of a watch stream that lasts for one watcher.
+/// ID of a temporary watch stream that holds a single watcher.
 const STREAM: u64 = 10;
 
-/// Makes the steps.
+/// Generator of auth steps.
 pub struct Accounts<'a> {
-    /// What requests look like.
+    /// The API's protobuf schema.
     pub schema: &'a Schema,
-    /// Makes those that are not about users.
+    /// Generator of non-auth requests.
     pub requests: &'a mut Requests,
 }
 
@@ -56,7 +58,8 @@ impl Accounts<'_> {
         self.call("Auth/Authenticate", &request)
     }
 
-    /// Authentication is enabled, many things are asked for by many, and it is disabled again. No watch may be open.
+    /// Returns steps that enable auth, send random requests as various users and disable auth
+    /// again. No watch may be open.
     pub fn guarded(&mut self) -> Vec<Step> {
         let root = || ROOT.to_owned();
         let mut steps = vec![
@@ -81,7 +84,7 @@ impl Accounts<'_> {
                 }
                 2 => steps.push(self.change()),
                 3 => {
-                    // From now on: what it finds depends on nothing but who asks.
+                    // Start at the current revision, so that the response depends only on the user.
                     let create = pb::WatchCreateRequest { start_revision: 0, watch_id: 0, ..self.requests.watch() };
                     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
                     let message = pb::WatchRequest { request_union }.encode_to_vec();
@@ -99,7 +102,7 @@ impl Accounts<'_> {
         steps
     }
 
-    /// Something that a permission may stand before.
+    /// Returns a request that is subject to a permission check.
     fn request(&mut self) -> Step {
         let id = self.random().pick(&LEASES);
         match self.random().below(12) {
@@ -131,7 +134,7 @@ impl Accounts<'_> {
         }
     }
 
-    /// A change of users or roles, or a look at them.
+    /// Returns a request that modifies or reads users and roles.
     pub fn change(&mut self) -> Step {
         let random = &mut self.requests.random;
         let (name, role) = (random.pick(&USERS).to_owned(), random.pick(&ROLES).to_owned());

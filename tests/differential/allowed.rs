@@ -1,31 +1,37 @@
-//! The differences from etcd 3.7.3 that are allowed, each with its reason. Nothing else may differ.
+//! The permitted differences from etcd 3.7.3, each with its reason. Any other difference fails the
+//! test.
 //!
-//! Some differences cannot show here, because the requests are never sent, would kill etcd, or need more than one member:
-//! - `Maintenance.Alarm` with an unknown action, and raising an unknown alarm: etcd crashes, we refuse.
-//! - `Cluster.MemberUpdate` with a bad URL: etcd crashes, we refuse.
-//! - A transaction that deletes a range without an end and puts a key in it: etcd refuses that for ranges with an end, but
-//!   overlooks it here, and then crashes in the put (with `ignore_value` or `ignore_lease`, again at each restart) or in
-//!   a later read of that revision.
-//! - Whether a user may ask for a range that ends before it begins depends, in etcd, on the shape of a tree: transactions that write have none.
-//! - A compare-only transaction is linearizable: etcd answers it from the member's own state.
-//! - Without a quorum a write answers Unavailable; a voter is added as a learner first.
-//! - A manual progress request is answered late, where etcd drops it: the watch steps repeat it until it is answered.
-//! - `Defragment` never stops the member; gRPC reflection is on.
+//! Some differences are not exercised here, because the request is never sent, would crash etcd or
+//! needs more than one member:
+//!
+//! - `Maintenance.Alarm` with an unknown action, or activating an unknown alarm: etcd crashes, and
+//!   kelson rejects the request.
+//! - `Cluster.MemberUpdate` with an invalid URL: etcd crashes, and kelson rejects the request.
+//! - A transaction that deletes an unbounded range and puts a key in it. etcd rejects this only for
+//!   bounded ranges. Otherwise it crashes in the put (with `ignore_value` or `ignore_lease`, and
+//!   again on every restart) or in a later read of that revision.
+//! - etcd's permission check for an inverted range depends on the shape of its interval tree, so
+//!   the generated write transactions contain no such ranges.
+//! - A compare-only transaction is linearizable in kelson. etcd serves it from local state.
+//! - Without a quorum, a write fails with Unavailable. A new voter joins as a learner first.
+//! - kelson defers a manual progress request in cases where etcd drops it. The watch steps repeat
+//!   the request until they get a response.
+//! - `Defragment` never blocks the member. gRPC reflection is enabled.
 
 use serde_json::{Value, json};
 
 use crate::step::Step;
 
-/// A difference that may be.
+/// A permitted difference.
 struct Allowed {
     reason: &'static str,
-    /// Makes both answers equal where only this difference is between them; says whether it applied.
+    /// Normalises this difference out of both responses. Returns true if the rule applied.
     settle: fn(&Step, etcd: &mut Value, kelson: &mut Value) -> bool,
 }
 
-/// How far apart the remaining seconds of a lease may be: the two grants are not simultaneous.
+/// Tolerance for a lease's remaining TTL, needed because the two grants are not simultaneous.
 const LEASE_TTL_TOLERANCE_SECONDS: i64 = 1;
-/// Up to so many keys etcd's RangeStream has but one chunk.
+/// Maximum number of keys that etcd's RangeStream returns as a single chunk.
 const CHUNK_KEYS: usize = 10;
 /// `RangeRequest.SortTarget`.
 const KEY: i64 = 0;
@@ -65,7 +71,7 @@ const ALLOWED: [Allowed; 9] = [
     Allowed { reason: "alarms come in any order: etcd keeps them in a Go map", settle: alarm_order },
 ];
 
-/// Settles all allowed differences; returns the reasons of those that applied.
+/// Normalises all permitted differences and returns the reasons of the rules that applied.
 pub fn settle(step: &Step, etcd: &mut Value, kelson: &mut Value) -> Vec<&'static str> {
     if etcd == kelson {
         return Vec::new();
@@ -82,7 +88,7 @@ pub fn settle(step: &Step, etcd: &mut Value, kelson: &mut Value) -> Vec<&'static
     reasons
 }
 
-/// Settles one range: its request, and the two answers to it.
+/// A rule that normalises the two responses to one range request.
 type SettleRange = fn(range: &Value, etcd: &mut Value, kelson: &mut Value) -> bool;
 
 /// Calls `settle` for every range of the step, those within transactions included.
@@ -118,7 +124,7 @@ fn txn_ranges(request: &Value, etcd: &mut Value, kelson: &mut Value, settle: Set
 
 fn keys_only_lease(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool {
     ranges(step, etcd, kelson, |range, _, kelson| {
-        // To sort by value etcd has to read the records, and then it has the lease.
+        // To sort by value, etcd reads the full records, which include the lease.
         let lost = range["keys_only"] == true && range["sort_target"] != VALUE;
         let mut applied = false;
         for kv in kvs(kelson).into_iter().flatten().filter(|_| lost) {
@@ -138,7 +144,7 @@ fn equal_sort_values(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool 
         let (Some(one), Some(two)) = (kvs(etcd), kvs(kelson)) else {
             return false;
         };
-        // Without the values their order cannot be seen: then all keys are as good as equal.
+        // With `keys_only` the values are not visible, so treat all keys as ties.
         let unseen = range["keys_only"] == true && *field == "value";
         let sort_value = |kv: &Value| if unseen { Value::Null } else { kv[*field].clone() };
         if target == KEY || one == two || !one.iter().map(sort_value).eq(two.iter().map(sort_value)) {
@@ -151,7 +157,8 @@ fn equal_sort_values(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool 
             one[start..end].sort_by_key(|kv| kv["key"].to_string());
             two[start..end].sort_by_key(|kv| kv["key"].to_string());
             if cut && end == one.len() && same_where_both(&one[start..], &two[start..]) {
-                // The limit cut within this group: which of its keys are left is open, their number is not.
+                // The limit fell inside this group of ties. The number of keys is fixed, but not
+                // which keys are returned.
                 two[start..].clone_from_slice(&one[start..]);
             }
             start = end;
@@ -160,7 +167,7 @@ fn equal_sort_values(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool 
     })
 }
 
-/// Whether keys that are in both lists have the same records.
+/// Returns true if every key that is in both lists has the same record in each.
 fn same_where_both(one: &[Value], two: &[Value]) -> bool {
     two.iter().all(|kv| one.iter().find(|other| other["key"] == kv["key"]).is_none_or(|other| other == kv))
 }
@@ -200,7 +207,7 @@ fn range_stream_order(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool
         return false;
     };
     let by_key = message["sort_target"].as_i64().unwrap_or(KEY) == KEY;
-    // Whatever we answer instead: the keys, or what else is wrong with the request.
+    // Accept any response from kelson: either the keys or a different validation error.
     if !by_key || etcd["error"]["message"] != "RangeStream does not support custom sort orders" {
         return false;
     }
@@ -213,7 +220,7 @@ fn range_stream_target(step: &Step, etcd: &mut Value, kelson: &mut Value) -> boo
         return false;
     };
     let by_key = message["sort_target"].as_i64().unwrap_or(KEY) == KEY;
-    // It may have left out what made more than one chunk.
+    // Check both responses, because etcd may have skipped the keys beyond its first chunk.
     let chunks = [&*etcd, &*kelson]
         .iter()
         .any(|answer| answer["ok"]["kvs"].as_array().is_some_and(|kvs| kvs.len() > CHUNK_KEYS));
@@ -241,7 +248,7 @@ fn range_without_keys(step: &Step, etcd: &mut Value, kelson: &mut Value) -> bool
     true
 }
 
-/// Whether some range of a request does.
+/// Returns true if the request contains a range whose end is not after its start key.
 fn ends_before_it_begins(message: &Value) -> bool {
     match message {
         Value::Array(list) => list.iter().any(ends_before_it_begins),

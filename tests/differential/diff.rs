@@ -1,13 +1,13 @@
-//! Where two answers differ.
+//! Structural diff of two JSON responses, for the differential test's failure reports.
 
 use serde_json::Value;
 
-/// Lines shown of one difference.
+/// Maximum number of lines reported per mismatch.
 const LINES_MAX: usize = 12;
-/// Characters shown of one value.
+/// Maximum number of characters printed per value.
 const VALUE_CHARS_MAX: usize = 300;
 
-/// The paths at which two answers differ, each with both values; empty when they are equal.
+/// Returns each path at which the responses differ, with both values. Empty if they are equal.
 pub fn differences(one: &Value, two: &Value) -> Vec<String> {
     let mut found = Vec::new();
     collect("", one, two, &mut found);
@@ -38,7 +38,7 @@ fn collect(path: &str, one: &Value, two: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// A value as one short line.
+/// Formats a value on one line, truncating it if necessary.
 pub fn shown(value: &Value) -> String {
     let text = value.to_string();
     match text.char_indices().nth(VALUE_CHARS_MAX) {

@@ -1,4 +1,5 @@
-//! Chooses the next step from what the answers so far say: a mixture in which reads, writes and watches meet.
+//! Generates the differential test's steps: an interleaving of reads, writes and watches that
+//! adapts to the responses so far.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,22 +17,23 @@ use crate::step::{OWN_MEMBER, Step};
 
 /// Watch streams open at the same time.
 const STREAMS: u64 = 3;
-/// The stream of watchers that begin before the compaction. etcd cancels such a watcher but keeps it on the stream: the
-/// stream then answers no more progress requests, and the watcher's id is not free, until the client cancels it too.
+/// A separate stream for watchers that start before the compact revision. etcd cancels such a
+/// watcher but keeps it registered. Until the client cancels it too, its ID stays in use and the
+/// stream ignores progress requests.
 const STREAM_OF_COMPACTED: u64 = STREAMS;
-/// Watchers on a stream beyond which no more are made.
+/// Maximum number of watchers per stream.
 const WATCHERS_MAX: usize = 8;
-/// Steps after which a stream's watchers are compared at the latest.
+/// Maximum number of steps between comparisons of a stream's events.
 const SYNC_EVERY: u64 = 60;
-/// An alarm is taken back after so many steps.
+/// Number of steps after which an alarm is disarmed.
 const ALARM_STEPS: u64 = 12;
-/// A lease's time to live: none may run out within a run.
+/// Long enough that no lease expires during a run.
 const LEASE_TTL_SECONDS: i64 = 100_000;
 /// Longest time to live that etcd grants.
 const LEASE_TTL_MAX_SECONDS: i64 = 9_000_000_000;
-/// Above `--max-request-bytes`, and above what the gRPC server receives at all.
+/// The `--max-request-bytes` limit and the gRPC server's receive limit.
 const TOO_LARGE_BYTES: [usize; 2] = [1_572_864, 2_097_152];
-/// Pages for probes and dashboards. What `/debug/vars` shows is Go's.
+/// Probe and monitoring endpoints. `/debug/vars` is omitted because its content is specific to Go.
 const PAGES: [&str; 14] = [
     "/health",
     "/health?serializable=true",
@@ -48,35 +50,36 @@ const PAGES: [&str; 14] = [
     "/metrics",
     "/v2/keys",
 ];
-/// Below these by so many bytes: on both sides of the limits, but not where etcd's own answer depends on how long the
-/// number is that it gives to the request (a put's other fields take some 26 bytes).
+/// Offsets subtracted from `TOO_LARGE_BYTES` to land on both sides of each limit (a put's other
+/// fields take about 26 bytes). They avoid the sizes where etcd's result depends on the encoded
+/// length of its request ID.
 const TOO_LARGE_BELOW: [usize; 6] = [0, 8, 16, 40, 50, 60];
 
-/// The generator.
+/// A seeded generator of steps.
 pub struct Generator {
     schema: Arc<Schema>,
     requests: Requests,
     streams: BTreeMap<u64, Stream>,
     /// Steps that must come next.
     queue: VecDeque<Step>,
-    /// Alarms that are active, and the step at which they are to be taken back.
+    /// Active alarms, each with the step number at which to disarm it.
     alarms: Vec<(Value, u64)>,
     taken: u64,
-    /// Whether requests above the limits are made.
+    /// True if oversized requests are generated.
     with_large: bool,
 }
 
-/// What the generator knows of a watch stream.
+/// The generator's model of a watch stream.
 #[derive(Default)]
 struct Stream {
     watchers: BTreeSet<i64>,
-    /// The highest start revision: the stream makes no progress before it.
+    /// The highest start revision. The stream reports no progress until the store reaches it.
     start_max: i64,
     synced_at: u64,
 }
 
 impl Generator {
-    /// The first steps fill the store, so that there is something to find.
+    /// Creates a generator whose first steps populate the store.
     pub fn new(schema: Arc<Schema>, seed: u64, with_large: bool) -> Self {
         let requests = Requests { random: Random::new(seed), now: Now { revision: 1, compacted: 0 } };
         let mut generator = Self {
@@ -95,7 +98,7 @@ impl Generator {
         for id in &LEASES[..4] {
             generator.push("Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: *id });
         }
-        // On a fresh store etcd accepts a compaction to 0 once; see the allowed differences.
+        // A store that was never compacted accepts `Compact(0)` once in etcd; see `allowed.rs`.
         generator.push("KV/Compact", &pb::CompactionRequest { revision: 5, physical: true });
         for stream in 0..STREAMS {
             generator.open(stream);
@@ -103,7 +106,7 @@ impl Generator {
         generator
     }
 
-    /// The next step.
+    /// Returns the next step.
     pub fn next(&mut self) -> Step {
         self.taken += 1;
         if self.queue.is_empty() {
@@ -113,7 +116,8 @@ impl Generator {
             self.choose();
         }
         match self.queue.pop_front().expect("a choice queues at least one step") {
-            // A token comes by gRPC, and what is large is large in base64.
+            // Send some calls through the JSON gateway. Logins are excluded because the token is
+            // taken from gRPC, and large requests because base64 changes their size.
             Step::Call { method, message }
                 if method != "Auth/Authenticate" && !is_large(&message) && self.requests.random.percent(10) =>
             {
@@ -123,7 +127,7 @@ impl Generator {
         }
     }
 
-    /// Learns from the answer to a step.
+    /// Updates the generator's model from the response to `step`.
     pub fn learn(&mut self, step: &Step, answer: &Value) {
         if let Some(revision) = answer["ok"]["header"]["revision"].as_i64() {
             self.requests.now.revision = self.requests.now.revision.max(revision);
@@ -154,9 +158,9 @@ impl Generator {
         }
     }
 
-    /// The steps that end a run: everything that watchers received is compared.
+    /// Returns the final steps of a run, which compare all remaining watch events.
     pub fn finish(&mut self) -> Vec<Step> {
-        // A stream may have been closed to be opened anew.
+        // Keep pending opens, because a stream may have been closed and not reopened yet.
         self.queue.retain(|step| matches!(step, Step::WatchOpen(_)));
         while let Some((alarm, _)) = self.alarms.pop() {
             self.queue.push_back(deactivate(alarm));
@@ -171,7 +175,7 @@ impl Generator {
         self.queue.push_back(Step::Call { method: method.to_owned(), message });
     }
 
-    /// What is due: alarms to take back, streams to compare.
+    /// Queues the next overdue alarm deactivation or stream comparison.
     fn housekeeping(&mut self) {
         if let Some(at) = self.alarms.iter().position(|(_, until)| *until <= self.taken) {
             let (alarm, _) = self.alarms.remove(at);
@@ -179,7 +183,7 @@ impl Generator {
             return;
         }
         let due = self.streams.iter().find(|(_, stream)| stream.synced_at + SYNC_EVERY <= self.taken);
-        // While an alarm stops writes the revision cannot reach a start in the future.
+        // While an alarm blocks writes, the store cannot reach a future start revision.
         if let (Some((stream, _)), true) = (due, self.alarms.is_empty()) {
             self.sync(*stream);
         }
@@ -233,7 +237,8 @@ impl Generator {
         }
     }
 
-    /// Watchers are compared first: whether an event carries its previous value depends on when it was sent.
+    /// Queues a compaction. Watchers are synced first, because an event sent after the compaction
+    /// may lack its previous value.
     fn compact(&mut self) {
         if !self.alarms.is_empty() {
             return self.push("Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
@@ -329,7 +334,7 @@ impl Generator {
         self.queue.push_back(Step::WatchOpen(stream));
     }
 
-    /// Puts until no watcher of the stream waits for a future revision, then compares.
+    /// Queues puts until no watcher on the stream starts in the future, followed by a comparison.
     fn sync(&mut self, stream: u64) {
         let start_max = self.streams.entry(stream).or_default().start_max;
         for _ in self.requests.now.revision..start_max {
@@ -340,7 +345,7 @@ impl Generator {
         self.queue.push_back(Step::WatchSync { stream, revision });
     }
 
-    /// Members: what a single member answers, and what it refuses.
+    /// Queues a membership or status request that a single member can serve or must reject.
     fn cluster(&mut self) {
         let random = &mut self.requests.random;
         let id = random.pick(&[1u64, 12_345, u64::MAX]);
@@ -352,7 +357,7 @@ impl Generator {
             3..=5 => self.push("Maintenance/Status", &pb::StatusRequest {}),
             6 => self.push("Cluster/MemberRemove", &pb::MemberRemoveRequest { id }),
             7 => self.push("Cluster/MemberPromote", &pb::MemberPromoteRequest { id }),
-            // A bad URL in MemberUpdate, or one in an Alarm's unknown action, would kill etcd.
+            // Use a valid URL, because an invalid one in MemberUpdate crashes etcd.
             8 => {
                 let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
                 self.push("Cluster/MemberUpdate", &pb::MemberUpdateRequest { id, peer_ur_ls });
@@ -371,7 +376,8 @@ impl Generator {
         }
     }
 
-    /// Locks and elections. While an alarm stops writes nobody could be moved out of the way.
+    /// Queues lock and election steps. Skipped during an alarm, because existing holders could not
+    /// be deleted.
     fn leaders(&mut self) {
         if !self.alarms.is_empty() {
             return self.push("Lease/LeaseLeases", &pb::LeaseLeasesRequest {});
@@ -384,8 +390,8 @@ impl Generator {
         Accounts { schema: &self.schema, requests: &mut self.requests }
     }
 
-    /// Authentication for a while. Kelson ends the watches of those who may not have them any more, and etcd does not, so that
-    /// there must be none.
+    /// Queues a period with auth enabled. All watches are closed first, because kelson cancels
+    /// watches that lose their permission and etcd does not.
     fn guarded(&mut self) {
         if !self.alarms.is_empty() {
             return self.push("Auth/AuthStatus", &pb::AuthStatusRequest {});
@@ -399,8 +405,8 @@ impl Generator {
         (0..STREAMS).for_each(|stream| self.open(stream));
     }
 
-    /// Alarms: asked for, taken back, and raised for some steps. An unknown action, or raising an unknown alarm, would
-    /// kill etcd.
+    /// Queues a request that lists, disarms or temporarily raises an alarm. Never uses an unknown
+    /// action or raises an unknown alarm, because either crashes etcd.
     fn alarm(&mut self) {
         let random = &mut self.requests.random;
         let member = random.pick(&[json!(OWN_MEMBER), json!(OWN_MEMBER), json!(12_345), json!(0)]);
@@ -424,7 +430,7 @@ impl Generator {
         let len = random.pick(&TOO_LARGE_BYTES) - random.pick(&TOO_LARGE_BELOW);
         let put =
             pb::PutRequest { key: Bytes::from_static(b"big"), value: vec![b'v'; len].into(), ..Default::default() };
-        // Such a value is only put to be refused, or to be gone at once.
+        // Delete the value immediately in case the put is accepted.
         self.push("KV/Put", &put);
         self.push("KV/DeleteRange", &pb::DeleteRangeRequest { key: put.key, ..Default::default() });
     }

@@ -1,5 +1,5 @@
-//! Locks and elections, by the services for them. Whoever is not the first waits until the others have gone, so that each is
-//! taken where nobody is, and given back at once.
+//! Generates steps for the Lock and Election services. A contended call would block, so each name
+//! is cleared first and released right afterwards.
 
 use kelson::proto::etcdserverpb as pb;
 use prost::Message;
@@ -9,14 +9,15 @@ use crate::requests::{LEASES, Requests};
 use crate::schema::Schema;
 use crate::step::Step;
 
-/// What is locked and campaigned for; one name is in the way of other requests.
+/// Lock and election names. Some overlap with the keys of other requests.
 const NAMES: [&str; 3] = ["lock", "a", "k/0"];
 
 fn call(method: &str, message: Value) -> Step {
     Step::Call { method: method.to_owned(), message }
 }
 
-/// Takes a lock, perhaps twice, or an office; a lease that there is not is refused.
+/// Returns steps that acquire a lock (sometimes twice) or start an election. The lease may not
+/// exist, in which case the request is rejected.
 pub fn begin(schema: &Schema, requests: &mut Requests) -> Vec<Step> {
     let random = &mut requests.random;
     let (name, lease) = (random.pick(&NAMES), random.pick(&LEASES));
@@ -41,7 +42,8 @@ pub fn begin(schema: &Schema, requests: &mut Requests) -> Vec<Step> {
     steps
 }
 
-/// What the winner of a campaign does, now and then after he has been deposed.
+/// Returns the steps that follow a successful campaign. Sometimes the leader key is made stale, as
+/// if the leader had been deposed.
 pub fn in_office(requests: &mut Requests, campaign: &Value, leader: &Value) -> Vec<Step> {
     let random = &mut requests.random;
     let mut leader = leader.clone();

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line options of the differential test.
 
 use std::path::PathBuf;
 
@@ -6,30 +6,30 @@ use clap::{Arg, ArgAction, Command, value_parser};
 
 use crate::process::etcd_binary;
 
-/// What can be set.
+/// Parsed command-line options.
 pub struct Options {
-    /// Steps to take.
+    /// Number of steps to run.
     pub requests: u64,
-    /// Start of the random choices.
+    /// PRNG seed.
     pub seed: u64,
-    /// Spoil one answer in so many.
+    /// Corrupt one in this many responses.
     pub plant: Option<u64>,
     /// Compare the hash of both stores after every step.
     pub hash: bool,
-    /// Stop at the first difference, and keep the servers.
+    /// Stop at the first difference and leave the servers running.
     pub hold: bool,
-    /// Where to write steps and answers.
+    /// File in which to record steps and responses.
     pub record: Option<PathBuf>,
-    /// Differences after which the run stops.
+    /// Number of differences after which the run stops.
     pub differences_max: usize,
-    /// The server that is right.
+    /// The reference etcd binary.
     pub etcd: PathBuf,
-    /// The server compared with it, and its name.
+    /// Name and binary of the server under test.
     pub candidate: (String, PathBuf),
 }
 
 impl Options {
-    /// Reads the process's arguments; `None` when only help was asked for.
+    /// Parses the process's arguments. Returns `None` after printing help.
     pub fn from_args() -> Result<Option<Self>, String> {
         let number = |id: &'static str, help: &'static str| {
             Arg::new(id).long(id).value_name("N").value_parser(value_parser!(u64)).help(help)

@@ -1,4 +1,5 @@
-//! Random requests: every field in every combination, mostly valid, often at an edge, sometimes wrong.
+//! Generates random requests that combine all fields. Most are valid, many use boundary values and
+//! some are invalid.
 
 use bytes::Bytes;
 use kelson::proto::etcdserverpb as pb;
@@ -9,35 +10,35 @@ use crate::random::Random;
 
 /// Keys that many requests touch; some are prefixes of others.
 const HOT: [&[u8]; 12] = [b"a", b"a/", b"a/1", b"a/2", b"aa", b"b", b"b\0", b"b/1", b"c", b"\0", b"\xff", b"\xff\xff"];
-/// Keys `k/000` and up, enough for answers of several chunks and pages.
+/// Number of cold keys (`k/000` and up), enough for responses with several chunks or pages.
 pub const COLD: usize = 150;
-/// Values; the longest makes a difference to no limit.
+/// Values to write. Even the longest is far below every size limit.
 const VALUES: [&[u8]; 7] = [b"", b"1", b"2", b"value", b"\0\xfe\xff", b"9", &[b'x'; 300]];
-/// Ids that leases are granted, and that are asked for.
+/// Lease IDs used in grants and other requests.
 pub const LEASES: [i64; 8] = [1, 2, 3, 77, 0x1234_5678_9abc, -5, i64::MAX, i64::MIN];
 /// etcd's `--max-txn-ops`.
 const TXN_OPS_MAX: usize = 128;
 const TXN_DEPTH_MAX: usize = 3;
 
-/// What the requests refer to: kept up to date from the answers.
+/// The store's revisions, as tracked from responses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {
     /// The store's current revision.
     pub revision: i64,
-    /// The last compaction.
+    /// The compact revision.
     pub compacted: i64,
 }
 
-/// Makes requests.
+/// A generator of random requests.
 pub struct Requests {
-    /// Where all choices come from.
+    /// The source of all random choices.
     pub random: Random,
-    /// What they refer to.
+    /// The revisions that requests are generated relative to.
     pub now: Now,
 }
 
 impl Requests {
-    /// A key; seldom an empty one, which is refused nearly everywhere.
+    /// Returns a random key. Rarely it is empty, which almost every RPC rejects.
     pub fn key(&mut self) -> Bytes {
         match self.random.below(100) {
             0 => Bytes::new(),
@@ -58,7 +59,7 @@ impl Requests {
         }
     }
 
-    /// A key and the end of its range, often wide ones.
+    /// Returns a key and range end, often spanning many keys.
     fn range_bounds(&mut self) -> (Bytes, Bytes) {
         match self.random.below(10) {
             0 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -80,7 +81,7 @@ impl Requests {
         if self.random.percent(75) { 0 } else { self.random.pick(&LEASES) }
     }
 
-    /// A revision to read at: mostly the newest, else near an edge.
+    /// Returns a revision to read at: usually the latest, otherwise often a boundary value.
     pub fn revision(&mut self) -> i64 {
         let Now { revision, compacted } = self.now;
         match self.random.below(100) {
@@ -97,7 +98,7 @@ impl Requests {
         }
     }
 
-    /// A bound of a revision filter; mostly none.
+    /// Returns a bound for a revision filter, usually 0 (no filter).
     fn filter(&mut self) -> i64 {
         match self.random.below(100) {
             0..=84 => 0,
@@ -109,7 +110,7 @@ impl Requests {
         }
     }
 
-    /// A range, with all its fields.
+    /// Returns a range request with every field randomised.
     pub fn range(&mut self) -> pb::RangeRequest {
         let (key, range_end) = self.range_bounds();
         let mut request = pb::RangeRequest {
@@ -133,7 +134,7 @@ impl Requests {
         request
     }
 
-    /// A range for `RangeStream`, which takes fewer fields.
+    /// Returns a request for `RangeStream`, usually without the fields that it does not support.
     pub fn range_stream(&mut self) -> pb::RangeRequest {
         let mut request = self.range();
         if self.random.percent(80) {
@@ -146,7 +147,7 @@ impl Requests {
         request
     }
 
-    /// A put.
+    /// Returns a random put.
     pub fn put(&mut self) -> pb::PutRequest {
         let ignore_value = self.random.percent(8);
         let ignore_lease = self.random.percent(8);
@@ -160,7 +161,7 @@ impl Requests {
         }
     }
 
-    /// A delete; seldom of very much.
+    /// Returns a random delete, which rarely covers many keys.
     pub fn delete(&mut self) -> pb::DeleteRangeRequest {
         let (key, mut range_end) =
             if self.random.percent(5) { self.range_bounds() } else { (self.key(), Bytes::new()) };
@@ -172,12 +173,13 @@ impl Requests {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.random.percent(40) }
     }
 
-    /// A transaction; seldom one with too many operations.
+    /// Returns a random transaction, which rarely exceeds the operation limit.
     pub fn txn(&mut self) -> pb::TxnRequest {
         let mut txn = self.txn_of(0);
         if puts(&txn) {
-            // etcd does not see that a delete without an end takes the key of a put in the same transaction. It accepts
-            // both, and then it may crash: in the put, or in a later read of that revision.
+            // etcd misses the overlap between an unbounded delete and a put in the same
+            // transaction. It accepts both and may then crash, in the put or in a later read of
+            // that revision.
             end_deletes(&mut txn);
         }
         if writes(&txn) {
@@ -220,7 +222,8 @@ impl Requests {
             _ => {
                 let mut range = self.range();
                 if self.random.percent(70) {
-                    // Most combinations of edges make the whole transaction fail; leave some in peace.
+                    // Most combinations of boundary values fail the entire transaction, so keep
+                    // most ranges simple.
                     range = pb::RangeRequest { key: range.key, range_end: range.range_end, ..Default::default() };
                 }
                 Some(Op::RequestRange(range))
@@ -237,7 +240,7 @@ impl Requests {
             2 => self.random.pick(&LEASES),
             _ => self.random.below(self.now.revision as usize + 2) as i64,
         };
-        // The union is usually the target's, sometimes another's, sometimes absent.
+        // The operand usually matches the target, but is sometimes of another type or absent.
         let union = if self.random.percent(90) { target } else { self.random.below(7) as i32 };
         pb::Compare {
             result: self.random.pick(&[0, 0, 0, 1, 1, 2, 2, 3, 3, 4, -1]),
@@ -255,7 +258,7 @@ impl Requests {
         }
     }
 
-    /// A watcher. One that starts in the future starts soon.
+    /// Returns a random watch request. A future start revision is always close to the current one.
     pub fn watch(&mut self) -> pb::WatchCreateRequest {
         let (key, range_end) = self.range_bounds();
         let Now { revision, compacted } = self.now;
@@ -308,8 +311,8 @@ fn writes(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Has no range end before it begins: whether etcd permits that to a user, and so whether it writes what comes with it, depends on the shape
-/// of a tree.
+/// Replaces inverted ranges with single keys. etcd's permission check for an inverted range depends
+/// on the shape of its interval tree, and would decide whether the transaction's writes happen.
 fn straighten(txn: &mut pb::TxnRequest) {
     let straight = |key: &Bytes, end: &mut Bytes| {
         if end[..] != [0] && !end.is_empty() && *end <= *key {
@@ -329,7 +332,7 @@ fn straighten(txn: &mut pb::TxnRequest) {
     }
 }
 
-/// Gives every delete that has none an end behind all keys.
+/// Gives every unbounded delete an explicit end that sorts after all keys.
 fn end_deletes(txn: &mut pb::TxnRequest) {
     for operation in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut operation.request {
@@ -342,7 +345,7 @@ fn end_deletes(txn: &mut pb::TxnRequest) {
     }
 }
 
-/// Key number `index` of the cold ones.
+/// Returns the cold key with the given index.
 pub fn cold(index: usize) -> Bytes {
     Bytes::from(format!("k/{index:03}"))
 }

@@ -1,4 +1,5 @@
-//! The run: both servers take each step, the answers are settled and compared, differences are told with what led there.
+//! Main loop of the differential test. Runs each step on both servers, normalises and compares the
+//! responses, and reports each difference with the steps that preceded it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -21,7 +22,7 @@ use crate::{allowed, diff, spoil};
 /// Steps shown before a difference.
 const STEPS_SHOWN: usize = 12;
 const PROGRESS_EVERY: u64 = 500;
-/// How long a process that lost its connection may take to end.
+/// Time to wait for a server to exit after its connection breaks.
 const END_PAUSE: Duration = Duration::from_secs(1);
 
 /// One comparison of two servers.
@@ -29,22 +30,23 @@ struct Run<'a> {
     options: &'a Options,
     servers: [Process; 2],
     sessions: [Session; 2],
-    /// The last steps, with their position.
+    /// The most recent steps, with their step numbers.
     recent: VecDeque<(u64, Step)>,
     taken: u64,
     kinds: BTreeMap<String, u64>,
     errors: BTreeMap<String, u64>,
     settled: BTreeMap<&'static str, u64>,
     differences: usize,
-    /// Set when the two stores are no longer at the same revision; all that follows would differ.
+    /// Set once the stores' revisions differ, after which every response would differ.
     diverged: bool,
-    /// Chooses what to spoil; its own, so that planting does not change the steps.
+    /// Chooses which responses to corrupt. It is a separate PRNG so that `--plant` does not change
+    /// the steps.
     planting: Random,
     planted: usize,
     recorded: Vec<String>,
 }
 
-/// Runs as the options say; an error is a difference, or that a server failed.
+/// Runs the comparison. Returns an error if responses differ or a server fails.
 pub async fn run(options: &Options) -> Result<(), String> {
     let schema = Arc::new(Schema::load());
     let (name, binary) = &options.candidate;
@@ -67,7 +69,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         planted: 0,
         recorded: Vec::new(),
     };
-    // A fixture of megabytes helps nobody.
+    // Keep multi-megabyte requests out of recorded fixtures.
     let with_large = options.record.is_none();
     let mut generator = Generator::new(schema, options.seed, with_large);
     while run.taken < options.requests && !run.is_over() {
@@ -96,7 +98,7 @@ impl Run<'_> {
         self.options.plant.is_none() && (self.diverged || self.differences >= self.options.differences_max)
     }
 
-    /// One step on both servers; returns etcd's answer.
+    /// Runs one step on both servers and returns etcd's response.
     async fn take(&mut self, step: &Step) -> Result<Value, String> {
         self.taken += 1;
         self.recent.push_back((self.taken, step.clone()));
@@ -150,7 +152,7 @@ impl Run<'_> {
         Ok(answer)
     }
 
-    /// A server that has ended is no difference but the end of the run.
+    /// Aborts the run if a server has exited, instead of reporting a difference.
     async fn check_alive(&mut self, answers: [&Value; 2]) -> Result<(), String> {
         for (server, answer) in self.servers.iter_mut().zip(answers) {
             if answer["error"]["message"] == "transport error" {
@@ -177,7 +179,7 @@ impl Run<'_> {
         }
     }
 
-    /// A difference, or a planted one that was not seen, with the steps that led there.
+    /// Reports a difference, or an undetected planted one, with the preceding steps.
     fn tell(&mut self, found: &[String], etcd: &Value, kelson: &Value) {
         self.differences += 1;
         println!("\ndifference {} at step {}:", self.differences, self.taken);
@@ -225,7 +227,7 @@ fn told((position, step): &(u64, Step)) -> String {
     format!("{position:6} {}", diff::shown(&json!(step)))
 }
 
-/// What kind of step it is, for the statistics.
+/// Returns the step's label for the statistics.
 fn kind(step: &Step) -> &str {
     match step {
         Step::Call { method, .. } => method,

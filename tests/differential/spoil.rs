@@ -1,10 +1,10 @@
-//! Spoils an answer, to prove that the comparison finds it.
+//! Corrupts responses on purpose (`--plant`) to verify that the comparison detects differences.
 
 use serde_json::{Map, Value, json};
 
 use crate::random::Random;
 
-/// Changes one value somewhere in an answer.
+/// Changes one randomly chosen leaf value in a response.
 pub fn spoil(answer: &mut Value, random: &mut Random) {
     let leaves = leaves(answer);
     let mut left = random.below(leaves.max(1));
@@ -21,7 +21,7 @@ fn leaves(value: &Value) -> usize {
     }
 }
 
-/// Changes the leaf number `left`, counting down.
+/// Skips `left` leaves and changes the next one. Returns true once a leaf has been changed.
 fn change(value: &mut Value, left: &mut usize) -> bool {
     match value {
         Value::Object(object) => object.values_mut().any(|value| change(value, left)),
@@ -33,7 +33,7 @@ fn change(value: &mut Value, left: &mut usize) -> bool {
         leaf => {
             *leaf = match &*leaf {
                 Value::Bool(bool) => json!(!bool),
-                // Far off, so that no tolerance covers it.
+                // Change the number by more than any tolerance.
                 Value::Number(number) => json!(number.as_i64().unwrap_or(0) ^ (1 << 40)),
                 Value::String(text) => json!(format!("{text}\u{1}")),
                 _ => Value::Object(Map::from_iter([("spoiled".to_owned(), json!(true))])),

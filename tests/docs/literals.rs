@@ -1,17 +1,18 @@
-//! Texts within Rust's source.
+//! Extracts string literals from Rust source, so that documented messages can be checked against
+//! them.
 
-/// What texts for clients get later.
+/// Prefixes that are added to error messages before they reach clients.
 const PREFIXES: [&str; 3] = ["etcdserver: ", "etcdserver: mvcc: ", "auth: "];
 
-/// A string.
+/// A string literal.
 pub struct Literal {
-    /// With `…` for what is filled in.
+    /// The literal's value, with `…` in place of each format placeholder.
     pub text: String,
-    /// Whether it is the text of an error, by `thiserror`.
+    /// True if the literal is a `thiserror` message.
     pub is_error: bool,
 }
 
-/// All strings of a source, comments apart.
+/// Returns the string literals in `source`, skipping comments and raw strings.
 pub fn literals(source: &str) -> Vec<Literal> {
     let mut found = Vec::new();
     let mut rest = source;
@@ -29,7 +30,7 @@ pub fn literals(source: &str) -> Vec<Literal> {
             let from = here.find('"').unwrap_or_default() + 1;
             from + here[from..].find(end).unwrap_or_default() + end.len()
         } else if here.starts_with("'\\") {
-            // A character that is written as an escape.
+            // An escaped character literal.
             3 + here[3..].find('\'').unwrap_or_default()
         } else if here.starts_with("'\"'") {
             3
@@ -55,7 +56,7 @@ fn is_of_error(source: &str, here: &str) -> bool {
     source[..source.len() - here.len()].trim_end().ends_with("#[error(")
 }
 
-/// A string's source as what it says.
+/// Unescapes a literal and replaces its format placeholders with `…`.
 fn plain(source: &str) -> String {
     let mut text = String::new();
     let mut chars = source.chars().peekable();
@@ -78,12 +79,13 @@ fn plain(source: &str) -> String {
     text
 }
 
-/// Whether `error`, a beginning with `…` for what may be anything, is a text of the program.
+/// Returns true if the documented `error` matches the start of the literal `text`. In `error`, `…`
+/// is a wildcard.
 pub fn is_said_by(error: &str, text: &str) -> bool {
     let begins = |error: &str| {
         let mut rest = text;
         for (number, part) in error.split('…').enumerate() {
-            // Only the first part has to stand where it stands.
+            // Only the first part is anchored.
             let found =
                 if number == 0 { rest.strip_prefix(part) } else { rest.find(part).map(|at| &rest[at + part.len()..]) };
             match found {
@@ -97,7 +99,7 @@ pub fn is_said_by(error: &str, text: &str) -> bool {
 }
 
 #[test]
-fn strings_are_found_and_compared_by_what_does_not_change() {
+fn literals_are_extracted_and_matched_ignoring_placeholders() {
     let source = "// \"no\"\n#[error(\"file {} is \\\"bad\\\": {source}\")]\nlet a = ('\"', '\\'', r\"x\", \"two \\\n    lines\");";
     let found = literals(source);
     let texts: Vec<_> = found.iter().map(|literal| (&*literal.text, literal.is_error)).collect();

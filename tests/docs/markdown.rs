@@ -1,18 +1,18 @@
-//! As much of Markdown as the pages use.
+//! A minimal parser for the Markdown subset that the documentation uses.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-/// A file.
+/// A Markdown file.
 pub struct Page {
     pub path: PathBuf,
     pub text: String,
 }
 
-/// What stands between two fences.
+/// A fenced code block.
 pub struct Block {
-    /// What stands behind the first one.
+    /// The info string after the opening fence.
     pub info: String,
     pub text: String,
 }
@@ -30,7 +30,7 @@ impl Page {
         Self { path, text }
     }
 
-    /// Lines, and whether each is prose: neither a fence nor between two.
+    /// Yields each line with a flag that is true outside fenced code blocks.
     fn lines(&self) -> impl Iterator<Item = (&str, bool)> {
         let mut is_code = false;
         self.text.lines().map(move |line| {
@@ -65,12 +65,12 @@ impl Page {
         links(&self.prose())
     }
 
-    /// What stands between backticks.
+    /// Returns the contents of all inline code spans.
     pub fn code_spans(&self) -> Vec<String> {
         self.prose().split('`').skip(1).step_by(2).map(|span| span.replace('\n', " ")).collect()
     }
 
-    /// The cells of all tables but for their heads.
+    /// Returns the cells of every table row, excluding header rows.
     pub fn rows(&self) -> Vec<Vec<String>> {
         let lines = self.lines().filter(|(line, is_prose)| *is_prose && line.starts_with('|')).map(|(line, _)| line);
         let cells = |line: &str| -> Vec<String> {
@@ -84,7 +84,7 @@ impl Page {
         (0..lines.len()).filter(|&at| !is_rule(lines[at]) && !is_head(at)).map(|at| cells(lines[at])).collect()
     }
 
-    /// Headings as level, and name within a link.
+    /// Returns each heading's level and anchor.
     fn headings(&self) -> Vec<(usize, String)> {
         let mut headings: Vec<(usize, String)> = Vec::new();
         for (line, _) in self.lines().filter(|(line, is_prose)| *is_prose && line.starts_with('#')) {
@@ -100,7 +100,8 @@ impl Page {
         self.headings().into_iter().map(|(_, slug)| slug).collect()
     }
 
-    /// The text from a heading to the next one of its level, code included; all of it where there is no such heading.
+    /// Returns the section at `anchor`, including code blocks and subsections. Returns the entire
+    /// page if no heading matches.
     pub fn section(&self, anchor: &str) -> String {
         let headings = self.headings();
         let Some(at) = headings.iter().position(|(_, slug)| slug == anchor) else { return self.text.clone() };
@@ -117,15 +118,15 @@ impl Page {
     }
 }
 
-/// Where the links of a text lead.
+/// Returns the targets of all links in `text`.
 pub fn links(text: &str) -> Vec<String> {
-    // What is between backticks is no link, though a link's name may be.
+    // Ignore link syntax inside code spans. A link's label may still be a code span.
     let text: String = text.split('`').step_by(2).collect::<Vec<_>>().join("`");
     let ends = text.match_indices("](").map(|(at, _)| &text[at + 2..]);
     ends.filter_map(|rest| Some(rest.split_once(')')?.0.to_owned())).collect()
 }
 
-/// The name that a heading has in links, on GitHub as in mdBook.
+/// Returns the anchor that GitHub and mdBook generate for a heading.
 fn slug(heading: &str) -> String {
     let heading = heading.to_lowercase();
     let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
@@ -133,7 +134,7 @@ fn slug(heading: &str) -> String {
 }
 
 #[test]
-fn links_headings_and_tables_are_found_where_they_are() {
+fn parses_links_headings_and_tables() {
     let text = "# A `b`, c\n[x\ny](z.md#q) `[n](o)` [`p`](r)\n```sh serves\n# [s](t)\n```\n## A b c\n| h |\n|---|\n| `a\\|b` | 2 |\n";
     let page = Page { path: PathBuf::new(), text: text.to_owned() };
     assert_eq!(page.links(), ["z.md#q", "r"]);

@@ -1,9 +1,10 @@
-//! As much of the shell as the examples use.
+//! A minimal parser for the shell subset that the documentation's examples use.
 
-/// Words before a command that are none.
+/// Shell keywords that can precede a command.
 const KEYWORDS: [&str; 6] = ["until", "while", "if", "do", "then", "!"];
 
-/// The command lines of kelson in a script, as arguments of `kelson`, also under its other names.
+/// Returns the arguments of every kelson invocation in `script`, including those through the
+/// `etcd`, `etcdctl` and `etcdutl` aliases.
 pub fn own_commands(script: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     let mut chars = script.chars().collect::<Vec<_>>().into_iter().peekable();
@@ -21,13 +22,13 @@ fn own(words: Vec<String>) -> Option<Vec<String>> {
         "etcdutl" => Some("utl"),
         _ => return None,
     };
-    // A `…` stands for more of the same.
+    // `…` marks omitted arguments.
     Some(command.map(str::to_owned).into_iter().chain(words.filter(|word| word != "…")).collect())
 }
 
 type Chars = std::iter::Peekable<std::vec::IntoIter<char>>;
 
-/// Reads commands up to the end, or to the bracket that closes them.
+/// Parses commands to the end of input or, if `is_within` is set, to the closing parenthesis.
 fn read(chars: &mut Chars, found: &mut Vec<Vec<String>>, is_within: bool) {
     let (mut words, mut word, mut heredoc) = (Vec::new(), None::<String>, None::<String>);
     let mut is_redirected = false;
@@ -54,7 +55,7 @@ fn read(chars: &mut Chars, found: &mut Vec<Vec<String>>, is_within: bool) {
                 word.get_or_insert_default().push('1');
             }
             '<' | '>' => {
-                // `2>` is no word, and neither is what follows.
+                // Neither the descriptor in `2>` nor the redirection target is an argument.
                 word = word.filter(|word| word.parse::<u8>().is_err());
                 words.extend(word.take());
                 let signs = 1 + std::iter::from_fn(|| chars.next_if(|next| "<>&".contains(*next))).count();
@@ -85,7 +86,7 @@ fn read(chars: &mut Chars, found: &mut Vec<Vec<String>>, is_within: bool) {
 }
 
 #[test]
-fn commands_are_found_wherever_they_stand() {
+fn finds_commands_in_pipelines_substitutions_and_loops() {
     let script = "# kelson x\nA=$(etcdctl lease grant 60 | cut -d' ' -f2)\nbin/kelson --name a \\\n  --b \"c d\" 2> a.log &\n\
                   etcdctl txn <<'END'\nkelson no\nEND\nuntil etcdutl x; do kelson … y > z; done";
     let expected: [&[&str]; 5] =

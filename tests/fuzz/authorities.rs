@@ -1,4 +1,5 @@
-//! What clients send before HTTP/2 sees it: any bytes, cut up in any way.
+//! Fuzz target for the `:authority` filter that precedes the HTTP/2 decoder: arbitrary client
+//! bytes, read in arbitrary chunks.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -9,7 +10,7 @@ use tokio::io::AsyncReadExt;
 
 use super::engine::{Target, Verdict};
 
-/// The first byte says how many bytes are read at once.
+/// The first input byte is the read size.
 pub struct Authorities;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

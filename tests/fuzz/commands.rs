@@ -1,5 +1,6 @@
-//! Batches of commands, as they come from the log and from other members. Whatever can be decoded must be applied without
-//! a panic, to the same effect everywhere, and so that the state can be rebuilt from its records.
+//! Fuzz target for command batches from the WAL and from peers. Every batch that decodes must apply
+//! deterministically and without a panic, and the resulting state must be restorable from its
+//! records.
 
 use bytes::{Buf, Bytes, BytesMut};
 use kelson::internal::state::auth::{Caller, Change, Login};
@@ -26,7 +27,7 @@ fn range(key: &'static str, end: &'static str, revision: i64) -> pb::RangeReques
     pb::RangeRequest { key: key.into(), range_end: end.into(), revision, limit: 3, ..Default::default() }
 }
 
-/// A transaction with one of everything, and one within it.
+/// Returns a transaction with every kind of operation, including a nested transaction.
 pub fn txn() -> pb::TxnRequest {
     let op = |request| pb::RequestOp { request: Some(request) };
     let compare = pb::Compare {
@@ -58,7 +59,7 @@ pub fn txn() -> pb::TxnRequest {
     }
 }
 
-/// One of every kind of command, after which there is something to work on.
+/// Returns one command of every kind. Applying them leaves a populated store.
 pub fn every_kind() -> Vec<Command> {
     let member = pb::Member { id: 3, name: "m".into(), client_ur_ls: vec!["http://m:1".into()], ..Default::default() };
     let alarm = |action| pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace as i32 };
@@ -95,7 +96,7 @@ fn batch(commands: &[Command]) -> Vec<u8> {
     out.to_vec()
 }
 
-/// A batch taken apart: kinds and payloads.
+/// Splits an encoded batch into (kind, payload) frames.
 fn frames(batch: &[u8]) -> Option<Vec<(u8, Vec<u8>)>> {
     let mut rest = batch.get(1..)?;
     let mut frames = Vec::new();

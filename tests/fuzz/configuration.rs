@@ -1,4 +1,5 @@
-//! What the operator writes: the YAML of `--config-file`, arguments, and variables of the environment.
+//! Fuzz target for configuration: `--config-file` YAML, command-line arguments and environment
+//! variables.
 
 use std::ffi::OsString;
 use std::fs;
@@ -11,7 +12,7 @@ use super::engine::{Target, Verdict};
 use super::mutate;
 use super::random::Random;
 
-/// The first byte of an input.
+/// Values of the first input byte, which selects the configuration source.
 const FILE: u8 = 0;
 const ARGUMENTS: u8 = 1;
 const ENVIRONMENT: u8 = 2;
@@ -68,7 +69,7 @@ impl Target for Configuration {
     fn mutate(&mut self, input: &mut Vec<u8>, other: &[u8], random: &mut Random) {
         let lines = |bytes: &[u8]| bytes.iter().filter(|byte| **byte == b'\n' || **byte == 0).count();
         if random.percent(30) && input.first() == other.first() && lines(other) > 0 {
-            // Two of them behind each other.
+            // Concatenate the two inputs.
             let kind = input.first().copied().unwrap_or(FILE);
             input.push(if kind == FILE { b'\n' } else { 0 });
             input.extend_from_slice(&other[1..]);
@@ -101,7 +102,7 @@ impl Target for Configuration {
                 let _address = url.listen_address();
             }
         }
-        // The error begins with the file's name, and goes on with what it quotes.
+        // Strip the file name and cut off the quoted input, so that errors group by kind.
         let file = self.directory.path().join("kelson.yaml").display().to_string();
         let short =
             |error: kelson::config::Error| error.to_string().replace(&file, "").chars().take(24).collect::<String>();
@@ -109,7 +110,8 @@ impl Target for Configuration {
     }
 }
 
-/// Files of this machine are not read.
+/// Returns true for an argument that would read an arbitrary local file. Such arguments are
+/// dropped.
 fn names_a_file(argument: &OsString) -> bool {
     argument.to_string_lossy().contains("config-file")
 }

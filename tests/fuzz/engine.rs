@@ -1,7 +1,7 @@
-//! The loop of fuzzing: valid inputs and those of the corpus, mutated again and again, given to a target.
+//! The fuzzing loop: repeatedly mutates seed and corpus inputs and feeds them to a target.
 //!
-//! The same seed and count give the same inputs, so that the run of `cargo test` is the same everywhere. Nothing tells us
-//! which code an input reached; what tells inputs apart is the answer: one that got an answer not heard before is kept and
+//! The seed and iteration count determine the inputs, so `cargo test` behaves the same everywhere.
+//! There is no coverage feedback. Instead, an input that produces a new kind of outcome is kept and
 //! mutated further.
 
 use std::collections::BTreeSet;
@@ -21,33 +21,35 @@ use super::random::Random;
 
 /// The seed of a plain `cargo test`.
 const SEED: u64 = 1;
-/// Mutations of one input.
+/// Maximum number of mutations applied to one input.
 const MUTATIONS_MAX: usize = 4;
-/// Inputs kept for their answers.
+/// Maximum number of inputs kept for producing a new outcome.
 const KEPT_MAX: usize = 512;
-/// Different findings after which a target is left.
+/// Number of distinct findings after which a target stops.
 const FINDINGS_MAX: usize = 8;
-/// Tries to make a finding shorter.
+/// Maximum number of attempts to shrink a failing input.
 const SHORTENINGS_MAX: usize = 2000;
-/// Address space that one input may add to what the process ever had; a thread's own heap takes 64 MiB of it at once.
+/// Limit on how much one input may raise the peak address space. A new thread's heap alone reserves
+/// 64 MiB.
 const MEMORY_BYTES_MAX: u64 = 384 << 20;
-/// Files that one run adds to a corpus.
+/// Maximum number of files that one run adds to a corpus.
 const CORPUS_FILES_MAX: usize = 40;
-/// Inputs among which there must be some that are accepted, and some that are refused. A run by the clock may end before.
+/// A run with at least this many inputs must have both accepted and rejected some. A timed run may
+/// have fewer.
 const TELLING_INPUTS: u64 = 100;
-/// Between two lines of a long run.
+/// Interval between progress lines in a timed run.
 const PROGRESS: Duration = Duration::from_secs(20);
 
-/// What a target said to an input. The texts are compared without their numbers and names.
+/// The outcome of one input. Numbers and names in the text are ignored when comparing outcomes.
 pub enum Verdict {
-    /// It was taken, in this manner.
+    /// The input was accepted. The text classifies the result.
     Accepted(String),
-    /// It was refused, in these words.
+    /// The input was rejected with this message.
     Refused(String),
 }
 
 impl Verdict {
-    /// Accepted, or refused with the error's text.
+    /// Converts a result into a verdict that carries the error's message.
     pub fn of<T>(result: Result<T, impl std::fmt::Display>) -> Self {
         match result {
             Ok(_) => Self::Accepted(String::new()),
@@ -60,42 +62,42 @@ impl Verdict {
             Self::Accepted(text) => ("accepted", text),
             Self::Refused(text) => ("refused", text),
         };
-        // What is between quotes, and after the second colon, is the input's own.
+        // Drop quoted text and everything after the second colon, because both echo the input.
         let own = text.split('"').step_by(2).flat_map(|part| part.split(": ").take(2));
         let letters = own.flat_map(str::chars).filter(|c| c.is_ascii_alphabetic() || *c == ' ').take(60);
         format!("{word} {}", letters.collect::<String>())
     }
 }
 
-/// Something that reads bytes from outside. A panic, in whichever thread, and memory out of proportion are findings; what
-/// else must hold the target asserts itself.
+/// A consumer of external input. The fuzzer reports excessive memory use and a panic on any thread.
+/// The target asserts all other invariants itself.
 pub trait Target {
-    /// As the test's name, and the directory's of its corpus.
+    /// Name of the test and of its corpus directory.
     const NAME: &'static str;
-    /// Mutated inputs of a plain `cargo test`.
+    /// Number of mutated inputs in a plain `cargo test`.
     const ITERATIONS: u64;
-    /// Parts of paths in whose code a panic is expected, because kelson catches it.
+    /// Path fragments of code that may panic because kelson catches the panic.
     const MAY_PANIC: &'static [&'static str] = &[];
 
-    /// Valid inputs, and such as nobody would find by chance.
+    /// Returns valid inputs, and others that random mutation is unlikely to find.
     fn seeds(&mut self) -> Vec<Vec<u8>>;
 
-    /// Changes an input a little; `other` is another one.
+    /// Applies one small mutation to `input`, possibly splicing in parts of `other`.
     fn mutate(&mut self, input: &mut Vec<u8>, other: &[u8], random: &mut Random) {
         mutate::bytes(input, other, random);
     }
 
-    /// Reads an input.
+    /// Runs one input.
     fn run(&mut self, input: &[u8]) -> Verdict;
 }
 
-/// How long is fuzzed.
+/// The stopping condition of a run.
 enum Budget {
     Iterations(u64),
     Until(Duration),
 }
 
-/// Counts of a run, for its line and its last assertions.
+/// Counters for the progress line and the final assertions.
 #[derive(Default)]
 struct Counts {
     inputs: u64,
@@ -103,7 +105,7 @@ struct Counts {
     refused: u64,
 }
 
-/// Fuzzes a target, as the environment says; see `tests/fuzz.rs`.
+/// Fuzzes a target, configured by the environment variables described in `tests/fuzz.rs`.
 pub fn fuzz<T: Target>(make: impl FnOnce() -> T) {
     let mut run = Run::new(make);
     let clock = Clock::system();
@@ -136,7 +138,7 @@ pub fn fuzz<T: Target>(make: impl FnOnce() -> T) {
     run.end(seed);
 }
 
-/// Whether the command line names a target, for those that are too slow to run with the others.
+/// Returns true if the command line names the target. Slow targets run only in that case.
 pub fn is_named(name: &str) -> bool {
     std::env::args().any(|argument| argument == name)
 }
@@ -146,23 +148,23 @@ fn number(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is no number")))
 }
 
-/// Between how many targets the seconds are shared: those that the command line's filters leave.
+/// Returns the number of targets that match the test filters and therefore share the time budget.
 fn selected_targets() -> u32 {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let is_selected = |name: &&&str| arguments.iter().any(|argument| name.contains(&**argument));
     match super::TARGETS.iter().filter(is_selected).count() {
-        // All but the one that runs only when it is named.
+        // Exclude the target that runs only when named.
         0 => super::TARGETS.len() as u32 - 1,
         selected => selected as u32,
     }
 }
 
-/// A target on its way.
+/// State of one target's fuzzing run.
 struct Run<T> {
     target: T,
-    /// Inputs to mutate: seeds and corpus, then what got a new answer.
+    /// Inputs to mutate: seeds and corpus first, then inputs that produced a new outcome.
     pool: Vec<Vec<u8>>,
-    /// How many of them are seeds and corpus.
+    /// Number of seed and corpus inputs at the start of `pool`.
     given: usize,
     kinds: BTreeSet<String>,
     counts: Counts,
@@ -170,7 +172,7 @@ struct Run<T> {
     /// See [`attempt`].
     current: fs::File,
     peak: u64,
-    /// One target at a time, for memory is counted of the whole process, and so are panics of its threads.
+    /// Serialises targets, because memory use and panics are tracked process-wide.
     _alone: MutexGuard<'static, ()>,
 }
 
@@ -178,7 +180,7 @@ impl<T: Target> Run<T> {
     fn new(make: impl FnOnce() -> T) -> Self {
         static ALONE: Mutex<()> = Mutex::new(());
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        // Only now: what it starts takes memory, too.
+        // Create the target under the lock, because its setup also allocates.
         let mut target = make();
         let mut pool = target.seeds();
         pool.extend(corpus(T::NAME).into_iter().map(|path| fs::read(path).unwrap()));
@@ -199,7 +201,7 @@ impl<T: Target> Run<T> {
     }
 
     fn step(&mut self, random: &mut Random) {
-        // What is given keeps its share, however much was found.
+        // Seeds and corpus get at least half of the picks, however large the pool grows.
         let from = if random.percent(50) { self.given } else { self.pool.len() };
         let mut input = self.pool[random.below(from)].clone();
         let other = self.pool[random.below(self.pool.len())].clone();
@@ -215,7 +217,7 @@ impl<T: Target> Run<T> {
         attempt(&mut self.target, input, &self.current, &mut self.peak)
     }
 
-    /// Runs an input; whether its answer is a new one.
+    /// Runs an input and returns true if its outcome is of a new kind.
     fn judge(&mut self, input: &[u8]) -> bool {
         self.counts.inputs += 1;
         match self.attempt(input) {
@@ -237,7 +239,7 @@ impl<T: Target> Run<T> {
         }
     }
 
-    /// The shortest input found that ends in the same way.
+    /// Shrinks `input` to the shortest variant found that fails in the same way.
     fn shorten(&mut self, input: &[u8], reason: &str) -> Vec<u8> {
         let mut best = input.to_vec();
         let mut tries = 0;
@@ -278,7 +280,8 @@ impl<T: Target> Run<T> {
         if std::env::var_os("KELSON_FUZZ_KEEP").is_some() {
             let dir = corpus_dir(T::NAME);
             fs::create_dir_all(&dir).unwrap();
-            // Seeds are in the code, unless they were made by chance and there is no corpus yet.
+            // Seeds live in the code, except for randomly generated ones, which bootstrap an empty
+            // corpus.
             let from = if corpus(T::NAME).is_empty() && T::NAME == "tls_files" { 0 } else { self.given };
             for input in self.pool[from..].iter().take(CORPUS_FILES_MAX) {
                 fs::write(dir.join(name_of(input)), input).unwrap();
@@ -299,7 +302,7 @@ impl<T: Target> Run<T> {
     }
 }
 
-/// The files of a target's corpus, in the order of their names.
+/// Returns the files of a target's corpus, sorted by name.
 pub fn corpus(name: &str) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(corpus_dir(name)) else { return Vec::new() };
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -307,12 +310,12 @@ pub fn corpus(name: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Where a target's corpus is.
+/// Returns a target's corpus directory.
 pub fn corpus_dir(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(name)
 }
 
-/// Where findings go.
+/// Creates and returns the directory for a target's failing inputs.
 fn found_dir(name: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("fuzz").join(name);
     fs::create_dir_all(&dir).unwrap();
@@ -329,7 +332,7 @@ fn name_of(input: &[u8]) -> String {
     format!("{:08x}", crc32fast::hash(input))
 }
 
-/// What tells one finding from another: where it was, or its words without their numbers.
+/// Returns the key that deduplicates findings: the panic location, or the message without digits.
 fn place(reason: &str) -> String {
     match reason.split_once(": ") {
         Some((place, _)) if place.contains(".rs") => place.to_owned(),
@@ -339,7 +342,7 @@ fn place(reason: &str) -> String {
 
 /// Panics since the last input began, in any thread.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-/// Whether panics are noted instead of printed.
+/// True while the panic hook records panics instead of printing them.
 static NOTING: AtomicBool = AtomicBool::new(false);
 
 fn panics() -> MutexGuard<'static, Vec<String>> {
@@ -361,8 +364,10 @@ fn note_panics() {
     });
 }
 
-/// Gives an input to a target; the error is what went wrong, first where. `current` holds the input meanwhile, for a
-/// process that is killed or aborted cannot say in which it was; `peak` is what [`peak_bytes`] said last.
+/// Runs `input` on `target`. An error describes the failure, starting with its location.
+///
+/// The input is first saved to `current`, because a process that aborts or is killed cannot report
+/// it. `peak` holds the previous result of [`peak_bytes`].
 fn attempt<T: Target>(target: &mut T, input: &[u8], current: &fs::File, peak: &mut u64) -> Result<Verdict, String> {
     current.write_all_at(input, 0).unwrap();
     current.set_len(input.len() as u64).unwrap();
@@ -382,7 +387,7 @@ fn attempt<T: Target>(target: &mut T, input: &[u8], current: &fs::File, peak: &m
     verdict.map_err(|_| "a panic that was not seen".to_owned())
 }
 
-/// The most address space that the process ever had, in bytes; 0 where nobody tells.
+/// Returns the process's peak virtual memory size in bytes, or 0 if it is unavailable.
 fn peak_bytes() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmPeak:"));

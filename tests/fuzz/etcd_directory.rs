@@ -1,6 +1,8 @@
-//! An etcd member's data directory, damaged, and taken over all the same: what comes of it is a member with what the undamaged
-//! part says, or an error. An input is a script: what befalls the requests in the log before they get their checksums, what the
-//! log's file, and what the database.
+//! Fuzz target for importing a corrupted etcd data directory. The import must either fail or
+//! produce a member that matches the intact data.
+//!
+//! An input is a script that corrupts the WAL's requests (before checksumming), the WAL file and
+//! the database.
 
 use std::fs;
 use std::path::Path;
@@ -16,13 +18,13 @@ use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};
 use super::snapshot_file::in_memory;
 
-/// Of the member in the fixture, and where its database ends.
+/// The fixture's member ID.
 const MEMBER: u64 = 0xf492_7a4b_c576_a057;
 const CONSISTENT_INDEX: u64 = 17;
 const HASH_BYTES: usize = 32;
 const DAMAGES_MAX: usize = 4;
 
-/// Bits of a script's first byte: what is damaged.
+/// Flags in the script's first byte that select what to corrupt.
 const REQUESTS: u8 = 1;
 const LOG: u8 = 2;
 const DATABASE: u8 = 4;
@@ -42,12 +44,12 @@ impl EtcdDirectory {
     }
 }
 
-/// A field of etcd's `InternalRaftRequest`.
+/// Encodes `message` as field `tag` of etcd's `InternalRaftRequest`.
 fn request(tag: u8, message: &impl Message) -> Vec<u8> {
     [&[tag << 3 | 2][..], &message.encode_length_delimited_to_vec()].concat()
 }
 
-/// Requests of the usual kinds, some before the database's end.
+/// Returns typical requests. The first two are at or below the database's consistent index.
 fn requests() -> Vec<Vec<u8>> {
     let put = |key: &'static str| pb::PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
     let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put("in a txn"))) };

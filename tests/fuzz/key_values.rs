@@ -1,4 +1,5 @@
-//! Encoded key-values, as they come from checkpoints, snapshot files and peers: read as prost would read them.
+//! Fuzz target for encoded key-values from checkpoints, snapshot files and peers. `Record` must
+//! decode them as prost does.
 
 use kelson::proto::{Put, Record};
 use prost::Message;
@@ -9,7 +10,7 @@ use super::random::Random;
 
 pub struct KeyValues;
 
-/// The same message as prost itself generates it.
+/// The prost-derived equivalent of `Record`, used as the reference.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Plain {
     #[prost(bytes = "vec", tag = "1")]
@@ -61,7 +62,8 @@ impl Target for KeyValues {
         assert_eq!(merged.is_ok(), expected.is_ok(), "{merged:?}, where prost has {expected:?}");
         let read = Record::from_bytes(input);
         let Ok(record) = read else {
-            // Both read what the other reads, but for fields of another type, which are passed over here.
+            // Both accept the same inputs, except that `from_bytes` skips fields with an unexpected
+            // wire type.
             assert!(expected.is_err(), "refused, where prost has {expected:?}");
             return Verdict::of(read);
         };

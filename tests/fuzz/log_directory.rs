@@ -1,8 +1,9 @@
-//! Whole log directories, damaged. An input is a script: first what is done to a log, then what befalls its files.
+//! Fuzz target for WAL recovery. An input is a script of WAL operations followed by file
+//! corruptions.
 //!
-//! Opening such a log gives an error, or what the log was after some number of its records: never something that it was
-//! not, and never less than what an intact record states to have been durable. Records that were forged, with a fitting
-//! CRC, need only be read without a panic.
+//! Opening the corrupted WAL must either fail or yield its state after some prefix of its records.
+//! That prefix must include everything that an intact record marks as durable. Forged records with
+//! a valid CRC only need to be read without a panic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -36,7 +37,7 @@ fn options() -> WalOptions {
         segment_bytes: SEGMENT_BYTES,
         spares_max: 1,
         cache_bytes_max: 4096,
-        // Whether the log was idle in between must not depend on how busy the machine is.
+        // Idle detection must not depend on the machine's load.
         idle_delay: Duration::from_secs(3600),
         ..WalOptions::in_memory(Clock::system())
     }
@@ -47,7 +48,7 @@ impl Target for LogDirectory {
     const ITERATIONS: u64 = 1_500;
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {
-        // Steps: see `Builder::step`; damages: see `damage`.
+        // For the script encoding, see `Builder::step` and `damage`.
         let steps =
             [0, 200, 2, 1, 5, 0, 90, 3, 7, 0, 255, 0, 255, 4, 1, 0, 40, 2, 9, 3, 2, 0, 255, 0, 255, 0, 60, 5, 2, 0, 30];
         let with = |damage: &[u8]| [&[23][..], &steps, damage].concat();
@@ -113,7 +114,7 @@ impl Target for LogDirectory {
     }
 }
 
-/// What is opened can be written, and what is written is there when it is opened again.
+/// Asserts that the recovered WAL accepts an append and that the entry survives a reopen.
 fn goes_on(log: Wal, disk: Arc<SimDisk>, found: State) {
     let next = found.recovered.last.map_or(found.recovered.first_index, |(index, _)| index + 1);
     let entry = LogEntry { index: next, term: 1 << 40, kind: 1, payload: Bytes::from_static(b"behind") };
@@ -130,7 +131,7 @@ fn wait(start: impl FnOnce(Completion)) {
     outcome.recv().unwrap().unwrap();
 }
 
-/// What a log is to its owner.
+/// The externally visible state of a WAL.
 #[derive(Clone, Debug, PartialEq)]
 struct State {
     recovered: WalState,
@@ -143,13 +144,13 @@ fn seen(log: &Wal) -> State {
     State { recovered, entries }
 }
 
-/// Makes a log, step by step.
+/// Builds a WAL by executing script steps.
 struct Builder {
     log: Wal,
     disk: Arc<SimDisk>,
     next: u64,
     term: u64,
-    /// The files as they once were.
+    /// An earlier copy of the files, used to simulate lost writes.
     early: Files,
 }
 
@@ -162,7 +163,7 @@ impl Builder {
     fn step(&mut self, script: &mut Script<'_>) {
         let log = &self.log;
         match script.byte() % 6 {
-            // One entry, or several.
+            // Append one or several entries.
             kind @ (0 | 1) => {
                 let len = usize::from(script.byte()) * 20;
                 let count = if kind == 0 { 1 } else { 1 + len as u64 % 5 };
@@ -191,7 +192,7 @@ impl Builder {
             }
             _ => {
                 let back = u64::from(script.byte() % 8);
-                // Now and then past the end, as a snapshot from elsewhere has it.
+                // Sometimes purge past the last entry, as installing a snapshot does.
                 let to = if back == 7 { self.next + 3 } else { self.next.saturating_sub(1 + back) };
                 if log.state().first_index <= to {
                     wait(|done| log.purge(to, format!("purged {to}").into(), done));
@@ -200,7 +201,7 @@ impl Builder {
             }
         }
         if self.next > 0 && script.0.first() == Some(&0xee) {
-            // Closed and opened again in between.
+            // Close and reopen the WAL.
             let (log, _) = Wal::open(Arc::new(SimDisk::new()), Path::new("/"), options()).unwrap();
             drop(std::mem::replace(&mut self.log, log));
             self.log = Wal::open(self.disk.clone(), Path::new(DIR), options()).unwrap().0;
@@ -230,14 +231,15 @@ fn write_files(disk: &dyn Disk, original: &Files, files: &Files) {
     disk.sync_dir(Path::new(DIR)).unwrap();
 }
 
-/// Does one thing to the files; whether it is of the kind that a disk does, rather than somebody with a pen.
+/// Applies one corruption. Returns true if it is a disk fault that recovery must detect, and false
+/// for a forgery.
 fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
     let kind = script.byte() % 5;
     let Some(name) = files.keys().nth(script.below_byte(files.len().max(1))).cloned() else { return true };
     let file = files.get_mut(&name).expect("it was just listed");
     match kind {
-        // Bits, zeroes, a cut. A part copied to another place of the same file is a write that went astray, which no
-        // record's CRC can tell.
+        // Bit flips, zeroing or truncation. Copying a range within the file models a misdirected
+        // write, which a record's CRC cannot detect.
         0 => {
             let is_copy = script.0.get(3).is_some_and(|how| how % 8 == 4);
             let places: Vec<usize> = (0..file.len()).filter(|at| file[*at] != 0).collect();
@@ -248,7 +250,7 @@ fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
             files.remove(&name);
             true
         }
-        // A page as it was before: a write that the disk lost.
+        // Revert a page to its earlier content, which models a lost write.
         2 => {
             let pages = file.len() / PAGE_BYTES;
             let at = script.below_byte(pages.max(1)) * PAGE_BYTES;
@@ -259,7 +261,7 @@ fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
             }
             true
         }
-        // A field of a record, or of the header, with a fitting CRC.
+        // Forge a field of a record (or, below, of the segment header) and fix up the CRC.
         3 => {
             let records = records(file).map_or_else(Vec::new, |(_, records, _)| records);
             let number = script.below_byte(records.len().max(1));
@@ -289,10 +291,11 @@ fn damage(files: &mut Files, early: &Files, script: &mut Script<'_>) -> bool {
     }
 }
 
-/// Where a record begins, and its length.
+/// A record's offset and length.
 type Place = (usize, usize);
 
-/// A segment's header, where its records are, and its bytes with what the stubs hold in its place.
+/// Parses a segment into its header, its record locations and its bytes with the tail pages merged
+/// in.
 fn records(file: &[u8]) -> Option<(SegmentHeader, Vec<Place>, Vec<u8>)> {
     let header = SegmentHeader::decode(file).ok()?;
     let mut whole = file.to_vec();
@@ -311,7 +314,7 @@ fn segments(files: &Files) -> impl Iterator<Item = (&String, &Vec<u8>)> {
     files.iter().filter(|(name, _)| name.ends_with(".log"))
 }
 
-/// What the log was after each number of records, from the first on: an independent reading of the stream.
+/// Reference implementation of replay. Returns the WAL's state after each record.
 fn replay(files: &Files) -> Vec<State> {
     let mut states = Vec::new();
     let mut recovered = WalState::default();
@@ -322,7 +325,8 @@ fn replay(files: &Files) -> Vec<State> {
             let (record, _) = Record::decode(&bytes[at..], header.epoch).expect("it was just read");
             let payload = || Bytes::copy_from_slice(record.payload);
             match record.kind {
-                // Of the first segment: what older ones said. Of later ones: what is known already.
+                // The first segment's start record summarises the deleted segments. Later start
+                // records add nothing.
                 Kind::Start if states.is_empty() => {
                     let start = StreamState::decode(&record).expect("a log's own start");
                     recovered.first_index = start.next_index;
@@ -338,7 +342,8 @@ fn replay(files: &Files) -> Vec<State> {
                 Kind::Committed => recovered.committed = Some(payload()),
                 Kind::Truncate => {
                     entries.retain(|entry| entry.index < record.index);
-                    // The file before is gone if all that it had beyond the purge was void.
+                    // The previous segment is deleted if all of its unpurged entries were
+                    // truncated.
                     recovered.first_index = recovered.first_index.min(record.index);
                 }
                 Kind::Purge => {
@@ -351,11 +356,12 @@ fn replay(files: &Files) -> Vec<State> {
             states.push(State { recovered: recovered.clone(), entries: entries.iter().cloned().collect() });
         }
     }
-    // A segment that was not purged in time holds entries that are.
+    // A segment that has not been deleted yet may still hold purged entries.
     states
 }
 
-/// The place in [`replay`]'s answer that must be reached: a record that is as it was says how far the log was durable.
+/// Returns the index into [`replay`]'s result that recovery must reach, based on the durable
+/// positions stored in intact records.
 fn stated_durable(original: &Files, files: &Files) -> usize {
     let mut durable = Position::default();
     let mut positions = Vec::new();

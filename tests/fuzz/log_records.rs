@@ -1,4 +1,4 @@
-//! One record of the log, or one segment header, with and without a fitting CRC.
+//! Fuzz target for decoding a single WAL record or segment header, with or without a valid CRC.
 
 use bytes::Bytes;
 use kelson::internal::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState};
@@ -7,7 +7,7 @@ use super::engine::{Target, Verdict};
 use super::mutate::{self, Script};
 use super::random::Random;
 
-/// The first byte of an input.
+/// Flags in the first input byte: decode a segment header, and fix up the CRC.
 const HEADER: u8 = 1;
 const MENDED: u8 = 2;
 
@@ -92,7 +92,7 @@ impl Target for LogRecords {
     }
 }
 
-/// Gives the record at the start of `bytes` the CRC that it should have, if it is there whole.
+/// Recomputes the CRC of the record at the start of `bytes`, if the record is complete.
 pub fn mend_record(bytes: &mut [u8]) {
     let Some(length) = bytes.get(4..8) else { return };
     let length = u32::from_le_bytes(length.try_into().unwrap()) as usize;

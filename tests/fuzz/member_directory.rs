@@ -1,7 +1,8 @@
-//! A member's whole data directory, one file of which is damaged: the member must start with everything that it had, or
-//! not at all. An input is a script: which file, and what befalls it.
+//! Fuzz target for starting a member with one corrupted file in its data directory. The member must
+//! start with all of its data or not at all. An input is a script that selects the file and the
+//! corruptions.
 //!
-//! Each start waits for what sled does when it is opened, so it runs only when it is named.
+//! Opening sled makes each start slow, so this target runs only when named.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -66,7 +67,7 @@ fn read_below(root: &Path, dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
     }
 }
 
-/// Writes what is not zero; the log's files are large and empty.
+/// Writes only the non-zero pages, because WAL segments are large and mostly empty.
 fn write_sparse(path: &Path, bytes: &[u8]) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     let file = fs::File::create(path).unwrap();
@@ -81,7 +82,7 @@ fn write_sparse(path: &Path, bytes: &[u8]) {
 impl Target for MemberDirectory {
     const NAME: &'static str = "member_directory";
     const ITERATIONS: u64 = 12;
-    /// Opened where its panics are caught.
+    /// kelson catches panics while opening sled.
     const MAY_PANIC: &'static [&'static str] = &["sled-1.0.0", "/sled.rs", "marble", "concurrent-map", "cache-advisor"];
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {
@@ -107,7 +108,8 @@ impl Target for MemberDirectory {
                 mutate::patch(file, &places, &mut script);
             }
         }
-        // Without a digit that is named otherwise, it is another member's, with its own data.
+        // A changed digit turns the identity file into another member's, so the start may wait
+        // forever.
         let is_identity = name.ends_with("identity");
         let directory = in_memory();
         let data_dir = directory.path().join("data");

@@ -1,4 +1,5 @@
-//! The small state beside the records in checkpoints and snapshot files: the applied state and the state's meta.
+//! Fuzz target for the metadata stored next to the records in checkpoints and snapshot files:
+//! `AppliedState` and `Meta`.
 
 use kelson::internal::persist::applied_state::{AppliedState, LastBatch};
 use kelson::internal::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
@@ -10,13 +11,13 @@ use super::engine::{Target, Verdict};
 use super::mutate;
 use super::random::Random;
 
-/// The first byte of an input.
+/// Values of the first input byte, which selects the type to decode.
 const APPLIED_STATE: u8 = 0;
 const META: u8 = 1;
 
 pub struct Metadata;
 
-/// An applied state with something of everything.
+/// Returns an applied state with every field populated.
 pub fn applied_state() -> AppliedState {
     let info = |port: u16| MemberInfo { peer_urls: vec![format!("http://10.0.0.1:{port}")], becomes_voter: port == 3 };
     let nodes = [(1, info(1)), (2, info(2)), (3, info(3))];
@@ -41,7 +42,7 @@ fn auth() -> AuthMeta {
     }
 }
 
-/// A meta with something of everything.
+/// Returns store metadata with every field populated.
 pub fn meta() -> Meta {
     let member = |id| pb::Member { id, name: format!("m{id}"), ..pb::Member::default() };
     Meta {
@@ -105,7 +106,7 @@ fn read_applied_state(bytes: &[u8]) -> Verdict {
     Verdict::of(read)
 }
 
-/// A state with nothing but such a meta must stand whatever is applied to it.
+/// Checks that a store restored from the decoded metadata alone can apply commands.
 fn read_meta(bytes: &[u8]) -> Verdict {
     let meta = match Meta::decode(bytes) {
         Ok(meta) => meta,

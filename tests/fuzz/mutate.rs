@@ -1,8 +1,9 @@
-//! How inputs are changed: bytes of any kind, protobuf messages field by field, and files by patches.
+//! Mutators for the fuzz targets: raw bytes, protobuf messages (field by field) and scripted file
+//! patches.
 
 use super::random::Random;
 
-/// Numbers at the edges of what lengths, revisions and indexes can be.
+/// Boundary values for lengths, revisions and indexes.
 const EDGES: [u64; 18] = [
     0,
     1,
@@ -23,14 +24,14 @@ const EDGES: [u64; 18] = [
     1 << 63,
     u64::MAX,
 ];
-/// Bytes that one mutation adds at most.
+/// Maximum number of random bytes that one mutation inserts.
 const ADDED_MAX: usize = 64;
 /// Inputs do not grow past this.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// Messages within messages; more than the 100 that prost stands.
+/// Maximum nesting depth. It exceeds prost's recursion limit of 100.
 const NESTED_MAX: usize = 130;
 
-/// A number at an edge, or a little beside one, or any.
+/// Returns a boundary value, a value near one, or a uniformly random number.
 pub fn number(random: &mut Random) -> u64 {
     match random.below(4) {
         0 => random.next(),
@@ -39,7 +40,7 @@ pub fn number(random: &mut Random) -> u64 {
     }
 }
 
-/// Changes bytes of which nothing is known.
+/// Applies one format-agnostic mutation.
 pub fn bytes(input: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     let at = random.below(input.len() + 1);
     match random.below(9) {
@@ -77,7 +78,7 @@ fn flip(input: &mut [u8], random: &mut Random) {
     }
 }
 
-/// A number of 1, 2, 4 or 8 bytes, in either order.
+/// Overwrites 1, 2, 4 or 8 bytes with a number of either endianness.
 fn overwrite_number(input: &mut [u8], random: &mut Random) {
     let width = random.pick(&[1, 2, 4, 8]);
     if input.len() < width {
@@ -97,7 +98,7 @@ fn slice<'a>(bytes: &'a [u8], random: &mut Random) -> &'a [u8] {
     &bytes[from..from + len]
 }
 
-/// One field of a message: key, and what stands behind it without its length.
+/// A protobuf field: its key, and its value without the length prefix.
 #[derive(Clone)]
 struct Field {
     key: u64,
@@ -109,14 +110,14 @@ const FIXED64: u64 = 1;
 const LENGTH: u64 = 2;
 const FIXED32: u64 = 5;
 
-/// Changes an encoded protobuf message so that it stays one, most of the time.
+/// Mutates an encoded protobuf message, usually keeping it well-formed.
 pub fn message(input: &mut Vec<u8>, other: &[u8], random: &mut Random) {
     let Some(mut fields) = parse(input).filter(|_| random.percent(90)) else { return bytes(input, other, random) };
     let others = parse(other).unwrap_or_default();
     change(&mut fields, &others, other, random);
     *input = encode(&fields);
     if random.percent(3) {
-        // A length of which nothing is there.
+        // Append a length prefix without any data.
         input.push((1 + random.below(6) as u8) << 3 | LENGTH as u8);
         put_varint(number(random), input);
     }
@@ -156,7 +157,7 @@ fn change_value(field: &mut Field, other: &[u8], random: &mut Random) {
     }
 }
 
-/// Puts a message into itself, many times.
+/// Wraps the message in a random number of nested messages.
 fn nest(fields: &mut Vec<Field>, random: &mut Random) {
     let key = (1 + random.below(5) as u64) << 3 | LENGTH;
     for _ in 0..random.below(NESTED_MAX) {
@@ -225,11 +226,11 @@ fn varint(number: u64) -> Vec<u8> {
     out
 }
 
-/// Reads a script: an input that says what is to be done. A script that ends says zeroes.
+/// Reader that interprets a fuzz input as instructions. Once exhausted, it yields zeroes.
 pub struct Script<'a>(pub &'a [u8]);
 
 impl Script<'_> {
-    /// Whether nothing is left of it.
+    /// Returns true if the script is exhausted.
     pub fn is_over(&self) -> bool {
         self.0.is_empty()
     }
@@ -242,13 +243,14 @@ impl Script<'_> {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    /// A number below `end`, which is not 0, of three bytes: enough to reach every byte of the files here.
+    /// Reads three bytes as a number in `0..end`, enough to address any test file. `end` must not
+    /// be 0.
     pub fn below(&mut self, end: usize) -> usize {
         let (high, low) = (self.byte(), self.short());
         (usize::from(high) << 16 | usize::from(low)) % end
     }
 
-    /// A number below `end`, which is not 0, of one byte.
+    /// Reads one byte as a number in `0..end`. `end` must not be 0.
     pub fn below_byte(&mut self, end: usize) -> usize {
         usize::from(self.byte()) % end
     }
@@ -258,7 +260,7 @@ impl Script<'_> {
     }
 }
 
-/// Changes a file as a script says, in one place: one of `places`, mostly, if there are any.
+/// Applies one scripted corruption to `file`, usually at one of the offsets in `places`.
 pub fn patch(file: &mut Vec<u8>, places: &[usize], script: &mut Script<'_>) {
     let at = script.below(file.len() + 1);
     let at = if places.is_empty() || at.is_multiple_of(8) { at } else { places[at % places.len()].min(file.len()) };

@@ -1,8 +1,8 @@
-//! What other members send, decoded and given to a member that leads: every message of `proto/kelson/peer.proto`, also
-//! answers.
+//! Fuzz target for the requests and responses in `proto/kelson/peer.proto`, which are decoded and
+//! passed to a leader.
 //!
-//! Each message gets the right envelope behind its own bytes, or nothing would get past the first check. Votes in it are
-//! made old: whoever leads may replace a log, which is Raft and no finding.
+//! Each request gets a valid envelope, or it would fail the first check. Its vote is replaced with
+//! a stale one, because Raft allows a newer leader to overwrite the log.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -23,7 +23,7 @@ use super::engine::{Target, Verdict};
 use super::mutate;
 use super::random::Random;
 
-/// Inputs after which the member must still write.
+/// Number of inputs between checks that the member still accepts writes.
 const CHECK_EVERY: u64 = 50;
 
 pub struct PeerMessages {
@@ -33,7 +33,7 @@ pub struct PeerMessages {
     inputs: u64,
 }
 
-/// The first byte of an input. The numbers stand in the corpus.
+/// The message type, selected by the first input byte. The corpus depends on these discriminants.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 enum Kind {
@@ -178,7 +178,7 @@ impl Target for PeerMessages {
     }
 }
 
-/// As a peer's service does, without the wire.
+/// Dispatches a message as the peer service does, bypassing the network.
 async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope, inputs: u64) -> Result<(), String> {
     let envelope = Some(envelope);
     let old = Some(peer::Ballot { term: 0, member_id: 0, committed: true });
@@ -259,7 +259,7 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
 }
 
 fn decode<T: Message + Default>(message: &[u8]) -> Result<T, String> {
-    // Shared, as on the wire: fields are slices of it.
+    // Decode from `Bytes` so that fields are slices of one buffer, as in production.
     T::decode(Bytes::copy_from_slice(message)).map_err(|error| error.to_string())
 }
 
@@ -271,7 +271,7 @@ fn unanswered<T>(result: Result<T, RequestError>) -> Result<(), String> {
     }
 }
 
-/// A proposal that was not seen before, or apply passes it over.
+/// Gives the proposal a fresh sequence number, so that it is not skipped as a duplicate.
 fn newer(proposal: Bytes, inputs: u64) -> Bytes {
     let mut bytes = proposal.to_vec();
     if let Some(sequence) = bytes.get_mut(8..16) {
@@ -280,8 +280,8 @@ fn newer(proposal: Bytes, inputs: u64) -> Bytes {
     bytes.into()
 }
 
-/// Takes back alarms and disables authentication, which would refuse all that follows; now and then sees to it that the member
-/// still writes.
+/// Disables auth and disarms alarms, which would reject all further inputs. Periodically checks
+/// that the member still accepts writes.
 pub async fn check(node: &Node, inputs: u64) {
     if node.store().auth().is_enabled() {
         let disable = Command::Auth(Change::Disable(pb::AuthDisableRequest {}));

@@ -1,5 +1,5 @@
-//! Bugs put in on purpose, which the engine must find: a fuzzer that finds nothing may be a broken one. Each is hunted in a
-//! process of its own, as it fails there.
+//! Self-test of the fuzzer, using planted bugs that it must find. Each bug is fuzzed in a child
+//! process, because finding it fails the test.
 
 use std::process::Command;
 
@@ -12,13 +12,14 @@ use super::random::Random;
 
 const VARIABLE: &str = "KELSON_FUZZ_PLANTED";
 
-/// What is wrong, and words of the finding.
+/// Each planted bug, with text that its failure report must contain.
 const BUGS: [(&str, &str); 3] =
     [("slice", "out of range for slice"), ("memory", "MiB of memory"), ("meaning", "assertion `left == right` failed")];
 
 struct Planted(String);
 
-/// Hunts the bug that the environment names, or without one sees to it that each is found.
+/// Fuzzes the bug named in the environment. If none is named, spawns a child for each bug and
+/// asserts that it is found.
 pub fn run() {
     if let Ok(bug) = std::env::var(VARIABLE) {
         return fuzz(|| Planted(bug));
@@ -45,18 +46,18 @@ impl Target for Planted {
     }
 
     fn run(&mut self, input: &[u8]) -> Verdict {
-        // The key's length is believed.
+        // Planted bug: the key's length is not validated.
         if self.0 == "slice" && input.first() == Some(&0x0a) && input.len() > 1 {
             std::hint::black_box(&input[2..2 + usize::from(input[1])]);
         }
         let Ok(record) = Record::from_bytes(input) else { return Verdict::Refused("no record".into()) };
         match self.0.as_str() {
-            // The version announces how much will come.
+            // Planted bug: the version is used as an allocation size.
             "memory" => {
                 let announced = usize::try_from(record.version()).unwrap_or(0).min(1 << 30);
                 std::hint::black_box(vec![0_u8; announced]);
             }
-            // The first of two values counts, instead of the last.
+            // Planted bug: the first of two value fields wins instead of the last.
             "meaning" if input.iter().filter(|byte| **byte == 0x2a).count() > 1 => {
                 let at = input.windows(6).position(|part| part[0] == 0x2a && part[1] == 4);
                 if let Some(at) = at {

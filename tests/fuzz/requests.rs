@@ -1,4 +1,5 @@
-//! What clients send, to a member that runs: bytes of every RPC of etcd's API, through HTTP/2 and the services.
+//! Fuzz target for client requests. Sends raw bytes for every etcd RPC to a running member over
+//! HTTP/2.
 
 use std::time::Duration;
 
@@ -20,11 +21,11 @@ use super::mutate;
 use super::peer_messages::check;
 use super::random::Random;
 
-/// Messages of one stream.
+/// Maximum number of messages sent per stream.
 const MESSAGES_MAX: usize = 4;
-/// Answers of one stream that are waited for.
+/// Maximum number of responses read per stream.
 const ANSWERS_MAX: usize = 8;
-/// How long a stream that need not end is listened to.
+/// Time to wait for a response on a call that may block indefinitely.
 const LISTEN: Duration = Duration::from_millis(10);
 
 pub struct Requests {
@@ -35,7 +36,7 @@ pub struct Requests {
     inputs: u64,
 }
 
-/// An input: the method, then messages with their lengths.
+/// Encodes an input: the method's index, followed by length-prefixed messages.
 fn encode(method: u8, messages: &[Vec<u8>]) -> Vec<u8> {
     let mut out = vec![method];
     for message in messages {
@@ -86,7 +87,7 @@ impl Drop for Requests {
     }
 }
 
-/// The paths of all RPCs that members serve to clients, by the same description from which they are generated.
+/// Returns the paths of all client RPCs, from the descriptors that the services are generated from.
 fn methods() -> Vec<String> {
     let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap();
     let mut paths = Vec::new();
@@ -152,7 +153,7 @@ impl Target for Requests {
             ("Downgrade", vec![pb::DowngradeRequest { action: 0, version: "3.6".into() }.encode_to_vec()]),
         ];
         for (method, messages) in streams {
-            // More than once, for every method without a message of its own has one, too.
+            // Repeat these seeds so that the empty seed of every method does not outweigh them.
             seeds.extend(std::iter::repeat_n(encode(self.number(method), &messages), 3));
         }
         seeds
@@ -191,12 +192,12 @@ impl Target for Requests {
     }
 }
 
-/// Whether a method's answer may wait for what another client does.
+/// Returns true if the RPC may block until another client acts.
 fn is_endless(path: &str) -> bool {
     ["/Watch", "/Observe", "/Lock", "/Campaign"].iter().any(|name| path.ends_with(name))
 }
 
-/// Sends messages and hears the answers; how many there were.
+/// Sends `messages` and returns the number of responses received.
 async fn call(channel: Channel, path: String, messages: Vec<Vec<u8>>) -> Result<usize, Status> {
     let listen = if is_endless(&path) { LISTEN } else { Duration::MAX };
     let mut grpc = Grpc::new(channel);
@@ -218,7 +219,7 @@ async fn call(channel: Channel, path: String, messages: Vec<Vec<u8>>) -> Result<
     Ok(heard)
 }
 
-/// Messages as they are.
+/// A codec that passes message bytes through unchanged.
 #[derive(Clone, Copy)]
 struct Raw;
 

@@ -1,5 +1,7 @@
-//! Snapshot files, etcd's and ours, damaged: read as `kelson snapshot status` does, restored as an operator does, and
-//! received and installed as from a peer. An input is a script: which file, which checksums are mended, what befalls it.
+//! Fuzz target for corrupted etcd and kelson snapshot files. Each file is read as
+//! `kelson snapshot status` does, restored, and installed as if received from a peer.
+//!
+//! An input is a script that selects the base file, the checksums to fix up and the corruptions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,14 +27,14 @@ const HASH_BYTES: usize = 32;
 const PAGE_HEADER: usize = 16;
 const META_BYTES: usize = 64;
 
-/// Bits of a script's second byte.
+/// Flags in the script's second byte.
 const MEND_META: u8 = 1;
 const MEND_HASH: u8 = 2;
 const INSTALL: u8 = 4;
-/// Two of them, for it takes longest.
+/// Requires two bits, which makes this slowest operation less frequent.
 const RESTORE: u8 = 8 | 16;
 
-/// A valid file, and where it is not zero: of the rest nothing depends.
+/// A valid file and the offsets of its non-zero bytes, which are the ones worth corrupting.
 struct Base {
     bytes: Vec<u8>,
     places: Vec<usize>,
@@ -64,13 +66,13 @@ impl SnapshotFile {
     }
 }
 
-/// A directory whose syncs cost nothing, where the machine has such.
+/// Creates a temporary directory on tmpfs if available, where fsync is free.
 pub fn in_memory() -> TempDir {
     let builder = || tempfile::Builder::new();
     builder().tempdir_in("/dev/shm").or_else(|_| builder().tempdir()).unwrap()
 }
 
-/// A file of ours, of a state with something of everything.
+/// Returns a kelson snapshot of a store that has applied every kind of command.
 fn own_file(directory: &Path) -> Vec<u8> {
     let store = Store::new();
     for command in every_kind().iter().chain(&every_kind()[..6]) {
@@ -125,7 +127,7 @@ impl Target for SnapshotFile {
         let installed = if how & INSTALL != 0 { receive(&file) } else { Ok(()) };
         assert!(how & INSTALL == 0 || installed.is_ok() <= loaded.is_ok(), "installed, but cannot be loaded");
         let restored = if how & RESTORE == RESTORE { self.restore(file.len()) } else { Ok(()) };
-        // A file of etcd's can be restored, but not loaded.
+        // An etcd snapshot can be restored but not loaded directly.
         let is_taken = loaded.is_ok() || how & RESTORE == RESTORE && restored.is_ok();
         match (is_taken, read, loaded.map(drop), restored) {
             (true, ..) => Verdict::Accepted(format!("{how}")),
@@ -152,7 +154,7 @@ impl SnapshotFile {
     }
 }
 
-/// Everything that the reader gives.
+/// Exercises every accessor of the snapshot reader.
 fn read_all(path: &Path) -> Result<(), String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let file = SnapshotReader::open(path).map_err(|error| text(&error))?;
@@ -172,7 +174,7 @@ fn read_all(path: &Path) -> Result<(), String> {
     verified.map(drop).map_err(|error| text(&error))
 }
 
-/// A state that came from a file stands what any state does.
+/// Checks that a loaded store can be hashed, written to and compacted.
 fn exercise(store: &Store) {
     let before = store.hash_kv(0);
     let records = store.view().records();
@@ -184,7 +186,7 @@ fn exercise(store: &Store) {
     let _hashes = (before, store.hash_kv(0));
 }
 
-/// As from a peer that sends it in two parts.
+/// Installs `file` as if a peer had sent it in two chunks.
 fn receive(file: &[u8]) -> Result<(), String> {
     let directory = in_memory();
     let text = |error: std::io::Error| error.to_string();
@@ -197,7 +199,7 @@ fn receive(file: &[u8]) -> Result<(), String> {
     snapshots.install(&meta, &received).map(drop).map_err(text)
 }
 
-/// Gives both meta pages the checksum that they should have.
+/// Recomputes the checksums of both bbolt meta pages.
 fn mend_metas(file: &mut [u8]) {
     for at in [0, 4096] {
         let Some(meta) = file.get_mut(at + PAGE_HEADER..at + PAGE_HEADER + META_BYTES) else { continue };
@@ -208,7 +210,7 @@ fn mend_metas(file: &mut [u8]) {
     }
 }
 
-/// Puts a hash behind the state; the length is that of a file with one.
+/// Pads the database to a multiple of 512 bytes and appends a valid SHA-256 trailer.
 fn mend_hash(file: &mut Vec<u8>) {
     let len = file.len().saturating_sub(HASH_BYTES).next_multiple_of(512);
     file.resize(len, 0);

@@ -1,5 +1,6 @@
-//! The operator's TLS files: certificate, key, authorities, revoked certificates. An input is all four of them; what is in
-//! their PEM is changed, too. The corpus holds files that were made once, for keys are made by chance.
+//! Fuzz target for TLS files. An input holds a certificate, a key, a CA bundle and a CRL, and
+//! mutations also reach the DER inside the PEM. The seeds are stored in the corpus, because key
+//! generation is not deterministic.
 
 use std::fs;
 
@@ -115,7 +116,7 @@ impl Target for TlsFiles {
     }
 }
 
-/// Changes the bytes that the first block of a PEM file holds.
+/// Mutates the DER bytes of a PEM file's first block.
 fn change_within(file: &mut Vec<u8>, random: &mut Random) {
     let text = String::from_utf8_lossy(file).into_owned();
     let label = text.lines().next().unwrap_or_default().trim_start_matches("-----BEGIN ").trim_end_matches('-');

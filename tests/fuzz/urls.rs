@@ -1,4 +1,4 @@
-//! URLs, as flags and member requests carry them.
+//! Fuzz target for the URLs in flags and membership requests.
 
 use kelson::config::Url;
 use kelson::internal::api::grpc::validate;
@@ -39,7 +39,7 @@ impl Target for Urls {
             assert_eq!(url.port().is_some(), url.to_string().starts_with("http"));
             let (_host, _address) = (url.host(), url.listen_address());
         }
-        // Without the URL that the error names.
+        // Strip the URL from the message, so that errors group by kind.
         Verdict::of(list.map_err(|error| error.split(": ").next().unwrap_or_default().to_owned()))
     }
 }

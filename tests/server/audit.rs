@@ -1,4 +1,4 @@
-//! `--audit-log` over real gRPC and HTTP: who asked for what, and how it ended.
+//! Tests that `--audit-log` records the user, request and result of gRPC and HTTP calls.
 
 use std::fs;
 use std::io::Read;
@@ -26,14 +26,14 @@ async fn start(path: &Path, filter: &str, sample: u32) -> Member {
     Member::start_with(Config { audit_log, ..Config::for_test() }).await
 }
 
-/// The lines about one method; a member that has stopped has written all.
+/// Returns the audit entries for `method`. The log is complete once the member has shut down.
 fn lines(path: &Path, method: &str) -> Vec<Value> {
     let text = fs::read_to_string(path).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     lines.filter(|line| line["method"].as_str().is_some_and(|known| known.ends_with(method))).collect()
 }
 
-/// These fields of a line.
+/// Returns the named fields of an audit entry as an array.
 fn part(line: &Value, names: &[&str]) -> Value {
     names.iter().map(|name| line[*name].clone()).collect::<Vec<_>>().into()
 }
@@ -46,7 +46,7 @@ async fn post(member: &Member, path: &str, body: &str) {
 }
 
 #[tokio::test]
-async fn every_call_has_a_line_whichever_way_it_came() {
+async fn grpc_and_gateway_calls_are_audited() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit.log");
     let member = start(&path, "", 1).await;
@@ -99,10 +99,10 @@ async fn every_call_has_a_line_whichever_way_it_came() {
 }
 
 #[tokio::test]
-async fn users_are_named_passwords_never_and_refusals_always() {
+async fn audit_log_has_users_and_all_rejections_but_no_secrets() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit.log");
-    // Of what goes well next to nothing is left.
+    // This sampling rate drops almost all successful calls.
     let member = start(&path, "", 1_000_000).await;
     let mut auth = member.auth();
     for (name, password) in [("root", "hunter2"), ("bob", "hunter3")] {
@@ -143,7 +143,7 @@ async fn users_are_named_passwords_never_and_refusals_always() {
 }
 
 #[tokio::test]
-async fn a_filter_leaves_out_what_nobody_asked_for() {
+async fn audit_filter_drops_non_matching_calls() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit.log");
     let member = start(&path, "writes,prefix=b/", 1).await;
@@ -159,7 +159,7 @@ async fn a_filter_leaves_out_what_nobody_asked_for() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_log_that_is_not_read_and_no_call_is_missing() {
+async fn stalled_audit_log_neither_blocks_nor_drops_calls() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("pipe");
     let made = std::process::Command::new("mkfifo").arg(&path).status().unwrap();
@@ -167,8 +167,8 @@ async fn nobody_waits_for_a_log_that_is_not_read_and_no_call_is_missing() {
     let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let mut pipe = fs::OpenOptions::new().read(true).custom_flags(nonblocking).open(&path).unwrap();
     let member = start(&path, "method=Range", 1).await;
-    // The first lines fill the pipe; behind them requests of a megabyte each fill what may wait, and of the last ones only the
-    // keys are kept.
+    // The first entries fill the pipe. The 1 MiB requests then fill the queue, so only the keys of
+    // the last requests are kept.
     let sizes = [vec![4000; 40], vec![1 << 20; 70]].concat();
     for &bytes in &sizes {
         member.get(&"k".repeat(bytes)).await;

@@ -1,4 +1,4 @@
-//! The Auth service over gRPC, and what every other service refuses to whom.
+//! Tests of the Auth service and of the permission checks in all other services, over gRPC.
 
 mod long_calls;
 
@@ -21,7 +21,7 @@ const READ: i32 = 0;
 const WRITE: i32 = 1;
 const READWRITE: i32 = 2;
 
-/// A request with a token; with none where that is empty.
+/// Builds a request that carries `token`, or no token if it is empty.
 fn by<T>(token: &str, message: T) -> Request<T> {
     let mut request = message.into_request();
     if !token.is_empty() {
@@ -38,7 +38,7 @@ fn nobody() -> (Code, String) {
     refused(Code::InvalidArgument, "etcdserver: user name is empty")
 }
 
-/// Changes users and roles, by whoever has the token.
+/// An Auth client that manages users and roles as the holder of `token`.
 struct Admin {
     client: AuthClient<Channel>,
     token: String,
@@ -99,8 +99,8 @@ impl Admin {
         Ok(self.client.authenticate(request).await?.into_inner().token)
     }
 
-    /// Makes root, and a user u who reads from a to c and writes a; enables authentication and acts as root from then on.
-    /// Gives back the user's token.
+    /// Creates root and a user `u` who may read `[a, c)` and write `a`. Then enables auth and logs
+    /// in as root. Returns a token for `u`.
     async fn guard(&mut self) -> String {
         self.user("root", "secret").await.unwrap();
         self.give("root", "root").await.unwrap();
@@ -116,7 +116,7 @@ impl Admin {
 }
 
 #[tokio::test]
-async fn users_and_roles_are_kept_by_etcds_rules() {
+async fn user_and_role_management_matches_etcd() {
     let member = Member::start().await;
     let mut admin = Admin::new(member.channel());
     let failed = |text: &str| refused(Code::FailedPrecondition, &format!("etcdserver: {text}"));
@@ -174,7 +174,7 @@ async fn users_and_roles_are_kept_by_etcds_rules() {
 }
 
 #[tokio::test]
-async fn keys_are_for_those_who_have_the_permission() {
+async fn kv_requests_require_key_permissions() {
     let member = Member::start().await;
     for key in ["a", "b", "c"] {
         member.put(key, "0").await;
@@ -184,7 +184,8 @@ async fn keys_are_for_those_who_have_the_permission() {
     let mut kv = member.kv();
     assert_eq!(refusal(kv.put(put("a", "1")).await), nobody());
     assert_eq!(refusal(kv.range(range("a", "")).await), nobody());
-    // What names no key needs nobody, and nobody may see himself, who is not there: etcd's answers.
+    // As in etcd, a transaction without keys needs no user, and an anonymous client may look up its
+    // own (nonexistent) user.
     let nested = pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(pb::TxnRequest::default())) };
     for txn in [pb::TxnRequest::default(), pb::TxnRequest { success: vec![nested], ..Default::default() }] {
         assert!(kv.txn(txn).await.unwrap().into_inner().succeeded);
@@ -232,7 +233,7 @@ async fn keys_are_for_those_who_have_the_permission() {
 }
 
 #[tokio::test]
-async fn leases_members_and_maintenance_are_guarded_too() {
+async fn lease_cluster_and_maintenance_rpcs_check_permissions() {
     let member = Member::start().await;
     let lease = member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 5 }).await.unwrap().into_inner().id;
     member.kv().put(pb::PutRequest { lease, ..put("c", "1") }).await.unwrap();
@@ -289,7 +290,7 @@ fn watch(key: &str, range_end: &str) -> pb::WatchRequest {
 }
 
 #[tokio::test]
-async fn a_watch_shows_what_its_client_may_read_for_as_long_as_he_may() {
+async fn watch_requires_read_permission_for_its_lifetime() {
     let member = Member::start().await;
     let mut admin = Admin::new(member.channel());
     let u = admin.guard().await;
@@ -317,7 +318,7 @@ async fn a_watch_shows_what_its_client_may_read_for_as_long_as_he_may() {
     if member.is_etcd() {
         return;
     }
-    // etcd asks only when the watch is created.
+    // etcd checks the permission only when the watch is created.
     admin.forbid("r", "x", "").await.unwrap();
     kv.put(by(&admin.token, put("x", "1"))).await.unwrap();
     let ended = stream.next().await.unwrap().unwrap();
@@ -330,7 +331,7 @@ async fn a_watch_shows_what_its_client_may_read_for_as_long_as_he_may() {
 }
 
 #[tokio::test]
-async fn what_one_member_knows_of_users_all_know() {
+async fn auth_changes_take_effect_on_all_members_immediately() {
     let servers = start(configs(3)).await;
     let mut channels = Vec::new();
     for server in &servers {
@@ -346,7 +347,8 @@ async fn what_one_member_knows_of_users_all_know() {
             let key = format!("k{round}");
             assert_eq!(refusal(kv.put(by(&u, put(&key, "1"))).await), denied());
         }
-        // Whoever hears of it last must not refuse it, nor take the old password.
+        // Even the last member to apply a change must honour the new permission and reject the old
+        // token.
         admin.permit("r", WRITE, &format!("k{round}"), "").await.unwrap();
         for channel in channels.iter().rev() {
             KvClient::new(channel.clone()).put(by(&u, put(&format!("k{round}"), "1"))).await.unwrap();
@@ -362,7 +364,7 @@ async fn what_one_member_knows_of_users_all_know() {
 }
 
 #[tokio::test]
-async fn a_signed_token_counts_until_users_or_roles_change() {
+async fn jwt_is_invalidated_by_auth_revision_change() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("secret");
     std::fs::write(&secret, "known to every member").unwrap();
@@ -380,7 +382,7 @@ async fn a_signed_token_counts_until_users_or_roles_change() {
     member.kv().put(by(&u, put("a", "1"))).await.unwrap();
 }
 
-/// What etcdctl does, and for whom it stands.
+/// etcdctl command lines that are run against both kelson and etcd.
 const ETCDCTL: &str = "
     auth status
     auth enable --no-such-flag
@@ -447,7 +449,7 @@ const ETCDCTL: &str = "
 ";
 
 #[tokio::test]
-async fn etcdctl_cannot_tell_it_from_etcd() {
+async fn etcdctl_auth_output_matches_etcd() {
     let Some(peers) = crate::stores::peers() else { return };
     let members = [Member::start_with(Config::for_test()).await, Member::start_etcd(&peers.join("etcd")).await];
     let mut differing = Vec::new();
@@ -465,7 +467,7 @@ async fn etcdctl_cannot_tell_it_from_etcd() {
     assert!(differing.is_empty(), "{}", differing.join("\n"));
 }
 
-/// Without the client's own log, and numbers that differ from member to member.
+/// Strips the client's log lines and masks IDs that differ between servers.
 fn plain(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let lines = text.lines().filter(|line| !line.starts_with('{')).map(|line| {
@@ -476,9 +478,9 @@ fn plain(output: &[u8]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Names are keys in snapshot files, which have no longer ones.
+/// User and role names are bbolt keys in snapshot files, which limits them to 32 KiB.
 #[tokio::test]
-async fn names_that_no_snapshot_could_hold_are_refused() {
+async fn names_too_long_for_a_snapshot_are_rejected() {
     let member = Member::start().await;
     let mut auth = member.auth();
     for (bytes, is_taken) in [(32_768, true), (32_769, false)] {
@@ -492,7 +494,7 @@ async fn names_that_no_snapshot_could_hold_are_refused() {
 }
 
 #[tokio::test]
-async fn a_place_in_a_queue_is_given_back_by_who_may_not_any_more() {
+async fn lock_waiter_is_dequeued_after_losing_access() {
     let member = Member::start().await;
     let mut admin = Admin::new(member.channel());
     let u = admin.guard().await;

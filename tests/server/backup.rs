@@ -1,5 +1,5 @@
-//! Backups from end to end: any revision and any time is made again as it was, whoever led, and what a killed member, a damaged
-//! file and a place that takes nothing do to them.
+//! End-to-end backup tests: point-in-time restore by revision and by time, across leader changes,
+//! crashes, corrupted files and backup store outages.
 
 mod network;
 
@@ -36,14 +36,14 @@ use crate::common;
 use crate::common::{bytes, delete, delete_op, put, put_op, then, until};
 use crate::processes::{KELSON, Member, initial_cluster};
 
-/// Everything in a state: what its records are says the hash.
+/// A fingerprint of the full state: the hash of its records plus its metadata.
 type Seen = (HashKv, Meta);
 
 fn see(store: &Store) -> Seen {
     (store.hash_kv(0).unwrap(), store.meta())
 }
 
-/// Keeps entries all the time, and a snapshot now and then.
+/// Returns settings that back up log entries every 20 ms and take a snapshot every `interval`.
 fn quick(dir: &Path, interval: Duration) -> Backup {
     Backup { dir: Some(dir.to_owned()), interval, log_interval: Duration::from_millis(20), ..Backup::default() }
 }
@@ -53,12 +53,12 @@ const NEVER_AGAIN: Duration = Duration::from_secs(3600);
 async fn start(members: usize, backup: Backup) -> Cluster {
     let builder = Cluster::builder().members(members).config(|config| {
         config.backup = backup;
-        // A member that writes its own snapshot forgets all of the log before it.
+        // A local snapshot purges all log entries before it.
         config.snapshot_catchup_entries = 0;
     });
     let cluster = builder.start().await.unwrap();
     for number in cluster.running() {
-        // What each says of itself comes later, and is part of the state.
+        // Members publish their attributes after startup, which changes the state.
         until("all to be published", async || {
             let members = cluster.member(number).server().node().store().meta().members;
             members.iter().filter(|member| !member.client_ur_ls.is_empty()).count() == cluster.size()
@@ -68,7 +68,7 @@ async fn start(members: usize, backup: Backup) -> Cluster {
     cluster
 }
 
-/// Stops the members, and waits for what one of them was still doing to the backup.
+/// Stops the cluster and waits for in-flight backup work to finish.
 async fn shutdown(cluster: Cluster) {
     let node = |number| Arc::downgrade(cluster.member(number).server().node());
     let nodes: Vec<_> = cluster.running().into_iter().map(node).collect();
@@ -76,21 +76,21 @@ async fn shutdown(cluster: Cluster) {
     until("the last backup to end", async || nodes.iter().all(|node| node.strong_count() == 0)).await;
 }
 
-/// The same for one member.
+/// Stops one member and waits for its in-flight backup work to finish.
 async fn end(server: Server) {
     let node = Arc::downgrade(server.node());
     server.shutdown().await;
     until("the last backup to end", async || node.strong_count() == 0).await;
 }
 
-/// Waits until everything up to a revision is kept.
+/// Waits until the backup covers `revision`.
 async fn kept(server: &Server, revision: i64) {
     let metrics = &server.node().meter().metrics.backup;
     until("all to be kept", async || metrics.snapshot_time.get() > 0 && metrics.backed_up_revision.get() >= revision)
         .await;
 }
 
-/// As [`kept`], by whoever leads: on a busy machine that may be another one by now.
+/// Like [`kept`], but accepts any member, because the leader may change on a busy machine.
 async fn kept_by_any(cluster: &Cluster, revision: i64) {
     let has_kept = |number| {
         let metrics = &cluster.member(number).server().node().meter().metrics.backup;
@@ -99,7 +99,8 @@ async fn kept_by_any(cluster: &Cluster, revision: i64) {
     until("all to be kept", async || cluster.running().into_iter().any(has_kept)).await;
 }
 
-/// One step of a life in which everything occurs that a state can hold.
+/// Runs one step of a workload that covers puts, deletes, transactions, leases, compactions and
+/// users.
 async fn live(channel: &Channel, step: u64) {
     let mut kv = KvClient::new(channel.clone());
     let key = |number: u64| format!("/k/{:02}", number % 17);
@@ -132,7 +133,7 @@ async fn live(channel: &Channel, step: u64) {
     .unwrap();
 }
 
-/// Lives for a while; what there was at each revision that a step came to.
+/// Runs workload steps and returns the state after each one, keyed by revision.
 async fn live_for(steps: std::ops::Range<u64>, channel: &Channel, store: &Store) -> BTreeMap<i64, Seen> {
     let mut moments = BTreeMap::new();
     for step in steps {
@@ -150,7 +151,7 @@ fn made_again(from: &Path, at: RestorePoint) -> Result<Seen, String> {
     Ok(see(rewound.state.store()))
 }
 
-/// What `verify` finds.
+/// Returns the problems that `verify` reports.
 fn findings(from: &Path) -> Vec<String> {
     let (depot, catalogue) = backup::open(from.to_str().unwrap(), &Encryption::default()).unwrap();
     verify(&*depot, &catalogue).findings
@@ -170,7 +171,7 @@ fn objects(from: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_revision_and_every_time_is_made_again_as_it_was() {
+async fn restores_any_revision_and_time() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = start(1, quick(backups.path(), NEVER_AGAIN)).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
@@ -203,7 +204,7 @@ async fn every_revision_and_every_time_is_made_again_as_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_leads_goes_on_where_the_last_leader_ended() {
+async fn new_leader_continues_the_timeline() {
     let backups = tempfile::tempdir().unwrap();
     let mut cluster = start(3, quick(backups.path(), Duration::from_millis(500))).await;
     let mut moments = BTreeMap::new();
@@ -212,7 +213,7 @@ async fn whoever_leads_goes_on_where_the_last_leader_ended() {
         let (server, channel) = (cluster.member(leader).server(), cluster.member(leader).channel());
         kept_by_any(&cluster, server.node().store().revision()).await;
         moments.extend(live_for(round * 20..round * 20 + 20, &channel, server.node().store()).await);
-        // The last entries are kept by the next leader, or by this one.
+        // Either this leader or the next one backs up the last entries.
         cluster.kill(leader).await;
         cluster.leader().await;
         cluster.restart(leader).await.unwrap();
@@ -235,7 +236,7 @@ async fn whoever_leads_goes_on_where_the_last_leader_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_old_goes_and_the_newest_stays() {
+async fn retention_deletes_old_backups_and_keeps_the_newest() {
     let backups = tempfile::tempdir().unwrap();
     let backup = Backup { retention: Duration::ZERO, ..quick(backups.path(), Duration::from_millis(100)) };
     let cluster = start(1, backup).await;
@@ -258,7 +259,7 @@ async fn what_is_too_old_goes_and_the_newest_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_place_that_takes_nothing_is_told_and_made_up_for_when_it_is_back() {
+async fn store_outage_is_reported_and_backups_resume() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, away) = (scratch.path().join("backups"), scratch.path().join("away"));
     let cluster = start(1, quick(&backups, NEVER_AGAIN)).await;
@@ -271,7 +272,7 @@ async fn a_place_that_takes_nothing_is_told_and_made_up_for_when_it_is_back() {
     let kept_index = server.node().applied_index();
     assert_eq!(readyz(&cluster, "/backup").await, 200);
 
-    // Where the directory was is a file.
+    // Replace the directory with a file so that uploads fail.
     fs::rename(&backups, &away).unwrap();
     fs::write(&backups, "").unwrap();
     live_for(20..40, &channel, store).await;
@@ -299,12 +300,12 @@ async fn a_place_that_takes_nothing_is_told_and_made_up_for_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_place_that_was_emptied_has_a_snapshot_again_with_the_next_write() {
+async fn emptied_store_gets_a_new_snapshot_after_the_next_write() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = start(1, quick(backups.path(), NEVER_AGAIN)).await;
     let store = cluster.member(0).server().node().store().clone();
     kept(cluster.member(0).server(), store.revision()).await;
-    // As a disk that is mounted there only now.
+    // Simulate an empty file system being mounted over the directory.
     fs::remove_dir_all(backups.path().join(&catalogue(backups.path()).timelines[0].name)).unwrap();
     cluster.client().put("key", "value").await.unwrap();
     let newest = see(&store);
@@ -316,7 +317,7 @@ async fn a_place_that_was_emptied_has_a_snapshot_again_with_the_next_write() {
     assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest));
 }
 
-/// The status of a page below `/readyz`.
+/// Returns the HTTP status of an endpoint under `/readyz`.
 async fn readyz(cluster: &Cluster, path: &str) -> u16 {
     let address = cluster.member(0).endpoint().strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -328,7 +329,7 @@ async fn readyz(cluster: &Cluster, path: &str) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_anywhere_is_found_and_gone_round_where_that_can_be() {
+async fn verify_detects_corruption_and_restore_falls_back() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = start(1, quick(backups.path(), Duration::from_millis(300))).await;
     let (server, channel) = (cluster.member(0).server(), cluster.member(0).channel());
@@ -345,7 +346,7 @@ async fn damage_anywhere_is_found_and_gone_round_where_that_can_be() {
     for (number, path) in whole.iter().enumerate() {
         let name = path.strip_prefix(backups.path()).unwrap().to_str().unwrap();
         let good = fs::read(path).unwrap();
-        // Another place in each: at the beginning, at the end, and between.
+        // Vary the corrupted offset across files, from the first byte to the last.
         let place = (good.len() - 1) * (number % 5) / 4;
         let mut flipped = good.clone();
         flipped[place] ^= 0x10;
@@ -358,7 +359,7 @@ async fn damage_anywhere_is_found_and_gone_round_where_that_can_be() {
     }
     assert_eq!(findings(backups.path()), Vec::<String>::new());
 
-    // Without the newest snapshot the one before it does, with more of the log.
+    // If the newest snapshot is corrupt, restore uses the previous one and replays more of the log.
     let bases = catalogue(backups.path()).timelines[0].bases.clone();
     let last = backups.path().join(&bases.last().unwrap().name);
     let good = fs::read(&last).unwrap();
@@ -369,12 +370,12 @@ async fn damage_anywhere_is_found_and_gone_round_where_that_can_be() {
     assert_eq!(rewound.corruptions.len(), 1);
 }
 
-/// A state that takes a while to write.
+/// Enough keys that writing a snapshot takes noticeable time.
 const FILLED_KEYS: usize = 600;
 const KILLS: u64 = 5;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_killed_in_the_middle_leaves_nothing_half_written_that_counts() {
+async fn crash_during_upload_leaves_a_valid_backup() {
     let scratch = tempfile::tempdir().unwrap();
     let backups = scratch.path().join("backups");
     let flags = [
@@ -393,7 +394,7 @@ async fn a_member_killed_in_the_middle_leaves_nothing_half_written_that_counts()
         for number in 0..20 {
             member.client().put(&format!("/round/{round}"), &number.to_string()).await;
         }
-        // A snapshot that is begun, and has no name yet.
+        // Wait for a snapshot that is still under its temporary name.
         until("a snapshot to be written", async || objects(&backups).iter().any(|path| is_unfinished(path))).await;
         member.kill();
         let unfinished = objects(&backups).iter().filter(|path| is_unfinished(path)).count();
@@ -423,7 +424,7 @@ fn is_unfinished(path: &Path) -> bool {
     path.to_str().unwrap().contains(".part")
 }
 
-/// What the program says, and its exit code.
+/// Runs the binary and returns its exit code and combined output.
 fn kelson(args: &[&str]) -> (i32, String) {
     kelson_knowing(&[], args)
 }
@@ -435,7 +436,7 @@ fn kelson_knowing(environment: &[(&'static str, String)], args: &[&str]) -> (i32
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_lists_verifies_drills_and_restores() {
+async fn cli_lists_verifies_drills_and_restores() {
     let scratch = tempfile::tempdir().unwrap();
     let path = |name: &str| scratch.path().join(name).to_str().unwrap().to_owned();
     let from = path("backups");
@@ -494,7 +495,7 @@ async fn an_operator_lists_verifies_drills_and_restores() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_cluster_begins_a_timeline_and_the_old_one_stays() {
+async fn restored_cluster_starts_new_timeline_and_keeps_the_old() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, data) = (scratch.path().join("backups"), scratch.path().join("data"));
     let config = |dir: &str| kelson::Config {
@@ -536,7 +537,7 @@ async fn a_restored_cluster_begins_a_timeline_and_the_old_one_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_timeline_that_began_when_a_clock_was_ahead_does_not_stay_the_newest() {
+async fn new_timeline_supersedes_one_dated_in_the_future() {
     let scratch = tempfile::tempdir().unwrap();
     let (backups, file) = (scratch.path().join("backups"), scratch.path().join("snapshot.db"));
     let config = |dir: &str| kelson::Config {
@@ -564,7 +565,7 @@ async fn a_timeline_that_began_when_a_clock_was_ahead_does_not_stay_the_newest()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_long_pause_as_many_snapshots_stay_as_without_one() {
+async fn retention_keeps_usual_snapshot_count_after_downtime() {
     let scratch = tempfile::tempdir().unwrap();
     let backups = scratch.path().join("backups");
     let config = || kelson::Config {
@@ -575,7 +576,7 @@ async fn after_a_long_pause_as_many_snapshots_stay_as_without_one() {
     let server = Server::start(config()).await.unwrap();
     kept(&server, server.node().store().revision()).await;
     end(server).await;
-    // As if there had been one an hour, and then none for six.
+    // Simulate hourly snapshots followed by six hours of downtime.
     let timeline = catalogue(&backups).timelines.remove(0);
     let last = &timeline.bases[0];
     for hours in 6..12 {
@@ -595,7 +596,7 @@ async fn after_a_long_pause_as_many_snapshots_stay_as_without_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_written_while_the_clock_was_behind_is_no_part_of_what_was_before() {
+async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
     let scratch = tempfile::tempdir().unwrap();
     let backups = scratch.path().join("backups");
     let config = || kelson::Config {
@@ -641,7 +642,7 @@ async fn what_was_written_while_the_clock_was_behind_is_no_part_of_what_was_befo
     assert_eq!(made_again(&backups, RestorePoint::Newest).map(|seen| seen.0), Ok(newest));
 }
 
-/// A place that takes nothing while it is held.
+/// A backup store whose puts block while `is_held` is set.
 struct Slow {
     place: DirectoryStore,
     is_held: AtomicBool,
@@ -689,7 +690,7 @@ impl BackupStore for Slow {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn times_are_told_apart_also_while_the_place_is_slow() {
+async fn slow_store_does_not_coarsen_restore_times() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = start(1, Backup::default()).await;
     let (server, client) = (cluster.member(0).server(), cluster.client());
@@ -712,15 +713,17 @@ async fn times_are_told_apart_also_while_the_place_is_slow() {
     cluster.shutdown().await;
     let revisions: BTreeSet<_> =
         times.iter().map(|time| made_again(backups.path(), RestorePoint::Time(*time)).unwrap().0.revision).collect();
-    // All but some on a busy machine.
+    // Ideally all 20 differ, but a busy machine merges some.
     assert!(revisions.len() > 5, "{revisions:?}");
 }
 
-/// More than one part of an upload.
+/// Number of 1 MiB values, enough to force a multipart upload.
 const SENT_IN_PARTS: usize = 20;
 const PART_OF_THEM_BYTES: usize = 1 << 20;
 
-/// Whether a list names a revision by a snapshot, before which nothing torn is left, and by the log, which has what lies between two.
+/// Returns true if `backup list` shows both a snapshot and the log at `revision`. The snapshot
+/// implies that no torn upload remains before it, and the log covers the revisions between
+/// snapshots.
 fn holds(list: &str, revision: i64) -> bool {
     let has =
         |what: &str| list.lines().any(|line| line.contains(what) && line.contains(&format!("revision {revision} ")));
@@ -728,7 +731,7 @@ fn holds(list: &str, revision: i64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_of_googles_holds_backups_as_well() {
+async fn backs_up_to_google_cloud_storage() {
     let scratch = tempfile::tempdir().unwrap();
     let store = BucketServer::start(0x5eed);
     let environment = [("GOOGLE_BASE_URL", store.url.clone()), ("GOOGLE_BEARER_TOKEN", "token".to_owned())];
@@ -753,7 +756,7 @@ async fn a_store_of_googles_holds_backups_as_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
+async fn flaky_s3_store_causes_no_lost_or_torn_backups() {
     let scratch = tempfile::tempdir().unwrap();
     let store = BucketServer::start(0x5eed);
     let environment = [
@@ -787,7 +790,7 @@ async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
         let hash = client.maintenance(0).hash_kv(ask).await.unwrap().into_inner();
         moments.push((hash.header.unwrap().revision, hash.hash));
     }
-    // Where nobody writes there are few requests.
+    // Keep writing, because an idle member sends few requests.
     until("enough to fail", async || {
         client.put("/more", "now").await;
         store.failures() > 12
@@ -795,7 +798,7 @@ async fn a_store_that_fails_and_tears_loses_nothing_and_holds_nothing_torn() {
     .await;
     store.fail_one_in(0);
     let (last, _) = client.put("/last", "written").await;
-    // After some failures it is tried again only after a while.
+    // Allow extra time, because the uploader backs off after repeated failures.
     let kept = async {
         while !holds(last) {
             tokio::time::sleep(Duration::from_millis(100)).await;

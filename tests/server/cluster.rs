@@ -1,4 +1,4 @@
-//! The Cluster service over gRPC, of a cluster of one.
+//! Tests of the Cluster service over gRPC, mostly on a single member.
 
 use kelson::config::{ClusterState, Url};
 use kelson::proto::etcdserverpb as pb;
@@ -18,7 +18,7 @@ async fn only(member: &Member) -> pb::Member {
 }
 
 #[tokio::test]
-async fn a_member_is_listed_with_its_name_and_urls() {
+async fn member_list_has_name_and_urls() {
     let member = Member::start().await;
     for linearizable in [false, true] {
         let answer = list(&member, linearizable).await;
@@ -33,7 +33,7 @@ async fn a_member_is_listed_with_its_name_and_urls() {
 }
 
 #[tokio::test]
-async fn a_member_with_bad_or_used_urls_is_not_added() {
+async fn member_add_rejects_invalid_or_duplicate_urls() {
     let member = Member::start().await;
     let add = async |urls: &[&str]| {
         let peer_ur_ls = urls.iter().map(ToString::to_string).collect();
@@ -49,7 +49,7 @@ async fn a_member_with_bad_or_used_urls_is_not_added() {
 }
 
 #[tokio::test]
-async fn the_last_member_stays_and_unknown_ones_are_not_found() {
+async fn remove_and_promote_reject_sole_voter_and_unknown_ids() {
     let member = Member::start().await;
     let id = only(&member).await.id;
     let unknown = refused(Code::NotFound, "etcdserver: member not found");
@@ -64,7 +64,7 @@ async fn the_last_member_stays_and_unknown_ones_are_not_found() {
 }
 
 #[tokio::test]
-async fn a_members_urls_are_checked_before_they_change() {
+async fn member_update_validates_id_and_urls() {
     let member = Member::start().await;
     let one = only(&member).await;
     let update =
@@ -79,10 +79,11 @@ async fn a_members_urls_are_checked_before_they_change() {
     }
 }
 
-/// It had everything when its first start failed at the port for clients, and perhaps a vote. When it was started again without data, the leader
-/// went by what it had once had, and it waited for ever.
+/// The member has caught up, and may be a voter, by the time it fails to bind its client port. When
+/// it restarts without data, the leader must discard its old replication progress, or the member
+/// would wait forever.
 #[tokio::test]
-async fn a_new_member_whose_first_start_failed_begins_anew() {
+async fn new_member_can_join_after_failed_first_start() {
     let mut both = configs(2);
     let (mut joining, mut first) = (both.remove(1), both.remove(0));
     first.initial_cluster.remove(&joining.name);
@@ -107,7 +108,7 @@ async fn a_new_member_whose_first_start_failed_begins_anew() {
 }
 
 #[tokio::test]
-async fn the_peers_port_tells_the_version_over_http_1() {
+async fn peer_port_serves_version_over_http1() {
     let config = configs(1).remove(0);
     let address = config.listen_peer_urls[0].to_string();
     let address = address.strip_prefix("http://").unwrap();
@@ -121,9 +122,9 @@ async fn the_peers_port_tells_the_version_over_http_1() {
     shutdown(servers).await;
 }
 
-/// In the words of Go's server, which etcd's answers come from.
+/// The response must match that of Go's HTTP server, which etcd uses.
 #[tokio::test]
-async fn at_every_port_a_request_by_http_1_1_names_its_host() {
+async fn http11_requires_host_header_on_every_port() {
     let metrics = kelson::config::Url::parse(&port::free_url()).unwrap();
     let config = kelson::Config { listen_metrics_urls: vec![metrics.clone()], ..configs(1).remove(0) };
     let peers = config.listen_peer_urls[0].to_string();

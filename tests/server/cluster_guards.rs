@@ -72,7 +72,8 @@ async fn a_rolled_back_follower_exits_and_stays_out_until_it_is_resynced() {
     assert!(code == Some(1) && log.contains(ROLLED_BACK) && log.contains("--resync-from-peers"), "{log}");
     assert!(!log.contains(SERVES), "{log}");
 
-    // With the third member it would be a quorum that lacks the keys, and nobody is left to tell it.
+    // Together with the third member it would form a quorum that lacks the keys, and no running
+    // member could detect the rollback.
     members[0].kill();
     members[2].restart();
     for _ in 0..2 {
@@ -138,7 +139,8 @@ async fn assert_start_detects_rollback(config: &Config) {
     assert!(error.contains(ROLLED_BACK), "{error}");
 }
 
-/// No member ever receives an acknowledgement from it, and no leader is left to detect anything.
+/// No member has ever received an acknowledgement from the former leader, and no current leader can
+/// detect the rollback.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_leader_that_returns_rolled_back_learns_it_from_a_follower() {
     let root = tempfile::tempdir().unwrap();

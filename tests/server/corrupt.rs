@@ -1,4 +1,5 @@
-//! Members whose data differs: who notices, what is then refused, and who must not start.
+//! Tests of the corruption checks: detecting a diverged member, rejecting writes under the alarm,
+//! and refusing to start.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ fn gates(text: &str) -> FeatureGates {
     gates
 }
 
-/// Changes one member's state behind the log's back.
+/// Modifies one member's state directly, bypassing Raft.
 fn plant(server: &Server) {
     let (applied, _) = server.node().store().apply(&Command::Put(put("planted", "here only")));
     applied.response.unwrap();
@@ -55,7 +56,7 @@ fn checked(configs: Vec<Config>) -> Vec<Config> {
 }
 
 #[tokio::test]
-async fn a_follower_that_differs_is_found_and_all_writes_stop() {
+async fn diverged_follower_raises_alarm_and_blocks_writes() {
     let servers = start(checked(configs(3))).await;
     let leader = leader_at(&servers).await;
     let follower = (leader + 1) % 3;
@@ -74,11 +75,11 @@ async fn a_follower_that_differs_is_found_and_all_writes_stop() {
 }
 
 #[tokio::test]
-async fn a_leader_that_differs_is_outvoted() {
+async fn diverged_leader_is_identified_by_majority() {
     let servers = start(checked(configs(3))).await;
     let leader = leader_at(&servers).await;
     plant(&servers[leader]);
-    // From here on the same writes have other revisions there.
+    // From here on, the leader assigns different revisions to the same writes.
     write(&servers[leader], "a").await;
     alarmed(&servers[leader], id(&servers[leader])).await;
     is_stopped(&servers[(leader + 1) % 3]).await;
@@ -86,7 +87,7 @@ async fn a_leader_that_differs_is_outvoted() {
 }
 
 #[tokio::test]
-async fn of_two_that_differ_nobody_knows_which_is_right() {
+async fn divergence_without_majority_raises_cluster_wide_alarm() {
     let servers = start(checked(configs(2))).await;
     let leader = leader_at(&servers).await;
     plant(&servers[leader]);
@@ -97,7 +98,7 @@ async fn of_two_that_differ_nobody_knows_which_is_right() {
 }
 
 #[tokio::test]
-async fn a_difference_is_found_at_a_compaction() {
+async fn compact_hash_check_detects_divergence() {
     let with_gate = |config| Config {
         compact_hash_check_time: CHECK_INTERVAL,
         feature_gates: gates("CompactHashCheck=true"),
@@ -123,7 +124,7 @@ async fn a_difference_is_found_at_a_compaction() {
 }
 
 #[tokio::test]
-async fn a_member_with_other_data_than_its_peers_does_not_start() {
+async fn initial_corrupt_check_stops_diverged_member() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(3);
     for config in &mut configs {

@@ -1,4 +1,4 @@
-//! What is left when the quorum is gone: one member's data, made into a cluster of its own.
+//! Tests of `--force-new-cluster`, which recovers from quorum loss using a single member's data.
 
 use kelson::Config;
 use kelson::config::{ClusterState, Url};
@@ -11,7 +11,7 @@ fn url(port: u16) -> Url {
     Url::parse(&format!("http://127.0.0.1:{port}")).unwrap()
 }
 
-/// Member `n` of three, with its data below `data`.
+/// Returns the configuration of member `n` of three, with its data directory under `data`.
 fn config(data: &std::path::Path, ports: [u16; 3], n: usize) -> Config {
     let names = ["a", "b", "c"];
     Config {
@@ -25,7 +25,7 @@ fn config(data: &std::path::Path, ports: [u16; 3], n: usize) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
+async fn force_new_cluster_keeps_data_and_accepts_new_members() {
     let data = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| free_port());
     let (a, b, c) = tokio::join!(
@@ -37,7 +37,7 @@ async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
         let member = [&a, &b, &c][n % 3];
         member.put(&format!("k{n:02}"), "v").await;
     }
-    // Read on the one that will be left, so that it has everything.
+    // A linearizable read ensures that the surviving member has applied everything.
     let before = a.range(range("k", "l")).await;
     assert_eq!(before.count, 50);
     let ids = before.header.unwrap();
@@ -63,7 +63,7 @@ async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
     alone.put("after", "the disaster").await;
     alone.shutdown().await;
 
-    // The member may be joined again.
+    // New members can join the forced cluster.
     let alone = Member::start_with(forced()).await;
     assert_eq!(alone.get("after").await.as_deref(), Some("the disaster"));
     let peer_ur_ls = vec![url(ports[1]).to_string()];
@@ -75,7 +75,7 @@ async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
     joining.initial_cluster.remove("c");
     let joined = Member::start_with(joining).await;
     assert_eq!(joined.range(range("k", "l")).await.count, 50);
-    // The old third member is of no cluster any more.
+    // The former third member counts as removed.
     let old =
         tokio::time::timeout(std::time::Duration::from_secs(60), kelson::Server::start(config(data.path(), ports, 2)));
     let refusal = old.await.expect("it is told").err().expect("it was removed").to_string();
@@ -83,7 +83,7 @@ async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
     joined.shutdown().await;
     alone.shutdown().await;
 
-    // Where the flag has stayed in some file, it throws nobody out again.
+    // A flag left in the configuration must not remove members a second time.
     let (alone, joined) =
         tokio::join!(Member::start_with(forced()), Member::start_with(config(data.path(), ports, 1)),);
     let list = pb::MemberListRequest { linearizable: true };
@@ -92,9 +92,9 @@ async fn the_last_member_goes_on_alone_with_everything_and_grows_again() {
     alone.shutdown().await;
 }
 
-/// The log was applied twice: revision 4 became 7.
+/// The WAL must not be applied twice, which would turn revision 4 into 7.
 #[tokio::test]
-async fn a_member_that_is_alone_already_stays_as_it_is() {
+async fn force_new_cluster_on_single_member_changes_nothing() {
     let data = tempfile::tempdir().unwrap();
     let on_disk = || Config { data_dir: Some(data.path().join("data")), ..Config::for_test() };
     let member = Member::start_with(on_disk()).await;

@@ -1,4 +1,4 @@
-//! Disks that are full, or have damaged what was on them: the member serves all the same.
+//! Tests of a member under low disk space, low memory and on-disk corruption.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ async fn alarms(member: &Member) -> Vec<pb::AlarmMember> {
 }
 
 #[tokio::test]
-async fn below_the_reserve_writes_are_refused_and_nothing_else_until_there_is_room() {
+async fn low_disk_space_rejects_only_growing_writes_until_space_returns() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
     let revision = member.put("k", "v").await;
@@ -28,7 +28,7 @@ async fn below_the_reserve_writes_are_refused_and_nothing_else_until_there_is_ro
     member.lease().lease_grant(granted).await.unwrap();
     member.shutdown().await;
 
-    // A disk of this size nobody has.
+    // No disk can satisfy this reserve.
     let member = Member::start_with(on_disk(dir.path(), DiskReserve::Bytes(u64::MAX / 4))).await;
     until("the alarm is raised", || async { !alarms(&member).await.is_empty() }).await;
     let full = refused(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
@@ -40,7 +40,7 @@ async fn below_the_reserve_writes_are_refused_and_nothing_else_until_there_is_ro
     member.lease().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
     member.shutdown().await;
 
-    // The alarm was its own, and it still knows.
+    // The member remembers across the restart that it raised the alarm, so it disarms it.
     let member = Member::start_with(on_disk(dir.path(), DiskReserve::Off)).await;
     until("the alarm is lowered", || async { alarms(&member).await.is_empty() }).await;
     member.put("k", "w").await;
@@ -48,9 +48,10 @@ async fn below_the_reserve_writes_are_refused_and_nothing_else_until_there_is_ro
 }
 
 #[tokio::test]
-async fn a_member_that_comes_near_its_memory_limit_refuses_writes_until_it_has_more() {
+async fn memory_pressure_rejects_writes_until_limit_is_raised() {
     let dir = tempfile::tempdir().unwrap();
-    // Any process has more than a megabyte. One of its own, for the limit is that of all members in it.
+    // Any process exceeds 1 MiB. Use a child process, because the limit applies to every member in
+    // a process.
     let mut member = processes::Member::new(dir.path(), "m").with(&["--memory-limit=1MiB".to_owned()]);
     member.start("", "new");
     member.ready().await;
@@ -71,9 +72,10 @@ async fn a_member_that_comes_near_its_memory_limit_refuses_writes_until_it_has_m
     until("writes are taken again", async || client.kv(0).put(put("k", "v")).await.is_ok()).await;
 }
 
-/// A member that ends in good order leaves its state to the next process, which believes nothing that has changed since.
+/// After a graceful shutdown, the next start reuses the blob files through the index image. It must
+/// still verify their checksums.
 #[tokio::test]
-async fn records_that_are_damaged_while_a_member_is_stopped_are_never_answered() {
+async fn blob_files_corrupted_while_stopped_are_never_served() {
     const PUTS: usize = 100;
     let dir = tempfile::tempdir().unwrap();
     let mut member = processes::Member::new(dir.path(), "m");
@@ -92,7 +94,8 @@ async fn records_that_are_damaged_while_a_member_is_stopped_are_never_answered()
     };
     assert_eq!((whole.len(), revision), (12_000, 121));
     member.stop().await;
-    // It has a second for that, which on a busy machine is not always enough.
+    // Shutdown allows one second for writing the index image, which is not always enough on a busy
+    // machine.
     let is_left = |member: &processes::Member| member.log().contains("index image written");
     for _ in 0..10 {
         if is_left(&member) {
@@ -126,7 +129,7 @@ async fn records_that_are_damaged_while_a_member_is_stopped_are_never_answered()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_removed_for_its_full_disk_leaves_no_alarm_behind() {
+async fn removing_member_with_full_disk_clears_its_alarm() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = |config: Config| Config { data_dir: Some(dir.path().join(&config.name)), ..config };
     let mut configs: Vec<_> = members::configs(3).into_iter().map(on_disk).collect();
@@ -141,7 +144,7 @@ async fn a_member_that_is_removed_for_its_full_disk_leaves_no_alarm_behind() {
     })
     .await;
     let (cluster, id) = (pb::cluster_client::ClusterClient::new(channel), members::id(&full));
-    // Until all have been connected for a while, changes are refused.
+    // Membership changes are rejected until all members have been connected for a few seconds.
     until("the member is removed", || {
         let mut cluster = cluster.clone();
         async move {
@@ -160,9 +163,9 @@ async fn a_member_that_is_removed_for_its_full_disk_leaves_no_alarm_behind() {
     members::shutdown(servers).await;
 }
 
-/// What the memory does not hold comes from the disk, and is looked for by another way than what it does.
+/// Records that do not fit in memory are read from disk, through a different lookup path.
 #[tokio::test]
-async fn a_store_that_is_larger_than_the_memory_is_served_as_any_other() {
+async fn serves_a_store_larger_than_memory() {
     const KEYS: usize = 70_000;
     let dir = tempfile::tempdir().unwrap();
     let mut member = processes::Member::new(dir.path(), "m").with(&["--memory-limit=200000000".to_owned()]);
@@ -207,7 +210,7 @@ async fn a_store_that_is_larger_than_the_memory_is_served_as_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_state_is_damaged_gets_it_from_another() {
+async fn member_with_corrupt_state_fetches_it_from_a_peer() {
     let dir = tempfile::tempdir().unwrap();
     let configs: Vec<_> = members::configs(3)
         .into_iter()
@@ -243,7 +246,7 @@ async fn a_member_whose_state_is_damaged_gets_it_from_another() {
     members::shutdown(servers).await;
 }
 
-/// Changes an entry in the middle of the log, behind which there is more that was acknowledged.
+/// Corrupts an entry in the middle of the WAL, which is followed by acknowledged entries.
 fn damage_log(log: &Path) {
     let segment = log.join("0000000001.log");
     let mut bytes = std::fs::read(&segment).unwrap();
@@ -255,10 +258,10 @@ fn damage_log(log: &Path) {
     std::fs::write(&segment, bytes).unwrap();
 }
 
-/// The entry that counts is on the leader and on the member that is damaged, and on nobody else: whoever votes with less than that
-/// loses it.
+/// Only the leader and the corrupted member have the latest entries. If that member voted before
+/// recovering them, they could be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_log_is_damaged_gets_everything_back_before_it_votes() {
+async fn member_with_corrupt_wal_resyncs_before_voting() {
     let dir = tempfile::tempdir().unwrap();
     let on_disk = |config: Config| Config { data_dir: Some(dir.path().join(&config.name)), ..config };
     let configs: Vec<_> = members::configs(3).into_iter().map(on_disk).collect();
@@ -280,7 +283,7 @@ async fn a_member_whose_log_is_damaged_gets_everything_back_before_it_votes() {
     let refusal = kelson::Server::start(configs[damaged].clone()).await.err().expect("it is damaged").to_string();
     assert!(refusal.contains("corrupt at byte") && refusal.contains("--resync-from-peers"), "{refusal}");
 
-    // One of three cannot help, and is believed only when it is more than half again.
+    // The leader alone is not a quorum, so the resync waits until the lagging follower is back.
     let again = Config { resync_from_peers: true, ..configs[damaged].clone() };
     let healing = tokio::spawn(kelson::Server::start(again.clone()));
     running[lagging] = Some(kelson::Server::start(configs[lagging].clone()).await.unwrap());
@@ -297,16 +300,16 @@ async fn a_member_whose_log_is_damaged_gets_everything_back_before_it_votes() {
     .await;
     assert_eq!(kv.range(range("k", "l")).await.unwrap().into_inner().count, 20);
 
-    // Left in, the flag does nothing to data that is whole.
+    // Leaving the flag set has no effect on intact data.
     running[damaged].take().unwrap().shutdown().await;
     running[damaged] = Some(kelson::Server::start(again).await.unwrap());
     assert!(!data.join("log/damaged-2").exists());
     members::shutdown(running.into_iter().flatten().collect()).await;
 }
 
-/// sled ran it twice whenever it was opened, and waited until the machine had written all that anybody had left to write.
+/// sled runs `sync` twice on every open, which would wait for all dirty pages on the machine.
 #[tokio::test]
-async fn a_member_does_not_run_the_program_sync() {
+async fn member_does_not_spawn_sync_command() {
     let dir = tempfile::tempdir().unwrap();
     let (program, ran) = (dir.path().join("sync"), dir.path().join("ran"));
     std::fs::write(&program, format!("#!/bin/sh\n: > '{}'\n", ran.display())).unwrap();

@@ -1,4 +1,5 @@
-//! Members inside a program: started, stopped and started again on their data, several at a time.
+//! Tests of embedded members: starting, stopping and restarting them, and running several in one
+//! process.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -14,7 +15,7 @@ fn on_disk(data_dir: &Path) -> Config {
 }
 
 #[tokio::test]
-async fn members_in_one_process_never_meet() {
+async fn members_in_one_process_are_isolated() {
     let (one, other) = tokio::join!(Member::start_with(Config::for_test()), Member::start_with(Config::for_test()));
     one.put("k", "one").await;
     assert_eq!(other.get("k").await, None);
@@ -25,7 +26,7 @@ async fn members_in_one_process_never_meet() {
 }
 
 #[tokio::test]
-async fn a_restarted_member_has_everything_that_was_answered() {
+async fn acknowledged_writes_survive_restart() {
     for graceful in [true, false] {
         let data = tempfile::tempdir().unwrap();
         let member = Member::start_with(on_disk(data.path())).await;
@@ -61,12 +62,13 @@ async fn a_restarted_member_has_everything_that_was_answered() {
     }
 }
 
-/// Its helper thread wrote on beside the next member there, and removed the snapshot that this one had found.
+/// A snapshot writer that outlived its member could delete a snapshot that the next member on the
+/// same directory relies on.
 #[tokio::test]
-async fn nothing_is_written_any_more_when_a_member_has_ended() {
+async fn stopped_member_writes_no_more_files() {
     let data = tempfile::tempdir().unwrap();
     let server = Server::start(on_disk(data.path())).await.unwrap();
-    // Written in no less than half a second.
+    // Enough data that the snapshot takes at least half a second.
     let value = "v".repeat(1 << 20);
     for number in 0..32 {
         server.client().put(format!("k{number:02}"), value.clone()).await.unwrap();
@@ -76,7 +78,7 @@ async fn nothing_is_written_any_more_when_a_member_has_ended() {
         let files = data.path().join("member/state/snapshot").read_dir().unwrap();
         files.map(|file| file.unwrap().file_name()).any(|name| name.to_str().unwrap().ends_with(".tmp"))
     };
-    // One that was written between two looks is asked for once more.
+    // Request a snapshot on every poll, in case the previous one finished between polls.
     let begins = async || {
         server.node().snapshot_now().await.unwrap();
         is_writing()
@@ -90,7 +92,7 @@ async fn nothing_is_written_any_more_when_a_member_has_ended() {
 }
 
 #[tokio::test]
-async fn a_member_without_data_joins_nobody_and_one_with_data_stays_who_it_is() {
+async fn existing_state_needs_peers_or_data_and_preserves_identity() {
     let data = tempfile::tempdir().unwrap();
     let existing = || Config { initial_cluster_state: ClusterState::Existing, ..on_disk(data.path()) };
     let refusal = Server::start(existing()).await.err().expect("there is nothing to join").to_string();
@@ -108,9 +110,10 @@ async fn a_member_without_data_joins_nobody_and_one_with_data_stays_who_it_is() 
     }
 }
 
-/// How operators give a member another name or address: `member update`, then a start with other flags, some of them wrong.
+/// Operators rename or move a member with `member update` and a restart with new flags, some of
+/// which may be wrong.
 #[tokio::test]
-async fn a_member_with_data_takes_a_new_name_and_asks_nothing_of_the_initial_flags() {
+async fn member_with_data_accepts_new_name_and_ignores_initial_flags() {
     let data = tempfile::tempdir().unwrap();
     let started = async |flags: &[&str]| {
         let dir = format!("--data-dir={}", data.path().display());

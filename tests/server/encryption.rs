@@ -1,5 +1,5 @@
-//! Encryption at rest, as operators meet it: nothing in clear on the disk, keys that are wrong, missing and changed, and a KMS that
-//! comes and goes.
+//! End-to-end tests of encryption at rest: no plaintext on disk, wrong, missing and rotated keys,
+//! and KMS outages.
 
 mod kms;
 mod repair;
@@ -28,19 +28,19 @@ use crate::common::until;
 use crate::members::metric;
 use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
 
-/// What stands in the keys, and in the values.
+/// Marker strings in the test's keys and values.
 const NAMES: [&str; 2] = ["hidden-name", "hidden-text"];
-/// Said when everything was written anew.
+/// Logged when all data has been rewritten with the current key.
 const DONE: &str = "everything on the disk has the current key";
 
-/// Three keys, as `openssl rand -base64 32` writes them.
+/// Three keys in the format of `openssl rand -base64 32`.
 const KEYS: [&str; 3] = [
     "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
     "ICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj8=",
     "QEFCQ0RFRkdISUpLTE1OT1BRUlNUVVZXWFlaW1xdXl8=",
 ];
 
-/// A file with keys, and the flag for it.
+/// A key file for `--encryption-key-file`.
 struct KeyFile(PathBuf);
 
 impl KeyFile {
@@ -51,7 +51,7 @@ impl KeyFile {
     }
 
     fn set(&self, lines: &[&str]) {
-        // As a whole, for the member may be reading it.
+        // Replace the file atomically, because the member may be reading it.
         let new = self.0.with_extension("new");
         fs::write(&new, lines.join("\n")).unwrap();
         fs::rename(new, &self.0).unwrap();
@@ -62,16 +62,16 @@ impl KeyFile {
     }
 }
 
-/// The files below a directory that hold a key or a value in clear.
+/// Returns the files under `dir` that contain a key or value in plaintext.
 fn in_clear(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    // A directory may have gone meanwhile.
+    // The member may delete a directory concurrently.
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() {
             found.extend(in_clear(&path));
         } else if fs::read(&path).is_ok_and(|bytes| is_in_clear(&bytes)) {
-            // A file may have gone meanwhile.
+            // A file that was deleted concurrently is skipped.
             found.push(path);
         }
     }
@@ -81,7 +81,7 @@ fn in_clear(dir: &Path) -> Vec<PathBuf> {
 fn is_in_clear(bytes: &[u8]) -> bool {
     const PAGE_BYTES: usize = 4096;
     let is_there = |at: usize| {
-        // Files of the log are zeroes for the most part.
+        // Skip zero pages, which make up most of a WAL segment.
         let page = &bytes[at..bytes.len().min(at + PAGE_BYTES)];
         let with_next = &bytes[at..bytes.len().min(at + PAGE_BYTES + NAMES[0].len())];
         *page != [0; PAGE_BYTES]
@@ -90,7 +90,7 @@ fn is_in_clear(bytes: &[u8]) -> bool {
     (0..bytes.len()).step_by(PAGE_BYTES).any(is_there)
 }
 
-/// Whether one of the files lies below a directory of this name.
+/// Returns true if any of `files` is under a directory called `name`.
 fn is_below(files: &[PathBuf], name: &str) -> bool {
     files.iter().any(|file| file.iter().any(|part| part == name))
 }
@@ -107,13 +107,13 @@ async fn holds(member: &Member, keys: u32) {
     assert_eq!(member.client().all(0).await.unwrap().0, expected.collect());
 }
 
-/// Runs the program on data that no member uses: whether it succeeded, and what it said.
+/// Runs a kelson command and returns its success status and combined output.
 fn run(args: &[&str]) -> (bool, String) {
     let output = Command::new(KELSON).args(args).output().unwrap();
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-/// A snapshot after a few writes, and a backup.
+/// Returns flags that enable backups and frequent snapshots.
 fn flags(backups: &Path) -> Vec<String> {
     let backups = format!("--backup-dir={}", backups.display());
     ["--snapshot-count=10", "--snapshot-log-bytes=1", "--backup-log-interval=50ms", &backups].map(str::to_owned).into()
@@ -123,14 +123,14 @@ async fn has_backup(member: &Member, writes: u32) {
     until("everything in the backup", async || is_in_backup(member, writes).await).await;
 }
 
-/// Whether this member leads, and has kept so many writes.
+/// Returns true if this member has backed up `writes` writes as leader.
 async fn is_in_backup(member: &Member, writes: u32) -> bool {
     metric(member, "kelson_backup_snapshot_timestamp_seconds").await > Some(0.0)
         && metric(member, "kelson_backup_kept_revision").await > Some(f64::from(writes))
 }
 
 #[tokio::test]
-async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
+async fn no_plaintext_key_or_value_reaches_disk() {
     let directory = tempfile::tempdir().unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     for is_encrypted in [false, true] {
@@ -148,7 +148,7 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
         member.kill();
         let found = [in_clear(&member.data), in_clear(&backups)].concat();
         if !is_encrypted {
-            // The search finds what is there to be found.
+            // Control: without encryption, the search finds the markers.
             for place in ["log", "snapshot", "open-backups"] {
                 assert!(is_below(&found, place), "{place}: {found:?}");
             }
@@ -158,7 +158,8 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
         member.restart();
         member.ready().await;
         holds(&member, 60).await;
-        // What clients are sent is in clear, and for that nothing on the disk has to be.
+        // Clients receive a plaintext snapshot, but producing it writes no plaintext to the
+        // member's disk.
         let saved = directory.path().join("saved.db");
         let (is_saved, said) =
             run(&["ctl", "snapshot", "save", saved.to_str().unwrap(), "--endpoints", &member.client_url]);
@@ -189,7 +190,7 @@ async fn nothing_of_a_key_or_a_value_is_on_the_disk_in_clear() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
+async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let (file, from) = (KeyFile::new(directory.path(), &KEYS[..1]), path("backups"));
@@ -197,7 +198,7 @@ async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     write(&member, 0..20).await;
-    // More than one encrypted piece, and than one message.
+    // Large enough to span several encrypted chunks and several gRPC messages.
     member.client().put("long", &NAMES[1].repeat(20_000)).await;
     has_backup(&member, 21).await;
     let key = file.flag();
@@ -222,7 +223,7 @@ async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
         let (is_read, said) = run(&["snapshot", "status", &encrypted]);
         assert!(!is_read && said.contains("--encryption-key-file"), "{group}: {said}");
 
-        // Backups need their key to be read; a member's snapshot needs none.
+        // Reading a backup needs its key. Fetching a snapshot from a member does not.
         let (is_saved, said) = save(&clear, &["--in-clear", &key]);
         assert_eq!(is_saved, group == "backup", "{said}");
         assert!(is_saved || save(&clear, &["--in-clear"]).0);
@@ -234,14 +235,14 @@ async fn a_snapshot_of_what_is_encrypted_is_in_clear_only_when_asked_for_so() {
         }
     }
 
-    // A drill has no use for a disk: here it has none.
+    // A drill needs no temporary files, so it works with a nonexistent TMPDIR.
     let mut drill = Command::new(KELSON);
     let drill = drill.args(["backup", "drill", "--from", &from, &key]).env("TMPDIR", path("absent")).output().unwrap();
     assert!(String::from_utf8_lossy(&drill.stdout).contains("21 keys"), "{drill:?}");
 }
 
 #[tokio::test]
-async fn a_wrong_or_a_missing_key_stops_the_start_and_is_named() {
+async fn wrong_or_missing_key_fails_startup_with_key_id() {
     let directory = tempfile::tempdir().unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     let mut member = Member::new(directory.path(), "m").with(&[file.flag()]);
@@ -264,7 +265,7 @@ async fn a_wrong_or_a_missing_key_stops_the_start_and_is_named() {
     holds(&member, 3).await;
 }
 
-/// The id of the key without which nothing is read.
+/// Extracts the ID of the missing key from an error message.
 fn missing_key(refusal: &str) -> String {
     let id = refusal.split("encrypted with key ").nth(1).unwrap_or_else(|| panic!("{refusal}"));
     let id = id.split(',').next().unwrap().to_owned();
@@ -272,7 +273,7 @@ fn missing_key(refusal: &str) -> String {
     id
 }
 
-/// Changes a byte in the middle of the log, behind which there is more that was acknowledged.
+/// Corrupts a byte in the middle of the WAL, which is followed by acknowledged entries.
 fn damage_log(member: &Member) {
     const PLACE: usize = 8200;
     let segment = member.data.join("member/log/0000000001.log");
@@ -292,7 +293,7 @@ fn damage_keys(member: &Member) {
 }
 
 #[tokio::test]
-async fn a_damaged_member_gets_everything_back_encrypted_and_touches_nothing_with_a_wrong_key() {
+async fn resync_stays_encrypted_and_is_not_triggered_by_wrong_key() {
     let directory = tempfile::tempdir().unwrap();
     let (mut members, mut files) = (Vec::new(), Vec::new());
     for (name, key) in ["a", "b", "c"].into_iter().zip(KEYS) {
@@ -325,7 +326,7 @@ async fn a_damaged_member_gets_everything_back_encrypted_and_touches_nothing_wit
     holds(&members[2], 60).await;
     assert!(aside(&members[2]).exists());
 
-    // What was encrypted with keys that are lost is as good as damaged, and the others have it.
+    // Losing the data keys counts as corruption, so the member resyncs from its peers.
     members[1].stop().await;
     damage_keys(&members[1]);
     members[1].restart();
@@ -344,7 +345,7 @@ async fn a_damaged_member_gets_everything_back_encrypted_and_touches_nothing_wit
 }
 
 #[tokio::test]
-async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_no_damage() {
+async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     let directory = tempfile::tempdir().unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     let often = ["--snapshot-count=10".to_owned(), "--snapshot-log-bytes=1".to_owned()];
@@ -354,7 +355,7 @@ async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_
     write(&member, 0..60).await;
     until("a snapshot", async || member.log().contains("saved snapshot to disk")).await;
     member.stop().await;
-    // What comes now is in no snapshot.
+    // Keep the following writes out of any snapshot.
     member = member.with(&["--snapshot-log-bytes=1000000000".to_owned()]);
     member.restart();
     member.ready().await;
@@ -383,7 +384,7 @@ async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_
     assert!(!is_made);
     assert_eq!(missing_key(&no_flag), missing_key(&wrong));
 
-    // The new directory has the new key, and the old one stays as it is.
+    // The recovered directory uses the new key, and the source is not modified.
     let keys = fs::read(member.data.join("member/keys")).unwrap();
     file.set(&[KEYS[1], KEYS[0]]);
     let (is_made, said) = recover("whole");
@@ -392,7 +393,8 @@ async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_
     file.set(&KEYS[1..2]);
     assert_eq!(starts("whole").await, 65);
 
-    // Snapshots have their key with them; what else there was is lost with the data keys, and is named.
+    // Snapshots embed their own data key. Everything else is lost with the data keys, and the loss
+    // is reported.
     damage_keys(&member);
     let (is_made, wrong) = recover("wrong");
     assert!(!is_made);
@@ -404,7 +406,7 @@ async fn what_is_whole_of_an_encrypted_member_is_recovered_and_a_missing_key_is_
     assert!((1..=60).contains(&left) && said.contains(&format!(" {left} key(s)")), "{left}: {said}");
 }
 
-/// With which key everything on the disk was written when that was said last, since the start.
+/// Returns the key named by the latest completed rotation since the member started.
 fn renewed_with(member: &Member) -> Option<String> {
     let log = member.log();
     let (_, key) = log.lines().rfind(|line| line.contains(DONE))?.split_once("\"key\":\"")?;
@@ -412,7 +414,7 @@ fn renewed_with(member: &Member) -> Option<String> {
 }
 
 #[tokio::test]
-async fn encryption_is_turned_on_rekeyed_and_turned_off_while_the_member_serves() {
+async fn encryption_is_enabled_rotated_and_disabled_online() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m").with(&["--snapshot-count=10".to_owned()]);
     member.start(&initial_cluster([&member]), "new");
@@ -422,13 +424,13 @@ async fn encryption_is_turned_on_rekeyed_and_turned_off_while_the_member_serves(
     assert_ne!(in_clear(&member.data), Vec::<PathBuf>::new());
 
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
-    // Who only looks changes nothing: the next start may be without the key.
+    // Read-only tools must not enable encryption, because the next start may have no key.
     for tool in ["verify", "inspect"] {
         let (is_done, said) = run(&[tool, member.data.to_str().unwrap(), &file.flag()]);
         assert!(is_done && !member.data.join("member/keys").exists(), "{tool}: {said}");
     }
     member = member.with(&[file.flag()]);
-    // Killed at several places on the way, it goes on with the next start.
+    // Kill the member at several points of the conversion. Each start resumes it.
     for pause in [0, 100, 400, 1500, 3000] {
         member.restart();
         tokio::time::sleep(std::time::Duration::from_millis(pause)).await;
@@ -441,7 +443,7 @@ async fn encryption_is_turned_on_rekeyed_and_turned_off_while_the_member_serves(
     until("no bytes to be left", async || metric(&member, "kelson_encryption_outdated_bytes").await == Some(0.0)).await;
     holds(&member, 60).await;
 
-    // Nobody writes, and the key changes all the same.
+    // Rotation completes even without writes.
     until("the first key everywhere", async || renewed_with(&member).is_some()).await;
     let first = renewed_with(&member);
     file.set(&[KEYS[1], KEYS[0]]);
@@ -465,7 +467,7 @@ async fn encryption_is_turned_on_rekeyed_and_turned_off_while_the_member_serves(
 }
 
 #[tokio::test]
-async fn a_member_is_sent_a_snapshot_by_one_with_another_key() {
+async fn snapshot_transfer_works_between_members_with_different_keys() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = Vec::new();
     for (name, key) in ["a", "b", "c"].into_iter().zip(KEYS) {
@@ -492,9 +494,10 @@ async fn a_member_is_sent_a_snapshot_by_one_with_another_key() {
     assert!(members[away].log().contains("received and saved database snapshot"), "it was sent one");
 }
 
-/// Each new leader began a timeline, and what had been written just before was in none.
+/// If each new leader started its own timeline, the writes just before a leader change would be in
+/// none of them.
 #[tokio::test]
-async fn a_new_leader_goes_on_with_a_backup_that_another_key_has_encrypted() {
+async fn new_leader_continues_timeline_encrypted_with_another_key() {
     let directory = tempfile::tempdir().unwrap();
     let backups = directory.path().join("backups");
     let mut members = Vec::new();
@@ -506,7 +509,7 @@ async fn a_new_leader_goes_on_with_a_backup_that_another_key_has_encrypted() {
     }
     start_all(&mut members).await;
     for writes in [20, 40] {
-        // The one that led is gone the second time.
+        // In the second round, the first leader has been killed.
         let led = leader(&members).await;
         write(&members[0], writes - 20..writes).await;
         until("everything in the backup", async || {
@@ -525,14 +528,14 @@ async fn a_new_leader_goes_on_with_a_backup_that_another_key_has_encrypted() {
     assert!(is_whole && said.contains("all are intact"), "{said}");
 }
 
-/// A KMS that is worth nothing: it turns the bits over, and adds the name of its key.
+/// A mock KMS plugin that "encrypts" by inverting bits and annotates the result with its key ID.
 struct Plugin {
     key_id: String,
-    /// Encrypts nothing until this is released, if it is there.
+    /// If set, `Encrypt` blocks until it is released.
     held: Option<Arc<Held>>,
 }
 
-/// An `Encrypt` that is not answered.
+/// State of a blocked `Encrypt` call.
 #[derive(Default)]
 struct Held {
     is_asked: AtomicBool,
@@ -540,7 +543,7 @@ struct Held {
     release: Notify,
 }
 
-/// Notes that the caller did not wait for the answer.
+/// Drop guard that records that the caller cancelled the call.
 struct Waiting<'a>(&'a Held);
 
 impl Drop for Waiting<'_> {
@@ -554,7 +557,7 @@ impl Plugin {
         bytes.iter().map(|byte| !byte).collect()
     }
 
-    /// Serves at a socket until the answer is dropped.
+    /// Serves on a Unix socket until the returned set is dropped.
     fn start(socket: &Path, key_id: &str) -> JoinSet<()> {
         Self { key_id: key_id.to_owned(), held: None }.serve(socket)
     }
@@ -609,7 +612,7 @@ impl KeyManagementService for Plugin {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kms_keeps_the_key_and_is_needed_at_a_start_only() {
+async fn kms_is_required_only_at_startup() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("kms.sock");
     let plugin = Plugin::start(&socket, "first");
@@ -635,7 +638,7 @@ async fn a_kms_keeps_the_key_and_is_needed_at_a_start_only() {
     member.ready().await;
     holds(&member, 10).await;
     drop(plugin);
-    // Nobody waits for one that takes its time.
+    // A slow KMS must not block writes.
     let held = Arc::new(Held::default());
     let _plugin = Plugin { key_id: "second".to_owned(), held: Some(held.clone()) }.serve(&socket);
     until("a new data key", async || held.is_asked.load(Ordering::Acquire)).await;

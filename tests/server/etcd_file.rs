@@ -1,5 +1,7 @@
-//! Our snapshot files in the hands of etcd's own tools, and theirs in ours. Runs where etcd 3.7's programs are found, in
-//! `$KELSON_PEERS` or `~/.cache/kelson-peers`; elsewhere it says how to get them and passes.
+//! Tests that etcd's tools read kelson's snapshot files and vice versa.
+//!
+//! Needs etcd 3.7's binaries in `$KELSON_PEERS` or `~/.cache/kelson-peers`. Without them, the test
+//! prints how to get them and passes.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -19,17 +21,17 @@ use crate::stores::{peers, run, text};
 const KEYS: i64 = 2000;
 const LEASE: i64 = 0x1234;
 const LEASE_TTL: i64 = 600;
-/// Revision of the last record: keys from 2 on, then a delete.
+/// Revision of the last record. The puts start at revision 2 and are followed by one delete.
 const LAST: i64 = KEYS + 2;
 const BIG_BYTES: usize = 300_000;
-/// Attempts to get a first answer, ten a second.
+/// Number of readiness checks, 100 ms apart.
 const START_ATTEMPTS: u32 = 600;
 
 fn json(program: &Path, args: &[&str]) -> serde_json::Value {
     serde_json::from_str(&text(program, args)).unwrap()
 }
 
-/// An etcd process that ends with the test.
+/// An etcd process, killed on drop.
 struct Etcd(Child);
 
 impl Drop for Etcd {
@@ -88,7 +90,7 @@ fn write_ours(path: &Path) {
 }
 
 #[test]
-fn etcd_restores_our_snapshot_and_we_read_the_one_it_saves() {
+fn snapshot_round_trips_through_etcd() {
     let Some(peers) = peers() else { return };
     let (etcdctl, etcdutl) = (peers.join("etcdctl"), peers.join("etcdutl"));
     let dir = tempfile::tempdir().unwrap();

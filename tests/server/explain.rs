@@ -1,5 +1,5 @@
-//! `kelson explain` and `kelson top` as people and scripts see them: text, exit codes and files, of kelson's clusters and
-//! of etcd's.
+//! Tests of the output, exit codes and report files of `kelson explain` and `kelson top`, against
+//! kelson and etcd clusters.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -16,7 +16,7 @@ use crate::process::{first_line, start};
 use crate::processes::{KELSON, Member, initial_cluster, tool};
 use crate::ui::page;
 
-/// What the command says, and its exit code.
+/// Runs a kelson command and returns its combined output and exit code.
 fn ask(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
     let output = Command::new(KELSON).args([command, "--endpoints", endpoints]).args(args).output().unwrap();
     let [text, error] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
@@ -25,7 +25,7 @@ fn ask(command: &str, endpoints: &str, args: &[&str]) -> (String, Option<i32>) {
 }
 
 #[test]
-fn a_cluster_that_is_well_is_called_so() {
+fn explain_reports_healthy_cluster() {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
     let (text, code) = ask("explain", &endpoint, &["--time", "10ms"]);
@@ -34,7 +34,7 @@ fn a_cluster_that_is_well_is_called_so() {
 }
 
 #[test]
-fn nobody_who_answers_is_an_exit_code_of_its_own() {
+fn unreachable_cluster_exits_with_code_2() {
     for command in ["explain", "top"] {
         let (text, code) = ask(command, "127.0.0.1:1", &["--command-timeout", "300ms"]);
         assert!(text.contains("127.0.0.1:1 is unreachable"), "{text}");
@@ -77,9 +77,9 @@ async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
     common::until("the diagnosis", async || explain().starts_with("authentication required. Pass a client")).await;
 }
 
-/// It asked twice, for five seconds each time, and said nothing meanwhile.
+/// A refused connection must be reported immediately, not after the five-second request timeout.
 #[test]
-fn a_port_at_which_nothing_listens_is_not_waited_for() {
+fn refused_connection_fails_fast() {
     for command in ["explain", "top"] {
         let long = if command == "explain" { "--time=1m" } else { "--once" };
         let clock = kelson::internal::base::clock::Clock::system();
@@ -92,13 +92,13 @@ fn a_port_at_which_nothing_listens_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn the_one_log_of_members_in_one_process_is_shown_once() {
+async fn log_shared_by_in_process_members_is_shown_once() {
     let (_members, mut stdout) = start(Command::new(KELSON).args(["dev", "--members=3"]));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
     let channel = tonic::transport::Endpoint::from_shared(endpoint.clone()).unwrap().connect().await.unwrap();
     let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: AlarmType::Nospace.into() };
     MaintenanceClient::new(channel).alarm(raise).await.unwrap();
-    // That it is not healthy is a warning in the log.
+    // A failing health check logs a warning.
     page(&endpoint, "/health").await;
     let (text, _) = ask("explain", &endpoint, &["--time=10ms"]);
     let heads: Vec<_> = text.lines().filter(|line| line.starts_with("Recent warnings")).collect();
@@ -106,7 +106,7 @@ async fn the_one_log_of_members_in_one_process_is_shown_once() {
 }
 
 #[tokio::test]
-async fn faults_are_found_with_the_way_out() {
+async fn explain_reports_problems_with_remedies() {
     let directory = tempfile::tempdir().unwrap();
     let quota = ["--quota-backend-bytes=100000".to_owned(), "--discovery-password=hunter2".to_owned()];
     let mut members = ["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&quota));
@@ -168,7 +168,7 @@ async fn top_shows_members_and_busy_prefixes_of_several_clusters() {
 }
 
 #[tokio::test]
-async fn etcd_is_explained_too() {
+async fn explain_and_top_work_against_etcd() {
     let Some(etcd) = tool("etcd") else { return println!("left out: put etcd into ~/.cache/kelson-peers") };
     let member = common::Member::start_etcd(&etcd).await;
     let (text, _) = ask("explain", &member.endpoint, &["--time", "10ms"]);

@@ -1,5 +1,6 @@
-//! Flags, variables and files as an operator uses them: what etcd 3.7.3 accepts is accepted, and what this release
-//! cannot honour is said. Expectations were recorded from etcd's own `--help` and answers.
+//! Tests of flags, environment variables and configuration files. kelson accepts what etcd 3.7.3
+//! accepts and reports settings that it cannot honour. The expectations were recorded from etcd's
+//! `--help` and error output.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,8 +15,8 @@ fn parse_with(args: &[&str], env: &[(&str, &str)]) -> Result<Parsed, Error> {
     Config::from_args(args.iter().map(OsString::from), env)
 }
 
-/// The configuration and the warnings.
-/// What flags and variables come to, however they were written.
+/// Returns the parsed configuration and its warnings. The raw settings are cleared, so that
+/// equivalent spellings compare equal.
 fn read(args: &[&str], env: &[(&str, &str)]) -> (Config, Vec<String>) {
     match parse_with(args, env) {
         Ok(Parsed::Run { config, warnings, .. }) => (Config { settings: BTreeMap::new(), ..*config }, warnings),
@@ -36,15 +37,15 @@ fn invalid(text: &str) -> Error {
 }
 
 #[test]
-fn nothing_given_is_etcds_defaults() {
+fn no_arguments_yield_default_config() {
     let (config, warnings) = read(&[], &[]);
     assert_eq!((config, warnings), (Config::default(), vec![]));
 }
 
-/// Every flag of etcd's `--help`, with the default that it shows there. Where etcd shows none although there is one,
-/// ours shows it.
+/// Checks every flag and default in etcd's `--help`. Where etcd's help omits an existing default,
+/// kelson shows it.
 #[test]
-fn every_flag_of_etcd_is_known_with_its_default() {
+fn all_etcd_flags_exist_with_same_defaults() {
     let shown: BTreeMap<_, _> = flags::all().map(|flag| (flag.name, flag.default)).collect();
     let silent = [
         ("max-concurrent-streams", "4294967295"),
@@ -63,7 +64,7 @@ fn every_flag_of_etcd_is_known_with_its_default() {
 }
 
 #[test]
-fn gos_ways_to_write_a_flag_are_one() {
+fn go_flag_syntaxes_are_equivalent() {
     let expected = read(&["--name=a", "--pre-vote=false"], &[]).0;
     for args in [
         &["-name=a", "-pre-vote=false"][..],
@@ -76,7 +77,7 @@ fn gos_ways_to_write_a_flag_are_one() {
 }
 
 #[test]
-fn what_cannot_be_read_names_the_flag_and_ends_with_2() {
+fn parse_errors_name_the_flag_and_exit_with_2() {
     for (args, text) in [
         (
             &["--heartbeat-interval", "abc"][..],
@@ -120,7 +121,7 @@ fn what_cannot_be_read_names_the_flag_and_ends_with_2() {
 }
 
 #[test]
-fn what_may_not_be_ends_with_1() {
+fn validation_errors_exit_with_1() {
     let advertise = "--advertise-client-urls=http://10.0.0.1:1";
     for (args, text) in [
         (&["extra"][..], "\"extra\" is not a valid flag"),
@@ -171,7 +172,7 @@ fn auth_token_errors_name_the_option_and_the_expected_form() {
 }
 
 #[test]
-fn flags_that_make_no_cluster_matter_to_a_first_start_only() {
+fn invalid_initial_cluster_fails_only_the_first_start() {
     let stranger = "couldn't find local name \"default\" in the initial cluster configuration";
     for (flag, text) in [
         ("--initial-cluster=a=http://localhost:2380", stranger),
@@ -188,13 +189,13 @@ fn flags_that_make_no_cluster_matter_to_a_first_start_only() {
 }
 
 #[test]
-fn an_empty_list_of_urls_is_the_default() {
+fn empty_url_list_means_default() {
     let empty = ["--listen-client-urls=", "--advertise-client-urls=", "--listen-peer-urls="];
     assert_eq!(read(&empty, &[]), (Config::default(), vec![]));
 }
 
 #[test]
-fn members_are_named_or_found_in_one_way() {
+fn initial_cluster_and_discovery_are_mutually_exclusive() {
     let found = "--discovery-srv=example.com";
     assert!(matches!(refuse(&["--initial-cluster=default=http://localhost:2380", found]),
         Error::Invalid(text) if text.starts_with("multiple discovery or bootstrap flags are set")));
@@ -204,7 +205,7 @@ fn members_are_named_or_found_in_one_way() {
 }
 
 #[test]
-fn what_etcd_only_shows_in_its_help_is_not_taken() {
+fn v2_discovery_is_rejected_and_disabled_options_are_accepted() {
     assert_eq!(refuse(&["--discovery=x"]), usage("flag provided but not defined: -discovery"));
     assert_eq!(read(&[], &[("ETCD_DISCOVERY", "x")]).1, ["unrecognized environment variable ETCD_DISCOVERY"]);
     let fallback = "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"";
@@ -215,7 +216,7 @@ fn what_etcd_only_shows_in_its_help_is_not_taken() {
 }
 
 #[test]
-fn settings_that_only_look_protected_stop_the_start() {
+fn incomplete_or_conflicting_tls_settings_are_rejected() {
     let (https, advertise) =
         ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1");
     let (cert, key) = ("--cert-file=/c", "--key-file=/k");
@@ -245,9 +246,9 @@ fn settings_that_only_look_protected_stop_the_start() {
     }
 }
 
-/// A list that a hardening guide gives for etcd did not let a member start.
+/// A cipher suite list from an etcd hardening guide must not prevent startup.
 #[test]
-fn of_the_cipher_suites_that_are_named_those_are_used_that_there_are() {
+fn unsupported_cipher_suites_are_skipped_with_a_warning() {
     let kept = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384";
     let (one, other) = ("TLS_RSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA");
     let (config, warnings) = read(&[&format!("--cipher-suites={one},{kept},{other}")], &[]);
@@ -259,7 +260,7 @@ fn of_the_cipher_suites_that_are_named_those_are_used_that_there_are() {
 }
 
 #[test]
-fn what_has_no_effect_warns_once_and_only_when_asked_for() {
+fn ignored_flags_warn_once_and_only_if_non_default() {
     let (_, warnings) = read(&["--max-wals=5", "--backend-batch-limit=0", "--downgrade-check-time=5000ms"], &[]);
     assert_eq!(warnings, Vec::<String>::new());
     let (_, warnings) = read(&["--max-wals=7", "--max-wals=8", "--v2-deprecation=gone", "--snapshot"], &[]);
@@ -273,7 +274,7 @@ fn what_has_no_effect_warns_once_and_only_when_asked_for() {
 }
 
 #[test]
-fn flags_of_older_releases_lead_to_what_took_their_place() {
+fn experimental_flags_map_to_their_replacements() {
     let (config, warnings) = read(
         &[
             "--experimental-watch-progress-notify-interval=5s",
@@ -290,15 +291,15 @@ fn flags_of_older_releases_lead_to_what_took_their_place() {
 }
 
 #[test]
-fn what_is_not_given_follows_the_name() {
+fn data_dir_and_initial_cluster_default_from_name() {
     let (config, _) = read(&["--name=infra0", "--initial-advertise-peer-urls=http://10.0.0.1:2380"], &[]);
     assert_eq!(config.data_dir, Some("infra0.etcd".into()));
     assert_eq!(config.initial_cluster["infra0"][0].to_string(), "http://10.0.0.1:2380");
 }
 
-/// As kubeadm starts etcd.
+/// These are the flags with which kubeadm starts etcd.
 #[test]
-fn kubeadms_flags_are_read() {
+fn kubeadm_flags_are_accepted() {
     let (config, warnings) = read(
         &[
             "--advertise-client-urls=https://10.0.0.1:2379",
@@ -330,9 +331,9 @@ fn kubeadms_flags_are_read() {
     assert_eq!(warnings, Vec::<String>::new());
 }
 
-/// As kops and kubespray start etcd: everything in the environment, some of it long gone.
+/// kops and kubespray configure etcd entirely through environment variables, some of them obsolete.
 #[test]
-fn the_environment_sets_flags_and_strange_names_only_warn() {
+fn env_vars_set_flags_and_unknown_ones_only_warn() {
     let (config, warnings) = read(
         &[],
         &[
@@ -359,7 +360,7 @@ fn the_environment_sets_flags_and_strange_names_only_warn() {
 }
 
 #[test]
-fn a_variable_and_a_flag_for_one_thing_are_an_error_even_if_equal() {
+fn env_var_and_flag_conflict_even_if_equal() {
     let Err(Error::Invalid(text)) = parse_with(&["--name=a"], &[("ETCD_NAME", "a")]) else { panic!("accepted") };
     assert!(text.starts_with("conflicting environment variable ETCD_NAME is shadowed"), "{text}");
     let error = parse_with(&[], &[("ETCD_HEARTBEAT_INTERVAL", "x")]).unwrap_err();
@@ -372,7 +373,7 @@ fn a_variable_and_a_flag_for_one_thing_are_an_error_even_if_equal() {
 }
 
 #[test]
-fn a_file_replaces_flags_and_environment() {
+fn config_file_replaces_flags_and_environment() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("etcd.yml");
     std::fs::write(&path, "name: from-file\nlog-format: console\ngrpc-keepalive-timeout: 1000000000\n").unwrap();
@@ -413,7 +414,7 @@ fn help_lists_every_flag_in_its_group_with_its_default() {
 }
 
 #[test]
-fn version_has_etcds_four_lines() {
+fn version_output_has_etcd_format() {
     let output = kelson(&["--version"]);
     let text = String::from_utf8(output.stdout).unwrap();
     let keys: Vec<_> = text.lines().map(|line| line.split_once(": ").unwrap().0).collect();
@@ -422,12 +423,12 @@ fn version_has_etcds_four_lines() {
 }
 
 #[test]
-fn a_program_that_is_made_of_a_checkout_says_of_which_commit() {
+fn version_includes_git_commit() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     let [own, etcds] = ["version", "--version"].map(|word| String::from_utf8(kelson(&[word]).stdout).unwrap());
     let build = own.strip_prefix("kelson ").and_then(|rest| rest.split(',').next()).unwrap();
     assert!(etcds.contains(&format!("Git SHA: kelson-{build}\n")), "{etcds}");
-    // Somebody may have committed since the build.
+    // Search the reflog, because HEAD may have moved since the build.
     if let Ok(log) = std::fs::read_to_string(root.join(".git/logs/HEAD")) {
         let commit = build.split_once('+').unwrap().1;
         assert!(commit.len() == 10 && log.contains(&format!(" {commit}")), "{own}");
@@ -435,7 +436,7 @@ fn a_program_that_is_made_of_a_checkout_says_of_which_commit() {
 }
 
 #[test]
-fn the_program_ends_with_etcds_exit_codes() {
+fn exit_codes_match_etcd() {
     let unreadable = kelson(&["--heartbeat-interval=abc"]);
     assert_eq!(unreadable.status.code(), Some(2));
     let text = String::from_utf8(unreadable.stderr).unwrap();
@@ -458,7 +459,7 @@ fn the_program_ends_with_etcds_exit_codes() {
 }
 
 #[test]
-fn a_configuration_can_be_looked_at_without_a_start() {
+fn check_config_validates_without_starting() {
     let directory = tempfile::tempdir().unwrap();
     let check = |args: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_kelson"))
@@ -492,7 +493,7 @@ fn a_configuration_can_be_looked_at_without_a_start() {
 }
 
 #[test]
-fn traces_are_asked_for_by_etcds_flags() {
+fn distributed_tracing_flags_are_parsed() {
     let on = "--enable-distributed-tracing";
     let config = read(&[on, "--distributed-tracing-address=otel:4317", "--distributed-tracing-sampling-rate=100"], &[]);
     let tracing = config.0.distributed_tracing;
@@ -511,7 +512,7 @@ fn traces_are_asked_for_by_etcds_flags() {
 }
 
 #[test]
-fn a_compaction_pauses_where_that_is_asked_for() {
+fn compaction_batch_limit_enables_pauses() {
     assert_eq!(
         read(&["--compaction-batch-limit=0", "--compaction-sleep-interval=10ms"], &[]).0.compaction_pauses,
         None
@@ -521,7 +522,7 @@ fn a_compaction_pauses_where_that_is_asked_for() {
 }
 
 #[test]
-fn a_log_file_is_put_aside_where_that_is_asked_for() {
+fn log_rotation_flags_are_parsed() {
     let one = "--log-outputs=/var/log/kelson";
     let config = r#"--log-rotation-config-json={"maxsize": 5, "localtime": false}"#;
     let rotation = read(&["--enable-log-rotation", one, config], &[]).0.log.rotation.unwrap();

@@ -1,5 +1,6 @@
-//! What etcd 3.4, 3.5 and 3.6 left, taken over, and compared with what the same releases say when they are started on it.
-//! `tests/fixtures/etcd-directories.py` made both.
+//! Imports data directories written by etcd 3.4, 3.5 and 3.6, and compares kelson's responses with
+//! those of the same etcd release on the same directory. `tests/fixtures/etcd-directories.py`
+//! generates the directories and the responses.
 
 use std::fmt::Write;
 use std::process::Command;
@@ -10,14 +11,15 @@ use serde_json::Value;
 use crate::common::*;
 use crate::gateway::ask;
 
-/// What is another each time: leases have their whole time again, and older releases say twice what is wrong.
+/// Fields excluded from the comparison. They vary between runs (lease TTLs restart, for example),
+/// and older releases duplicate the message in `error`.
 const PASSING: [&str; 5] = ["raft_term", "TTL", "token", "error", "clientURLs"];
 
 fn settle(answer: &mut Value) {
     match answer {
         Value::Object(fields) => {
             fields.retain(|name, _| !PASSING.contains(&name.as_str()));
-            // Those that end at the same time have no order.
+            // Leases that expire at the same time are listed in any order.
             if let Some(Value::Array(leases)) = fields.get_mut("leases") {
                 leases.sort_by_key(Value::to_string);
             }
@@ -33,7 +35,7 @@ async fn take_over(name: &str) {
     let data = tempfile::tempdir().unwrap();
     let archive = format!("{fixture}.tar.gz");
     assert!(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(data.path()).status().unwrap().success());
-    // What was restored and never ran is taken as it is.
+    // A restored directory that etcd never started is imported without the flag.
     let migrate_from_etcd = !name.ends_with("restored");
     let config = Config { data_dir: Some(data.path().to_owned()), migrate_from_etcd, ..Config::for_test() };
     let member = Member::start_with(config).await;
@@ -59,23 +61,24 @@ async fn take_over(name: &str) {
 }
 
 #[tokio::test]
-async fn what_etcd_stopped_in_order_left_is_as_etcd_sees_it() {
+async fn imports_directory_of_cleanly_stopped_etcd() {
     for release in ["3.4.23", "3.5.1", "3.6.17"] {
         take_over(&format!("{release}-stopped")).await;
     }
 }
 
-/// Of 3.4 it was refused where a password had just been set, for that release hashed it when it applied the entry.
+/// Includes a password set just before the kill. etcd 3.4 hashes it only when applying the entry.
 #[tokio::test]
-async fn what_a_killed_etcd_left_is_as_etcd_sees_it() {
+async fn imports_directory_of_killed_etcd() {
     for release in ["3.4.23", "3.5.1", "3.6.17"] {
         take_over(&format!("{release}-killed")).await;
     }
 }
 
-/// Of 3.4 it was refused, for that release leaves the members of the old cluster in the database.
+/// etcd 3.4's restore leaves the old cluster's members in the database, which the import must
+/// tolerate.
 #[tokio::test]
-async fn what_etcds_tools_restored_is_as_etcd_sees_it() {
+async fn imports_directory_restored_by_etcd_tools() {
     for release in ["3.4.23", "3.5.1", "3.6.17"] {
         take_over(&format!("{release}-restored")).await;
     }

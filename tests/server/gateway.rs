@@ -1,8 +1,8 @@
-//! The JSON gateway, compared byte by byte with what etcd 3.7.3 answered, and what a fixture cannot show: streams, WebSocket,
-//! headers.
+//! Tests of the JSON gateway. Responses are compared byte for byte with recordings from etcd 3.7.3.
+//! Further tests cover streams, WebSocket and headers.
 //!
-//! `KELSON_TEST_ETCD=PATH KELSON_RECORD=1 cargo test --test server gateway` records etcd's answers anew to the
-//! requests that stand in the fixture.
+//! `KELSON_TEST_ETCD=PATH KELSON_RECORD=1 cargo test --test server gateway` re-records etcd's
+//! responses to the requests in the fixtures.
 
 use std::fmt::Write;
 
@@ -12,13 +12,13 @@ use tokio::net::TcpStream;
 
 use crate::common::*;
 
-/// Fields whose values no two members share.
+/// Fields whose values differ between servers.
 const OWN: [&str; 6] = ["cluster_id", "member_id", "raft_term", "memberID", "leader", "token"];
 
 /// One HTTP/1.1 connection.
 pub struct Http(BufReader<TcpStream>);
 
-/// The head of an answer.
+/// The status and headers of a response.
 #[derive(Debug, Default)]
 pub struct Head {
     pub status: u16,
@@ -69,7 +69,7 @@ impl Http {
         }
     }
 
-    /// The next chunk of a body; empty at its end.
+    /// Returns the next chunk of a chunked body, or an empty string at its end.
     pub async fn chunk(&mut self) -> String {
         let len = usize::from_str_radix(&self.line().await, 16).unwrap();
         let mut chunk = vec![0; len + 2];
@@ -102,7 +102,8 @@ pub async fn ask(member: &Member, line: &str, headers: &[(&str, &str)], body: &s
     (head, body)
 }
 
-/// Replaces what no two members share. Blanks go as well: etcd's are others from build to build.
+/// Blanks out server-specific values. Also strips spaces, because etcd's JSON spacing varies
+/// between builds.
 fn settled(answer: &str) -> String {
     let mut in_string = false;
     let bare = |letter: &char| {
@@ -120,7 +121,8 @@ fn settled(answer: &str) -> String {
     settled + rest
 }
 
-/// Asks a member what a fixture has, each time with the token that it gave last, and compares the answers. Returns the token.
+/// Replays a fixture's requests with the most recently issued token and compares the responses.
+/// Returns that token.
 async fn replay(member: &Member, fixture: &str) -> String {
     let path = format!("tests/fixtures/etcd-3.7.3-{fixture}.jsonl");
     let (mut recorded, mut told, mut token) = (String::new(), String::new(), String::new());
@@ -154,13 +156,14 @@ async fn replay(member: &Member, fixture: &str) -> String {
 }
 
 #[tokio::test]
-async fn every_answer_is_the_one_that_etcd_gave() {
+async fn responses_match_etcd_recording() {
     replay(&Member::start().await, "gateway").await;
 }
 
-/// As lua-resty-etcd asks: names in both forms, leases below `kv/`, the bare token, and a document for each line of a watch.
+/// Mimics lua-resty-etcd: both field name styles, lease routes under `kv/`, a bare token, and one
+/// JSON document per line of a watch.
 #[tokio::test]
-async fn apisix_gets_what_etcd_gave_it() {
+async fn apisix_responses_match_etcd_recording() {
     let member = Member::start().await;
     let (_, version) = ask(&member, "GET /version", &[], "").await;
     assert_eq!(serde_json::from_str::<Value>(&version).unwrap()["etcdcluster"], "3.7.0");
@@ -188,7 +191,7 @@ pub fn result(line: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_watch_is_a_chunk_a_message_and_takes_requests_while_it_lasts() {
+async fn http_watch_is_bidirectional_with_one_chunk_per_message() {
     let member = Member::start().await;
     let mut http = Http::connect(&member).await;
     let create = r#"{"create_request":{"key":"YQ==","watch_id":"7"}}"#;
@@ -205,7 +208,7 @@ async fn a_watch_is_a_chunk_a_message_and_takes_requests_while_it_lasts() {
         assert_eq!(told["events"][0]["kv"]["value"], "PHY+");
         assert_eq!(told["header"]["revision"], revision.to_string());
     }
-    // In two parts, and more than one.
+    // Send two requests, split across chunks in the middle of the first.
     let cancel = r#"{"cancel_request":{"watch_id":7}}{"create_request":{"key":"Yg=="}}"#;
     for part in [&cancel[..11], &cancel[11..]] {
         http.0.write_all(format!("{:x}\r\n{part}\r\n", part.len()).as_bytes()).await.unwrap();
@@ -213,7 +216,7 @@ async fn a_watch_is_a_chunk_a_message_and_takes_requests_while_it_lasts() {
     }
     assert_eq!(result(&http.chunk().await)["canceled"], true);
     assert_eq!(result(&http.chunk().await)["created"], true);
-    // In the middle of its request.
+    // Disconnect without finishing the request body.
     drop(http);
     until("nobody to watch", async || {
         let mut page = String::new();
@@ -226,7 +229,7 @@ async fn a_watch_is_a_chunk_a_message_and_takes_requests_while_it_lasts() {
 }
 
 #[tokio::test]
-async fn a_watch_over_websocket_is_a_message_a_document() {
+async fn websocket_watch_sends_one_document_per_message() {
     let member = Member::start().await;
     let mut http = Http::connect(&member).await;
     let key = ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==");
@@ -244,7 +247,7 @@ async fn a_watch_over_websocket_is_a_message_a_document() {
     for (watch, request) in ["{}", r#"{"watch_id":"-1"}"#, r#"{"watch_id":9}"#].iter().enumerate() {
         let request =
             format!(r#"{{"create_request":{request}}}"#).replace("\":{", "\":{\"key\":\"YQ==\",").replace(",}", "}");
-        // A client's frames are masked; with zeros that changes nothing.
+        // Client frames must be masked. A zero mask leaves the payload unchanged.
         let frame = [&[0x81, 0x80 | request.len() as u8, 0, 0, 0, 0][..], request.as_bytes()].concat();
         http.0.write_all(&frame).await.unwrap();
         let created = message(&mut http).await;
@@ -260,7 +263,7 @@ async fn a_watch_over_websocket_is_a_message_a_document() {
 }
 
 #[tokio::test]
-async fn a_websocket_that_is_closed_ends_its_call_whatever_was_said_last() {
+async fn websocket_close_ends_call_even_after_invalid_messages() {
     let member = Member::start().await;
     let mut http = Http::connect(&member).await;
     let headers = [
@@ -281,11 +284,11 @@ async fn a_websocket_that_is_closed_ends_its_call_whatever_was_said_last() {
     tokio::time::timeout(PATIENCE, http.0.read_to_end(&mut end)).await.expect("the member closes, too").unwrap();
 }
 
-/// Each could keep four megabytes of the memory for ever.
+/// Otherwise each connection could hold 4 MiB of memory indefinitely.
 #[tokio::test]
-async fn messages_that_never_end_cost_whoever_sends_them_the_websocket() {
+async fn incomplete_websocket_messages_get_disconnected() {
     const BYTES: usize = 4 << 20;
-    // Room for sixteen requests of half the length.
+    // The request budget then fits sixteen requests of half this size.
     let config = kelson::Config { unread_answer_bytes: 1 << 20, ..kelson::Config::for_test() };
     let member = Member::start_with(config).await;
     let headers = [
@@ -302,7 +305,7 @@ async fn messages_that_never_end_cost_whoever_sends_them_the_websocket() {
         assert_eq!(http.head().await.status, 101);
         let half = half.clone();
         attackers.push(Box::pin(async move {
-            // Who is sent away in the middle may see that it was broken off.
+            // A client that is disconnected mid-message may get a write error.
             let written = http.0.write_all(&half).await;
             written.is_err() || !matches!(http.0.read(&mut [0]).await, Ok(1))
         }));
@@ -314,7 +317,7 @@ async fn messages_that_never_end_cost_whoever_sends_them_the_websocket() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_refused_has_the_status_of_its_error() {
+async fn rejected_stream_gets_http_status_of_its_error() {
     let member = Member::start().await;
     for (path, request) in [
         ("user/add", r#"{"name":"root","password":"a"}"#),
@@ -327,7 +330,7 @@ async fn a_stream_that_is_refused_has_the_status_of_its_error() {
     }
     let (_, body) = ask(&member, "POST /v3/auth/authenticate", &[], r#"{"name":"u","password":"u"}"#).await;
     let login: Value = serde_json::from_str(&body).unwrap();
-    // As etcd 3.7.3 answered.
+    // Recorded from etcd 3.7.3.
     let invalid = "{\"error\":{\"code\":16,\"message\":\"etcdserver: invalid auth token\"}}\n";
     let denied = "{\"error\":{\"code\":7,\"message\":\"etcdserver: permission denied\"}}\n";
     for (path, token, request, status, refusal) in [
@@ -340,7 +343,7 @@ async fn a_stream_that_is_refused_has_the_status_of_its_error() {
 }
 
 #[tokio::test]
-async fn what_grpc_says_itself_is_not_taken_from_clients() {
+async fn reserved_grpc_metadata_from_clients_is_ignored() {
     let member = Member::start().await;
     for header in [("grpc-metadata-grpc-encoding", "gzip"), ("grpc-metadata-grpc-timeout", "1n")] {
         let (head, body) = ask(&member, "POST /v3/kv/put", &[header], r#"{"key":"YQ=="}"#).await;
@@ -349,7 +352,7 @@ async fn what_grpc_says_itself_is_not_taken_from_clients() {
 }
 
 #[tokio::test]
-async fn a_path_is_taken_as_go_takes_it() {
+async fn paths_are_normalised_as_in_go() {
     let member = Member::start().await;
     for (asked, location) in [
         ("POST //v3/kv/range?a=b", "/v3/kv/range?a=b"),
@@ -366,7 +369,7 @@ async fn a_path_is_taken_as_go_takes_it() {
     }
 }
 
-/// A frame of a server, which is not masked: its first byte, and what it carries.
+/// Reads an unmasked server frame and returns its first byte and payload.
 async fn frame(http: &mut Http) -> (u8, Vec<u8>) {
     let mut head = [0; 2];
     tokio::time::timeout(PATIENCE, http.0.read_exact(&mut head)).await.unwrap().unwrap();
@@ -380,16 +383,16 @@ async fn frame(http: &mut Http) -> (u8, Vec<u8>) {
     (head[0], data)
 }
 
-/// A message that is one frame.
+/// Reads a single-frame text message and returns its `result`.
 async fn message(http: &mut Http) -> Value {
     let (head, text) = frame(http).await;
     assert_eq!(head, 0x81);
     serde_json::from_slice::<Value>(&text).unwrap()["result"].take()
 }
 
-/// It was put together in memory, and the thread did nothing else meanwhile.
+/// Building the message as a single frame would buffer all of it and block the I/O thread.
 #[tokio::test]
-async fn a_long_list_over_websocket_is_one_message_in_parts() {
+async fn large_range_over_websocket_is_one_fragmented_message() {
     let member = Member::start().await;
     for n in 0..40 {
         let ops = (0..100).map(|m| put_op(&format!("{n:02}/{m:02}"), "value")).collect();
@@ -423,7 +426,7 @@ async fn a_long_list_over_websocket_is_one_message_in_parts() {
 }
 
 #[tokio::test]
-async fn a_long_list_is_one_document() {
+async fn large_range_is_one_json_document() {
     let member = Member::start().await;
     for n in 0..40 {
         let ops = (0..100).map(|m| put_op(&format!("{n:02}/{m:02}"), "value")).collect();
@@ -450,7 +453,7 @@ async fn a_list_of_large_values_may_exceed_the_limit_of_one_field() {
 }
 
 #[tokio::test]
-async fn the_gateway_can_be_switched_off_and_obeys_the_lists_of_hosts_and_origins() {
+async fn gateway_honours_enable_flag_host_whitelist_and_cors() {
     let off = Member::start_with(kelson::Config { enable_grpc_gateway: false, ..kelson::Config::for_test() }).await;
     let (head, body) = ask(&off, "POST /v3/kv/range", &[], r#"{"key":"YQ=="}"#).await;
     assert_eq!((head.status, &*body), (404, "404 page not found\n"));

@@ -1,4 +1,4 @@
-//! The KV service over gRPC: what a client sees of reading, writing, transactions and compaction.
+//! Tests of the KV service over gRPC: ranges, puts, deletes, transactions and compaction.
 
 use kelson::Config;
 use kelson::proto::etcdserverpb as pb;
@@ -12,7 +12,7 @@ const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted"
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 
 #[tokio::test]
-async fn a_fresh_store_has_revision_1_and_every_change_adds_1() {
+async fn revision_starts_at_1_and_increments_per_write() {
     let member = Member::start().await;
     let header = member.range(range("a", "")).await.header.unwrap();
     assert_eq!(header.revision, 1);
@@ -38,7 +38,7 @@ async fn a_fresh_store_has_revision_1_and_every_change_adds_1() {
 }
 
 #[tokio::test]
-async fn a_key_carries_its_revisions_version_and_binary_value() {
+async fn key_value_has_revisions_version_and_binary_value() {
     let member = Member::start().await;
     let value: Vec<u8> = (0..=255).collect();
     let binary = pb::PutRequest { key: bytes("k\0\u{ff}"), value: value.clone().into(), ..Default::default() };
@@ -54,7 +54,7 @@ async fn a_key_carries_its_revisions_version_and_binary_value() {
 }
 
 #[tokio::test]
-async fn a_range_ends_where_it_says() {
+async fn range_end_selects_keys() {
     let member = Member::start().await;
     for key in ["a", "b", "ba", "c", "d"] {
         member.put(key, key).await;
@@ -68,7 +68,7 @@ async fn a_range_ends_where_it_says() {
 }
 
 #[tokio::test]
-async fn a_page_says_whether_there_is_more_and_counts_all() {
+async fn limited_range_reports_more_and_total_count() {
     let member = Member::start().await;
     for i in 0..5 {
         member.put(&format!("k{i}"), "v").await;
@@ -85,7 +85,7 @@ async fn a_page_says_whether_there_is_more_and_counts_all() {
 }
 
 #[tokio::test]
-async fn sorting_and_filters_come_before_the_limit() {
+async fn sorting_and_filters_apply_before_limit() {
     let member = Member::start().await;
     for (key, value) in [("a", "3"), ("b", "1"), ("c", "2"), ("a", "0")] {
         member.put(key, value).await;
@@ -103,7 +103,7 @@ async fn sorting_and_filters_come_before_the_limit() {
         (SortOrder::Ascend, SortTarget::Mod, 0, vec!["b", "c", "a"]),
         (SortOrder::Descend, SortTarget::Create, 0, vec!["c", "b", "a"]),
         (SortOrder::Descend, SortTarget::Version, 1, vec!["a"]),
-        // Without an order the limit comes first.
+        // With `SortOrder::None`, the limit is applied before sorting.
         (SortOrder::None, SortTarget::Mod, 1, vec!["b"]),
     ];
     for (order, target, limit, expected) in table {
@@ -119,7 +119,7 @@ async fn sorting_and_filters_come_before_the_limit() {
 }
 
 #[tokio::test]
-async fn the_past_can_be_read_until_it_is_compacted() {
+async fn old_revisions_are_readable_until_compacted() {
     let member = Member::start().await;
     for value in ["1", "2", "3"] {
         member.put("k", value).await;
@@ -152,7 +152,7 @@ async fn the_past_can_be_read_until_it_is_compacted() {
 }
 
 #[tokio::test]
-async fn a_put_can_keep_the_value_or_the_lease() {
+async fn put_honours_ignore_value_and_ignore_lease() {
     let member = Member::start().await;
     let lease = member.lease().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap().into_inner();
     let leased = pb::PutRequest { lease: lease.id, ..put("k", "1") };
@@ -185,7 +185,7 @@ async fn a_put_can_keep_the_value_or_the_lease() {
 }
 
 #[tokio::test]
-async fn a_deletion_tells_what_it_deleted() {
+async fn delete_range_returns_count_and_prev_kvs() {
     let member = Member::start().await;
     for key in ["a", "b", "c"] {
         member.put(key, key).await;
@@ -202,7 +202,7 @@ async fn a_deletion_tells_what_it_deleted() {
 }
 
 #[tokio::test]
-async fn the_transactions_of_kubernetes_work() {
+async fn kubernetes_create_update_and_delete_txns() {
     let member = Member::start().await;
     let when = |revision, success, failure| pb::TxnRequest {
         compare: vec![unchanged_since("k", revision)],
@@ -233,10 +233,10 @@ async fn the_transactions_of_kubernetes_work() {
 }
 
 #[tokio::test]
-async fn operations_of_a_transaction_see_each_other_and_share_a_revision() {
+async fn txn_ops_see_earlier_writes_and_share_a_revision() {
     let member = Member::start().await;
     member.put("old", "").await;
-    // All compares, nested ones too, are of the state before the transaction.
+    // All compares, including nested ones, are evaluated against the state before the transaction.
     let nested = pb::TxnRequest {
         compare: vec![unchanged_since("a", 0)],
         success: vec![put_op("b", "2")],
@@ -259,7 +259,7 @@ async fn operations_of_a_transaction_see_each_other_and_share_a_revision() {
 }
 
 #[tokio::test]
-async fn a_transaction_may_have_as_many_within_it_as_operations() {
+async fn txn_nests_up_to_max_txn_ops_levels() {
     let member = Member::start().await;
     let deep = (1..128).fold(then(vec![put_op("k", "v")]), |txn, _| then(vec![txn_op(txn)]));
     let answer = member.kv().txn(deep).await.unwrap().into_inner();
@@ -271,7 +271,7 @@ async fn a_transaction_may_have_as_many_within_it_as_operations() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_would_fail_half_way_does_nothing() {
+async fn failing_txn_has_no_partial_effect() {
     let member = Member::start().await;
     let lost_lease = op(pb::request_op::Request::RequestPut(pb::PutRequest { lease: 99, ..put("b", "") }));
     let txn = then(vec![put_op("a", ""), lost_lease]);
@@ -283,7 +283,7 @@ async fn a_transaction_that_would_fail_half_way_does_nothing() {
 }
 
 #[tokio::test]
-async fn transactions_that_etcd_refuses_are_refused_in_its_words() {
+async fn invalid_txns_are_rejected_with_etcd_errors() {
     let member = Member::start().await;
     let many = vec![get_op("k"); 129];
     let deep = (0..129).fold(then(vec![get_op("k")]), |txn, _| then(vec![txn_op(txn)]));
@@ -311,26 +311,26 @@ async fn transactions_that_etcd_refuses_are_refused_in_its_words() {
 }
 
 #[tokio::test]
-async fn a_key_may_be_deleted_and_written_again_in_one_transaction() {
+async fn txn_can_delete_and_recreate_a_key() {
     let member = Member::start().await;
     for key in ["a", "b", "c"] {
         member.put(key, "old").await;
     }
-    // "From a on" is no range that collides with anything, by etcd's rules.
+    // etcd's duplicate-key check ignores unbounded delete ranges.
     let txn = then(vec![delete_op("a", "\0"), put_op("b", "new"), get_op("b")]);
     let answer = member.kv().txn(txn).await.unwrap().into_inner();
     let Some(Response::ResponseDeleteRange(deleted)) = &answer.responses[0].response else { panic!("{answer:?}") };
     assert_eq!(deleted.deleted, 3);
     let kv = member.range(range("\0", "\0")).await.kvs.remove(0);
     assert_eq!((text(kv.key()), kv.create_revision(), kv.mod_revision(), kv.version()), ("b".into(), 5, 5, 1));
-    // And the other way round, in two nested ones.
+    // A put followed by a delete is allowed in separate nested transactions.
     let txn = then(vec![txn_op(then(vec![put_op("x", "")])), txn_op(then(vec![delete_op("x", "")]))]);
     member.kv().txn(txn).await.unwrap();
     assert_eq!(member.keys("\0", "\0").await, ["b"]);
 }
 
 #[tokio::test]
-async fn a_streamed_range_is_the_range_in_pieces() {
+async fn range_stream_chunks_add_up_to_range_response() {
     let member = Member::start().await;
     for i in 0..60 {
         let large = "v".repeat(40_000);
@@ -379,7 +379,7 @@ async fn a_streamed_range_is_the_range_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_request_beyond_the_limits_is_refused_in_etcds_and_gos_words() {
+async fn oversized_requests_are_rejected_with_etcd_and_grpc_go_errors() {
     let member = Member::start().await;
     let large = "v".repeat(1_572_864);
     let refusal_of = async |value: &str| refusal(member.kv().put(put("k", value)).await);
@@ -387,7 +387,7 @@ async fn a_request_beyond_the_limits_is_refused_in_etcds_and_gos_words() {
     let fits = &large[..1_572_864 - 64];
     assert_eq!(member.put("k", fits).await, 2);
     assert_eq!(member.get("k").await.as_deref(), Some(fits));
-    // The message has a key of 3 bytes, and 4 before the value.
+    // The key field takes 3 bytes, and the value's tag and length take 4.
     let larger = "v".repeat(2_097_152 - 7 + 1);
     let text = "grpc: received message larger than max (2097153 vs. 2097152)";
     assert_eq!(refusal_of(&larger).await, refused(Code::ResourceExhausted, text));
@@ -395,7 +395,7 @@ async fn a_request_beyond_the_limits_is_refused_in_etcds_and_gos_words() {
 }
 
 #[tokio::test]
-async fn a_full_store_refuses_writes_until_it_is_compacted_and_disarmed() {
+async fn exceeded_quota_rejects_writes_until_compacted_and_disarmed() {
     let config = Config { quota_backend_bytes: Some(200_000), ..Config::for_test() };
     let member = Member::start_with(config).await;
     let text = "etcdserver: mvcc: database space exceeded";
@@ -416,7 +416,7 @@ async fn a_full_store_refuses_writes_until_it_is_compacted_and_disarmed() {
     assert_eq!(refusal(member.kv().txn(then(vec![put_op("small", "")])).await), refused);
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
     assert_eq!(refusal(member.lease().lease_grant(grant).await), refused);
-    // Reading and deleting go on, and compaction alone makes room.
+    // Reads and deletes still work, and compaction frees space without defragmentation.
     assert_eq!(member.get("k").await, Some(value.clone()));
     let deleted = member.kv().txn(then(vec![delete_op("k", "")])).await.unwrap().into_inner();
     let revision = deleted.header.unwrap().revision;

@@ -1,4 +1,5 @@
-//! `hasleader: true`, clientv3's `WithRequireLeader`, on a member that lost its quorum.
+//! Tests of the `hasleader: true` metadata (clientv3's `WithRequireLeader`) on a member that has
+//! lost its quorum.
 
 use kelson::Server;
 use kelson::proto::etcdserverpb as pb;
@@ -23,7 +24,7 @@ fn watch_everything() -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }
 }
 
-/// A watch that is there.
+/// Opens a watch and waits until it is created.
 async fn watch(server: &Server, has_leader: bool) -> Duplex<pb::WatchRequest, pb::WatchResponse> {
     let mut client = WatchClient::new(channel(server).await);
     let mut stream = Duplex::open(|requests| async move { client.watch(asking(requests, has_leader)).await });
@@ -32,7 +33,7 @@ async fn watch(server: &Server, has_leader: bool) -> Duplex<pb::WatchRequest, pb
     stream
 }
 
-/// A lease being kept alive.
+/// Opens a keep-alive stream and renews the lease once.
 async fn keep_alive(
     server: &Server,
     id: i64,
@@ -47,7 +48,7 @@ async fn keep_alive(
 }
 
 #[tokio::test]
-async fn whoever_needs_a_leader_is_refused_and_ended_without_one() {
+async fn require_leader_rejects_calls_and_ends_streams_without_leader() {
     let mut servers = start(configs(2)).await;
     let (server, other) = (servers.remove(0), servers.remove(0));
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
@@ -66,10 +67,10 @@ async fn whoever_needs_a_leader_is_refused_and_ended_without_one() {
     let refused_watch = watches.watch(asking(futures_util::stream::iter([watch_everything()]), true)).await;
     assert_eq!(refusal(refused_watch.map(drop)), no_leader);
 
-    // Whatever was open is ended later, and says why.
+    // Streams that were already open end later with the same error.
     assert_eq!(refusal(watching.next().await.unwrap()), no_leader);
     assert_eq!(refusal(kept.next().await.unwrap()), no_leader);
-    // Those who did not ask for a leader are still there.
+    // Streams without the metadata stay open.
     unworried.send(watch_everything()).await;
     assert!(unworried.next().await.unwrap().unwrap().created);
     drop((unworried, hopeful));
@@ -77,7 +78,7 @@ async fn whoever_needs_a_leader_is_refused_and_ended_without_one() {
 }
 
 #[tokio::test]
-async fn with_a_leader_the_metadata_changes_nothing() {
+async fn require_leader_has_no_effect_with_leader() {
     let member = Member::start().await;
     let mut kv = member.kv();
     let revision = kv.put(asking(put("k", "v"), true)).await.unwrap().into_inner().header.unwrap().revision;

@@ -1,4 +1,4 @@
-//! The Lease service over gRPC: granting, renewing, asking, revoking and expiring.
+//! Tests of the Lease service over gRPC: grant, keep-alive, time-to-live, revoke and expiry.
 
 use kelson::proto::etcdserverpb as pb;
 use tonic::Code;
@@ -22,7 +22,7 @@ async fn leases(member: &Member) -> Vec<i64> {
     answer.leases.iter().map(|lease| lease.id).collect()
 }
 
-/// A stream of renewals: send ids, get answers.
+/// A keep-alive stream.
 struct KeepAlive(Duplex<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>);
 
 impl KeepAlive {
@@ -40,7 +40,7 @@ impl KeepAlive {
 }
 
 #[tokio::test]
-async fn a_lease_gets_an_id_and_at_least_the_shortest_ttl() {
+async fn grant_assigns_id_and_enforces_ttl_bounds() {
     let member = Member::start().await;
     for (asked, given) in [(-1, 2), (0, 2), (1, 2), (2, 2), (100, 100), (9_000_000_000, 9_000_000_000)] {
         let lease = grant(&member, 0, asked).await;
@@ -56,7 +56,7 @@ async fn a_lease_gets_an_id_and_at_least_the_shortest_ttl() {
 }
 
 #[tokio::test]
-async fn a_lease_tells_its_time_and_its_keys() {
+async fn time_to_live_returns_ttl_and_keys() {
     let member = Member::start().await;
     grant(&member, 7, 1000).await;
     for key in ["b", "a"] {
@@ -74,7 +74,7 @@ async fn a_lease_tells_its_time_and_its_keys() {
 }
 
 #[tokio::test]
-async fn a_revoked_lease_takes_its_keys_along_in_one_revision() {
+async fn revoke_deletes_attached_keys_in_one_revision() {
     let member = Member::start().await;
     grant(&member, 7, 1000).await;
     grant(&member, 8, 1000).await;
@@ -116,9 +116,9 @@ async fn leases_are_listed_by_expiry() {
 }
 
 #[tokio::test]
-async fn an_expired_lease_deletes_its_keys_and_a_renewed_one_does_not() {
+async fn lease_expires_with_its_keys_unless_renewed() {
     let member = Member::start().await;
-    // Long enough for a machine that rests between two renewals.
+    // Long enough to survive a machine stall between two keep-alives.
     grant(&member, 2, 5).await;
     grant(&member, 1, 2).await;
     put_leased(&member, "short", 1).await;
@@ -126,7 +126,7 @@ async fn an_expired_lease_deletes_its_keys_and_a_renewed_one_does_not() {
     let mut renewals = KeepAlive::open(&member);
     let gone = async {
         until("the key of the short lease goes", async || member.get("short").await.is_none()).await;
-        // Without renewals the other would have ended by then, too.
+        // Without keep-alives, the longer lease would also expire during this sleep.
         tokio::time::sleep(std::time::Duration::from_secs(4)).await;
     };
     let renewing = async {

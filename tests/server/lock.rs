@@ -1,4 +1,4 @@
-//! The Lock and Election services over gRPC.
+//! Tests of the Lock and Election services over gRPC.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -40,7 +40,7 @@ async fn campaign(
     elections(member).campaign(request).await.map(tonic::Response::into_inner)
 }
 
-/// Asks for a lock and waits until the request stands in the queue.
+/// Requests a lock in the background and waits until the request is queued.
 async fn queue(member: &Member, name: &'static str, lease: i64) -> JoinHandle<Result<v3lockpb::LockResponse, Status>> {
     let mut client = locks(member);
     let request = v3lockpb::LockRequest { name: name.into(), lease };
@@ -51,7 +51,7 @@ async fn queue(member: &Member, name: &'static str, lease: i64) -> JoinHandle<Re
 }
 
 #[tokio::test]
-async fn a_lock_is_handed_on_in_the_order_in_which_it_was_asked_for() {
+async fn lock_is_granted_in_fifo_order() {
     let member = Member::start().await;
     for lease in [0xa, 0xb, 0xc] {
         grant(&member, lease).await;
@@ -76,7 +76,7 @@ async fn a_lock_is_handed_on_in_the_order_in_which_it_was_asked_for() {
 }
 
 #[tokio::test]
-async fn who_stops_waiting_leaves_the_queue() {
+async fn cancelled_waiter_leaves_the_queue() {
     let member = Member::start().await;
     for lease in [0xa, 0xb, 0xc] {
         grant(&member, lease).await;
@@ -91,7 +91,7 @@ async fn who_stops_waiting_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn a_session_that_ends_in_the_queue_gets_no_lock() {
+async fn waiter_with_expired_session_gets_no_lock() {
     let member = Member::start().await;
     for lease in [0xa, 0xb] {
         grant(&member, lease).await;
@@ -104,7 +104,7 @@ async fn a_session_that_ends_in_the_queue_gets_no_lock() {
 }
 
 #[tokio::test]
-async fn a_lock_without_a_lease_gets_one() {
+async fn lock_without_lease_grants_a_default_lease() {
     let member = Member::start().await;
     let held = lock(&member, "l", 0).await.unwrap();
     let lease = member.range(range("l/", "l0")).await.kvs[0].lease();
@@ -114,7 +114,7 @@ async fn a_lock_without_a_lease_gets_one() {
 }
 
 #[tokio::test]
-async fn refusals_of_locks_are_unknown_to_grpc() {
+async fn lock_and_election_errors_have_code_unknown() {
     let member = Member::start().await;
     let lost = lock(&member, "l", 0xdead).await;
     assert_eq!(refusal(lost), refused(Code::Unknown, "etcdserver: requested lease not found"));
@@ -138,13 +138,13 @@ async fn refusals_of_locks_are_unknown_to_grpc() {
 }
 
 #[tokio::test]
-async fn an_observer_hears_who_leads_and_what_he_says() {
+async fn observe_streams_leader_changes_and_proclamations() {
     let member = Member::start().await;
     for lease in [0xa, 0xb] {
         grant(&member, lease).await;
     }
     let (mut client, request) = (elections(&member), v3electionpb::LeaderRequest { name: "e".into() });
-    // etcd sends the head of its answer with the first leader.
+    // etcd sends the response headers only once there is a leader.
     let mut heard = tokio::spawn(async move { client.observe(request).await.unwrap().into_inner() });
     let one = campaign(&member, "e", 0xa, "one").await.unwrap();
     let leader = one.leader.unwrap();
@@ -179,9 +179,10 @@ async fn an_observer_hears_who_leads_and_what_he_says() {
     assert_eq!(next().await, ("e/b".into(), "due".into(), 6));
 }
 
-/// Else two would hold it: who is cut off cannot know who else does.
+/// A disconnected holder cannot tell whether another client has acquired the lock, so it must give
+/// the lock up.
 #[tokio::test]
-async fn who_cannot_renew_his_lock_does_not_believe_in_it_any_more() {
+async fn ctl_lock_exits_when_lease_cannot_be_renewed() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = processes::Member::new(dir.path(), "m");
     member.start("", "new");

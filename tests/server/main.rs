@@ -1,7 +1,8 @@
-//! A member and whole clusters as their users have them: over gRPC, HTTP and the command line.
+//! Integration tests of single members and clusters through their public interfaces: gRPC, HTTP and
+//! the command line.
 //!
-//! One program, for each would be linked with the whole server again. `cargo test --test server watch::` runs a file of
-//! it.
+//! The tests share one binary so that the server is linked only once. Run a single file with
+//! `cargo test --test server watch::`.
 
 #[path = "../common/authority.rs"]
 mod authority;

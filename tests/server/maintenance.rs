@@ -1,4 +1,4 @@
-//! The Maintenance service and the health service over gRPC.
+//! Tests of the Maintenance and health services over gRPC.
 
 use kelson::proto::etcdserverpb as pb;
 use sha2::{Digest, Sha256};
@@ -13,7 +13,7 @@ async fn status(member: &Member) -> pb::StatusResponse {
 }
 
 #[tokio::test]
-async fn the_status_tells_version_sizes_and_raft() {
+async fn status_reports_version_sizes_and_raft_state() {
     let member = Member::start().await;
     member.put("k", "v").await;
     let status = status(&member).await;
@@ -29,7 +29,7 @@ async fn the_status_tells_version_sizes_and_raft() {
 }
 
 #[tokio::test]
-async fn alarms_are_raised_listed_and_lowered() {
+async fn alarms_are_activated_listed_and_disarmed() {
     use pb::alarm_request::AlarmAction;
     let member = Member::start().await;
     let alarm = async |action: AlarmAction, alarm: pb::AlarmType| {
@@ -60,7 +60,7 @@ async fn alarms_are_raised_listed_and_lowered() {
 }
 
 #[tokio::test]
-async fn the_hash_is_of_a_revision_and_follows_its_content() {
+async fn hash_kv_reflects_content_at_requested_revision() {
     let member = Member::start().await;
     let hash = async |revision| member.maintenance().hash_kv(pb::HashKvRequest { revision }).await;
     let fresh = hash(0).await.unwrap().into_inner();
@@ -83,7 +83,7 @@ async fn the_hash_is_of_a_revision_and_follows_its_content() {
 }
 
 #[tokio::test]
-async fn defragmenting_and_moving_the_leader_to_itself_do_no_harm() {
+async fn defragment_and_move_leader_to_self_are_harmless() {
     let member = Member::start().await;
     member.put("k", "v").await;
     let answer = member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap().into_inner();
@@ -96,7 +96,7 @@ async fn defragmenting_and_moving_the_leader_to_itself_do_no_harm() {
 }
 
 #[tokio::test]
-async fn a_downgrade_is_judged_by_etcds_rule() {
+async fn downgrade_follows_etcd_version_rules() {
     use pb::downgrade_request::DowngradeAction;
     let member = Member::start().await;
     let ask = async |action: DowngradeAction, version: &str| {
@@ -119,7 +119,7 @@ async fn a_downgrade_is_judged_by_etcds_rule() {
     assert_eq!(ask(DowngradeAction::Enable, "3.6.1").await.unwrap(), "3.7");
     let info = pb::DowngradeInfo { enabled: true, target_version: "3.6.0".into() };
     assert_eq!(status(&member).await.downgrade_info, Some(info));
-    // etcd needs a few seconds for it.
+    // etcd takes a few seconds to change its storage version.
     until("the cluster to be one of the older release", async || status(&member).await.storage_version == "3.6.0")
         .await;
     let running = refused(Code::FailedPrecondition, "etcdserver: cluster has a downgrade job in progress");
@@ -133,7 +133,7 @@ async fn a_downgrade_is_judged_by_etcds_rule() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_a_file_with_its_checksum() {
+async fn snapshot_stream_ends_with_sha256() {
     let member = Member::start().await;
     for i in 0..100 {
         member.put(&format!("k{i}"), &"v".repeat(1000)).await;
@@ -154,7 +154,7 @@ async fn a_snapshot_is_a_file_with_its_checksum() {
 }
 
 #[tokio::test]
-async fn the_whole_server_is_serving_and_nothing_else_is_known() {
+async fn health_check_knows_only_the_empty_service_name() {
     let member = Member::start().await;
     let mut health = HealthClient::new(member.channel());
     let check = HealthCheckRequest { service: String::new() };

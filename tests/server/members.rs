@@ -1,5 +1,5 @@
-//! Clusters of processes: members that come, go, are killed, stopped, cut off and replaced, under writers that remember
-//! what was acknowledged to them.
+//! Multi-process cluster tests. Members are added, removed, killed, suspended, partitioned and
+//! replaced while background writers record their acknowledged writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -25,7 +25,7 @@ fn first_eight_bytes(bytes: &[u8]) -> u64 {
 }
 
 #[tokio::test]
-async fn three_commands_make_a_cluster_with_the_ids_that_etcd_gives_it() {
+async fn static_bootstrap_yields_same_ids_as_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_three(directory.path()).await;
     let client = Client::of(&members);
@@ -57,7 +57,7 @@ async fn three_commands_make_a_cluster_with_the_ids_that_etcd_gives_it() {
     }
 }
 
-/// Waits until the member has logged this, asks it to stop, and sees that it does.
+/// Waits until the member logs `logged`, then sends SIGTERM and asserts a clean exit.
 async fn stops_after(member: &mut Member, logged: &str) {
     until(logged, async || member.log().contains(logged)).await;
     member.signal(Signal::TERM);
@@ -65,9 +65,9 @@ async fn stops_after(member: &mut Member, logged: &str) {
     assert_eq!(code, Some(0), "{log}");
 }
 
-/// Each of them waits for others, who do not come.
+/// In each case the member is waiting for peers that are not running.
 #[tokio::test]
-async fn a_member_without_a_leader_stops_when_it_is_asked_to() {
+async fn leaderless_member_exits_cleanly_on_sigterm() {
     let directory = tempfile::tempdir().unwrap();
     let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| Member::new(directory.path(), name));
     let cluster = initial_cluster([&a, &b, &c]);
@@ -78,7 +78,7 @@ async fn a_member_without_a_leader_stops_when_it_is_asked_to() {
 
     a.restart();
     b.start(&cluster, "new");
-    // It answers before that, while it still waits for the cluster to hear its name.
+    // Wait for the log line, because the member responds even before it has published its name.
     let serves = "ready to serve client requests";
     until(serves, async || a.log().contains(serves)).await;
     b.kill();
@@ -91,7 +91,7 @@ async fn a_member_without_a_leader_stops_when_it_is_asked_to() {
 }
 
 #[tokio::test]
-async fn members_that_do_not_find_each_other_say_who_is_missing_and_which_flag_may_be_wrong() {
+async fn stalled_bootstrap_logs_missing_peers_and_suspect_flags() {
     let directory = tempfile::tempdir().unwrap();
     let [mut a, b, c] = ["a", "b", "c"].map(|name| Member::new(directory.path(), name));
     let mut b = b.with(&["--initial-cluster-token=another".to_owned()]);
@@ -104,7 +104,8 @@ async fn members_that_do_not_find_each_other_say_who_is_missing_and_which_flag_m
         .await;
 }
 
-/// As operators do who are told that the cluster is not healthy: its members have not been connected for long enough yet.
+/// Retries a membership change while it fails with "unhealthy cluster", which means that the
+/// members have not been connected for long enough.
 async fn when_healthy<T>(mut change: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let patience = tokio::time::Instant::now() + common::PATIENCE;
     loop {
@@ -129,7 +130,7 @@ async fn remove(client: &Client, id: u64) -> Result<(), Status> {
     when_healthy(async || client.cluster().member_remove(pb::MemberRemoveRequest { id }).await.map(drop)).await
 }
 
-/// Waits until a member has said its name to the cluster.
+/// Waits until member `id` has published its name.
 async fn named(client: &Client, id: u64) {
     until("the new member's name in the list", || async {
         let listed = client.members().await.unwrap_or_default();
@@ -150,7 +151,7 @@ async fn grow(members: &mut Vec<Member>, root: &Path, name: &str) {
     members.push(new);
 }
 
-/// Removes a member, whose process must end by itself, for good.
+/// Removes a member and asserts that its process exits, both now and after a restart.
 async fn shrink(members: &mut Vec<Member>, place: usize) {
     let mut leaving = members.remove(place);
     let id = leaving.client().status(0).await.unwrap().header.unwrap().member_id;
@@ -170,7 +171,7 @@ async fn shrink(members: &mut Vec<Member>, place: usize) {
 }
 
 #[tokio::test]
-async fn a_cluster_grows_to_five_and_shrinks_to_one_under_a_writer() {
+async fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut members = vec![Member::new(root, "a")];
@@ -186,7 +187,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_a_writer() {
     assert_same(&members, &acknowledged).await;
 
     while members.len() > 1 {
-        // The leader among them, and others.
+        // Alternate between removing the leader and the newest member.
         let place = if members.len() % 2 == 1 { leader(&members).await } else { members.len() - 1 };
         let writer = Writer::start(Client::of(&members), &format!("of-{}/", members.len()));
         shrink(&mut members, place).await;
@@ -198,7 +199,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_a_writer() {
     assert_eq!(listed.iter().map(|member| &member.name).collect::<Vec<_>>(), [&members[0].name]);
 }
 
-/// One line of a member's metrics, by the beginning of its name.
+/// Returns the value of the first metric sample whose line starts with `name`.
 pub async fn metric(member: &Member, name: &str) -> Option<f64> {
     let address = member.client_url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).await.ok()?;
@@ -211,7 +212,7 @@ pub async fn metric(member: &Member, name: &str) -> Option<f64> {
 }
 
 #[tokio::test]
-async fn a_member_that_was_away_for_longer_than_the_log_reaches_is_sent_a_snapshot() {
+async fn follower_behind_purged_log_receives_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let flags = ["--snapshot-count", "10", "--snapshot-catchup-entries", "1"].map(str::to_owned);
     let mut members: Vec<_> = ["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)).into();
@@ -222,8 +223,8 @@ async fn a_member_that_was_away_for_longer_than_the_log_reaches_is_sent_a_snapsh
     let mut others: Vec<_> = members.iter().collect();
     others.remove(away);
     let client = Client::new(&others);
-    // More than the distance of two snapshots in bytes, for members take theirs apart from each other; compaction leaves
-    // little of it, so that the log is purged behind one.
+    // Write more bytes than the snapshot interval, because members stagger their snapshots.
+    // Compaction keeps the state small, so that a snapshot is taken and the log is purged.
     let mut acknowledged = BTreeMap::new();
     for number in 0..140 {
         let (key, value) = (format!("large/{}", number % 4), format!("{number:07}").repeat(150_000));
@@ -253,14 +254,14 @@ async fn a_member_that_was_away_for_longer_than_the_log_reaches_is_sent_a_snapsh
         let name = format!("etcd_network_snapshot_receive_success{{From=\"{from:x}\"}}");
         received += metric(&members[away], &name).await.unwrap();
     }
-    // Another one, if the log went on being purged meanwhile.
+    // More than one snapshot is sent if the log is purged again in the meantime.
     assert!(sent >= 1.0 && received >= 1.0, "{sent} {received}");
     assert!(members[away].log().contains("received and saved database snapshot"));
 }
 
-/// kubeadm's order: a learner, which is promoted as soon as that is allowed.
+/// Follows kubeadm's procedure: add a learner and promote it as soon as possible.
 #[tokio::test]
-async fn a_learner_that_has_caught_up_is_promoted() {
+async fn learner_is_promoted_once_caught_up() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut members = vec![Member::new(root, "a")];
@@ -308,18 +309,20 @@ async fn a_learner_that_has_caught_up_is_promoted() {
 }
 
 #[tokio::test]
-async fn a_rolling_restart_costs_a_writer_no_more_than_a_retry() {
+async fn rolling_restart_only_causes_client_retries() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     let writers = ["x/", "y/"].map(|prefix| Writer::start(Client::of(&members), prefix));
-    // The first to stop leads, and hands that over; the others may come to lead meanwhile.
+    // Stop the leader first, so that it transfers leadership. The others may be leader by the time
+    // they stop.
     let first = leader(&members).await;
     for place in [first, (first + 1) % 3, (first + 2) % 3] {
         writers[0].writes(50).await;
         members[place].stop().await;
         if place == first {
             let log = members[place].log();
-            // Unless another led already, or the disks took longer than a member may take to stop.
+            // The transfer may be missing if the leader had already changed or a slow disk used up
+            // the shutdown timeout.
             let excuses = ["leadership transfer failed", "graceful shutdown timed out"];
             let was_followed = log.matches("elected leader").count() > 1;
             let is_excused = was_followed || excuses.iter().any(|text| log.contains(text));
@@ -338,7 +341,7 @@ async fn a_rolling_restart_costs_a_writer_no_more_than_a_retry() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_kills_of_one_and_of_all() {
+async fn acknowledged_writes_survive_killing_one_and_all_members() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     let writers = ["x/", "y/"].map(|prefix| Writer::start(Client::of(&members), prefix));
@@ -367,7 +370,7 @@ async fn what_was_acknowledged_survives_kills_of_one_and_of_all() {
 }
 
 #[tokio::test]
-async fn a_leader_that_was_suspended_reads_nothing_old() {
+async fn suspended_leader_serves_no_stale_reads() {
     let directory = tempfile::tempdir().unwrap();
     let members = start_three(directory.path()).await;
     let everybody = Client::of(&members);
@@ -380,7 +383,7 @@ async fn a_leader_that_was_suspended_reads_nothing_old() {
         let rest: Vec<_> = members.iter().enumerate().filter(|(other, _)| *other != place).map(|(_, m)| m).collect();
         let newest = format!("{round} after");
         Client::new(&rest).put("k", &newest).await;
-        // Reads wait in its socket, and more come while it wakes.
+        // Queue some reads in the leader's socket, and send more while it resumes.
         let early: Vec<_> = (0..4)
             .map(|_| {
                 let client = at_old.clone();
@@ -403,7 +406,7 @@ async fn a_leader_that_was_suspended_reads_nothing_old() {
 }
 
 #[tokio::test]
-async fn a_member_that_lost_its_data_comes_back_only_as_a_new_one() {
+async fn member_that_lost_its_data_must_rejoin_with_new_id() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut members = start_three(root).await;
@@ -416,7 +419,7 @@ async fn a_member_that_lost_its_data_comes_back_only_as_a_new_one() {
     assert_eq!(code, Some(1), "{log}");
     assert!(log.contains(&format!("member {lost:x} has already been bootstrapped")), "{log}");
     assert!(log.contains(&format!("etcdctl member remove {lost:x}")), "{log}");
-    // What it left must not make the next start believe that it has data.
+    // Files left by the failed start must not be mistaken for existing data.
     members[2].restart();
     let (code, log) = members[2].ended().await;
     assert!(code == Some(1) && log.contains("has already been bootstrapped"), "{log}");
@@ -433,7 +436,7 @@ async fn a_member_that_lost_its_data_comes_back_only_as_a_new_one() {
     assert_same(&members, &writer.stop().await.acknowledged).await;
 }
 
-/// Certificates of three members and of their clients, in files.
+/// The TLS files of a three-member cluster.
 struct Files {
     directory: tempfile::TempDir,
 }
@@ -443,7 +446,7 @@ impl Files {
         Self { directory: tempfile::tempdir().unwrap() }
     }
 
-    /// Writes a file, whole or not at all.
+    /// Writes a file atomically.
     fn write(&self, name: &str, text: &str) {
         let part = self.directory.path().join("part");
         std::fs::write(&part, text).unwrap();
@@ -454,7 +457,7 @@ impl Files {
         self.write("ca.crt", &authorities.iter().map(|authority| authority.pem()).collect::<String>());
     }
 
-    /// A new certificate for each member, each file there whole or not at all.
+    /// Issues a new certificate for each member, replacing each file atomically.
     fn issue(&self, authority: &Authority) {
         let parts = tempfile::tempdir_in(self.directory.path()).unwrap();
         for name in ["a", "b", "c"] {
@@ -465,7 +468,7 @@ impl Files {
         }
     }
 
-    /// Three members that take nobody without a certificate.
+    /// Returns three members that require certificates from clients and peers.
     fn members(&self, root: &Path, route: &Route) -> Vec<Member> {
         let member = |name: &str| {
             let path = |file: &str| self.directory.path().join(file).display().to_string();
@@ -488,7 +491,7 @@ impl Files {
 }
 
 #[tokio::test]
-async fn with_certificates_nobody_else_is_let_in_and_all_of_them_can_be_replaced_under_load() {
+async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
     let directory = tempfile::tempdir().unwrap();
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let files = Files::new();
@@ -516,7 +519,7 @@ async fn with_certificates_nobody_else_is_let_in_and_all_of_them_can_be_replaced
         assert!(Client::by(route, &members).get(0, "x").await.is_err(), "a client: {who}");
     }
 
-    // One writer keeps its connections, the other one makes new ones for every write.
+    // One writer keeps its connections. The other reconnects for every write.
     let steady = Writer::start(Client::of(&members), "steady/");
     let renewing = Renewing::start(&members, &old_route);
     renewing.writes(10).await;
@@ -536,7 +539,7 @@ async fn with_certificates_nobody_else_is_let_in_and_all_of_them_can_be_replaced
     let mut acknowledged = renewing.stop().await;
     acknowledged.extend(steadily_written.acknowledged);
 
-    // Restarted, members make all their connections anew.
+    // Restart the members so that all peer connections use the new certificates.
     for member in &mut members {
         member.route = new_route.clone();
         member.stop().await;
@@ -547,7 +550,7 @@ async fn with_certificates_nobody_else_is_let_in_and_all_of_them_can_be_replaced
 }
 
 #[tokio::test]
-async fn peers_with_certificates_that_they_made_themselves_form_a_cluster() {
+async fn peer_auto_tls_forms_a_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let auto = ["--peer-auto-tls".to_owned()];
     let mut members: Vec<_> =
@@ -562,7 +565,7 @@ async fn peers_with_certificates_that_they_made_themselves_form_a_cluster() {
     assert_same(&members, &[("k".to_owned(), "v".to_owned())].into()).await;
 }
 
-/// Runs a program that must succeed; what it prints.
+/// Runs a command that must succeed and returns its stdout.
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -575,7 +578,7 @@ fn endpoints(members: &[Member]) -> String {
 }
 
 #[tokio::test]
-async fn etcdctl_sees_and_changes_a_cluster() {
+async fn etcdctl_inspects_and_reconfigures_cluster() {
     let Some(etcdctl) = processes::tool("etcdctl") else { return skip("there is no etcdctl") };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
@@ -608,7 +611,7 @@ async fn etcdctl_sees_and_changes_a_cluster() {
 
     let mut learner = Member::new(root, "d");
     let urls = format!("--peer-urls={}", learner.peer_url);
-    // A cluster this young changes no members yet.
+    // Retry, because a newly started cluster rejects membership changes.
     let mut added = String::new();
     until("the addition", || {
         let output = Command::new(&etcdctl)
@@ -645,7 +648,7 @@ async fn etcdctl_sees_and_changes_a_cluster() {
     assert!(list.contains(&line), "{list}");
     members.push(learner);
 
-    // Under another name of the same address it is reached as well.
+    // The member stays reachable under another host name for the same address.
     let other = members[3].peer_url.replace("127.0.0.1", "localhost");
     ctl(&all, &["member", "update", &id, &format!("--peer-urls={other}")]);
     assert!(ctl(&all, &["member", "list"]).contains(&format!("{id}, started, d, {other}, ")));
@@ -658,14 +661,14 @@ async fn etcdctl_sees_and_changes_a_cluster() {
     assert_eq!(code, Some(0), "{log}");
 }
 
-/// A setting that etcdctl prints for the new member.
+/// Extracts a variable from the output of `etcdctl member add`.
 fn setting(text: &str, name: &str) -> String {
     let prefix = format!("{name}=\"");
     let line = text.lines().find_map(|line| line.strip_prefix(&prefix));
     line.unwrap_or_else(|| panic!("{text}")).trim_end_matches('"').to_owned()
 }
 
-/// Makes a member's data from a snapshot, with the flags that it is started with.
+/// Restores a member's data directory from a snapshot, using the member's startup flags.
 fn restore(file: &Path, member: &Member, cluster: &str) {
     run(Command::new(KELSON)
         .env_clear()
@@ -676,9 +679,10 @@ fn restore(file: &Path, member: &Member, cluster: &str) {
         .arg(&member.data));
 }
 
-/// It had its old ids, voted once more where it had voted, and had forgotten entries that were acknowledged for its sake.
+/// The restored member has its old IDs. If it rejoined, it could vote twice in a term, and it would
+/// lack entries that it had acknowledged.
 #[tokio::test]
-async fn a_member_that_is_restored_alone_does_not_come_back_among_the_others() {
+async fn individually_restored_member_cannot_rejoin() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     let (client, cluster, file) = (members[0].client(), initial_cluster(&members), directory.path().join("backup.db"));
@@ -694,7 +698,7 @@ async fn a_member_that_is_restored_alone_does_not_come_back_among_the_others() {
     let (code, log) = members[2].ended().await;
     assert!(code == Some(1) && log.contains(reason), "{log}");
 
-    // Nor does it when it is there before them.
+    // The member is also rejected if it starts before its peers.
     for member in &mut members[..2] {
         member.kill();
     }
@@ -712,21 +716,23 @@ async fn a_member_that_is_restored_alone_does_not_come_back_among_the_others() {
     assert_eq!(members[1].client().get(0, "k").await.unwrap().as_deref(), Some("after"));
 }
 
-/// It took what it had applied for what they had, and differed from them in silence.
+/// Otherwise the member would assume that its applied entries match the restored cluster's, and
+/// would diverge silently.
 #[tokio::test]
-async fn a_member_without_which_the_others_were_restored_does_not_go_on_with_what_it_had() {
+async fn unrestored_member_cannot_rejoin_restored_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     let (cluster, file) = (initial_cluster(&members), directory.path().join("backup.db"));
     members[0].client().put("k", "before").await;
     let endpoint = ["--endpoints", &members[0].client_url];
     run(Command::new(KELSON).env_clear().args(["snapshot", "save"]).arg(&file).args(endpoint));
-    // Without the restore the next leader would be of the next term, too.
+    // Advance the term, so that the old history also uses the term of the restored cluster's first
+    // leader.
     let led = leader(&members).await;
     members[led].kill();
     members[led].restart();
     members[led].ready().await;
-    // Whoever answers has applied it.
+    // Write through the third member, which applies each write before responding.
     for number in 0..10 {
         members[2].client().put("k", &number.to_string()).await;
     }
@@ -746,7 +752,7 @@ async fn a_member_without_which_the_others_were_restored_does_not_go_on_with_wha
     let (code, log) = members[2].ended().await;
     assert!(code == Some(1) && log.contains("than this member has applied"), "{log}");
 
-    // As it says, it may be restored like the others.
+    // As the error advises, restoring the member from the same snapshot fixes it.
     std::fs::remove_dir_all(&members[2].data).unwrap();
     restore(&file, &members[2], &cluster);
     members[2].restart();
@@ -755,7 +761,7 @@ async fn a_member_without_which_the_others_were_restored_does_not_go_on_with_wha
 }
 
 #[tokio::test]
-async fn a_snapshot_of_three_members_becomes_three_new_members() {
+async fn snapshot_restores_into_new_three_member_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let members = start_three(root).await;
@@ -782,7 +788,7 @@ async fn a_snapshot_of_three_members_becomes_three_new_members() {
     for member in &members {
         restore(&file, member, &cluster);
     }
-    // One comes when the others are a cluster already.
+    // Start one member only after the others have formed the cluster.
     let (late, early) = members.split_last_mut().unwrap();
     for member in early.iter_mut() {
         member.start(&cluster, "new");
@@ -815,7 +821,7 @@ async fn a_snapshot_of_three_members_becomes_three_new_members() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_cut_off_answers_nothing_old_and_loses_nothing() {
+async fn partitioned_leader_serves_no_stale_reads_and_loses_no_writes() {
     let network = match Network::new(3) {
         Ok(network) => network,
         Err(reason) => return skip(&format!("no network namespaces: {reason}")),

@@ -1,4 +1,5 @@
-//! What a member says its memory is used for is what the kernel says it uses; and the past is not in memory.
+//! Tests of memory use: the reported breakdown matches the kernel's RSS, history leaves the heap,
+//! and members stay near `--memory-limit`.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -14,11 +15,11 @@ use crate::common::{Duplex, put_op, range, then, until};
 use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
 use crate::progress::until_stalled;
 
-/// Keys enough that the program's own needs are a small part.
+/// Enough keys that the process's baseline memory is a small fraction of the total.
 const TXNS: usize = 1500;
 const PUTS: usize = 128;
 
-/// The bytes of each part, as `/debug/memory` says them.
+/// The per-component memory breakdown from `/debug/memory`.
 struct Split(Value);
 
 impl Split {
@@ -45,7 +46,8 @@ impl Split {
         parts.iter().map(|part| (part["part"].as_str().unwrap(), part["bytes"].as_u64().unwrap()))
     }
 
-    /// Whether it is said of all but a seventh what it is for, and not of much more than there is.
+    /// Returns true if at most 15% of RSS is unattributed and the components exceed RSS by at most
+    /// 15%.
     fn is_known(&self) -> bool {
         let resident = self.0["resident_bytes"].as_u64().unwrap();
         let all: u64 = self.parts().map(|(_, bytes)| bytes).sum();
@@ -54,7 +56,7 @@ impl Split {
 }
 
 #[tokio::test]
-async fn what_memory_is_used_for_is_known() {
+async fn memory_report_accounts_for_most_of_rss() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -69,12 +71,13 @@ async fn what_memory_is_used_for_is_known() {
     let keys = (TXNS * PUTS) as u64;
     let grown = full.part("index") - idle.part("index");
     assert!((keys * 32..keys * 60).contains(&grown), "{}", full.0);
-    // The kernel's figure and ours are taken apart from each other. The checkpoint says what it holds when it has ended a round.
+    // Poll, because RSS and the breakdown are not sampled together, and the checkpoint updates its
+    // figure only after a commit.
     until("it is known what memory is used for", async || Split::of(&member).await.is_known()).await;
 }
 
 #[tokio::test]
-async fn inspect_says_what_the_memory_of_a_running_member_is_used_for() {
+async fn inspect_prints_memory_breakdown_of_running_member() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -102,12 +105,13 @@ async fn inspect_says_what_the_memory_of_a_running_member_is_used_for() {
     assert!(code == Some(2) && text.contains("is unreachable"), "{text}");
 }
 
-/// Objects that are written again and again, so many of them in one revision: 64 MiB in all.
+/// Number of objects that are rewritten in each round. All rounds together write 64 MiB.
 const OBJECTS: usize = 2048;
 const OBJECT_BYTES: usize = 4096;
 const OBJECTS_AT_ONCE: usize = 16;
 const ROUNDS: usize = 8;
-/// The newest 8 MiB of history stay on the heap, and what is older leaves it 4 MiB at a time. Their previous records take as much again.
+/// The newest 8 MiB of history stay on the heap, and older history is flushed 4 MiB at a time. The
+/// previous records take the same amount again.
 const HEAP_BYTES_MAX: u64 = 14 << 20;
 
 fn object_key(object: usize) -> String {
@@ -133,7 +137,7 @@ fn assert_is_object(record: &kelson::proto::Record, object: usize, round: usize)
 async fn await_past_off_the_heap(member: &Member) {
     until("the past has left the heap", async || {
         let split = Split::of(member).await;
-        // `other` is what the allocator has given out and nobody owns up to.
+        // `other` is allocated memory that no component accounts for.
         let [records, history, index, other] = ["records", "history", "index", "other"].map(|part| split.part(part));
         println!("records {records}, history {history}, index {index}, other {other}");
         records.max(history) <= HEAP_BYTES_MAX && records + history + index + other <= 3 * HEAP_BYTES_MAX
@@ -141,9 +145,9 @@ async fn await_past_off_the_heap(member: &Member) {
     .await;
 }
 
-/// As Kubernetes' migration of storage versions does it.
+/// This is the write pattern of a Kubernetes storage version migration.
 #[tokio::test]
-async fn objects_that_are_rewritten_without_a_compaction_leave_memory_and_their_past_stays_right() {
+async fn uncompacted_history_leaves_the_heap_and_stays_readable() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -191,9 +195,10 @@ async fn objects_that_are_rewritten_without_a_compaction_leave_memory_and_their_
     await_past_off_the_heap(&member).await;
 }
 
-/// Without a container nobody took back the pages of files that were read: a list had all of them in memory, whatever the limit.
+/// Without a cgroup, the kernel does not reclaim mapped pages at the limit. The member must evict
+/// them itself, or a full list would make all data resident.
 #[tokio::test]
-async fn a_member_stays_near_its_limit_with_three_times_as_much_data() {
+async fn rss_stays_near_limit_with_three_times_as_much_data() {
     const LIMIT_BYTES: u64 = 128 << 20;
     const KEYS: usize = 3 * LIMIT_BYTES as usize / VALUE_BYTES;
     const VALUE_BYTES: usize = 16 << 10;
@@ -240,9 +245,10 @@ async fn a_member_stays_near_its_limit_with_three_times_as_much_data() {
 }
 
 #[tokio::test]
-async fn three_members_hold_more_than_their_limit_and_one_catches_up_by_a_snapshot() {
+async fn follower_catches_up_by_snapshot_with_data_above_memory_limit() {
     const LIMIT_BYTES: usize = 128 << 20;
-    /// A snapshot is due after so much, so that the last one has about as much as the limit, or more.
+    /// Snapshot interval, chosen so that the last snapshot is about as large as the memory limit,
+    /// or larger.
     const SNAPSHOT_LOG_BYTES: usize = 32 << 20;
     const KEYS: usize = (LIMIT_BYTES + SNAPSHOT_LOG_BYTES) / VALUE_BYTES;
     const VALUE_BYTES: usize = 64 << 10;
@@ -281,7 +287,7 @@ async fn three_members_hold_more_than_their_limit_and_one_catches_up_by_a_snapsh
             .await;
     }
     laggard.restart();
-    // While it catches up.
+    // Keep writing while the follower catches up.
     write(&others, KEYS..KEYS + EARLY).await;
     until_stalled(directory.path(), "it has a snapshot", async || laggard.log().contains("snapshot installed")).await;
     put(&others, "last", "").await;

@@ -1,5 +1,5 @@
-//! `/metrics` of a running member: the series that etcd's alerts and dashboards read are there, and move with what
-//! they count.
+//! Tests that a running member's `/metrics` has the series that etcd's alerts and dashboards use,
+//! and that their values track activity.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::common::members::*;
 use crate::common::*;
 use crate::progress::until_stalled;
 
-/// A scrape: values by series, `name{label="value",…}`.
+/// Scraped sample values, keyed by series: `name{label="value",…}`.
 struct Scrape(BTreeMap<String, f64>);
 
 impl Scrape {
@@ -45,7 +45,8 @@ impl Scrape {
     }
 }
 
-/// etcd-mixin and kube-prometheus, but for what is about peers, and what operators look at besides.
+/// Metrics used by etcd-mixin and kube-prometheus (except peer metrics), plus others that operators
+/// commonly watch.
 const NEEDED: [&str; 47] = [
     "etcd_cluster_version",
     "etcd_debugging_mvcc_compact_revision",
@@ -103,7 +104,7 @@ async fn on_disk() -> (tempfile::TempDir, Member) {
 }
 
 #[tokio::test]
-async fn a_member_that_has_served_shows_every_series_that_is_read() {
+async fn exports_all_metrics_used_by_dashboards() {
     let (_dir, member) = on_disk().await;
     member.put("k", "v").await;
     member.get("k").await;
@@ -124,7 +125,7 @@ async fn a_member_that_has_served_shows_every_series_that_is_read() {
 }
 
 #[tokio::test]
-async fn keys_leases_and_transactions_are_counted_as_etcd_does() {
+async fn kv_and_lease_counters_match_etcd() {
     let member = Member::start_with(Config::for_test()).await;
     member.put("a", "1").await;
     member.put("a", "22").await;
@@ -168,7 +169,7 @@ async fn keys_leases_and_transactions_are_counted_as_etcd_does() {
     }
     assert!(scrape.get("etcd_debugging_mvcc_total_put_size_in_bytes") > 0.0);
 
-    // A renewed lease and one that runs out.
+    // Renew one lease and let another expire.
     member.lease().lease_grant(lease(6, 600)).await.unwrap();
     let mut client = member.lease();
     let mut renewals = Duplex::open(async move |requests| client.lease_keep_alive(requests).await);
@@ -185,7 +186,7 @@ async fn keys_leases_and_transactions_are_counted_as_etcd_does() {
 }
 
 #[tokio::test]
-async fn watches_and_maintenance_are_counted() {
+async fn watch_and_maintenance_operations_are_counted() {
     let (_dir, member) = on_disk().await;
     let mut client = member.watch();
     let mut watch = Duplex::open(async move |requests| client.watch(requests).await);
@@ -231,7 +232,7 @@ async fn watches_and_maintenance_are_counted() {
 }
 
 #[tokio::test]
-async fn calls_are_counted_by_the_clients_version_and_bytes_as_they_pass() {
+async fn client_requests_and_bytes_are_counted() {
     let member = Member::start_with(Config::for_test()).await;
     let named = |version: &[u8]| {
         let mut request = Request::new(put("k", &"v".repeat(10_000)));
@@ -265,9 +266,9 @@ async fn calls_are_counted_by_the_clients_version_and_bytes_as_they_pass() {
     }
 }
 
-/// It was one message for a stream that ended well, and none for any other.
+/// Messages are counted as they pass, regardless of how the stream ends.
 #[tokio::test]
-async fn each_message_of_a_stream_is_counted() {
+async fn stream_messages_are_counted_individually() {
     let (_dir, member) = on_disk().await;
     let counted = async |service: &str, method: &str, kind: &str| {
         let scrape = Scrape::of(&member).await;
@@ -311,7 +312,7 @@ async fn each_message_of_a_stream_is_counted() {
 }
 
 #[tokio::test]
-async fn sizes_are_those_of_the_status() {
+async fn db_size_metrics_match_status() {
     let member = Member::start_with(Config::for_test()).await;
     for n in 0..20 {
         member.put(&format!("k{}", n % 10), &"v".repeat(1000)).await;
@@ -323,9 +324,10 @@ async fn sizes_are_those_of_the_status() {
     assert_eq!(scrape.get("etcd_mvcc_db_total_size_in_use_in_bytes"), status.db_size_in_use as f64);
 }
 
-/// The quota goes by what is in use: files may pass it while there is room, and stay large for a moment behind a compaction.
+/// The quota applies to the size in use. The file size may exceed it, and stays high briefly after
+/// a compaction.
 #[tokio::test]
-async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lowers_it() {
+async fn size_in_use_reaches_quota_and_drops_after_compaction() {
     const QUOTA: u64 = 4 << 20;
     let dir = tempfile::tempdir().unwrap();
     let data_dir = Some(dir.path().join("m"));
@@ -338,7 +340,7 @@ async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lower
     };
     let refusal = loop {
         let put = |key: u8| {
-            // Nothing that could be compressed.
+            // Use incompressible values.
             let mut value = vec![0; 1000];
             getrandom::fill(&mut value).unwrap();
             op(pb::request_op::Request::RequestPut(pb::PutRequest {
@@ -361,7 +363,7 @@ async fn the_size_is_near_the_quota_when_writes_are_refused_and_compaction_lower
 }
 
 #[tokio::test]
-async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
+async fn db_size_matches_files_and_shrinks_after_compaction() {
     // Each value is large enough for a blob file, however slowly the writes arrive. Less than 1 MiB
     // per checkpoint goes into sled's own files, whose space is reused but may not be returned.
     const VALUE_BYTES: usize = 1200 << 10;
@@ -369,7 +371,7 @@ async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start_with(Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() }).await;
     for key in 0..VALUES {
-        // Nothing that could be compressed.
+        // Use incompressible values.
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).unwrap();
         let request = pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") };
@@ -398,13 +400,13 @@ async fn the_whole_size_is_that_of_the_files_and_falls_behind_a_compaction() {
     member.put("k", "v").await;
     let revision = member.revision().await;
     member.kv().compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
-    // The hash of the state before may hold files for a moment longer.
+    // Hashing the pre-compaction state may pin the files briefly.
     until_stalled(dir.path(), "the files have become small", async || defragmented().await.db_size < full.db_size / 2)
         .await;
 }
 
 #[tokio::test]
-async fn what_the_files_take_is_what_du_says() {
+async fn disk_usage_metrics_match_du() {
     const VALUE_BYTES: usize = 256 << 10;
     const VALUES: usize = 32;
     let dir = tempfile::tempdir().unwrap();
@@ -414,14 +416,15 @@ async fn what_the_files_take_is_what_du_says() {
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect_lazy();
     let mut kv = pb::kv_client::KvClient::new(channel);
     for key in 0..VALUES {
-        // Nothing that could be compressed, and so long that the files in which it lies have two names.
+        // Use incompressible values, large enough that their blob files are hard-linked.
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).unwrap();
         kv.put(pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") }).await.unwrap();
     }
     assert!(server.node().checkpoint().flush().await);
     server.node().snapshot_now().await.unwrap();
-    // It counts nothing twice, so that the state is without the snapshots.
+    // `du` counts each file once, so listing the snapshots first excludes them from the state's
+    // total.
     let parts = [("snapshot", data.join("member/state/snapshot")), ("state", data.join("member/state")), ("log", log)];
     until("the metrics say what du does", async || {
         let du = std::process::Command::new("du").arg("-sk").args(parts.iter().map(|(_, dir)| dir)).output().unwrap();
@@ -437,14 +440,14 @@ async fn what_the_files_take_is_what_du_says() {
 }
 
 #[tokio::test]
-async fn an_apply_that_takes_longer_than_asked_for_is_counted() {
+async fn slow_apply_is_counted() {
     let config = Config { warning_apply_duration: std::time::Duration::ZERO, ..Config::for_test() };
     let member = Member::start_with(config).await;
     member.put("k", "v").await;
     assert!(Scrape::of(&member).await.get("etcd_server_slow_apply_total") >= 1.0);
 }
 
-/// Series of a member about another one.
+/// Builds the names of the series that one member exports about a peer.
 struct About {
     from: String,
     to: String,
@@ -504,7 +507,7 @@ impl About {
 }
 
 #[tokio::test]
-async fn members_count_what_they_send_to_and_hear_of_each_other() {
+async fn peer_traffic_and_failures_are_counted() {
     const BYTES: f64 = 100_000.0;
     let mut servers = start(configs(3)).await;
     let leader = servers.remove(leader_at(&servers).await);
@@ -530,7 +533,7 @@ async fn members_count_what_they_send_to_and_hear_of_each_other() {
     until("the leader is probed", async || at_follower().await.get(&leads.round_trips()) > 0.0).await;
     for about in [&led, &About::new(&leader, &other)] {
         assert!(after.get(&about.received()) > 0.0, "answers");
-        // What failed while they started is another matter.
+        // Ignore failures during startup.
         assert_eq!(after.get(&about.received_failures()), before.get(&about.received_failures()));
         for series in about.snapshots() {
             assert_eq!(after.get(&series), 0.0, "{series}");
@@ -551,7 +554,7 @@ async fn members_count_what_they_send_to_and_hear_of_each_other() {
 }
 
 #[tokio::test]
-async fn promotions_are_counted_where_the_leader_is() {
+async fn learner_promotions_are_counted_on_the_leader() {
     let mut both = configs(2);
     let (mut joining, mut first) = (both.remove(1), both.remove(0));
     first.initial_cluster.remove(&joining.name);
@@ -574,7 +577,7 @@ async fn promotions_are_counted_where_the_leader_is() {
 }
 
 #[tokio::test]
-async fn what_the_store_is_used_for_is_told_by_prefix_but_not_where_there_are_users() {
+async fn prefix_metrics_are_exported_unless_auth_is_enabled() {
     let member = Member::start().await;
     for key in ["/registry/pods/a/1", "/registry/pods/a/1", "/registry/pods/b/2", "/registry/leases/c"] {
         member.put(key, "value").await;

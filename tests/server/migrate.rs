@@ -1,6 +1,8 @@
-//! Members that move from etcd to kelson and back, with their data directories. Runs where etcd 3.7's programs are found, in
-//! `$KELSON_PEERS` or `~/.cache/kelson-peers`; elsewhere it says how to get them and passes, but for what can be shown with
-//! kelson on both sides.
+//! Tests of migration from etcd to kelson and back, both by data directory and with
+//! `kelson migrate`.
+//!
+//! Needs etcd 3.7's binaries in `$KELSON_PEERS` or `~/.cache/kelson-peers`. Without them, the tests
+//! print how to get them and run only the cases with kelson on both sides.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,16 +33,16 @@ use crate::stores::{
 };
 
 const MIGRATE: &[&str] = &["--migrate-from-etcd"];
-/// Writes just before etcd is killed: its database lags behind them.
+/// Number of writes just before etcd is killed, so that its database lags behind its WAL.
 const LAST_PUTS: i64 = 300;
-/// How often a follower is killed.
+/// Number of times that `kelson migrate` is killed.
 const KILLS: i64 = 8;
-/// Writes by which each lives longer than the one before.
+/// Each `kelson migrate` process lives this many writes longer than the previous one.
 const LONGER_PUTS: i64 = 300;
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 impl Client {
-    /// The cluster's id, and each member's with its peer URLs.
+    /// Returns the cluster ID and each member's ID and peer URLs.
     async fn who(&self) -> (u64, BTreeMap<u64, Vec<String>>) {
         let mut client = ClusterClient::new(self.0.clone());
         let answer = client.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
@@ -49,7 +51,7 @@ impl Client {
     }
 }
 
-/// Everything below a directory.
+/// Reads all files under `dir`.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -62,7 +64,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Why a program does not start on a directory.
+/// Starts `program` on a data directory that it must reject, and returns its stderr.
 fn no_start(program: impl AsRef<Path>, data_dir: &str, more: &[&str]) -> String {
     let [client, peer] = [free_url(), free_url()];
     let cluster = format!("default={peer}");
@@ -74,7 +76,7 @@ fn no_start(program: impl AsRef<Path>, data_dir: &str, more: &[&str]) -> String 
 }
 
 #[tokio::test]
-async fn an_etcd_member_goes_on_as_one_of_ours_with_everything() {
+async fn import_preserves_etcd_data_and_identity() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let data = scratch.path("data");
@@ -104,7 +106,8 @@ async fn an_etcd_member_goes_on_as_one_of_ours_with_everything() {
     let after = client.see().await;
     drop(member);
 
-    // From then on it is ours, with the flag or without, and etcd does not go on with what it had.
+    // kelson now starts on the directory with or without the flag, and etcd refuses to start on its
+    // stale files.
     for more in [MIGRATE, &[]] {
         let member = Member::start_with(KELSON, &data, None, None, more).await;
         assert_eq!(member.client().await.see().await, after);
@@ -121,7 +124,7 @@ async fn an_etcd_member_goes_on_as_one_of_ours_with_everything() {
 }
 
 #[tokio::test]
-async fn what_a_killed_etcd_had_acknowledged_is_there() {
+async fn import_keeps_acknowledged_writes_of_killed_etcd() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let data = scratch.path("data");
@@ -148,7 +151,7 @@ async fn what_a_killed_etcd_had_acknowledged_is_there() {
 }
 
 #[tokio::test]
-async fn what_etcdutl_restored_needs_no_flag() {
+async fn directory_restored_by_etcdutl_imports_without_flag() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
@@ -163,15 +166,16 @@ async fn what_etcdutl_restored_needs_no_flag() {
     assert_eq!(client.see().await, before);
     assert_eq!(client.who().await.1.into_keys().collect::<Vec<_>>(), [0x8e9e_05c5_2164_694d]);
     drop(member);
-    // One on which etcd has run since is a member again, and asked for.
+    // Once etcd has run on a restored directory, the flag is required again.
     let again = scratch.path("again");
     restored_etcd(&peers, &file, &again, &[]).await.stop();
     assert!(no_start(KELSON, &again, &[]).contains("--migrate-from-etcd"));
 }
 
-/// etcd's tool names all three, so that the two that had run said of the third that it had, too, and it was refused.
+/// etcdutl stores the names of all three members, so the first two report the third as already
+/// started. It must still be allowed to start.
 #[tokio::test]
-async fn one_of_three_that_etcdutl_restored_may_run_when_the_others_have() {
+async fn member_restored_by_etcdutl_can_start_after_its_peers() {
     let Some(peers) = peers() else { return };
     let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
     let (file, old) = (scratch.path("s.db"), scratch.path("old"));
@@ -200,12 +204,12 @@ async fn one_of_three_that_etcdutl_restored_may_run_when_the_others_have() {
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// What `--initial-cluster` says of the three.
+/// Returns the `--initial-cluster` value for the three members.
 fn initial_cluster(peer_urls: &[String; 3]) -> String {
     NAMES.iter().zip(peer_urls).map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// Starts one of three members of one cluster, etcd's or ours, on its own directory.
+/// Starts member `which` of a three-member etcd or kelson cluster in its own directory.
 fn start(which: usize, program: &Path, scratch: &Scratch, peer_urls: &[String; 3], more: &[&str]) -> Member {
     let (url, peer_url) = (free_url(), peer_urls[which].clone());
     let mut command = Command::new(program);
@@ -218,7 +222,7 @@ fn start(which: usize, program: &Path, scratch: &Scratch, peer_urls: &[String; 3
     Member { child: spawn(&mut command), url, peer_url }
 }
 
-/// All three.
+/// Starts all three members and waits until they serve requests.
 async fn three(program: &Path, scratch: &Scratch, peer_urls: &[String; 3], more: &[&str]) -> Vec<Member> {
     let members: Vec<_> = (0..3).map(|which| start(which, program, scratch, peer_urls, more)).collect();
     let mut running = Vec::new();
@@ -229,7 +233,7 @@ async fn three(program: &Path, scratch: &Scratch, peer_urls: &[String; 3], more:
 }
 
 #[tokio::test]
-async fn the_members_of_a_cluster_that_was_killed_come_together_again() {
+async fn killed_etcd_cluster_restarts_as_kelson_cluster() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let peer_urls = [free_url(), free_url(), free_url()];
@@ -241,7 +245,7 @@ async fn the_members_of_a_cluster_that_was_killed_come_together_again() {
     for number in 0..LAST_PUTS {
         etcds[number as usize % 3].client().await.put(&format!("/late/{number:03}"), b"late", 0).await;
     }
-    // All at once, in the middle of whatever each was doing.
+    // Kill all members at once.
     drop(etcds);
     let members = three(Path::new(KELSON), &scratch, &peer_urls, MIGRATE).await;
     let client = members[0].client().await;
@@ -255,9 +259,10 @@ async fn the_members_of_a_cluster_that_was_killed_come_together_again() {
     }
 }
 
-/// While two are etcd's these go on; when two are ours, so do they, with everything that was acknowledged in between.
+/// The cluster is available whenever two members run the same implementation, and no acknowledged
+/// write is lost in the switch.
 #[tokio::test]
-async fn a_cluster_moves_member_by_member() {
+async fn cluster_migrates_one_member_at_a_time() {
     let Some(peers) = peers() else { return };
     let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
     let mut etcds = three(&peers.join("etcd"), &scratch, &peer_urls, &[]).await;
@@ -266,7 +271,7 @@ async fn a_cluster_moves_member_by_member() {
     let ours = |which: usize| start(which, Path::new(KELSON), &scratch, &peer_urls, MIGRATE);
     etcds.remove(0).stop();
     let first = ours(0);
-    // Whoever led is gone, perhaps; the two that are left choose one of them.
+    // The stopped member may have been the leader, so wait for an election.
     let second = etcds.remove(0);
     let left = second.answering().await;
     let last = left.client().await.put("/with", b"two", 0).await;
@@ -283,7 +288,7 @@ async fn a_cluster_moves_member_by_member() {
 }
 
 #[tokio::test]
-async fn a_member_of_ours_goes_on_as_one_of_etcds() {
+async fn exported_directory_runs_under_etcd() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (old, file, peer) = (scratch.path("old"), scratch.path("s.db"), free_url());
@@ -309,7 +314,8 @@ async fn a_member_of_ours_goes_on_as_one_of_etcds() {
         assert_eq!(etcd.client().await.see().await, after);
     }
 
-    // On the old directory etcd does not begin anew, whatever made it, and leaves nothing that would hurt.
+    // A start recreates the guard file. etcd then refuses to bootstrap in kelson's directory, and
+    // the attempt does no harm.
     let guard = Path::new(&old).join("member/wal");
     fs::remove_dir_all(&guard).unwrap();
     Member::start(KELSON, &old, None).await.stop();
@@ -319,15 +325,16 @@ async fn a_member_of_ours_goes_on_as_one_of_etcds() {
     assert_eq!(member.client().await.see().await, before);
 }
 
-/// Whose clusters are followed: ours, and etcd's where it is found.
+/// Returns the source binaries to test: kelson, and etcd if it is installed.
 fn followed() -> Vec<PathBuf> {
     [Some(PathBuf::from(KELSON)), peers().map(|peers| peers.join("etcd"))].into_iter().flatten().collect()
 }
 
-/// A `kelson migrate` that follows until it is killed.
+/// A `kelson migrate` process that follows its source until it is dropped.
 struct Follower(Child);
 
-/// It says something every ten seconds, or every second when it cannot go on.
+/// Bounds the wait for catch-up. The process logs a line every ten seconds, or every second while
+/// it is stuck.
 const LINES_MAX: usize = 100;
 
 impl Drop for Follower {
@@ -338,21 +345,21 @@ impl Drop for Follower {
 }
 
 impl Follower {
-    /// Starts one and waits until it has everything.
+    /// Starts `kelson migrate` and waits until it has caught up.
     fn start(args: &[&str]) -> Self {
         let mut child = Command::new(KELSON).arg("migrate").args(args).stderr(Stdio::piped()).spawn().unwrap();
         let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
         let follower = Self(child);
         let is_there = said.by_ref().take(LINES_MAX).any(|line| line.unwrap().contains(", 0 behind "));
         assert!(is_there, "it has ended");
-        // Whoever writes to a pipe must have a reader.
+        // Keep draining the pipe so that the process can write to it.
         std::thread::spawn(move || said.for_each(drop));
         follower
     }
 }
 
 #[tokio::test]
-async fn a_running_cluster_is_followed_and_loses_nothing() {
+async fn live_migration_preserves_all_data() {
     for program in followed() {
         follow(&program).await;
     }
@@ -377,7 +384,8 @@ async fn follow(program: &Path) {
     drop(follower);
     assert!(no_start(KELSON, &new, &[]).contains("--finish"), "no member starts on half of it");
 
-    // What happens meanwhile is taken up at the next start: all kinds of changes, and leases that came and went.
+    // The next run catches up on all kinds of changes, including leases that were granted and
+    // revoked in between.
     client.delete("/while/100", "/while/200").await;
     grant(99, 900).await;
     grant(100, 900).await;
@@ -386,7 +394,7 @@ async fn follow(program: &Path) {
     for id in [100, 77, 101, 102] {
         client.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
     }
-    // Under the same ids, for another time.
+    // Reuse the lease IDs with a different TTL.
     grant(101, 300).await;
     grant(102, 300).await;
     client.put("/leased/again", b"2", 101).await;
@@ -406,9 +414,9 @@ async fn follow(program: &Path) {
     assert!(refusal(&[&["migrate"][..], &args].concat()).contains("not empty"), "it is a member's now");
 }
 
-/// Whoever follows is killed wherever he is, while four clients write as fast as they can.
+/// Kills `kelson migrate` at arbitrary points while four clients write at full speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_follower_that_is_killed_again_and_again_loses_nothing() {
+async fn live_migration_survives_repeated_kills() {
     for program in followed() {
         kill_again_and_again(&program).await;
     }
@@ -433,7 +441,7 @@ async fn kill_again_and_again(program: &Path) {
     let args = ["--from", &source.url, "--data-dir", &new];
     for kill in 0..KILLS {
         let mut child = Command::new(KELSON).arg("migrate").args(args).stderr(Stdio::null()).spawn().unwrap();
-        // Each lives longer than the one before: the first end in the snapshot, the last follow.
+        // Lifetimes increase, so early kills hit the snapshot phase and later ones the watch phase.
         let until = written.load(Relaxed) + LONGER_PUTS * (kill + 1);
         while written.load(Relaxed) < until {
             tokio::time::sleep(LOOK_PAUSE).await;
@@ -457,7 +465,8 @@ async fn kill_again_and_again(program: &Path) {
     assert_eq!(hash(&member).await, before);
 }
 
-/// Puts one after the other until it is refused; gives the number of the last that was not.
+/// Writes numbered keys until the fence rejects one. Returns the number of the last acknowledged
+/// key.
 async fn write_until_refused(client: Client) -> i64 {
     for number in 1.. {
         let put = pb::PutRequest { key: format!("/fenced/{number}").into(), ..Default::default() };
@@ -470,7 +479,7 @@ async fn write_until_refused(client: Client) -> i64 {
 }
 
 #[tokio::test]
-async fn a_fence_ends_the_writing_and_everything_acknowledged_is_there() {
+async fn fence_stops_writes_and_keeps_all_acknowledged_ones() {
     for program in followed() {
         fence(&program).await;
     }
@@ -495,7 +504,8 @@ async fn fence(program: &Path) {
     let there = member.client().await.all_at(0).await.unwrap();
     assert_eq!((there.count, there.header.unwrap().revision), (last, last + 1), "and no users came with it");
 
-    // It was refused another time, for the user was there: while the fence stands, and when it was taken away.
+    // Fencing again must work even though the fence's user exists, both with auth enabled and after
+    // it is disabled.
     let again = |dir: &str, user: &str| {
         let dir = scratch.path(dir);
         text(KELSON, &["migrate", "--from", &source.url, "--data-dir", &dir, "--finish", "--fence", "--user", user])
@@ -510,7 +520,7 @@ async fn fence(program: &Path) {
 }
 
 #[tokio::test]
-async fn what_is_not_in_the_watch_comes_with_a_new_snapshot() {
+async fn migration_takes_new_snapshot_after_compaction_or_auth_change() {
     for program in followed() {
         begin_anew(&program).await;
     }
@@ -524,7 +534,8 @@ async fn begin_anew(program: &Path) {
     client.put("/a", b"1", 0).await;
     let args = ["--from", &source.url, "--data-dir", &new];
     drop(Follower::start(&args));
-    // More than it can catch up with, and users, whose passwords nobody is told.
+    // A watch cannot deliver compacted revisions or users' password hashes, so both need a new
+    // snapshot.
     let last = client.put("/a", b"2", 0).await;
     let last = client.put("/a", b"3", 0).await.max(last);
     client.kv().compact(pb::CompactionRequest { revision: last, physical: true }).await.unwrap();
@@ -543,7 +554,8 @@ async fn begin_anew(program: &Path) {
     text(KELSON, &[&save[..], &["--user", "root:secret"]].concat());
     drop(member);
 
-    // One directory follows one cluster; and where that is lost, what is here has to do.
+    // A directory follows only one cluster. If that cluster is lost, `--without-source` finishes
+    // with the local data.
     let site = scratch.path("site");
     let follow = |url| ["--from", url, "--data-dir", site.as_str()];
     drop(Follower::start(&follow(&other.url)));
@@ -556,7 +568,8 @@ async fn begin_anew(program: &Path) {
     assert_eq!(member.client().await.see().await, last);
 }
 
-/// In front of a member, as which an etcd 3.4 does not say whether users count, nor how often they were changed.
+/// A proxy that mimics etcd 3.4 by rejecting `AuthStatus`, which hides the auth state and auth
+/// revision.
 struct Old {
     url: String,
     _serving: JoinSet<()>,
@@ -588,9 +601,10 @@ impl Old {
     }
 }
 
-/// A new member let in everybody where users had counted only since the last snapshot, or had come from an etcd 3.4.
+/// Auth must be enabled on the new member even if it was enabled only after the last snapshot, or
+/// the source is etcd 3.4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn users_come_along_and_so_does_whether_they_count() {
+async fn migration_preserves_users_and_auth_state() {
     for is_old in [false, true] {
         let scratch = Scratch::new();
         let (new, early) = (scratch.path("new"), scratch.path("early"));
@@ -615,14 +629,14 @@ async fn users_come_along_and_so_does_whether_they_count() {
         let refused = member.client().await.all_at(0).await.unwrap_err();
         assert!(refused.message().contains("user name is empty"), "{is_old}: {refused}");
 
-        // Where a call that was cut off had made the fence, it stands, and no users come with it.
+        // A fence left by an interrupted run stays in place, and its user is not migrated.
         assert!(finish(&early, &["--fence"]).contains("auth disable"));
         let member = Member::start(KELSON, &early, None).await;
         assert_eq!(member.client().await.all_at(0).await.unwrap().count, 1);
     }
 }
 
-/// Between a client and a server, and can be cut without either hearing of it.
+/// A TCP proxy that can stop forwarding without closing either connection.
 struct Wire {
     url: String,
     is_cut: watch::Sender<bool>,
@@ -647,7 +661,7 @@ impl Wire {
                         is_cut = cut.wait_for(|is_cut| *is_cut) => drop(is_cut),
                         _ = copy_bidirectional(&mut near, &mut far) => return,
                     }
-                    // Both ends stay open, and hear nothing more.
+                    // Keep both connections open but silent.
                     drop(cut.wait_for(|is_cut| !is_cut).await);
                 });
             }
@@ -656,16 +670,16 @@ impl Wire {
     }
 }
 
-/// What a standby has noted: how far it is, and how far the source was.
+/// Reads the standby's revision and the source's last known revision from the metrics file.
 fn progress(dir: &str) -> Option<(i64, i64)> {
     let text = fs::read_to_string(Path::new(dir).join("standby.prom")).ok()?;
     let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     Some((value("kelson_standby_revision ")?, value("kelson_standby_source_revision ")?))
 }
 
-/// Programs that are waited for talk through the wire, which another thread serves.
+/// Needs a worker thread to run the TCP proxy while the test blocks on child processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_standby_goes_on_whatever_happens_to_its_source_until_that_is_lost() {
+async fn standby_survives_source_failures_and_takes_over() {
     for program in followed() {
         stand_by(&program).await;
     }
@@ -688,7 +702,7 @@ async fn stand_by(program: &Path) {
         command.arg("migrate").args(args).args(quick).args(["--standby", "--listen-metrics-urls", &page]);
         Follower(command.stderr(fs::File::create(&log).unwrap()).spawn().unwrap())
     };
-    // It is there first, and waits.
+    // The standby starts before its source and waits for it.
     let standby = follow();
     let start = || Member::start_with(program, &old, Some(&peer), Some(&at), &[]);
     let reaches = async |last: i64| {
@@ -707,7 +721,7 @@ async fn stand_by(program: &Path) {
     assert!(shown.starts_with("HTTP/1.0 200 OK") && shown.contains("kelson_standby_source_revision "), "{shown}");
 
     for round in 0..3 {
-        // Killed in the middle of writing, and there again.
+        // Kill the source during writes and restart it.
         let client = source.client().await;
         let writer = tokio::spawn(async move {
             for number in 0.. {
@@ -731,7 +745,7 @@ async fn stand_by(program: &Path) {
     wire.is_cut.send(false).unwrap();
     reaches(last).await;
 
-    // As it would be moved to on a quiet day.
+    // Perform a planned switchover on a copy of the standby.
     drop(standby);
     files_to(&new, &planned);
     text(KELSON, &["migrate", "--from", &at, "--data-dir", &planned, "--finish"]);
@@ -740,7 +754,8 @@ async fn stand_by(program: &Path) {
     assert_eq!(member.client().await.see().await, before);
     drop(member);
 
-    // One that was set back, and has gone on since, is not followed: what is here is worth more.
+    // The standby must not follow a source that was restored from a backup and has diverged,
+    // because that would discard newer data.
     let (backup, set_back) = (scratch.path("backup.db"), scratch.path("set back"));
     text(KELSON, &["snapshot", "save", &backup, "--endpoints", &at]);
     source.client().await.put("/behind", b"the backup", 0).await;
@@ -765,11 +780,11 @@ async fn stand_by(program: &Path) {
     })
     .await;
     let said = fs::read_to_string(&log).unwrap();
-    // Where it had no time to compare hashes before, it does so first.
+    // If a hash comparison was still pending, it detects the divergence first.
     assert!(said.contains("it was restored from a backup") || said.contains("hash mismatch at revision"), "{said}");
     drop((standby, other));
 
-    // Whoever was killed while a new snapshot took the place of the old data has that one.
+    // A standby killed while replacing its data with a new snapshot recovers from that snapshot.
     let cut_off = scratch.path("cut off");
     files_to(&new, &cut_off);
     fs::copy(&backup, Path::new(&cut_off).join("image.db")).unwrap();
@@ -779,7 +794,7 @@ async fn stand_by(program: &Path) {
     assert!(said.contains(&format!("LOST: revisions {} to ", last + 1)), "{said}");
     source = start().await;
 
-    // And on the day on which the source is gone.
+    // Fail over after losing the source.
     let standby = follow();
     last = source.client().await.put("/last", b"words", 0).await;
     reaches(last).await;
@@ -797,7 +812,7 @@ async fn stand_by(program: &Path) {
     assert_eq!((there.header.unwrap().revision, there.kvs.iter().any(|kv| kv.key() == b"/last")), (last, true));
 }
 
-/// Copies everything in a directory.
+/// Copies a directory recursively.
 fn files_to(from: &str, to: &str) {
     for (path, bytes) in files(Path::new(from)) {
         let copy = Path::new(to).join(path.strip_prefix(from).unwrap());
@@ -806,7 +821,8 @@ fn files_to(from: &str, to: &str) {
     }
 }
 
-/// Replaces what stands in a directory's files wherever it does; gives how often that is.
+/// Replaces every occurrence of `from` in the files under `dir`. Returns the number of
+/// replacements.
 fn damage(dir: &str, from: &[u8], to: &[u8]) -> usize {
     let mut found = 0;
     for (path, mut bytes) in files(Path::new(dir)) {
@@ -824,7 +840,7 @@ fn damage(dir: &str, from: &[u8], to: &[u8]) -> usize {
 }
 
 #[tokio::test]
-async fn damaged_files_and_members_that_differ_are_named() {
+async fn verify_reports_corrupt_files_and_diverged_members() {
     let scratch = Scratch::new();
     let (first, second, file) = (scratch.path("first"), scratch.path("second"), scratch.path("s.db"));
     let member = Member::start(KELSON, &first, None).await;
@@ -860,7 +876,8 @@ async fn damaged_files_and_members_that_differ_are_named() {
     }
 }
 
-/// What the program prints, which must succeed, where a directory is mounted read-only; `None` where nobody may mount anything.
+/// Runs a kelson command that must succeed with `dir` mounted read-only, and returns its stdout.
+/// Returns `None` if mounting is not permitted.
 fn run_read_only(dir: &str, args: &[&str]) -> Option<String> {
     const MOUNT: &str =
         r#"mount --bind "$0" "$0" && mount -o remount,bind,ro "$0" && ! touch "$0/lock" && echo mounted && exec "$@""#;
@@ -871,7 +888,7 @@ fn run_read_only(dir: &str, args: &[&str]) -> Option<String> {
 }
 
 #[tokio::test]
-async fn what_is_whole_of_a_damaged_member_goes_on_and_the_rest_is_named() {
+async fn recover_salvages_intact_data_and_reports_losses() {
     let scratch = Scratch::new();
     let (old, whole, part) = (scratch.path("old"), scratch.path("whole"), scratch.path("part"));
     let member = Member::start(KELSON, &old, None).await;
@@ -885,7 +902,7 @@ async fn what_is_whole_of_a_damaged_member_goes_on_and_the_rest_is_named() {
     }
     let after = client.see().await;
     member.stop();
-    // An end in good order has a time limit, which a busy machine may not keep.
+    // On a busy machine, shutdown may time out before the checkpoint is complete, so retry.
     let newest = format!("revision {},", after.revision);
     for _ in 0..10 {
         if String::from_utf8_lossy(&run(KELSON, &["verify", &old]).stdout).contains(&newest) {
@@ -897,7 +914,7 @@ async fn what_is_whole_of_a_damaged_member_goes_on_and_the_rest_is_named() {
     let refused = no_start(KELSON, &old, &[]);
     assert!(refused.contains("kelson recover"), "{refused}");
 
-    // The state has what the log has not.
+    // The checkpoint still has the entry that is corrupt in the WAL.
     let before = files(Path::new(&old));
     let said = text(KELSON, &["recover", &old, "--data-dir", &whole]);
     assert!(said.starts_with("corrupt: ") && said.contains("\nNo data loss detected"), "{said}");
@@ -920,14 +937,15 @@ async fn what_is_whole_of_a_damaged_member_goes_on_and_the_rest_is_named() {
     assert_eq!(member.client().await.put("/again", b"", 0).await, marked);
 }
 
-/// The way back: an etcd that follows while the follower, it, and the source are killed, one after the other.
+/// Migrates from kelson back to etcd while the migrate process, the target and the source are
+/// killed in turn.
 #[tokio::test]
-async fn an_etcd_follows_and_gets_the_same_revisions() {
+async fn migration_to_etcd_preserves_revisions() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (ours, theirs, file) = (scratch.path("ours"), scratch.path("theirs"), scratch.path("s.db"));
     let (ours_at, theirs_at) = (free_url(), free_url());
-    // At URLs that stay.
+    // Use URLs that are stable across restarts.
     let start_ours = || Member::start_with(KELSON, &ours, None, Some(&ours_at), &[]);
     let source = start_ours().await;
     let client = source.client().await;
@@ -956,7 +974,8 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
     };
     let follower = Follower::start(&args);
     write(&client, "while").await;
-    // With one lease go more keys than etcd takes operations, as Kubernetes' Events do.
+    // Revoke a lease with more keys than fit in one etcd transaction, as happens with Kubernetes
+    // Events.
     client.lease().lease_grant(pb::LeaseGrantRequest { ttl: 900, id: 98 }).await.unwrap();
     for number in 0..LAST_PUTS {
         client.put(&format!("/event/{number:03}"), b"soon over", 98).await;
@@ -977,13 +996,13 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
     .await;
     drop(follower);
     let client = source.client().await;
-    // Under the same ids, for another time.
+    // Reuse the lease IDs with a different TTL.
     for id in [101, 102] {
         client.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
         grant(&client, id, 300).await;
     }
     let last = client.put("/leased/again", b"2", 101).await;
-    // With these nothing is written yet, so that no change tells of them.
+    // This lease has no keys, so no watch event reveals it.
     grant(&client, 78, 300).await;
     let said = text(KELSON, &[&["migrate"][..], &args, &["--finish"]].concat());
     assert!(said.contains(&format!("revision {last},")), "{said}");
@@ -1001,9 +1020,10 @@ async fn an_etcd_follows_and_gets_the_same_revisions() {
     assert!(refused.contains("allow no other writes"), "{refused}");
 }
 
-/// Into three members of ours that run, while clients write until the fence stands, and the follower is killed.
+/// Migrates into a running three-member kelson cluster. The migrate process is killed repeatedly,
+/// and clients write until they are fenced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_running_cluster_follows_and_gets_all_that_was_acknowledged() {
+async fn migration_to_running_cluster_keeps_acknowledged_writes() {
     for program in followed() {
         let (scratch, peer_urls) = (Scratch::new(), [free_url(), free_url(), free_url()]);
         let source = Member::start(&program, &scratch.path("old"), None).await;
@@ -1029,13 +1049,13 @@ async fn a_running_cluster_follows_and_gets_all_that_was_acknowledged() {
         assert!(there.iter().any(|record| record.key() == last.as_bytes()));
         assert_eq!(there, client.all_at(0).await.unwrap().kvs);
 
-        // The fence has left its user.
+        // The fence's user remains on the source.
         let refused = refusal(&[&["migrate"][..], &args, &["--finish"]].concat());
         assert!(refused.contains("but users or roles have changed"), "{refused}");
     }
 }
 
-/// Three members that begin with the snapshot of another.
+/// Starts three members that are restored from a snapshot of `source`.
 async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String; 3]) -> Vec<Member> {
     let (file, cluster) = (scratch.path("s.db"), initial_cluster(peer_urls));
     text(KELSON, &["snapshot", "save", &file, "--endpoints", &source.url]);
@@ -1047,9 +1067,10 @@ async fn restored_three(source: &Member, scratch: &Scratch, peer_urls: &[String;
     three(Path::new(KELSON), scratch, peer_urls, &[]).await
 }
 
-/// Whoever had turned authentication on since the snapshot was taken for an earlier fence, and his users' writes were left behind.
+/// If an operator's `auth enable` were mistaken for an earlier fence, the users could keep writing
+/// and those writes would be lost.
 #[tokio::test]
-async fn users_that_came_after_the_snapshot_are_no_fence() {
+async fn auth_enabled_after_snapshot_is_not_mistaken_for_fence() {
     let scratch = Scratch::new();
     let (file, running, standing) = (scratch.path("s.db"), scratch.path("running"), scratch.path("standing"));
     let source = Member::start(KELSON, &scratch.path("old"), None).await;

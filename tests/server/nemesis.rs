@@ -1,10 +1,10 @@
-//! The short run of the operator nemesis. `jepsen operator` is the long one.
+//! A short run of the operator nemesis. `jepsen operator` runs the full version.
 
 use crate::operator::report::Report;
 use crate::operator::{self, Action, Options};
 use crate::stores::KELSON;
 
-/// Runs one sequence for each action. The first action of a sequence goes round with the seed.
+/// Runs one sequence per action. Consecutive seeds start their sequences with consecutive actions.
 fn run_each(members: usize, actions: &[Action], length: usize) {
     let actions: Vec<Action> = actions.iter().copied().filter(|action| action.is_possible(members, false)).collect();
     let defaults = Options::new(KELSON.into(), 0..actions.len() as u64);
@@ -16,12 +16,12 @@ fn run_each(members: usize, actions: &[Action], length: usize) {
 }
 
 #[test]
-fn after_an_operator_action_a_single_member_serves_every_write_or_refuses_and_changes_nothing() {
+fn single_member_keeps_writes_or_refuses_start_after_operator_action() {
     run_each(1, Action::ALL, 2);
 }
 
 #[test]
-fn after_an_operator_action_three_members_serve_every_write_or_one_of_them_exits() {
+fn cluster_keeps_writes_or_member_exits_after_operator_action() {
     run_each(
         3,
         &[Action::SwapMember, Action::Delete, Action::RestoreOne, Action::RestoreMixed, Action::SwapCluster],

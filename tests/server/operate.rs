@@ -1,5 +1,5 @@
-//! What those meet who start a member, read its log and reach it by other ways than a port for each scheme: texts, keys and
-//! exit codes are etcd's.
+//! Tests of operational behaviour: startup, logging, listeners, discovery, tracing and the proxies.
+//! Log messages, field names and exit codes must match etcd's.
 
 use std::process::{Command, Stdio};
 
@@ -29,19 +29,19 @@ use crate::members::metric;
 use crate::processes::{KELSON, Member, initial_cluster, start_three};
 use crate::{common, processes};
 
-/// A log's lines, each an object.
+/// Parses a log with one JSON object per line.
 fn lines(log: &str) -> Vec<Value> {
     log.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{line}: {error}"))).collect()
 }
 
-/// The first line with this text.
+/// Returns the first log entry whose message is `text`.
 #[track_caller]
 fn line<'a>(lines: &'a [Value], text: &str) -> &'a Value {
     lines.iter().find(|line| line["msg"] == text).unwrap_or_else(|| panic!("no line {text:?} in {lines:#?}"))
 }
 
 #[tokio::test]
-async fn a_start_and_a_stop_say_what_tools_wait_for() {
+async fn startup_and_shutdown_log_etcd_lines() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m")
         .with(&["--snapshot-catchup-entries=1000".to_owned(), "--bootstrap-defrag-threshold-megabytes=2".to_owned()]);
@@ -77,7 +77,7 @@ async fn a_start_and_a_stop_say_what_tools_wait_for() {
     let elected = format!("raft.node: {ids} elected leader {ids} at term ");
     assert!(said.iter().any(|line| line["msg"].as_str().unwrap().starts_with(&elected)), "{log}");
     assert_eq!(line(&said, "received signal; shutting down")["signal"], "terminated");
-    // A busy machine may not get everything in order in time; then the last line is missing.
+    // On a busy machine shutdown may time out, in which case the last line is missing.
     let is_cut_short = log.contains("graceful shutdown timed out");
     for text in ["closing etcd server", "closed etcd server"].into_iter().take(if is_cut_short { 1 } else { 2 }) {
         assert_eq!(line(&said, text)["advertise-peer-urls"], json!([member.peer_url]));
@@ -91,11 +91,11 @@ async fn a_start_and_a_stop_say_what_tools_wait_for() {
     assert!(!member.log().contains(IN_CLEAR), "nobody else can reach it");
 }
 
-/// Said of the way between members.
+/// Part of the warning about unencrypted peer traffic.
 const IN_CLEAR: &str = "peer traffic does not use TLS";
 
 #[tokio::test]
-async fn a_member_that_others_reach_in_clear_says_so_once_and_names_the_flags_that_mend_it() {
+async fn exposed_plaintext_peer_url_warns_once_with_tls_flags() {
     let directory = tempfile::tempdir().unwrap();
     let open = "http://0.0.0.0:0";
     let mut member = Member::new(directory.path(), "m").with(&[format!("--listen-peer-urls={open}")]);
@@ -117,7 +117,7 @@ fn member_id_in(said: &[Value]) -> &str {
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_well_says_nothing_at_level_error() {
+async fn healthy_cluster_logs_no_errors() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     Client::of(&members).kv(0).put(put("k", "v")).await.unwrap();
@@ -132,16 +132,16 @@ async fn a_cluster_that_is_well_says_nothing_at_level_error() {
         let errors: Vec<_> = lines(log).into_iter().filter(|line| line["level"] == "error").collect();
         assert_eq!(errors, Vec::<Value>::new());
     }
-    // The last one has seen both others come and go, each once.
+    // The last member logged each peer's connection and disconnection exactly once.
     let count = |text: &str| lines(&logs[2]).iter().filter(|line| line["msg"] == text).count();
     assert_eq!(count("peer became active"), 2);
     assert_eq!(count("peer became inactive (message send to peer failed)"), 2);
 }
 
-/// `--log-format` is not given, and standard error is no file: only the name tells.
+/// Without `--log-format` and with stderr on a terminal, the binary's name selects the format.
 #[test]
-fn under_the_name_of_etcd_a_terminal_gets_json_too() {
-    // `script` gives the program a terminal.
+fn logs_json_to_terminal_when_invoked_as_etcd() {
+    // `script` runs the binary under a pseudo-terminal.
     if Command::new("script").arg("--version").stdout(Stdio::null()).status().is_err() {
         return processes::skip("no `script` here");
     }
@@ -149,7 +149,7 @@ fn under_the_name_of_etcd_a_terminal_gets_json_too() {
     for (name, is_json) in [("etcd", true), ("kelson", false)] {
         let program = directory.path().join(name);
         std::os::unix::fs::symlink(KELSON, &program).unwrap();
-        // It ends at once, for it may not listen there.
+        // The member exits immediately, because it cannot bind the peer address.
         let flags = "--listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:1 \
                      --listen-peer-urls=http://192.0.2.1:1 --data-dir";
         let command = format!("{} {flags} {}", program.display(), directory.path().join("data").display());
@@ -163,13 +163,13 @@ fn under_the_name_of_etcd_a_terminal_gets_json_too() {
 }
 
 #[tokio::test]
-async fn slow_calls_are_told_with_what_they_were_about() {
+async fn slow_requests_are_logged_without_values() {
     let directory = tempfile::tempdir().unwrap();
     let flags = ["--warning-unary-request-duration=1ns", "--warning-apply-duration=1ns"].map(str::to_owned);
     let mut member = Member::new(directory.path(), "m").with(&flags);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
-    // Once a second at most, whoever calls.
+    // The warning is rate-limited to one per second across all clients.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     member.client().kv(0).txn(then(vec![put_op("some key", "secret")])).await.unwrap();
     let is_told = |line: &Value| line["response type"] == "/etcdserverpb.KV/Txn";
@@ -184,18 +184,18 @@ async fn slow_calls_are_told_with_what_they_were_about() {
     assert!(!member.log().contains("secret"));
 }
 
-/// One HTTP request; the status line.
+/// Sends a GET and returns the status line.
 async fn get(stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, path: &str) -> String {
     fetch(stream, path).await.lines().next().unwrap_or_default().to_owned()
 }
 
-/// A page of a member on its clients' port.
+/// Fetches `path` from a member's client port.
 async fn page(member: &Member, path: &str) -> String {
     let address = member.client_url.strip_prefix("http://").unwrap();
     fetch(TcpStream::connect(address).await.unwrap(), path).await
 }
 
-/// One HTTP request; the whole answer.
+/// Sends a GET and returns the raw response.
 async fn fetch(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nhost: member\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -205,13 +205,13 @@ async fn fetch(mut stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + U
 }
 
 #[tokio::test]
-async fn members_and_clients_meet_at_unix_sockets() {
+async fn peers_clients_and_metrics_work_over_unix_sockets() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let path = |name: &str| root.join(name).display().to_string();
     let mut members: Vec<_> = ["a", "b"].map(|name| Member::new(root, name)).into();
     for member in &mut members {
-        // The first URL is where the test asks; the socket is beside it.
+        // Keep the TCP URL for the harness and add a Unix socket.
         let name = member.name.clone();
         member.peer_url = format!("unix://{}", path(&format!("{name}.peer")));
         let urls = format!("{},unix://{}", member.client_url, path(&format!("{name}.client")));
@@ -241,7 +241,7 @@ async fn members_and_clients_meet_at_unix_sockets() {
 }
 
 #[tokio::test]
-async fn one_port_serves_those_with_tls_and_those_without() {
+async fn one_port_serves_both_tls_and_plaintext() {
     let directory = tempfile::tempdir().unwrap();
     let authority = Authority::new("ours");
     let (cert, key) = authority.issue("member", &["127.0.0.1"]).write(directory.path(), "server");
@@ -259,7 +259,7 @@ async fn one_port_serves_those_with_tls_and_those_without() {
     let encrypted = Route::tls(&[&authority], None).channel(&format!("https://{address}"));
     assert_eq!(KvClient::new(encrypted).range(range("k", "")).await.unwrap().into_inner().count, 1);
     assert_eq!(get(TcpStream::connect(&address).await.unwrap(), "/health").await, "HTTP/1.1 200 OK");
-    // Somebody who does not believe the member's certificate.
+    // This client does not trust the member's certificate.
     let stranger = Route::tls(&[&Authority::new("another")], None).channel(&format!("https://{address}"));
     KvClient::new(stranger).range(range("k", "")).await.unwrap_err();
     let rejected = "rejected connection on client endpoint";
@@ -271,9 +271,9 @@ async fn one_port_serves_those_with_tls_and_those_without() {
     assert_eq!(traffic.len(), 2, "{traffic:?}");
 }
 
-/// Two processes share a port only if both ask for it.
+/// Two processes can share a port only if both set `--socket-reuse-port`.
 #[tokio::test]
-async fn a_port_is_shared_when_both_ask_for_it() {
+async fn socket_reuse_port_allows_sharing_a_port() {
     let directory = tempfile::tempdir().unwrap();
     let mut first = Member::new(directory.path(), "a").with(&["--socket-reuse-port".to_owned()]);
     first.start(&initial_cluster([&first]), "new");
@@ -290,9 +290,10 @@ async fn a_port_is_shared_when_both_ask_for_it() {
     until("it to serve", async || third.log().contains("ready to serve client requests")).await;
 }
 
-/// Whoever compares members asks for the hash at a revision, before and after it was compacted to.
+/// Tools that compare members may request the hash at a revision before or after that revision is
+/// compacted.
 #[tokio::test]
-async fn the_hash_at_a_compaction_is_that_of_before() {
+async fn hash_at_compact_revision_is_unchanged_by_compaction() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -317,7 +318,7 @@ async fn the_hash_at_a_compaction_is_that_of_before() {
 }
 
 #[tokio::test]
-async fn a_compaction_that_a_kill_cut_off_goes_on() {
+async fn interrupted_compaction_resumes_after_restart() {
     let directory = tempfile::tempdir().unwrap();
     let pauses = ["--compaction-batch-limit=10", "--compaction-sleep-interval=1h"].map(str::to_owned);
     let mut member = Member::new(directory.path(), "m").with(&pauses);
@@ -327,7 +328,7 @@ async fn a_compaction_that_a_kill_cut_off_goes_on() {
         let puts = (0..100).map(|n| put_op(&format!("k{n:02}"), value)).collect();
         member.client().kv(0).txn(then(puts)).await.unwrap();
     }
-    // What the disk does not have yet need not be removed from it.
+    // Wait for a checkpoint, because only persisted revisions need to be deleted from disk.
     let flushes = "etcd_disk_backend_commit_duration_seconds_count";
     until("a checkpoint", async || metric(&member, flushes).await > Some(0.0)).await;
     member.client().kv(0).compact(pb::CompactionRequest { revision: 3, physical: false }).await.unwrap();
@@ -350,7 +351,7 @@ async fn a_compaction_that_a_kill_cut_off_goes_on() {
 }
 
 #[tokio::test]
-async fn who_may_do_what_and_who_is_in_the_cluster_can_be_followed_in_the_log() {
+async fn auth_and_membership_changes_are_logged() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -396,7 +397,7 @@ async fn who_may_do_what_and_who_is_in_the_cluster_can_be_followed_in_the_log() 
 }
 
 #[tokio::test]
-async fn a_change_that_could_cost_the_quorum_is_refused_in_etcds_words() {
+async fn unsafe_membership_change_is_rejected_with_etcd_messages() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     let ids: Vec<u64> = Client::of(&members).members().await.unwrap().iter().map(|member| member.id).collect();
@@ -417,13 +418,14 @@ async fn a_change_that_could_cost_the_quorum_is_refused_in_etcds_words() {
     let remove = "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
                   active quorum";
     assert_eq!(line(&said, remove)["requested-member-remove"], format!("{id:x}"));
-    // Whoever is down is no part of the quorum, and may go.
+    // The stopped member is not part of the active quorum, so it can be removed.
     cluster.member_remove(pb::MemberRemoveRequest { id: stopped }).await.unwrap();
 }
 
-/// Before an older release of etcd takes a cluster's data over, all members must say and write what it understands.
+/// Before an older etcd release takes over the data, all members must report and write that
+/// release's version.
 #[tokio::test]
-async fn a_cluster_acts_as_an_older_release_until_it_is_told_otherwise() {
+async fn downgrade_lowers_cluster_version_until_cancelled() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = start_three(directory.path()).await;
     let downgrade = async |member: &Member, action: DowngradeAction| {
@@ -461,9 +463,9 @@ async fn a_cluster_acts_as_an_older_release_until_it_is_told_otherwise() {
     }
 }
 
-/// A member whose quota is smaller than that of the member which lets a write in.
+/// The member that accepts the write has a larger quota than its peer.
 #[tokio::test]
-async fn a_quota_counts_where_a_write_is_applied_too() {
+async fn quota_is_also_enforced_at_apply() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let small = Member::new(root, "b").with(&["--quota-backend-bytes=100000".to_owned()]);
@@ -479,9 +481,9 @@ async fn a_quota_counts_where_a_write_is_applied_too() {
     assert!(!members[0].log().contains("raising alarm"));
 }
 
-/// The members of a new cluster know a third party and how many they will be.
+/// The new members know only the discovery service, which stores the expected cluster size.
 #[tokio::test]
-async fn members_find_each_other_at_another_cluster() {
+async fn cluster_bootstraps_through_v3_discovery() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let mut service = Member::new(root, "service");
@@ -502,14 +504,14 @@ async fn members_find_each_other_at_another_cluster() {
     members[2].start("", "");
     let (code, log) = members[2].ended().await;
     assert!(code == Some(1) && log.contains("discovery: cluster is full"), "{log}");
-    // Who has data asks nobody.
+    // A member with data does not contact the discovery service.
     service.kill();
     members[0].stop().await;
     members[0].start("", "");
     members[0].ready().await;
 }
 
-/// A collector that keeps what it gets.
+/// A mock OTLP collector that forwards exported spans to the test.
 struct Collector(mpsc::Sender<traces::ExportTraceServiceRequest>);
 
 #[tonic::async_trait]
@@ -524,7 +526,7 @@ impl TraceService for Collector {
 }
 
 #[tokio::test]
-async fn a_call_is_a_span_at_the_collector() {
+async fn traced_call_exports_a_span() {
     let (sender, mut exported) = mpsc::channel(8);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -552,7 +554,7 @@ async fn a_call_is_a_span_at_the_collector() {
 }
 
 #[tokio::test]
-async fn profiles_are_there_for_those_who_ask_for_them() {
+async fn pprof_endpoints_exist_only_when_enabled() {
     let pages = async |enable_pprof| {
         let member = common::Member::start_with(Config { enable_pprof, ..Config::for_test() }).await;
         let address = member.endpoint.strip_prefix("http://").unwrap().to_owned();
@@ -565,7 +567,7 @@ async fn profiles_are_there_for_those_who_ask_for_them() {
 }
 
 #[tokio::test]
-async fn the_gateway_passes_connections_on_to_whoever_takes_them() {
+async fn tcp_gateway_forwards_to_a_live_endpoint() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -597,7 +599,7 @@ async fn the_gateway_passes_connections_on_to_whoever_takes_them() {
 }
 
 #[tokio::test]
-async fn the_grpc_proxy_asks_the_cluster_where_its_members_are() {
+async fn grpc_proxy_auto_syncs_endpoints() {
     let directory = tempfile::tempdir().unwrap();
     let member = Member::new(directory.path(), "m");
     let old = format!("http://127.0.0.1:{}", common::port::free_port());
@@ -623,9 +625,9 @@ async fn the_grpc_proxy_asks_the_cluster_where_its_members_are() {
     proxy.wait().unwrap();
 }
 
-/// As with etcd's, which was refused.
+/// `--namespace` behaves as in etcd's gRPC proxy.
 #[tokio::test]
-async fn the_grpc_proxy_keeps_its_clients_below_a_prefix_that_they_do_not_see() {
+async fn grpc_proxy_namespace_confines_clients_to_hidden_prefix() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -662,7 +664,7 @@ async fn the_grpc_proxy_keeps_its_clients_below_a_prefix_that_they_do_not_see() 
 }
 
 #[tokio::test]
-async fn the_grpc_proxy_passes_calls_on_and_says_how_the_cluster_is() {
+async fn grpc_proxy_forwards_calls_and_reports_health() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");

@@ -1,4 +1,4 @@
-//! The program as whoever starts it sees it: ready, told to stop, left alone.
+//! Tests of the process lifecycle: readiness, signals, service managers and `kelson dev`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,11 +13,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
 
-/// Ends a process that a failed test leaves behind.
+/// A child process that is killed on drop, so that a failed test does not leak it.
 pub struct Running(Child);
 
 impl Running {
-    /// Whether it has ended by itself.
+    /// Returns true if the process has exited.
     pub fn is_over(&mut self) -> bool {
         self.0.try_wait().expect("a child can be asked").is_some()
     }
@@ -25,33 +25,33 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself, which is what most tests want.
+        // In most tests the process has already exited.
         if self.0.kill().is_ok() {
             self.0.wait().expect("a child can be waited for");
         }
     }
 }
 
-/// A process with its standard output.
+/// Spawns `command` and returns the process and its stdout.
 pub fn start(command: &mut Command) -> (Running, BufReader<impl Read + use<>>) {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let stdout = BufReader::new(child.stdout.take().unwrap());
     (Running(child), stdout)
 }
 
-/// What a member in memory says when it is ready.
+/// Parses the JSON line that `kelson dev` prints once it is ready.
 pub fn first_line(stdout: &mut impl BufRead) -> serde_json::Value {
     let mut line = String::new();
     stdout.read_line(&mut line).unwrap();
     serde_json::from_str(&line).unwrap_or_else(|error| panic!("{line:?}: {error}"))
 }
 
-/// One HTTP request, and everything that came back.
+/// Sends an HTTP request and returns the raw response.
 fn ask(endpoint: &str, line: &str, body: &str) -> String {
     ask_with(endpoint, line, "", body)
 }
 
-/// As `ask`, with more headers, each with its end of line.
+/// Like [`ask`], with extra headers. Each must end in CRLF.
 fn ask_with(endpoint: &str, line: &str, headers: &str, body: &str) -> String {
     let mut connection = TcpStream::connect(endpoint.strip_prefix("http://").unwrap()).unwrap();
     let length = body.len();
@@ -65,7 +65,7 @@ fn ask_with(endpoint: &str, line: &str, headers: &str, body: &str) -> String {
 }
 
 #[test]
-fn a_dev_member_says_where_it_listens_and_stops_well_when_asked() {
+fn dev_member_prints_endpoint_and_exits_cleanly_on_signal() {
     for signal in [Signal::TERM, Signal::INT] {
         let (mut member, mut stdout) = start(Command::new(KELSON).arg("dev"));
         let line = first_line(&mut stdout);
@@ -77,9 +77,10 @@ fn a_dev_member_says_where_it_listens_and_stops_well_when_asked() {
     }
 }
 
-/// Whoever starts it may be killed before it knows whose child it is. It ran for ever then.
+/// The parent may be killed before the member has recorded its PID. The closed pipe must then stop
+/// the member, or it would run forever.
 #[test]
-fn a_dev_member_ends_when_nobody_is_left_to_hear_where_it_listens() {
+fn dev_member_exits_if_stdout_is_closed() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let ended = Command::new(KELSON).arg("dev").stdout(writer).stderr(Stdio::null()).status().unwrap();
@@ -87,7 +88,7 @@ fn a_dev_member_ends_when_nobody_is_left_to_hear_where_it_listens() {
 }
 
 #[test]
-fn a_dev_cluster_says_where_its_members_listen_and_stops_well_when_asked() {
+fn dev_cluster_prints_endpoints_and_exits_cleanly_on_signal() {
     let (mut cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--members", "3"]));
     let line = first_line(&mut stdout);
     assert_eq!(line["pid"], cluster.0.id());
@@ -102,7 +103,7 @@ fn a_dev_cluster_says_where_its_members_listen_and_stops_well_when_asked() {
 }
 
 #[test]
-fn a_dev_cluster_goes_on_without_a_member_that_was_removed() {
+fn dev_cluster_survives_member_removal() {
     let (mut cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--members", "3"]));
     let line = first_line(&mut stdout);
     let endpoints: Vec<&str> = line["endpoints"].as_array().unwrap().iter().map(|url| url.as_str().unwrap()).collect();
@@ -113,7 +114,7 @@ fn a_dev_cluster_goes_on_without_a_member_that_was_removed() {
     let status = ctl(endpoints[2], &["endpoint", "status", "-w", "fields"]);
     let id = status.lines().find_map(|line| line.strip_prefix("\"MemberID\" : ")).unwrap();
     let id = format!("{:x}", id.parse::<u64>().unwrap());
-    // Refused until the members have been connected for long enough.
+    // The removal is rejected until the members have been connected for long enough.
     let is_removed = |_: &u32| ctl(endpoints[0], &["member", "remove", &id]).contains("removed from cluster");
     assert!((0..600).inspect(|_| std::thread::sleep(Duration::from_millis(100))).find(is_removed).is_some());
     for number in 0..20 {
@@ -123,7 +124,7 @@ fn a_dev_cluster_goes_on_without_a_member_that_was_removed() {
 }
 
 #[test]
-fn a_dev_member_with_a_directory_has_its_data_after_a_kill() {
+fn dev_member_with_data_dir_keeps_data_after_kill() {
     let directory = tempfile::tempdir().unwrap();
     let mut last = String::new();
     for body in [r#"{"key":"YQ==","value":"MQ=="}"#, r#"{"key":"YQ==","prev_kv":true}"#] {
@@ -136,14 +137,14 @@ fn a_dev_member_with_a_directory_has_its_data_after_a_kill() {
     assert!(last.contains(r#""value":"MQ==""#), "{last}");
 }
 
-/// A whole answer's status and its body as JSON.
+/// Splits a raw HTTP response into its status code and JSON body.
 fn json_of(answer: &str) -> (&str, serde_json::Value) {
     let (head, body) = answer.split_once("\r\n\r\n").expect("a whole answer");
     (head.split(' ').nth(1).unwrap(), serde_json::from_str(body).unwrap())
 }
 
 #[test]
-fn faults_are_asked_for_over_http() {
+fn control_api_injects_faults() {
     let (_cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--members", "3"]));
     let line = first_line(&mut stdout);
     let control = line["control"].as_str().unwrap();
@@ -193,7 +194,7 @@ fn faults_are_asked_for_over_http() {
 }
 
 #[test]
-fn a_cluster_to_look_at_has_a_page_with_buttons_and_counts_its_writes() {
+fn dev_ui_serves_control_page_and_counts_writes() {
     let (_cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--ui"]));
     let line = first_line(&mut stdout);
     let control = line["control"].as_str().unwrap();
@@ -209,7 +210,7 @@ fn a_cluster_to_look_at_has_a_page_with_buttons_and_counts_its_writes() {
         );
     }
     assert!(ask(control, "GET /ui/ui.js", "").contains("text/javascript"));
-    // Pages of the members may ask.
+    // The members' own origins may call the control API.
     let killed = ask_with(control, "POST /kill", &format!("origin: {member}\r\n"), "0");
     assert!(killed.contains(&format!("access-control-allow-origin: {member}")), "{killed}");
     let (status, mut state) = json_of(&killed);
@@ -222,7 +223,7 @@ fn a_cluster_to_look_at_has_a_page_with_buttons_and_counts_its_writes() {
 }
 
 #[test]
-fn a_member_that_waits_for_the_others_holds_up_no_fault() {
+fn pending_restart_does_not_block_control_api() {
     let (_cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--members", "3"]));
     let control = first_line(&mut stdout)["control"].as_str().unwrap().to_owned();
     let say = |line: &str, body: &str| {
@@ -232,7 +233,7 @@ fn a_member_that_waits_for_the_others_holds_up_no_fault() {
     };
     let state = |said: &serde_json::Value, member: usize| said["members"][member]["state"].as_str().unwrap().to_owned();
     std::thread::scope(|scope| {
-        // It cannot answer before it reaches the others.
+        // The restart request blocks until the member can reach its peers.
         let restart = || {
             say("POST /kill", "0");
             say("POST /partition", "[[0],[1,2]]");
@@ -257,7 +258,7 @@ fn a_member_that_waits_for_the_others_holds_up_no_fault() {
 }
 
 #[test]
-fn a_dev_cluster_has_one_to_seven_members() {
+fn dev_rejects_member_count_outside_1_to_7() {
     for count in ["0", "8", "three", ""] {
         let output = Command::new(KELSON).args(["dev", &format!("--members={count}")]).output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
@@ -266,7 +267,7 @@ fn a_dev_cluster_has_one_to_seven_members() {
 }
 
 #[test]
-fn a_dev_member_ends_with_its_parent() {
+fn dev_member_exits_with_its_parent() {
     let mut shell = Command::new("sh");
     shell.args(["-c", "\"$0\" dev & wait", KELSON]);
     let (mut parent, mut stdout) = start(&mut shell);
@@ -274,22 +275,23 @@ fn a_dev_member_ends_with_its_parent() {
     assert_ne!(line["pid"], parent.0.id());
     parent.0.kill().unwrap();
     parent.0.wait().unwrap();
-    // The member holds the other end: this returns when it has ended.
+    // The member holds the pipe's write end, so this read returns when it exits.
     let mut rest = String::new();
     stdout.read_to_string(&mut rest).unwrap();
     assert_eq!(rest, "");
 }
 
-/// A member that serves, and where its service manager hears of it.
+/// Starts a member and waits for `READY=1`. Returns the process and its `NOTIFY_SOCKET`.
 fn serving(directory: &Path) -> (Running, UnixDatagram) {
     serving_with(directory, Command::new(KELSON), Stdio::null())
 }
 
-/// The same by a command that ends with the program, and with a place for its log.
+/// Like [`serving`], with a custom launch command (ending in the binary's path) and log
+/// destination.
 fn serving_with(directory: &Path, mut command: Command, log: Stdio) -> (Running, UnixDatagram) {
     let socket_path = directory.join("notify");
     let socket = UnixDatagram::bind(&socket_path).unwrap();
-    // Only so that a member that does not start fails the test instead of holding it.
+    // Fail instead of hanging if the member does not start.
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     command.env_clear().env("NOTIFY_SOCKET", &socket_path).env("ETCD_DATA_DIR", directory.join("data")).args([
         "--listen-client-urls=http://127.0.0.1:0",
@@ -301,7 +303,7 @@ fn serving_with(directory: &Path, mut command: Command, log: Stdio) -> (Running,
     (member, socket)
 }
 
-/// What the service manager is told next.
+/// Returns the next `sd_notify` message.
 fn heard(socket: &UnixDatagram) -> String {
     let mut buffer = [0; 64];
     let length = socket.recv(&mut buffer).unwrap();
@@ -309,7 +311,7 @@ fn heard(socket: &UnixDatagram) -> String {
 }
 
 #[test]
-fn the_service_manager_learns_that_a_member_is_ready_and_that_it_stops() {
+fn sd_notify_reports_ready_and_stopping() {
     let directory = tempfile::tempdir().unwrap();
     let (mut member, socket) = serving(directory.path());
     kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
@@ -317,19 +319,19 @@ fn the_service_manager_learns_that_a_member_is_ready_and_that_it_stops() {
     assert_eq!(member.0.wait().unwrap().code(), Some(0));
 }
 
-/// It said that it stops before it did, and waited for room in the pipe for ever.
+/// Writing the shutdown message to a full log pipe must not block the shutdown.
 #[test]
-fn a_member_whose_log_nobody_reads_ends_when_it_is_asked_to() {
+fn member_with_blocked_log_pipe_exits_on_sigterm() {
     let directory = tempfile::tempdir().unwrap();
     let (_unread, log) = std::io::pipe().unwrap();
-    // Opened anew, so that the member's end of the pipe goes on waiting.
+    // Reopen the pipe, so that `O_NONBLOCK` does not affect the member's descriptor.
     let filling = format!("/proc/self/fd/{}", log.as_raw_fd());
     let filling =
         rustix::fs::open(filling, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).unwrap();
     let (mut member, _socket) = serving_with(directory.path(), Command::new(KELSON), log.into());
     while rustix::io::write(&filling, b".").is_ok() {}
     kill_process(Pid::from_child(&member.0), Signal::TERM).unwrap();
-    // Only so that a member that does not end fails the test instead of holding it.
+    // Fail instead of hanging if the member does not exit.
     let has_ended = (0..6000).any(|_| {
         std::thread::sleep(Duration::from_millis(10));
         member.is_over()
@@ -339,7 +341,7 @@ fn a_member_whose_log_nobody_reads_ends_when_it_is_asked_to() {
 }
 
 #[test]
-fn a_member_may_open_as_many_files_as_the_hard_limit_says() {
+fn open_file_limit_is_raised_to_hard_limit() {
     let directory = tempfile::tempdir().unwrap();
     let mut limited = Command::new("/bin/sh");
     limited.args(["-c", r#"ulimit -S -n 200 && exec "$0" "$@""#, KELSON]);
@@ -350,12 +352,13 @@ fn a_member_may_open_as_many_files_as_the_hard_limit_says() {
     assert_eq!(soft, hard);
 }
 
-/// Whoever asks again does not want to wait for an orderly end.
+/// A second signal means that the operator does not want to wait for a graceful shutdown.
 #[test]
-fn a_member_that_is_asked_to_stop_once_more_ends_at_once() {
+fn second_signal_forces_immediate_exit() {
     let directory = tempfile::tempdir().unwrap();
     let (mut member, _socket) = serving(directory.path());
-    // Both come while it stands still, so that it cannot be done before it hears the second.
+    // Send both signals while the process is suspended, so that it cannot exit before the second
+    // arrives.
     for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {
         kill_process(Pid::from_child(&member.0), signal).unwrap();
     }
@@ -363,7 +366,7 @@ fn a_member_that_is_asked_to_stop_once_more_ends_at_once() {
 }
 
 #[test]
-fn python_tests_have_a_member_of_their_own() {
+fn python_package_tests_pass() {
     let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/packages/python/tests/test_kelson.py");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/packages/python/src");
     let python = |args: &[&str]| {
@@ -381,7 +384,7 @@ fn python_tests_have_a_member_of_their_own() {
 }
 
 #[test]
-fn systemd_understands_the_unit() {
+fn systemd_unit_passes_verification() {
     let unit = include_str!("../../deploy/kelson.service").replace("/usr/local/bin/kelson", KELSON);
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kelson.service");

@@ -27,8 +27,8 @@ fn files(directory: &Path, is_top: bool) -> BTreeMap<PathBuf, (u64, SystemTime)>
     found
 }
 
-/// Waits until `holds`, for as long as the data directories in `root` keep changing. Panics after
-/// [`PATIENCE`] without a change.
+/// Polls until `holds` returns true, for as long as the data directories in `root` keep changing.
+/// Panics if no file changes for a full timeout period.
 pub async fn until_stalled<F: Future<Output = bool>>(root: &Path, what: &str, mut holds: impl FnMut() -> F) {
     let mut waiting = pin!(async {
         while !holds().await {

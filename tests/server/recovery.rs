@@ -91,7 +91,7 @@ async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
     let segments = wal_files(&member, "log");
     segments[1..].iter().for_each(|path| fs::remove_file(path).unwrap());
     assert!(assert_refused(&mut member).await.contains("0000000002.log"));
-    // Each further piece of evidence is enough by itself: the outline, then the state.
+    // Each remaining check detects the loss on its own: the segment index, then the applied state.
     fs::remove_file(member.data.join(WATERMARK)).unwrap();
     assert!(assert_refused(&mut member).await.contains("0000000002.log"));
     wal_files(&member, "outline").iter().for_each(|path| fs::remove_file(path).unwrap());

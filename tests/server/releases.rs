@@ -1,7 +1,8 @@
-//! Data directories of earlier releases: this one goes on with them, and answers what they did. And what is kept from their members.
+//! Upgrade tests. This release must open the data directories of earlier releases and return the
+//! same responses. It must also avoid proposing entries that older members cannot read.
 //!
-//! `tests/fixtures/record.py` packs them; its last lines say which questions there are. The tests
-//! in this file are for release dbee5a8, those in the submodules for 816d222.
+//! `tests/fixtures/record.py` builds the fixtures and lists the recorded requests at its end. The
+//! tests in this file cover release dbee5a8, and those in the submodules cover 816d222.
 
 mod data;
 mod interface;
@@ -24,13 +25,13 @@ use tonic::Code;
 use crate::common::{put_op, refusal, refused, then, txn_op, until};
 use crate::gateway::{Http, result};
 
-/// What no two starts share.
+/// Fields that differ between runs.
 const OWN: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
-/// What a tar file consists of, and how much of it is read at a time.
+/// The tar format's block size.
 const BLOCK_BYTES: usize = 512;
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Those of all releases.
+/// Returns the fixture archives of all releases.
 fn fixtures() -> Vec<PathBuf> {
     let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").read_dir().unwrap();
     let ours = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "zst");
@@ -39,8 +40,8 @@ fn fixtures() -> Vec<PathBuf> {
     found
 }
 
-/// Unpacks a tar file of directories, plain files and hard links.
-/// Zeroes, of which a log mostly consists, take no room.
+/// Unpacks a zstd-compressed tar archive of directories, regular files and hard links. Files are
+/// written sparsely, because WAL segments are mostly zeroes.
 pub fn unpack(fixture: &Path, into: &Path) {
     let mut packed = zstd::Decoder::new(File::open(fixture).unwrap()).unwrap();
     let zeroes = vec![0_u8; PIECE_BYTES];
@@ -85,8 +86,8 @@ fn settle(answer: &mut Value, ignored: &[&str]) {
     }
 }
 
-/// Asks what the release was asked, each time with the token that came last. Fields named
-/// in `ignored` are not compared.
+/// Replays the recorded requests with the most recently issued token and compares the responses.
+/// Fields named in `ignored` are skipped.
 async fn compare(endpoint: &str, recorded: &str, ignored: &[&str]) {
     let mut http = Http::to(endpoint).await;
     let mut token = String::new();
@@ -94,7 +95,8 @@ async fn compare(endpoint: &str, recorded: &str, ignored: &[&str]) {
         let mut line: Value = serde_json::from_str(line).unwrap();
         let mut then = line["answer"].take();
         let (path, body) = (line["ask"].as_str().unwrap(), &line["body"]);
-        // As with etcd, a compaction leaves the hash of what was there before it, for as long as the process runs. Who replays it has it, too.
+        // As in etcd, a process that applies or replays a compaction caches the pre-compaction hash
+        // until it exits, so this response is not reproducible.
         if !then["hash_revision"].is_null() && then["hash_revision"] == then["compact_revision"] {
             continue;
         }
@@ -118,7 +120,7 @@ async fn compare(endpoint: &str, recorded: &str, ignored: &[&str]) {
     }
 }
 
-/// So many events of a watch.
+/// Reads `count` events from a watch response.
 async fn events(http: &mut Http, count: usize) -> Value {
     http.head().await;
     let mut events = Vec::new();
@@ -130,14 +132,15 @@ async fn events(http: &mut Http, count: usize) -> Value {
     events.into()
 }
 
-/// What a member found that it could not read.
+/// Returns the files that the member has quarantined as unreadable.
 fn set_aside(data: &Path) -> Vec<PathBuf> {
     let dirs = ["member/state", "member/state/snapshot"].map(|dir| data.join(dir).read_dir().unwrap());
     let paths = dirs.into_iter().flatten().map(|entry| entry.unwrap().path());
     paths.filter(|path| path.to_str().unwrap().contains(".bad")).collect()
 }
 
-/// Starts on what a release left under this name, without the part of the state that is `lost`.
+/// Starts a member on the fixture's directory `name` and checks its responses. The state
+/// subdirectory `lost`, if given, is deleted first.
 async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
     let directory = tempfile::tempdir().unwrap();
     unpack(fixture, directory.path());
@@ -157,7 +160,7 @@ async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
     compare(&server.client_endpoint(), &recorded, &[]).await;
     assert!(server.node().checkpoint().flush().await);
     server.kill();
-    // What this release has made of it.
+    // Restart from the files that this release has written.
     let server = Server::start(config).await.unwrap();
     compare(&server.client_endpoint(), &recorded, &[]).await;
     server.shutdown().await;
@@ -165,16 +168,16 @@ async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
 }
 
 #[tokio::test]
-async fn what_a_release_leaves_when_it_is_stopped_the_next_one_goes_on_with() {
+async fn opens_data_of_stopped_previous_release() {
     for fixture in fixtures() {
         goes_on(&fixture, "stopped", None).await;
-        // The state that it left, and the files of records.
+        // Repeat without the index image and blob files.
         goes_on(&fixture, "stopped", Some("records")).await;
     }
 }
 
 #[tokio::test]
-async fn what_a_killed_release_leaves_the_next_one_goes_on_with() {
+async fn opens_data_of_killed_previous_release() {
     for fixture in fixtures() {
         goes_on(&fixture, "killed", None).await;
         goes_on(&fixture, "killed", Some("checkpoint")).await;
@@ -182,21 +185,22 @@ async fn what_a_killed_release_leaves_the_next_one_goes_on_with() {
 }
 
 #[tokio::test]
-async fn what_a_release_has_encrypted_the_next_one_goes_on_with() {
+async fn opens_encrypted_data_of_previous_release() {
     for fixture in fixtures() {
         goes_on(&fixture, "encrypted", None).await;
         goes_on(&fixture, "encrypted", Some("checkpoint")).await;
     }
 }
 
-/// A put in so many transactions.
+/// Returns a put nested in `levels` transactions.
 fn nested(levels: usize) -> pb::TxnRequest {
     (1..levels).fold(then(vec![put_op("deep", "v")]), |inner, _| then(vec![txn_op(inner)]))
 }
 
-/// An older member ends at an entry that it cannot read, and one that is away may come back as such. `tests/upgrade.py` has a real one.
+/// An older member exits on an entry that it cannot decode, and an unreachable member may come back
+/// as an older build. `tests/upgrade.py` tests this with a real older binary.
 #[tokio::test]
-async fn what_older_builds_cannot_read_is_proposed_only_when_every_member_says_that_it_can() {
+async fn new_entry_formats_require_support_from_all_members() {
     let mut cluster = Cluster::start(3).await.unwrap();
     let leader = cluster.leader().await;
     let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -210,7 +214,7 @@ async fn what_older_builds_cannot_read_is_proposed_only_when_every_member_says_t
         let channel = cluster.member(asked).channel();
         let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
         let before = kv.txn(nested(50)).await.unwrap().into_inner().header.unwrap().revision;
-        // On a busy machine the one that runs may be late with its answer, and be named instead.
+        // Retry, because on a busy machine the running peer may respond late and be named instead.
         let is_named = async || refusal(kv.clone().txn(nested(51)).await) == refused(Code::FailedPrecondition, &text);
         until("the member is named", is_named).await;
         assert_eq!(refusal(maintenance.downgrade(downgrade.clone()).await).0, Code::FailedPrecondition);

@@ -1,5 +1,6 @@
-//! Requests that no generated client sends: their heads, and how their messages are compressed. What is expected is what
-//! etcd answers; `KELSON_TEST_ETCD=PATH` asks it.
+//! Tests of raw HTTP/2 and gRPC requests that generated clients do not send: unusual headers,
+//! compression and connection limits. The expectations match etcd, which `KELSON_TEST_ETCD=PATH`
+//! verifies.
 
 use std::io::Write;
 
@@ -22,7 +23,7 @@ use crate::{common, processes};
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// An answer: its head, its bytes, and the trailers, or the head once more where there is nothing else.
+/// A raw gRPC response. `end` holds the trailers, or the headers of a trailers-only response.
 struct Answer {
     status: StatusCode,
     head: HeaderMap,
@@ -40,7 +41,7 @@ impl Answer {
     }
 }
 
-/// A message with its head.
+/// Prefixes `message` with a gRPC frame header.
 fn framed(flag: u8, message: &[u8]) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(flag);
@@ -49,7 +50,7 @@ fn framed(flag: u8, message: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Sends the bytes of a body, and its end only if `is_whole`.
+/// Sends a raw request and reads the response. Ends the request stream only if `is_whole` is set.
 async fn ask(
     member: &Member,
     method: Method,
@@ -96,7 +97,7 @@ fn gzipped(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Writes a key by a request that is compressed.
+/// Sends a gzip-compressed put.
 pub async fn put_compressed(member: &Member, request: &pb::PutRequest) {
     let body = framed(1, &gzipped(&request.encode_to_vec()));
     let answer = ask(member, Method::POST, "/etcdserverpb.KV/Put", &[("grpc-encoding", "gzip")], body, true).await;
@@ -104,7 +105,7 @@ pub async fn put_compressed(member: &Member, request: &pb::PutRequest) {
 }
 
 #[tokio::test]
-async fn a_compressed_request_gets_a_compressed_answer() {
+async fn gzip_request_gets_gzip_response() {
     let member = Member::start().await;
     member.put("k", "v").await;
     let gzip = [("grpc-encoding", "gzip")];
@@ -125,7 +126,7 @@ async fn a_compressed_request_gets_a_compressed_answer() {
 }
 
 #[tokio::test]
-async fn a_call_ends_when_its_client_stops_waiting() {
+async fn grpc_timeout_header_is_enforced() {
     let member = Member::start().await;
     let deadline = |answer: Answer| (answer.code().to_owned(), answer.text());
     let exceeded = ("4".to_owned(), "context deadline exceeded".to_owned());
@@ -137,7 +138,7 @@ async fn a_call_ends_when_its_client_stops_waiting() {
     let malformed = range(&member, &[("grpc-timeout", "-1S")], whole.clone()).await;
     assert_eq!((malformed.status, malformed.code()), (StatusCode::BAD_REQUEST, "13"));
     if member.is_etcd() {
-        // It resets what it has begun to serve.
+        // etcd resets the stream of a call that is already in progress.
         return;
     }
     let (half, soon) = (whole.slice(..6), [("grpc-timeout", "50m")]);
@@ -150,7 +151,7 @@ async fn a_call_ends_when_its_client_stops_waiting() {
 }
 
 #[tokio::test]
-async fn what_is_no_call_is_refused_as_etcd_refuses_it() {
+async fn invalid_method_or_path_is_rejected_as_in_etcd() {
     let member = Member::start().await;
     let body = framed(0, &range_of("k"));
     let answer = ask(&member, Method::GET, RANGE, &[], body.clone(), true).await;
@@ -160,8 +161,8 @@ async fn what_is_no_call_is_refused_as_etcd_refuses_it() {
 }
 
 #[tokio::test]
-async fn a_page_that_wants_no_body_reads_it_all_the_same() {
-    // Where there are calls, too, HTTP/2 in clear is for those alone.
+async fn http_endpoint_drains_unused_request_body() {
+    // Use an HTTP-only listener, because a shared port reserves plaintext HTTP/2 for gRPC.
     let address = format!("127.0.0.1:{}", common::port::free_port());
     let listen_client_http_urls = vec![Url::parse(&format!("http://{address}")).unwrap()];
     let _member = Member::start_with(Config { listen_client_http_urls, ..Config::for_test() }).await;
@@ -184,16 +185,16 @@ async fn a_page_that_wants_no_body_reads_it_all_the_same() {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-/// Ten thousand connections could keep four gigabytes of heads that never end.
+/// Otherwise ten thousand connections could hold 4 GB of unfinished headers.
 #[tokio::test]
-async fn a_request_by_http_1_has_no_longer_head_than_one_by_http_2() {
+async fn http1_header_limit_matches_http2() {
     let member = Member::start_with(Config::for_test()).await;
     for (header_bytes, is_served) in [(48 << 10, true), (128 << 10, false)] {
         let mut socket = socket(&member).await;
         let header = "y".repeat(header_bytes);
         let request = format!("GET /version HTTP/1.1\r\nhost: m\r\nconnection: close\r\nx: {header}\r\n\r\n");
         let mut answer = Vec::new();
-        // Whoever is refused in the middle of his request may see that it was broken off, and not the answer.
+        // A client that is rejected mid-request may see a connection reset instead of the response.
         let exchanged = async {
             socket.write_all(request.as_bytes()).await?;
             socket.read_to_end(&mut answer).await
@@ -204,7 +205,7 @@ async fn a_request_by_http_1_has_no_longer_head_than_one_by_http_2() {
     }
 }
 
-/// Frames of HTTP/2, and how they are marked.
+/// HTTP/2 frame types and flags.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
@@ -218,12 +219,13 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// What a client says first, with its settings.
+/// Returns the client's connection preface and SETTINGS frame.
 fn greeting(settings: &[u8]) -> Vec<u8> {
     [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, settings)].concat()
 }
 
-/// Begins a call: POST, http, the path, the authority and the content type, as HPACK writes them without compression.
+/// Returns the HEADERS frame of a gRPC call: POST, http, path, authority and content type, in HPACK
+/// without Huffman coding.
 fn head(stream: u32, path: &str, authority: &[u8]) -> Vec<u8> {
     let text = |text: &[u8]| [&[text.len() as u8], text].concat();
     let headers = [
@@ -238,12 +240,12 @@ fn head(stream: u32, path: &str, authority: &[u8]) -> Vec<u8> {
     frame(HEADERS, END_HEADERS, stream, &headers)
 }
 
-/// A call that is answered.
+/// Returns the frames of a complete, valid Range call.
 fn get(stream: u32, authority: &[u8]) -> Vec<u8> {
     [head(stream, RANGE, authority), frame(DATA, END_STREAM, stream, &framed(0, &range_of("k")))].concat()
 }
 
-/// Reads frames until `is_last` says so of one, by its kind and its stream; gives its kind.
+/// Reads frames until `is_last(type, stream)` is true, and returns that frame's type.
 async fn frames_until(socket: &mut (impl AsyncReadExt + Unpin), mut is_last: impl FnMut(u8, u32) -> bool) -> u8 {
     let reading = async {
         loop {
@@ -264,9 +266,9 @@ async fn socket(member: &Member) -> TcpStream {
     TcpStream::connect(member.endpoint.strip_prefix("http://").unwrap()).await.unwrap()
 }
 
-/// As clientv3 3.5.0 calls a server to which it was told to connect by a list.
+/// clientv3 3.5.0 sends this `:authority` when it is given a list of endpoints.
 #[tokio::test]
-async fn a_server_may_be_called_anything() {
+async fn malformed_authority_is_accepted() {
     let member = Member::start().await;
     let mut socket = socket(&member).await;
     let call = get(1, b"#initially=[http://127.0.0.1:2379]");
@@ -274,9 +276,10 @@ async fn a_server_may_be_called_anything() {
     assert_eq!(frames_until(&mut socket, |_, stream| stream == 1).await, HEADERS, "and no reset");
 }
 
-/// Whoever asks for many keys at once, and gives up all when one fails, lost his connection, and with it his watches.
+/// A client may read many keys concurrently and cancel all reads when one fails. That must not cost
+/// it the connection and its watches.
 #[tokio::test]
-async fn who_gives_up_many_calls_at_once_keeps_his_connection() {
+async fn mass_cancellation_keeps_connection_open() {
     const CALLS: u32 = 100;
     const CANCEL: [u8; 4] = [0, 0, 0, 8];
     let member = Member::start().await;
@@ -289,9 +292,10 @@ async fn who_gives_up_many_calls_at_once_keeps_his_connection() {
     assert_eq!(frames_until(&mut socket, |_, stream| stream == last).await, HEADERS);
 }
 
-/// A call may be refused before all of it has come. The connection ended with the thousandth of which something came later.
+/// A call may be rejected before its body has arrived. Late frames for more than a thousand such
+/// calls must not close the connection.
 #[tokio::test]
-async fn whose_calls_are_refused_early_keeps_his_connection() {
+async fn late_data_for_rejected_calls_keeps_connection_open() {
     const CALLS: u32 = 1200;
     let streams = || (0..CALLS).map(|call| 2 * call + 1);
     let member = Member::start().await;
@@ -315,16 +319,17 @@ async fn whose_calls_are_refused_early_keeps_his_connection() {
     assert_eq!(kind, HEADERS);
 }
 
-/// While there is no leader renewals wait, and clients repeat them twice a second. Who had some thousand leases lost his connection.
+/// Keep-alives queue up while there is no leader, and clients resend them twice a second. A client
+/// with thousands of leases must keep its connection.
 #[tokio::test]
-async fn renewals_that_wait_do_not_end_the_connection() {
+async fn queued_keepalives_keep_connection_open() {
     const RENEWALS: usize = 30_000;
-    // Streams without a window for answers, without which no request is looked at.
+    // An initial window size of 0 blocks responses, so the server reads no requests.
     const NO_ANSWERS: [u8; 6] = [0, 4, 0, 0, 0, 0];
     let member = Member::start_with(Config::for_test()).await;
     let mut socket = socket(&member).await;
     socket.write_all(&greeting(&NO_ANSWERS)).await.unwrap();
-    // Before, a client may send 64 KiB.
+    // Until the window update, a client may send only 64 KiB.
     frames_until(&mut socket, |kind, _| kind == WINDOW_UPDATE).await;
     let renewal = pb::LeaseKeepAliveRequest { id: i64::MAX }.encode_to_vec();
     let renewals = frame(DATA, 0, 1, &framed(0, &renewal)).repeat(RENEWALS);
@@ -337,12 +342,12 @@ async fn renewals_that_wait_do_not_end_the_connection() {
     assert_eq!(kind, HEADERS);
 }
 
-/// A connection whose frames are the test's own.
+/// Opens a raw HTTP/2 connection.
 async fn connect(member: &Member) -> (h2::client::SendRequest<Bytes>, h2::client::Connection<TcpStream, Bytes>) {
     h2::client::handshake(socket(member).await).await.unwrap()
 }
 
-/// A call of which the answer is not read.
+/// Sends a complete request without reading the response.
 fn begin(
     member: &Member,
     client: &mut h2::client::SendRequest<Bytes>,
@@ -352,7 +357,8 @@ fn begin(
     send(member, client, path, body, true).0
 }
 
-/// Sends the bytes of a body, and its end only if `is_whole`. A call that goes on is given up with its sender.
+/// Starts a call and ends the request stream only if `is_whole` is set. Dropping the returned
+/// sender cancels an unfinished call.
 fn send(
     member: &Member,
     client: &mut h2::client::SendRequest<Bytes>,
@@ -367,17 +373,18 @@ fn send(
     (response, sender)
 }
 
-/// So little room for requests that are not whole, and for answers that nobody reads, that it is that of sixteen long requests.
+/// Returns a configuration whose budget for incomplete requests and unread responses fits only
+/// sixteen large requests.
 fn narrow() -> Config {
     Config { unread_answer_bytes: 1 << 20, ..Config::for_test() }
 }
 
-/// More long requests than there is room for.
+/// More large requests than the budget allows.
 const TOO_MANY: usize = 20;
 
-/// Each could keep two megabytes of the memory for ever.
+/// Otherwise each request could hold 2 MiB of memory indefinitely.
 #[tokio::test]
-async fn requests_that_never_end_keep_nobody_from_writing() {
+async fn incomplete_requests_do_not_block_other_writers() {
     let member = Member::start_with(narrow()).await;
     let (mut client, connection) = connect(&member).await;
     let driver = tokio::spawn(connection);
@@ -391,11 +398,11 @@ async fn requests_that_never_end_keep_nobody_from_writing() {
     driver.abort();
 }
 
-/// HTTP/2 could keep 64 MB of each connection for streams whose client takes no answers.
+/// Otherwise HTTP/2 could buffer 64 MB per connection for streams whose client reads no responses.
 #[tokio::test]
-async fn who_says_more_than_he_lets_anybody_read_loses_his_connection() {
+async fn client_that_sends_without_reading_is_disconnected() {
     let member = Member::start_with(narrow()).await;
-    // Without a window for answers nobody asks for requests.
+    // With a zero response window, the server does not consume the requests.
     let (mut client, connection) =
         h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(socket(&member).await).await.unwrap();
     let driver = tokio::spawn(connection);
@@ -407,16 +414,17 @@ async fn who_says_more_than_he_lets_anybody_read_loses_his_connection() {
     member.put("k", "v").await;
 }
 
-/// A connection on which the member speaks; `None` when it is turned away.
+/// Opens a connection and waits for the server's first byte. Returns `None` if the connection is
+/// rejected.
 async fn served(member: &Member) -> Option<TcpStream> {
     let mut socket = socket(member).await;
-    // Who is turned away may hear of it before he has said anything.
+    // A rejected connection may be closed before the first write.
     let has_spoken = socket.write_all(&greeting(&[])).await.is_ok();
     (has_spoken && matches!(socket.read(&mut [0]).await, Ok(1))).then_some(socket)
 }
 
 #[tokio::test]
-async fn who_comes_when_all_places_are_taken_is_turned_away_and_the_others_are_served() {
+async fn connection_limit_rejects_only_new_connections() {
     const PLACES: usize = 4;
     let member = Member::start_with(Config { max_connections: PLACES, ..Config::for_test() }).await;
     let mut others = Vec::new();
@@ -429,9 +437,10 @@ async fn who_comes_when_all_places_are_taken_is_turned_away_and_the_others_are_s
     until("a place is free", async || served(&member).await.is_some()).await;
 }
 
-/// It used to end: its log found no file to open for its next segment.
+/// If connections used up all file descriptors, the WAL could not open its next segment and the
+/// member would exit.
 #[tokio::test]
-async fn connections_leave_a_member_the_files_that_its_log_needs() {
+async fn connection_limit_reserves_descriptors_for_wal() {
     const FILES: u64 = 256;
     const TURNED_AWAY: &str = "too many connections";
     let directory = tempfile::tempdir().unwrap();
@@ -445,12 +454,13 @@ async fn connections_leave_a_member_the_files_that_its_log_needs() {
     let mut others = Vec::new();
     for _ in 0..FILES {
         let mut socket = TcpStream::connect(address).await.unwrap();
-        // Who is turned away may hear of it before he has said anything. The others have begun a request, and stay.
+        // The write may fail on a rejected connection. Accepted connections stay open with a
+        // partial request.
         drop(socket.write_all(b"GET").await);
         others.push(socket);
     }
     until("some are turned away", async || member.log().contains(TURNED_AWAY)).await;
-    // More than a segment of the log holds.
+    // Write more than one WAL segment.
     let value = "v".repeat(1 << 20);
     for number in 0..24 {
         client.kv(0).put(put(&number.to_string(), &value)).await.unwrap();
@@ -460,7 +470,7 @@ async fn connections_leave_a_member_the_files_that_its_log_needs() {
 }
 
 #[tokio::test]
-async fn who_pings_too_often_is_sent_away_and_who_calls_meanwhile_is_not() {
+async fn excessive_pings_without_calls_get_goaway() {
     let member = Member::start().await;
     let (mut client, mut connection) = connect(&member).await;
     let mut pings = connection.ping_pong().unwrap();
@@ -477,7 +487,7 @@ async fn who_pings_too_often_is_sent_away_and_who_calls_meanwhile_is_not() {
 }
 
 #[tokio::test]
-async fn a_connection_has_as_many_streams_as_it_may() {
+async fn max_concurrent_streams_is_advertised() {
     let member = Member::start_with(Config { max_concurrent_streams: 3, ..Config::for_test() }).await;
     let (client, connection) = connect(&member).await;
     let driver = tokio::spawn(connection);
@@ -486,7 +496,7 @@ async fn a_connection_has_as_many_streams_as_it_may() {
 }
 
 #[tokio::test]
-async fn calls_beyond_a_limit_are_refused_until_the_next_second() {
+async fn rate_limit_rejects_calls_until_next_second() {
     let rate_limits = RateLimits { by_address: 1, by_user: 0 };
     let member = Member::start_with(Config { rate_limits, ..Config::for_test() }).await;
     let refusal = async || member.kv().range(common::range("k", "")).await.err().map(|status| refused(&status));

@@ -1,5 +1,5 @@
-//! Bits that change in the files from which a running member reads its records. Nobody is given them, nothing is decided by them,
-//! and the next start has the right ones.
+//! Tests of bit rot in a running member's blob files. Corrupt data must never be served or affect a
+//! transaction, and the next start must recover the correct data.
 
 use std::cell::Cell;
 use std::fs;
@@ -13,11 +13,11 @@ use crate::processes::{self, Member};
 
 const CROWDED: &str = "records no longer fit in memory";
 const DAMAGED: &str = "checksum mismatch in a blob file; exiting";
-/// Stands in the middle of each value, before the number of its key.
+/// Marker in the middle of each value, followed by the value's key.
 const MARK: &str = "<mark>";
 const DIGITS: usize = 5;
 
-/// Keys that are numbered, with values that can be found in a file.
+/// Writes numbered keys whose values can be located in a file.
 struct Keys {
     value_bytes: usize,
     written: Cell<usize>,
@@ -33,7 +33,7 @@ impl Keys {
         format!("{half}{MARK}{key}{half}")
     }
 
-    /// Writes so many more, as one revision.
+    /// Writes `count` more keys in one transaction.
     async fn write(&self, member: &Member, count: usize) {
         let first = self.written.replace(self.written.get() + count);
         let keys = (first..first + count).map(|number| format!("{number:0DIGITS$}"));
@@ -51,7 +51,8 @@ impl Keys {
         assert!(member.client().get(0, key).await.unwrap() == Some(self.value(key)), "{key} has another value");
     }
 
-    /// Reads a key, which may be on the heap still, for as long as the member answers.
+    /// Reads `key` until the member detects the corruption and exits. Earlier reads may still be
+    /// served from the heap.
     async fn read_to_the_end(&self, member: &mut Member, key: &str) {
         until("the member ends", || async {
             let Ok(value) = member.client().get(0, key).await else { return true };
@@ -64,7 +65,7 @@ impl Keys {
     }
 }
 
-/// The files in all directories of this name.
+/// Returns the data files in every directory called `name`.
 fn files_in(name: &str, below: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(below).into_iter().flatten().flatten().map(|entry| entry.path());
     let (dirs, mut files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
@@ -75,7 +76,8 @@ fn files_in(name: &str, below: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// The last key in the oldest file of such a directory, the file, and the place of its mark. Of the first ones sled may have a copy.
+/// Finds the oldest file in the `name` directories. Returns its last key, its path and the offset
+/// of that key's marker. The last key is used because sled may hold copies of the first ones.
 fn oldest_in(name: &str, member: &Member) -> Option<(String, PathBuf, usize)> {
     let last_of = |path: PathBuf| {
         let bytes = fs::read(&path).ok()?;
@@ -85,7 +87,8 @@ fn oldest_in(name: &str, member: &Member) -> Option<(String, PathBuf, usize)> {
     files_in(name, &member.data).into_iter().filter_map(last_of).min()
 }
 
-/// Changes a bit where it lies, so that whoever has mapped the file sees what he would after the page was read anew.
+/// Flips a bit in place. A process that has the file mapped sees the change, as if the page had
+/// been reread from a faulty disk.
 fn flip(path: &Path, at: usize) {
     let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, at as u64).unwrap();
@@ -99,7 +102,8 @@ async fn started(dir: &Path, flags: &[String]) -> Member {
     member
 }
 
-/// A member with more small records than it keeps in memory, and the key of one that has just been damaged.
+/// Starts a member with more small records than it keeps in memory and corrupts one. Returns the
+/// member and the affected key.
 async fn crowded_and_damaged(dir: &Path, keys: &Keys) -> (Member, String) {
     let member = started(dir, &["--hot-bytes=64KiB".to_owned()]).await;
     for _ in 0..20 {
@@ -112,9 +116,9 @@ async fn crowded_and_damaged(dir: &Path, keys: &Keys) -> (Member, String) {
     (member, key)
 }
 
-/// The file is the checkpoint's, too, which the next start must not believe.
+/// The checkpoint shares the blob file, so the next start must not trust the checkpoint either.
 #[tokio::test]
-async fn a_long_value_that_rots_is_not_answered() {
+async fn corrupt_large_value_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100_000));
     let mut member = started(dir.path(), &[]).await;
     until("the checkpoint has a file", || async {
@@ -122,7 +126,7 @@ async fn a_long_value_that_rots_is_not_answered() {
         oldest_in("values", &member).is_some()
     })
     .await;
-    // More than stays on the heap.
+    // Write enough to push the value off the heap.
     for _ in 0..14 {
         keys.write(&member, 10).await;
     }
@@ -136,9 +140,9 @@ async fn a_long_value_that_rots_is_not_answered() {
     keys.assert_whole(&member).await;
 }
 
-/// Where memory is short, a page that was right a moment ago may have come from the disk again.
+/// Under memory pressure, a page that was just verified may have been evicted and reread from disk.
 #[tokio::test]
-async fn a_small_value_that_rots_between_two_reads_is_not_answered() {
+async fn small_value_corrupted_between_reads_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
     let (mut member, key) = crowded_and_damaged(dir.path(), &keys).await;
     keys.read_to_the_end(&mut member, &key).await;
@@ -148,9 +152,9 @@ async fn a_small_value_that_rots_between_two_reads_is_not_answered() {
     keys.assert_whole(&member).await;
 }
 
-/// With the image the next process would die of it, too.
+/// If the index image were kept, the next process would hit the same corruption.
 #[tokio::test]
-async fn an_image_serves_after_a_kill_and_is_deleted_with_a_corrupt_blob_file() {
+async fn index_image_survives_kill_but_not_blob_corruption() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
     let mut member = started(dir.path(), &["--hot-bytes=64KiB".to_owned()]).await;
     for _ in 0..20 {
@@ -176,9 +180,10 @@ async fn an_image_serves_after_a_kill_and_is_deleted_with_a_corrupt_blob_file() 
     keys.assert_whole(&member).await;
 }
 
-/// The member would take the other branch, and differ from its peers and from its own log ever after.
+/// Otherwise the member would take the wrong branch and permanently diverge from its peers and its
+/// own WAL.
 #[tokio::test]
-async fn a_value_that_rots_decides_no_transaction() {
+async fn corrupt_value_never_decides_a_txn() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
     let (mut member, key) = crowded_and_damaged(dir.path(), &keys).await;
     let is_as_written = pb::Compare {
@@ -198,15 +203,16 @@ async fn a_value_that_rots_decides_no_transaction() {
     assert_eq!(member.client().get(0, "branch").await.unwrap().as_deref(), Some("whole"), "it was in the log");
 }
 
-/// While everything fits, a comparison holds for a while, but not until the file is read through in the background.
+/// While all data fits in memory, a successful checksum verification is cached. It must expire
+/// without waiting for the background scrub.
 #[tokio::test]
-async fn what_was_found_right_is_compared_again() {
+async fn cached_checksum_verification_expires() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
     let mut member = started(dir.path(), &["--hot-bytes=2MiB".to_owned()]).await;
     for _ in 0..80 {
         keys.write(&member, 100).await;
     }
-    // The first is read from by the time that there is a second.
+    // Once a second blob file exists, reads are served from the first.
     until("records are put away", || async { files_in("records", &member.data).len() > 1 }).await;
     // The first round of the checkpoint verifies every blob file, and would find the corruption itself.
     until("the checkpoint is filled", || async { member.data.join("member/state/checkpoint/APPLIED").exists() }).await;
@@ -219,7 +225,7 @@ async fn what_was_found_right_is_compared_again() {
 }
 
 #[tokio::test]
-async fn a_value_of_which_a_member_has_no_whole_copy_comes_from_another() {
+async fn value_without_intact_local_copy_is_fetched_from_peer() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(4000));
     let flags = ["--hot-bytes=64KiB", "--snapshot-log-bytes=100000", "--snapshot-catchup-entries=1"].map(str::to_owned);
     let mut members = ["a", "b", "c"].map(|name| Member::new(dir.path(), name).with(&flags));
@@ -236,7 +242,7 @@ async fn a_value_of_which_a_member_has_no_whole_copy_comes_from_another() {
     keys.read_to_the_end(member, &key).await;
     for snapshot in files_in("snapshot", &member.data) {
         let bytes = fs::metadata(&snapshot).unwrap().len() as usize;
-        // One that was only begun may be empty.
+        // A snapshot that was just started may be empty.
         if bytes > 0 {
             flip(&snapshot, bytes / 2);
         }

@@ -1,5 +1,5 @@
-//! etcd → kelson → etcd → kelson on one set of data with users, roles and leases, to which each of them adds. It needs etcd's
-//! programs as `snapshot` does.
+//! Migrates one data set with users, roles and leases from etcd to kelson, back to etcd and to
+//! kelson again, adding data at each stage. Needs etcd's binaries, like the `snapshot` tests.
 
 use std::path::Path;
 
@@ -9,24 +9,24 @@ use crate::port::free_url;
 use crate::stores::{KELSON, LEASE, Member, Scratch, peers, run, text};
 
 const ROOT: &str = "root:secret";
-/// Who may write below `/first/`, and nowhere else.
+/// Credentials of a user who may write only under `/first/`.
 const FIRST: &str = "first:first's";
 
-/// etcd's own client, at one member.
+/// Runs etcd's own `etcdctl` against one member.
 struct Etcdctl<'a> {
     peers: &'a Path,
     member: &'a Member,
 }
 
-/// What has to be the same before and after a move.
+/// The state that each migration must preserve.
 #[derive(Debug, PartialEq)]
 struct Held {
-    /// Of each revision behind the compaction: the hash, its revision, and that of the compaction.
+    /// The hash, hash revision and compact revision at each revision after the compaction.
     hashes: Vec<[i64; 3]>,
     keys: Value,
-    /// Each with its granted time and its keys.
+    /// The ID, granted TTL and keys of each lease.
     leases: Vec<[Value; 3]>,
-    /// Whether it is on and at which revision, and every user and role.
+    /// The auth status and revision, followed by every user and role.
     auth: Vec<String>,
 }
 
@@ -43,7 +43,8 @@ impl Etcdctl<'_> {
         run(self.peers.join("etcdctl"), &[&["--endpoints", &self.member.url], args].concat()).status.success()
     }
 
-    /// Adds a user with a role, and a lease with a key that he writes; rewrites one key and deletes another.
+    /// Adds a user, a role and a lease, and writes a leased key as that user. Also overwrites one
+    /// key and deletes another.
     fn add(&self, name: &str) {
         let (user, prefix) = (format!("{name}:{name}'s"), format!("/{name}/"));
         self.root(&["user", "add", &user]);
@@ -84,11 +85,11 @@ impl Etcdctl<'_> {
 }
 
 #[tokio::test]
-async fn from_etcd_and_back_and_from_etcd_again_nothing_is_lost() {
+async fn etcd_kelson_round_trip_preserves_all_state() {
     let Some(peers) = peers() else { return };
     let (scratch, peers, peer) = (Scratch::new(), peers.as_path(), free_url());
     let [first, back, file, last] = ["first", "back", "s.db", "last"].map(|name| scratch.path(name));
-    // Each call of etcdctl logs in.
+    // Use cheap password hashes, because every etcdctl call authenticates.
     let start = async |program: &Path, dir: &str, more: &[&str]| {
         Member::start_with(program, dir, Some(&peer), None, &[more, &["--bcrypt-cost=4"]].concat()).await
     };
@@ -112,7 +113,7 @@ async fn from_etcd_and_back_and_from_etcd_again_nothing_is_lost() {
         held = etcdctl.held();
     };
 
-    // Killed, so that the newest is in its log only.
+    // Kill etcd, so that its latest writes are only in its WAL.
     drop(member);
     let member = start(kelson, &first, &[&who[..], &["--migrate-from-etcd"]].concat()).await;
     goes_on(&member, "second");

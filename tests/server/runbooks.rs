@@ -1,6 +1,7 @@
-//! What operators do to a data directory: move, remove and swap `member/`, restore into it, give
-//! the WAL a disk, and go between etcd and kelson. After each step a start serves the right data,
-//! or refuses with the cause and changes nothing.
+//! Tests of operator procedures on a data directory: moving, removing and swapping `member/`,
+//! restoring into it, moving the WAL to its own disk, and switching between etcd and kelson. After
+//! each step the member either serves the right data, or refuses to start with a clear cause and
+//! changes nothing.
 //!
 //! `tests/fixtures/layouts.py` recorded the directories of etcd and of the earlier release.
 
@@ -34,7 +35,7 @@ impl Site {
         Self { scratch: Scratch::new(), data: "d", wal: None }
     }
 
-    /// With a recorded directory as `d`.
+    /// Creates a site whose data directory `d` is the recorded `fixture`.
     fn of(fixture: &str) -> Self {
         let site = Self::new();
         site.unpack(fixture);
@@ -73,7 +74,7 @@ impl Site {
         member.shutdown().await;
     }
 
-    /// Founds a member, saves `s.db` with `k` = `old`, and stops with `k` = `new`.
+    /// Bootstraps a member, saves `s.db` with `k` = `old`, and stops with `k` = `new`.
     async fn with_snapshot(self) -> Self {
         let server = Server::start(self.config()).await.unwrap();
         server.client().put("k", "old").await.unwrap();
@@ -143,7 +144,7 @@ async fn removing_or_swapping_the_member_directory_works_as_with_etcd() {
 }
 
 #[tokio::test]
-async fn every_command_that_fills_a_directory_accepts_a_fresh_volume() {
+async fn restore_commands_accept_freshly_formatted_disk() {
     let site = Site::new().with_snapshot().await;
     site.sh("mv d source; ln -s $K etcdutl");
     let others = ["./etcdutl snapshot restore s.db", "$K recover source", "$K export etcd-data-dir source"];
@@ -206,7 +207,7 @@ async fn an_import_by_the_earlier_release_is_compared_with_etcds_wal() {
 }
 
 #[tokio::test]
-async fn no_small_file_decides_between_the_data_and_its_loss() {
+async fn losing_any_metadata_file_never_loses_data() {
     let site = Site::of("imported");
     site.sh("mv d intact");
     let small = files(&site.path("intact")).into_keys().filter(|path| path.is_file());
@@ -238,7 +239,7 @@ async fn no_small_file_decides_between_the_data_and_its_loss() {
 }
 
 #[tokio::test]
-async fn etcds_old_files_never_stand_in_for_lost_data() {
+async fn stale_etcd_files_are_not_reimported_after_data_loss() {
     for fixture in ["imported", "release-imported"] {
         let site = Site::of(fixture);
         site.sh("rm -rf d/member/log d/member/state d/member/identity* d/member/version d/version");
@@ -311,7 +312,7 @@ async fn the_state_of_another_member_is_refused() {
 }
 
 #[tokio::test]
-async fn the_wal_can_be_given_a_disk() {
+async fn wal_can_be_moved_to_a_separate_disk() {
     let mut site = Site::new();
     site.sh("mkdir -p d/member/wal/lost+found");
     site.serves(None, "first").await;
@@ -338,7 +339,7 @@ async fn a_snapshot_put_in_as_the_database_is_refused_with_the_restore_command()
 }
 
 #[tokio::test]
-async fn the_imported_database_does_not_pass_for_a_backup() {
+async fn imported_database_is_rejected_as_a_snapshot() {
     for fixture in ["etcd", "release-imported"] {
         let site = Site::of(fixture);
         Server::start(site.config()).await.unwrap().shutdown().await;
@@ -353,7 +354,7 @@ async fn the_imported_database_does_not_pass_for_a_backup() {
 }
 
 #[tokio::test]
-async fn etcd_goes_on_with_its_own_data_once_the_guard_is_removed() {
+async fn etcd_resumes_from_its_own_data_once_guard_is_removed() {
     let Some(peers) = peers() else { return };
     let etcd = peers.join("etcd");
     // With a snapshot etcd recovers from the renamed database; without one it replays its WAL.

@@ -1,6 +1,8 @@
-//! Snapshots from end to end: saved from running members, restored into data directories, served again. With etcd 3.7's
-//! programs in `$KELSON_PEERS` or `~/.cache/kelson-peers` also from etcd and back to it; elsewhere those tests say how to
-//! get them and pass.
+//! End-to-end snapshot tests: save from a running member, restore into a data directory and serve
+//! again.
+//!
+//! The tests that exchange snapshots with etcd need etcd 3.7's binaries in `$KELSON_PEERS` or
+//! `~/.cache/kelson-peers`. Without them, they print how to get them and pass.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +22,7 @@ use crate::stores::{
 };
 
 #[tokio::test]
-async fn a_saved_member_comes_back_whole_and_stays_so() {
+async fn restored_snapshot_has_all_data_and_survives_restarts() {
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
     let member = Member::start(KELSON, &old, None).await;
@@ -33,7 +35,7 @@ async fn a_saved_member_comes_back_whole_and_stays_so() {
     assert!(!Path::new(&format!("{file}.part")).exists());
     member.stop();
 
-    // Flags of the restore decide who the member is; they need not be repeated at the start.
+    // The restore flags set the member's identity, so they need not be repeated at startup.
     let peer = free_url();
     let cluster = format!("renamed={peer}");
     let flags = ["--name", "renamed", "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
@@ -47,7 +49,7 @@ async fn a_saved_member_comes_back_whole_and_stays_so() {
     assert!(client.term().await > term);
     client.goes_on_behind(before.revision).await;
     let after = client.see().await;
-    // Once from what an orderly end leaves, once from what a killed process leaves.
+    // Restart once after a graceful shutdown and once after a kill.
     member.stop();
     let member = Member::start(KELSON, &new, None).await;
     assert_eq!(member.client().await.see().await, after);
@@ -61,7 +63,7 @@ async fn a_saved_member_comes_back_whole_and_stays_so() {
 }
 
 #[tokio::test]
-async fn what_etcd_saved_is_served_as_etcd_served_it() {
+async fn etcd_snapshot_restores_into_kelson() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
@@ -77,7 +79,7 @@ async fn what_etcd_saved_is_served_as_etcd_served_it() {
     for format in ["simple", "table", "json", "fields"] {
         let status = ["snapshot", "status", &file, "-w", format];
         assert_eq!(text(KELSON, &status), text(peers.join("etcdutl"), &status));
-        // etcdutl's command opens the file as a member does, and changes it.
+        // Use a copy, because `etcdutl hashkv` opens the file as a backend and modifies it.
         for revision in ["0", &earlier] {
             let (copy, hash) = (scratch.path("copy.db"), ["--rev", revision, "-w", format]);
             fs::copy(&file, &copy).unwrap();
@@ -94,7 +96,7 @@ async fn what_etcd_saved_is_served_as_etcd_served_it() {
     client.goes_on_behind(before.revision).await;
     drop(member);
 
-    // The stopped member's own file has no hash behind it.
+    // A stopped member's database file has no SHA-256 trailer.
     let (db, bare) = (format!("{old}/member/snap/db"), scratch.path("bare"));
     let refused = refusal(&["snapshot", "restore", &db, "--data-dir", &bare]);
     assert!(refused.contains(&db) && refused.contains("--skip-hash-check"), "{refused}");
@@ -104,7 +106,7 @@ async fn what_etcd_saved_is_served_as_etcd_served_it() {
 }
 
 #[tokio::test]
-async fn what_kelson_saved_is_served_by_etcd_as_kelson_served_it() {
+async fn kelson_snapshot_restores_into_etcd() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, new) = (scratch.path("s.db"), scratch.path("old"), scratch.path("new"));
@@ -123,7 +125,7 @@ async fn what_kelson_saved_is_served_by_etcd_as_kelson_served_it() {
     assert_eq!(client.see().await, before);
     client.goes_on_behind(before.revision).await;
 
-    // And back: our bucket in etcd's file is out of date by now.
+    // Restore into kelson again. The kelson bucket that etcd has preserved is now stale.
     let after = client.see().await;
     let (again, third) = (scratch.path("again.db"), scratch.path("third"));
     text(KELSON, &["snapshot", "save", &again, "--endpoints", &etcd.url]);
@@ -133,7 +135,7 @@ async fn what_kelson_saved_is_served_by_etcd_as_kelson_served_it() {
 }
 
 #[tokio::test]
-async fn a_raised_revision_is_raised_as_etcdutl_does() {
+async fn bump_revision_matches_etcdutl() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old) = (scratch.path("s.db"), scratch.path("old"));
@@ -151,14 +153,14 @@ async fn a_raised_revision_is_raised_as_etcdutl_does() {
     let member = Member::start(KELSON, &ours, None).await;
     assert_eq!(member.client().await.see().await, theirs);
     drop(member);
-    // What etcdutl raised with a record without a key is read as well.
+    // etcdutl bumps the revision with a keyless record, which kelson must also read.
     text(KELSON, &["snapshot", "restore", &bumped, "--data-dir", &again]);
     let member = Member::start(KELSON, &again, None).await;
     assert_eq!(member.client().await.see().await, theirs);
 }
 
 #[tokio::test]
-async fn users_come_from_etcd_and_go_back() {
+async fn users_and_roles_round_trip_through_snapshots() {
     let Some(peers) = peers() else { return };
     let scratch = Scratch::new();
     let (file, old, ours, back) =
@@ -200,10 +202,11 @@ async fn users_come_from_etcd_and_go_back() {
     assert_eq!(see(&etcd), theirs);
 }
 
-/// A lease that no server would have granted.
+/// ID of a lease whose TTL exceeds what any server would grant.
 const ENDLESS: i64 = LEASE + 1;
 
-/// A file of three keys at revisions 2 to 4, the last one without a key, as etcdutl raises revisions.
+/// Writes a snapshot with records at revisions 2 to 4. The last has no key, like etcdutl's revision
+/// bump.
 fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
     let mut writer = SnapshotWriter::create(Path::new(path)).unwrap();
     writer.start_bucket(Bucket::Key).unwrap();
@@ -227,7 +230,7 @@ fn write(path: &str, change: impl FnOnce(&mut SnapshotWriter)) {
 }
 
 #[tokio::test]
-async fn revisions_terms_and_entries_go_on_from_those_in_the_file() {
+async fn revision_term_and_index_continue_from_snapshot() {
     let scratch = Scratch::new();
     let (file, plain, bumped) = (scratch.path("s.db"), scratch.path("plain"), scratch.path("bumped"));
     write(&file, |_| ());
@@ -254,7 +257,7 @@ async fn revisions_terms_and_entries_go_on_from_those_in_the_file() {
 }
 
 #[test]
-fn what_cannot_be_restored_is_refused_before_anything_is_made() {
+fn invalid_restore_fails_before_creating_files() {
     let scratch = Scratch::new();
     let (good, new) = (scratch.path("good.db"), scratch.path("new"));
     write(&good, |_| ());
@@ -302,7 +305,7 @@ fn what_cannot_be_restored_is_refused_before_anything_is_made() {
     text(KELSON, &["snapshot", "restore", &good, "--data-dir", &new]);
     let refused = refusal(&["snapshot", "restore", &good, "--data-dir", &new]);
     assert!(refused.contains("is not empty"), "{refused}");
-    // Its log knows that there was a state.
+    // The WAL records that a snapshot existed, so the member must not start without it.
     fs::remove_dir_all(format!("{new}/member/state/snapshot")).unwrap();
     let output = run(
         KELSON,
@@ -312,9 +315,9 @@ fn what_cannot_be_restored_is_refused_before_anything_is_made() {
     assert!(!output.status.success() && log.contains("neither checkpoint nor snapshot"), "{log}");
 }
 
-/// As on a control plane that kubeadm made: TLS, a certificate demanded, and here users, too.
+/// Mirrors a kubeadm control plane, with TLS and client certificates, and also enables auth.
 #[tokio::test]
-async fn a_member_behind_tls_that_knows_users_is_saved_as_by_etcdctl() {
+async fn snapshot_save_supports_tls_and_auth_like_etcdctl() {
     let scratch = Scratch::new();
     let authority = Authority::new("ours");
     let ca = scratch.path("ca.crt");
@@ -352,7 +355,7 @@ async fn a_member_behind_tls_that_knows_users_is_saved_as_by_etcdctl() {
     let status = text(KELSON, &["snapshot", "status", &file]);
     assert!(status.ends_with(", 3.7.0\n"), "{status}");
 
-    // What is no flag may be one of etcdctl's variables.
+    // etcdctl's environment variables work in place of flags.
     let variables = [
         ("ETCDCTL_ENDPOINTS", secure.as_str()),
         ("ETCDCTL_CACERT", &ca),
@@ -375,7 +378,7 @@ async fn a_member_behind_tls_that_knows_users_is_saved_as_by_etcdctl() {
 }
 
 #[test]
-fn a_save_that_fails_leaves_nothing_and_says_why() {
+fn failed_save_reports_cause_and_leaves_no_file() {
     let scratch = Scratch::new();
     let file = scratch.path("s.db");
     let url = free_url();

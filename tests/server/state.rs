@@ -1,4 +1,5 @@
-//! The store under several threads, with nodes of their real size: whatever is seen at one moment is one revision.
+//! Tests of the MVCC store with production-size index nodes: concurrent readers always see a single
+//! consistent revision, and old versions use little index memory.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,7 +12,7 @@ const ACCOUNTS: u64 = 100;
 const TOTAL: u64 = ACCOUNTS * 1000;
 const TRANSFERS: u64 = 6000;
 
-/// Accounts lie far from each other, with other keys between them.
+/// Returns an account's key. The number is hashed to scatter accounts over the key space.
 fn account(number: u64) -> Bytes {
     format!("account/{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into()
 }
@@ -32,7 +33,7 @@ fn sum(kvs: &[kelson::proto::Record]) -> u64 {
     kvs.iter().map(|kv| std::str::from_utf8(kv.value()).unwrap().parse::<u64>().unwrap()).sum()
 }
 
-/// The same numbers on every run.
+/// A deterministic linear congruential generator.
 struct Numbers(u64);
 
 impl Numbers {
@@ -42,7 +43,7 @@ impl Numbers {
     }
 }
 
-/// Sets a flag when its thread ends, in whichever way, so that the others end too.
+/// Drop guard that sets the flag when the writer returns or panics, so that the other threads stop.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -51,7 +52,7 @@ impl Drop for Ends<'_> {
     }
 }
 
-/// Moves money in transactions, and between them writes, deletes (also very many keys at once) and compacts.
+/// Runs bank transfers as transactions, interleaved with puts, large range deletes and compactions.
 fn write(store: &Store, ended: &AtomicBool) {
     let _ends = Ends(ended);
     let mut numbers = Numbers(7);
@@ -82,7 +83,8 @@ fn write(store: &Store, ended: &AtomicBool) {
     }
 }
 
-/// Money is neither made nor lost, at the newest and at an older revision, and counts agree with what is found.
+/// Checks that the total balance is constant at current and older revisions, and that counts match
+/// the keys returned.
 fn read(store: &Store, ended: &AtomicBool) -> u64 {
     let (mut reads, mut last) = (0, 0);
     while !ended.load(Ordering::Acquire) {
@@ -100,7 +102,7 @@ fn read(store: &Store, ended: &AtomicBool) -> u64 {
     reads
 }
 
-/// Pages of one revision, each from a view of its own, make up that revision.
+/// Checks that pages read at one revision are consistent even if each comes from a different view.
 fn page(store: &Store, ended: &AtomicBool) -> u64 {
     let mut walks = 0;
     while !ended.load(Ordering::Acquire) {
@@ -128,7 +130,8 @@ fn page(store: &Store, ended: &AtomicBool) -> u64 {
     walks
 }
 
-/// History has every revision once, in order, as long as nothing newer than what was followed is dropped.
+/// Checks that history yields every revision exactly once and in order. Compacts only up to the
+/// revision already read.
 fn follow(store: &Store, ended: &AtomicBool) {
     let mut after = 1;
     loop {
@@ -148,7 +151,7 @@ fn follow(store: &Store, ended: &AtomicBool) {
 }
 
 #[test]
-fn readers_see_whole_revisions_while_others_write_and_compact() {
+fn reads_are_consistent_during_writes_and_compaction() {
     let store = Store::new();
     let success = (0..ACCOUNTS).map(|number| Request::RequestPut(put(account(number), 1000)));
     let success = success.map(|request| pb::RequestOp { request: Some(request) }).collect();
@@ -168,7 +171,8 @@ fn readers_see_whole_revisions_while_others_write_and_compact() {
     assert_eq!(sum(&store.view().range(&accounts(0)).unwrap().kvs), TOTAL);
 }
 
-/// Bytes of index for each superseded version, when so many keys were written again so often and all records are put away.
+/// Returns the index bytes per superseded version after overwriting `keys` keys `again` times and
+/// flushing all records.
 fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
     let store = Store::new();
     let index_bytes = |rounds: u64| {
@@ -188,9 +192,9 @@ fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
     bytes
 }
 
-/// Kubernetes' migration of storage versions writes every object again, with no compaction between. That took 106 bytes for each.
+/// A Kubernetes storage version migration rewrites every object without compacting in between.
 #[test]
-fn a_superseded_version_takes_few_bytes_once_its_record_is_put_away() {
+fn flushed_superseded_versions_use_little_index_memory() {
     for (keys, again, bytes_max) in [(10_000, 1, 16), (2000, 10, 13), (100, 200, 11), (1, 20_000, 10)] {
         let bytes = bytes_per_superseded_version(keys, again);
         assert!((1..=bytes_max).contains(&bytes), "{bytes} bytes where {keys} keys are written again {again} times");

@@ -1,4 +1,5 @@
-//! TLS towards clients as they meet it: whom a member lets in, what it shows, and what happens when files change.
+//! Tests of client-facing TLS: client authentication, the server certificate, and reloading changed
+//! files.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,10 +27,10 @@ use tonic::transport::{Channel, Endpoint};
 use crate::authority::{Authority, Leaf};
 use crate::port::free_port;
 
-/// Longer than anything here takes on a busy machine; only a failing test waits for it.
+/// Timeout for any wait. It is long enough for a busy machine, so only a failing test reaches it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// An authority and a member's files.
+/// A CA and a member's TLS files.
 struct Files {
     directory: TempDir,
     authority: Authority,
@@ -51,12 +52,12 @@ impl Files {
         std::fs::write(self.path(name), bytes).unwrap();
     }
 
-    /// What the member shows from now on.
+    /// Replaces the member's certificate and key.
     fn show(&self, leaf: &Leaf) {
         leaf.write(self.directory.path(), "server");
     }
 
-    /// A certificate, and nothing demanded of clients.
+    /// Returns a TLS configuration that does not require client certificates.
     fn open(&self) -> TlsConfig {
         TlsConfig {
             cert_file: Some(self.path("server.crt")),
@@ -65,7 +66,7 @@ impl Files {
         }
     }
 
-    /// A certificate, and one demanded of clients.
+    /// Returns a TLS configuration that requires client certificates.
     fn closed(&self) -> TlsConfig {
         TlsConfig { trusted_ca_file: Some(self.path("ca.crt")), client_cert_auth: true, ..self.open() }
     }
@@ -87,17 +88,18 @@ async fn start(tls: TlsConfig) -> Server {
     Server::start(config(tls)).await.unwrap()
 }
 
-/// The address in a URL.
+/// Returns the `host:port` of a URL.
 fn address(url: &str) -> String {
     url.split_once("://").unwrap().1.to_owned()
 }
 
-/// Somebody with TLS.
+/// A TLS client.
 #[derive(Clone)]
 struct Client(Arc<ClientConfig>);
 
 impl Client {
-    /// Believes `authority`, or anybody, and shows `leaf`.
+    /// Creates a client that presents `leaf` and trusts `authority`, or any server if that is
+    /// `None`.
     fn new(authority: Option<&Authority>, leaf: Option<&Leaf>, versions: &[&'static SupportedProtocolVersion]) -> Self {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions).unwrap();
@@ -126,19 +128,20 @@ impl Client {
         TlsConnector::from(self.0.clone()).connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await
     }
 
-    /// A channel for gRPC to a URL, as the member gives them.
+    /// Opens a gRPC channel to a member's client URL.
     async fn channel(&self, url: &str) -> Result<Channel, tonic::transport::Error> {
         let (client, address) = (self.clone(), address(url));
         let connector = tower::service_fn(move |_| {
             let (client, address) = (client.clone(), address.clone());
             async move { client.connect(&address).await.map(TokioIo::new) }
         });
-        // The connector does what https means; the channel itself sees what comes out of that.
+        // The connector handles TLS, so the channel itself uses plain HTTP.
         let endpoint = Endpoint::from_shared(url.replace("https://", "http://")).unwrap();
         tokio::time::timeout(PATIENCE, endpoint.connect_with_connector(connector)).await.expect("an end in time")
     }
 
-    /// Writes a key over a new connection. A client of TLS 1.3 learns that it is refused only from the answer.
+    /// Writes a key over a new connection. With TLS 1.3, a client learns that its certificate was
+    /// rejected only after the handshake, so a request is needed.
     async fn put(&self, url: &str, key: &str) -> Result<(), String> {
         let channel = self.channel(url).await.map_err(|error| format!("{error:?}"))?;
         let put = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..pb::PutRequest::default() };
@@ -146,14 +149,14 @@ impl Client {
         answer.map(drop).map_err(|status| format!("{status:?}"))
     }
 
-    /// A page over HTTP/1.1.
+    /// Fetches `path` over HTTP/1.1.
     async fn get(&self, url: &str, path: &str) -> io::Result<String> {
         let mut config = (*self.0).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         read_page(Self(Arc::new(config)).connect(&address(url)).await?, path).await
     }
 
-    /// The certificate that a member shows.
+    /// Returns the certificate that the member presents.
     async fn shown(&self, url: &str) -> CertificateDer<'static> {
         let stream = self.connect(&address(url)).await.unwrap();
         stream.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
@@ -169,7 +172,7 @@ async fn read_page(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: 
     Ok(page)
 }
 
-/// Believes anybody, as `--insecure-skip-tls-verify`.
+/// A verifier that accepts any server certificate, like `--insecure-skip-tls-verify`.
 #[derive(Debug)]
 struct Credulous(Arc<rustls::crypto::CryptoProvider>);
 
@@ -209,7 +212,7 @@ impl ServerCertVerifier for Credulous {
 }
 
 #[tokio::test]
-async fn grpc_and_pages_are_served_over_tls_and_nothing_in_clear() {
+async fn tls_port_serves_grpc_and_http_and_rejects_plaintext() {
     let files = Files::new();
     let server = start(files.open()).await;
     let url = server.client_endpoint();
@@ -230,7 +233,7 @@ async fn grpc_and_pages_are_served_over_tls_and_nothing_in_clear() {
 }
 
 #[tokio::test]
-async fn an_answer_of_megabytes_arrives_whole() {
+async fn large_response_arrives_intact() {
     let files = Files::new();
     let server = start(files.open()).await;
     let channel = files.client(None).channel(&server.client_endpoint()).await.unwrap();
@@ -247,7 +250,7 @@ async fn an_answer_of_megabytes_arrives_whole() {
 }
 
 #[tokio::test]
-async fn with_client_cert_auth_only_whom_the_ca_vouches_for_is_served() {
+async fn client_cert_auth_requires_valid_cert_from_trusted_ca() {
     let files = Files::new();
     let server = start(files.closed()).await;
     let url = server.client_endpoint();
@@ -263,7 +266,7 @@ async fn with_client_cert_auth_only_whom_the_ca_vouches_for_is_served() {
 }
 
 #[tokio::test]
-async fn the_name_in_a_certificate_is_a_user() {
+async fn certificate_common_name_selects_the_user() {
     let files = Files::new();
     let server = start(files.closed()).await;
     let [root, alice, nobody] =
@@ -288,7 +291,7 @@ async fn the_name_in_a_certificate_is_a_user() {
 }
 
 #[tokio::test]
-async fn names_decide_who_is_let_in() {
+async fn allowed_cns_and_hostnames_restrict_clients() {
     let files = Files::new();
     let (named, other) = (files.authority.issue("root", &["app.example.com"]), files.authority.issue("guest", &[]));
     let by_name = TlsConfig { allowed_cns: vec!["root".into()], ..files.closed() };
@@ -301,9 +304,10 @@ async fn names_decide_who_is_let_in() {
     }
 }
 
-/// etcd once forgot the list on the gRPC listener when HTTP had one of its own (GHSA-3wh4-j44w-pg92).
+/// Guards against etcd's GHSA-3wh4-j44w-pg92, where the gRPC listener ignored the CRL if HTTP had a
+/// separate listener.
 #[tokio::test]
-async fn a_revoked_client_is_refused_on_every_listener_from_the_next_connection_on() {
+async fn crl_applies_to_new_connections_on_every_listener() {
     let files = Files::new();
     let client = files.authority.issue("root", &[]);
     files.write("crl", files.authority.revoke(&[]).1);
@@ -322,7 +326,7 @@ async fn a_revoked_client_is_refused_on_every_listener_from_the_next_connection_
 }
 
 #[tokio::test]
-async fn files_are_replaced_under_traffic_without_a_failed_connection() {
+async fn certificate_rotation_under_load_fails_no_connection() {
     let files = Files::new();
     let server = start(files.open()).await;
     let url = server.client_endpoint();
@@ -342,7 +346,7 @@ async fn files_are_replaced_under_traffic_without_a_failed_connection() {
         let before = client.shown(&url).await;
         let next = files.authority.issue("member", &["127.0.0.1"]);
         files.write("server.crt", &next.cert);
-        // Between the two files connections go on.
+        // Until the key is replaced too, the member keeps using the old pair.
         assert_eq!(client.shown(&url).await, before);
         files.write("server.key", &next.key);
         assert_eq!(client.shown(&url).await, CertificateDer::from_pem_slice(next.cert.as_bytes()).unwrap());
@@ -353,7 +357,7 @@ async fn files_are_replaced_under_traffic_without_a_failed_connection() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_missing_fails_handshakes_until_it_is_back() {
+async fn missing_key_file_fails_handshakes_until_restored() {
     let files = Files::new();
     let server = start(files.open()).await;
     let url = server.client_endpoint();
@@ -368,7 +372,7 @@ async fn a_file_that_is_missing_fails_handshakes_until_it_is_back() {
 }
 
 #[tokio::test]
-async fn an_older_version_than_the_least_is_refused() {
+async fn tls_min_version_is_enforced() {
     let files = Files::new();
     let config = Config { tls_min_version: TlsVersion::Tls13, ..config(files.open()) };
     let server = Server::start(config).await.unwrap();
@@ -380,7 +384,7 @@ async fn an_older_version_than_the_least_is_refused() {
 }
 
 #[tokio::test]
-async fn a_made_certificate_is_kept_over_a_restart() {
+async fn auto_tls_certificate_survives_restart() {
     let files = Files::new();
     let config = || Config {
         data_dir: Some(files.path("data")),
@@ -398,7 +402,7 @@ async fn a_made_certificate_is_kept_over_a_restart() {
 }
 
 #[tokio::test]
-async fn metrics_are_served_in_clear_beside_a_closed_port() {
+async fn plaintext_metrics_listener_works_with_client_cert_auth() {
     let files = Files::new();
     let port = free_port();
     let metrics = urls(&format!("http://127.0.0.1:{port}"));
@@ -410,7 +414,7 @@ async fn metrics_are_served_in_clear_beside_a_closed_port() {
 }
 
 #[tokio::test]
-async fn a_host_name_over_tls_needs_no_whitelist() {
+async fn host_whitelist_does_not_apply_to_tls() {
     let files = Files::new();
     let both = urls("http://127.0.0.1:0,https://127.0.0.1:0");
     let whitelist = vec!["127.0.0.1".to_owned()];
@@ -424,9 +428,9 @@ async fn a_host_name_over_tls_needs_no_whitelist() {
     server.shutdown().await;
 }
 
-/// etcd once shook hands with one client at a time (GHSA-6vch-q96h-7gc3).
+/// Guards against etcd's GHSA-6vch-q96h-7gc3, where handshakes ran one at a time.
 #[tokio::test]
-async fn clients_that_stop_in_the_middle_of_a_handshake_hold_up_nobody() {
+async fn stalled_handshakes_do_not_block_other_clients() {
     let files = Files::new();
     let server = start(files.closed()).await;
     let url = server.client_endpoint();
@@ -444,7 +448,7 @@ async fn clients_that_stop_in_the_middle_of_a_handshake_hold_up_nobody() {
 }
 
 #[tokio::test]
-async fn a_member_does_not_start_with_files_that_cannot_work() {
+async fn unusable_tls_files_fail_startup() {
     let files = Files::new();
     let refusal = async |tls| Server::start(config(tls)).await.map(drop).unwrap_err().to_string();
     let absent = TlsConfig { cert_file: Some("/no/such/file".into()), ..files.open() };

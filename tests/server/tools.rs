@@ -1,8 +1,9 @@
-//! `etcdctl` and `etcdutl` as whoever types them sees them: bytes on standard output and error, and exit codes.
+//! Tests of the stdout, stderr and exit codes of kelson's `etcdctl` and `etcdutl`.
 //!
-//! The fixture has command lines, each below the ones before it, and what etcd's own tools said to them. Ours is to say
-//! the same. Where etcd's are (`$KELSON_PEERS` or `~/.cache/kelson-peers`) they are asked as well, so that the fixture
-//! is theirs. With new lines in it, or for another version, they write it anew:
+//! The fixture holds a sequence of command lines with the output of etcd's own tools, which kelson
+//! must reproduce. If etcd's tools are installed (in `$KELSON_PEERS` or `~/.cache/kelson-peers`),
+//! they are checked against the fixture too. After adding commands or changing the etcd version,
+//! record it again:
 //!
 //! ```text
 //! KELSON_RECORD=1 cargo test --test server tools::
@@ -25,11 +26,11 @@ use crate::processes::{KELSON, Member, initial_cluster, tool};
 
 const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/etcd-3.7.3-tools.txt");
 const TOOLS: [&str; 2] = ["etcdctl", "etcdutl"];
-/// How many command lines that were answered otherwise are shown.
+/// Maximum number of mismatching commands shown in a failure.
 const DIFFERENCES_MAX: usize = 10;
 
 #[test]
-fn tools_say_what_etcds_say() {
+fn output_matches_etcd_tools() {
     let recorded = fs::read_to_string(RECORDED).unwrap();
     let peers = TOOLS.map(tool);
     let peers = peers.iter().all(Option::is_some).then(|| peers[0].as_deref().and_then(Path::parent)).flatten();
@@ -49,7 +50,7 @@ fn tools_say_what_etcds_say() {
 }
 
 #[test]
-fn a_shell_completes_words() {
+fn bash_completes_commands_and_flags() {
     let script = r#"source <("$1" completion bash)
         COMP_WORDS=("${@}"); COMP_CWORD=$(($# - 1)); _"$1"; echo "${COMPREPLY[@]}""#;
     let ours = ours();
@@ -71,7 +72,7 @@ fn a_shell_completes_words() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_when_its_member_comes_back() {
+async fn watch_resumes_after_member_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -97,7 +98,7 @@ async fn a_watch_goes_on_when_its_member_comes_back() {
 }
 
 #[test]
-fn what_was_meant_is_told_where_no_script_expects_etcds_words() {
+fn typo_suggestions_appear_only_when_invoked_as_kelson() {
     let ours = ours();
     let etcdctl = ours.path().join("etcdctl");
     let said = |program: &Path, words: &str| {
@@ -112,7 +113,7 @@ fn what_was_meant_is_told_where_no_script_expects_etcds_words() {
         assert_eq!(first(said(&etcdctl, words)), theirs);
         assert_eq!(first(said(Path::new(KELSON), &format!("ctl {words}"))), format!("{theirs}{meant}"));
     }
-    // Our own commands say where their help is, and no more of it.
+    // kelson's own commands point to their help instead of printing it.
     for (words, all) in [
         ("snapshot stauts", "unknown command: snapshot stauts (did you mean status?)\nsee: kelson snapshot --help\n"),
         ("explain --bundel", "Error: unknown flag: --bundel (did you mean bundle?)\nsee: kelson explain --help\n"),
@@ -123,7 +124,7 @@ fn what_was_meant_is_told_where_no_script_expects_etcds_words() {
 }
 
 #[test]
-fn tables_are_drawn_again_and_again() {
+fn watch_flag_redraws_tables() {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
     for (command, endpoint, shown) in [
@@ -145,9 +146,9 @@ fn tables_are_drawn_again_and_again() {
     assert_eq!((refused.status.code(), refused.stdout), (Some(4), Vec::new()));
 }
 
-/// They ended after `--command-timeout`, which etcdctl has for short commands only.
+/// etcdctl applies `--command-timeout` only to short-running commands.
 #[tokio::test]
-async fn what_has_no_time_limit_in_etcdctl_waits_for_its_cluster() {
+async fn long_running_commands_ignore_command_timeout() {
     let directory = tempfile::tempdir().unwrap();
     let mut members = ["from", "to"].map(|name| Member::new(directory.path(), name));
     let [source, destination] = [&members[0], &members[1]].map(|member| member.client_url.clone());
@@ -161,7 +162,7 @@ async fn what_has_no_time_limit_in_etcdctl_waits_for_its_cluster() {
     let (_txn, said) = start(ctl(&["txn"]).stdin(fs::File::open(lines).unwrap()));
     let (_lock, held) = start(&mut ctl(&["lock", "l", "echo", "held"]));
     let (_role, made) = start(&mut ctl(&["role", "add", "r"]));
-    // Nobody renews it, and so it is over, whatever the time limit.
+    // With no reachable server, the lease counts as expired regardless of the command timeout.
     let lease = "ctl --command-timeout=1h --dial-timeout=10ms --endpoints=127.0.0.1:1 lease keep-alive 1";
     let lease = Command::new(KELSON).args(lease.split(' ')).output().unwrap();
     assert_eq!(lease.stdout, b"lease 0000000000000001 expired or revoked.\n");
@@ -187,7 +188,7 @@ async fn what_has_no_time_limit_in_etcdctl_waits_for_its_cluster() {
     let copy = to.client();
     until("the mirror to have the first key", async || copy.get(0, "a").await.is_ok_and(|value| value.is_some())).await;
     to.kill();
-    // What is on its way just then is not sent twice.
+    // Let the mirror notice the outage first, because an in-flight write is not retried.
     tokio::time::sleep(Duration::from_millis(500)).await;
     from.client().put("b", "2").await;
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -196,9 +197,10 @@ async fn what_has_no_time_limit_in_etcdctl_waits_for_its_cluster() {
     until("the mirror to go on", async || copy.get(0, "b").await.is_ok_and(|value| value.is_some())).await;
 }
 
-/// A load balancer takes connections also when nobody is behind it. A write went there, and failed, for it is not sent twice.
+/// A load balancer accepts connections even without a backend. Writes are not retried, so the
+/// client must pick an endpoint that actually responds.
 #[tokio::test]
-async fn a_write_goes_where_somebody_answers() {
+async fn write_skips_endpoint_that_only_accepts_connections() {
     let directory = tempfile::tempdir().unwrap();
     let mut member = Member::new(directory.path(), "m");
     member.start(&initial_cluster([&member]), "new");
@@ -216,7 +218,7 @@ async fn a_write_goes_where_somebody_answers() {
     assert_eq!(member.client().get(0, "a").await.unwrap().as_deref(), Some("1"));
 }
 
-/// A directory where this program has the names of etcd's tools.
+/// Creates a directory with `etcdctl` and `etcdutl` symlinks to the kelson binary.
 fn ours() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     for tool in TOOLS {
@@ -229,8 +231,8 @@ fn search_path(tools: &Path) -> OsString {
     env::join_paths([tools, Path::new("/usr/bin"), Path::new("/bin")]).unwrap()
 }
 
-/// Gives the fixture's command lines to the tools in a directory, with a member of their own; returns the fixture that
-/// comes of it.
+/// Runs the fixture's commands with the binaries in `tools` against a fresh member. Returns the
+/// transcript in fixture format.
 fn ask(recorded: &str, tools: &Path) -> String {
     let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
     let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().replace("http://", "");
@@ -261,7 +263,8 @@ fn ask(recorded: &str, tools: &Path) -> String {
     said
 }
 
-/// Each line behind a mark. Go's client logs whatever fails, with times and places in its source: nobody reads that.
+/// Prefixes each line with `mark`. Drops the Go client's log lines, which contain timestamps and
+/// source locations.
 fn marked(mark: char, text: &str) -> String {
     let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("{\"level\":"));
     let shown = lines.map(|line| match line.strip_suffix('\n') {
@@ -272,7 +275,7 @@ fn marked(mark: char, text: &str) -> String {
     shown.collect()
 }
 
-/// Ids of leases are another each time.
+/// Masks lease IDs, which differ between runs, and escapes control characters.
 fn without_ids(line: &str) -> String {
     let is_id = |word: &str| (16..=20).contains(&word.len()) && word.bytes().all(|digit| digit.is_ascii_hexdigit());
     let words = line.split_inclusive(|letter: char| !letter.is_alphanumeric()).map(|word| {

@@ -1,4 +1,4 @@
-//! The status page, as a browser is given it: its files, its history, and to whom.
+//! Tests of the status page: its static assets, its data endpoints and their access control.
 
 use kelson::Config;
 use kelson::proto::{authpb, etcdserverpb as pb};
@@ -8,12 +8,12 @@ use tokio::net::TcpStream;
 
 use crate::common::*;
 
-/// One page: the head of the answer and its body.
+/// Fetches `path` and returns the lowercased response headers and the body.
 pub async fn page(endpoint: &str, path: &str) -> (String, String) {
     page_for(endpoint, path, "").await
 }
 
-/// The same for whoever shows a token.
+/// Like [`page`], with an auth token unless `token` is empty.
 async fn page_for(endpoint: &str, path: &str, token: &str) -> (String, String) {
     let address = endpoint.strip_prefix("http://").unwrap();
     let mut socket = TcpStream::connect(address).await.unwrap();
@@ -31,7 +31,7 @@ async fn status(endpoint: &str, path: &str) -> u16 {
     page(endpoint, path).await.0.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
-/// What a file of the page needs besides itself.
+/// Returns the paths of the scripts that `text` references.
 fn needed(text: &str) -> Vec<String> {
     let files =
         text.split(['"', '\'']).filter_map(|name| name.strip_prefix("/ui/").or_else(|| name.strip_prefix("./")));
@@ -39,7 +39,7 @@ fn needed(text: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_status_page_is_whole_on_both_ports_and_runs_nothing_of_others() {
+async fn status_page_is_self_contained_on_client_and_metrics_ports() {
     let metrics = port::free_url();
     let listen_metrics_urls = kelson::config::Url::parse_list(&metrics).unwrap();
     let member = Member::start_with(Config { enable_ui: true, listen_metrics_urls, ..Config::for_test() }).await;
@@ -66,7 +66,7 @@ async fn the_status_page_is_whole_on_both_ports_and_runs_nothing_of_others() {
 }
 
 #[tokio::test]
-async fn without_the_flag_there_is_no_page() {
+async fn status_page_requires_enable_ui() {
     let member = Member::start_with(Config::for_test()).await;
     for path in ["/ui", "/ui/ui.js", "/ui/history", "/debug/load"] {
         assert_eq!(status(&member.endpoint, path).await, 404, "{path}");
@@ -74,7 +74,7 @@ async fn without_the_flag_there_is_no_page() {
 }
 
 #[tokio::test]
-async fn it_is_told_who_asks_most_and_what_took_longest() {
+async fn load_endpoint_reports_busiest_clients_and_slowest_calls() {
     let member = Member::start_with(Config { enable_ui: true, ..Config::for_test() }).await;
     for _ in 0..20 {
         member.put("busy/1/key", "value").await;
@@ -95,7 +95,8 @@ async fn it_is_told_who_asks_most_and_what_took_longest() {
     assert!(slow["seconds"].as_f64().unwrap() > 0.0 && !body.contains("value\""), "{body}");
 }
 
-/// With users root and alice, who may read `shop/` and has her name for a password; returns their tokens.
+/// Enables auth with users root and alice, who may read `shop/`. Passwords equal the user names.
+/// Returns both tokens.
 async fn with_users(member: &Member) -> [String; 2] {
     let mut auth = member.auth();
     let role = |name: &str| pb::AuthRoleAddRequest { name: name.into() };
@@ -117,7 +118,7 @@ async fn with_users(member: &Member) -> [String; 2] {
 }
 
 #[tokio::test]
-async fn what_names_keys_obeys_the_roles() {
+async fn endpoints_with_key_names_enforce_permissions() {
     let member = Member::start_with(Config { enable_ui: true, ..Config::for_test() }).await;
     for key in ["shop/prices/1", "shop/prices/2", "secret/plans/1", "plain"] {
         member.put(key, "value").await;

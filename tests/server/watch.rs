@@ -1,4 +1,4 @@
-//! The Watch service over gRPC: what is told, in which order, and when.
+//! Tests of the Watch service over gRPC: event content, ordering and progress notifications.
 
 use kelson::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
@@ -22,7 +22,7 @@ impl Stream {
         self.0.next().await.expect("the stream goes on").unwrap()
     }
 
-    /// Starts a watch and takes its first answer.
+    /// Creates a watcher, waits for the confirmation and returns its ID.
     async fn create(&mut self, request: pb::WatchCreateRequest) -> i64 {
         self.ask(RequestUnion::CreateRequest(request)).await;
         let created = self.next().await;
@@ -30,7 +30,7 @@ impl Stream {
         created.watch_id
     }
 
-    /// Events of the next answers until there are this many.
+    /// Reads responses until at least `count` events have arrived.
     async fn events(&mut self, count: usize) -> Vec<(String, i64)> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -51,7 +51,7 @@ fn line(text: &str, revision: i64) -> (String, i64) {
 }
 
 #[tokio::test]
-async fn a_watch_tells_the_changes_of_its_range_in_order() {
+async fn delivers_events_in_range_in_order() {
     let member = Member::start().await;
     let mut stream = Stream::open(&member);
     stream.create(watch("k", "l")).await;
@@ -65,7 +65,7 @@ async fn a_watch_tells_the_changes_of_its_range_in_order() {
 }
 
 #[tokio::test]
-async fn the_past_is_told_before_the_present_without_gap_or_repetition() {
+async fn history_and_live_events_join_without_gaps_or_duplicates() {
     let member = Member::start().await;
     for i in 2..=200 {
         member.put("k", &i.to_string()).await;
@@ -83,7 +83,7 @@ async fn the_past_is_told_before_the_present_without_gap_or_repetition() {
 }
 
 #[tokio::test]
-async fn previous_values_come_with_changes_and_deletions() {
+async fn prev_kv_is_set_for_updates_and_deletes() {
     let member = Member::start().await;
     let mut stream = Stream::open(&member);
     stream.create(pb::WatchCreateRequest { prev_kv: true, ..watch("k", "") }).await;
@@ -99,7 +99,7 @@ async fn previous_values_come_with_changes_and_deletions() {
 }
 
 #[tokio::test]
-async fn filters_leave_out_puts_or_deletions() {
+async fn noput_filter_delivers_only_deletes() {
     let member = Member::start().await;
     let mut stream = Stream::open(&member);
     let only_deletions = pb::WatchCreateRequest { filters: vec![FilterType::Noput.into()], ..watch("k", "") };
@@ -110,7 +110,7 @@ async fn filters_leave_out_puts_or_deletions() {
 }
 
 #[tokio::test]
-async fn a_watch_that_starts_in_the_compacted_past_is_canceled() {
+async fn watch_from_compacted_revision_is_canceled() {
     let member = Member::start().await;
     for _ in 0..5 {
         member.put("k", "").await;
@@ -126,7 +126,7 @@ async fn a_watch_that_starts_in_the_compacted_past_is_canceled() {
 }
 
 #[tokio::test]
-async fn watches_of_a_stream_are_told_apart_and_canceled_alone() {
+async fn watchers_on_one_stream_are_canceled_independently() {
     let member = Member::start().await;
     let mut stream = Stream::open(&member);
     let first = stream.create(watch("a", "")).await;
@@ -141,7 +141,7 @@ async fn watches_of_a_stream_are_told_apart_and_canceled_alone() {
 }
 
 #[tokio::test]
-async fn progress_is_told_when_everything_before_it_was() {
+async fn progress_response_follows_all_earlier_events() {
     let member = Member::start().await;
     let mut stream = Stream::open(&member);
     stream.create(watch("k", "l")).await;
@@ -166,7 +166,7 @@ async fn progress_is_told_when_everything_before_it_was() {
 }
 
 #[tokio::test]
-async fn a_lease_that_ends_is_told_as_deletions_of_one_revision() {
+async fn lease_revoke_emits_deletes_in_one_revision() {
     let member = Member::start().await;
     let mut stream = Stream::open(&member);
     stream.create(watch("k", "l")).await;

@@ -1,4 +1,5 @@
-//! A client that sends prepared bytes and shows answers as JSON: `{"ok": answer}` or `{"error": {code, message}}`.
+//! Schema-driven gRPC client for the differential tests. Responses are returned as JSON:
+//! `{"ok": response}` or `{"error": {code, message}}`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +15,23 @@ use tonic::{Request, Status, Streaming};
 
 use super::schema::Schema;
 
-/// No call takes longer, whatever the server does.
+/// Timeout for a single call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Watch streams are read only now and then, and must not keep other answers on their connection from coming.
+/// Flow-control window. Watch streams are read only occasionally and must not block other responses
+/// on the connection.
 const WINDOW_BYTES: u32 = 1 << 30;
-/// Requests that wait in a stream's queue; they are sent one by one, so it never fills.
+/// Capacity of a stream's request queue. Requests are sent one at a time, so it never fills.
 const STREAM_QUEUE: usize = 64;
 
 /// One connection to a server.
 #[derive(Clone)]
 pub struct Client {
     grpc: Grpc<Channel>,
-    /// Where it is: `host:port`.
+    /// The server's `host:port`.
     pub endpoint: String,
-    /// What the bytes mean.
+    /// Schema used to encode requests and decode responses.
     pub schema: Arc<Schema>,
-    /// Shown with every call.
+    /// Auth token sent with every call.
     pub token: Option<String>,
 }
 
@@ -44,7 +46,7 @@ impl Client {
         Ok(Self { grpc, endpoint: address.to_owned(), schema, token: None })
     }
 
-    /// A unary call.
+    /// Makes a unary call.
     pub async fn call(&mut self, method: &str, message: &Value) -> Value {
         let request = self.request(Bytes::from(self.schema.request_bytes(method, message)));
         let called = async {
@@ -57,7 +59,7 @@ impl Client {
         }
     }
 
-    /// A call answered by a stream: all its messages as a list.
+    /// Makes a server-streaming call and returns all of its messages as a list.
     pub async fn list(&mut self, method: &str, message: &Value) -> Value {
         let request = self.request(Bytes::from(self.schema.request_bytes(method, message)));
         let called = async {
@@ -75,8 +77,8 @@ impl Client {
         }
     }
 
-    /// A stream in both directions. etcd sends its headers with its first answer, so the stream is opened by a task
-    /// and the first request must not wait for it.
+    /// Opens a bidirectional stream. etcd sends headers only with its first response, so a separate
+    /// task waits for them to avoid blocking the first request.
     pub fn duplex(&self, method: &'static str) -> Duplex {
         let (requests, queue) = mpsc::channel(STREAM_QUEUE);
         let mut client = self.clone();
@@ -102,7 +104,7 @@ impl Client {
     }
 }
 
-/// A stream in both directions; dropping it ends it.
+/// A bidirectional stream, closed on drop.
 pub struct Duplex {
     method: &'static str,
     schema: Arc<Schema>,
@@ -124,14 +126,14 @@ impl Drop for Duplex {
 }
 
 impl Duplex {
-    /// Sends one message; on a broken stream the next answer tells.
+    /// Sends one message. If the stream is broken, [`Self::next`] reports the error.
     pub async fn send(&mut self, message: &Value) {
         let bytes = Bytes::from(self.schema.request_bytes(self.method, message));
         let sent = self.requests.send(bytes).await;
         drop(sent);
     }
 
-    /// The next answer: its message, or the error that ended the stream. May be dropped and called again.
+    /// Returns the next message, or the error that ended the stream. This method is cancel safe.
     pub async fn next(&mut self) -> Result<Value, Value> {
         loop {
             match &mut self.answers {
@@ -171,7 +173,7 @@ fn error(status: &Status) -> Value {
     json!({"error": {"code": format!("{:?}", status.code()), "message": status.message()}})
 }
 
-/// Hands bytes through.
+/// A codec that passes message bytes through unchanged.
 struct Raw;
 
 impl Codec for Raw {

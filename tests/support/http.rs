@@ -1,4 +1,4 @@
-//! HTTP requests to a server: its pages, and its API as JSON.
+//! HTTP client for the differential tests, covering the JSON gateway and the monitoring endpoints.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -13,16 +13,16 @@ use tonic::Code;
 use super::paths::PATHS;
 use super::schema::Schema;
 
-/// How long a server may take.
+/// Timeout for a single request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the JSON of the API means.
+/// A client for the JSON gateway.
 pub struct Http {
-    /// By service and method, as `KV/Put`: the path below `/v3/`, and the messages.
+    /// Maps a method name such as `KV/Put` to its path under `/v3/` and its descriptor.
     methods: HashMap<String, (&'static str, MethodDescriptor)>,
 }
 
-/// What came back.
+/// An HTTP response.
 struct Answer {
     status: u16,
     kind: String,
@@ -30,7 +30,7 @@ struct Answer {
 }
 
 impl Http {
-    /// By the descriptors that kelson is built from.
+    /// Builds the method table from kelson's protobuf descriptors.
     pub fn load() -> Self {
         let pool = DescriptorPool::decode(kelson::proto::DESCRIPTORS).expect("they were encoded by prost");
         let mut methods = HashMap::new();
@@ -43,7 +43,8 @@ impl Http {
         Self { methods }
     }
 
-    /// A unary call of the API as JSON, answered in the form of a gRPC call.
+    /// Makes a unary call through the gateway and returns the result in the same form as a gRPC
+    /// call.
     pub async fn call(
         &self,
         endpoint: &str,
@@ -67,7 +68,7 @@ impl Http {
         let decoded = DynamicMessage::deserialize(method.output(), &body).map_err(|error| error.to_string())?;
         let ok = schema.answer_json(name, &decoded.encode_to_vec());
         let mut told = json!({ "ok": ok, "type": answer.kind });
-        // Another form of the same, such as a number that should be a text, is a difference too.
+        // Non-canonical JSON, such as a number that should be quoted, also counts as a difference.
         if to_json(&decoded) != body {
             told["form"] = body;
         }
@@ -75,12 +76,13 @@ impl Http {
     }
 }
 
-/// A page in a form that can be compared: of metrics the names and types.
+/// Fetches an endpoint and returns it in comparable form. For `/metrics`, only names and types are
+/// kept.
 pub async fn page(endpoint: &str, path: &str) -> Result<Value, String> {
     let Answer { status, kind, body } = exchange(endpoint, "GET", path, None, "").await?;
     let lines: BTreeSet<&str> = match path {
         "/metrics" => body.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect(),
-        // Checks come in any order.
+        // Health checks are listed in any order.
         _ => body.lines().collect(),
     };
     Ok(json!({ "status": status, "type": kind, "lines": lines }))
@@ -92,7 +94,7 @@ fn to_json(message: &DynamicMessage) -> Value {
     message.serialize_with_options(serde_json::value::Serializer, &options).expect("messages have JSON")
 }
 
-/// One request by a connection of its own.
+/// Sends one request on a new connection.
 async fn exchange(endpoint: &str, method: &str, path: &str, token: Option<&str>, body: &str) -> Result<Answer, String> {
     let token = token.map(|token| format!("authorization: {token}\r\n")).unwrap_or_default();
     let request = format!(
@@ -122,7 +124,7 @@ async fn exchange(endpoint: &str, method: &str, path: &str, token: Option<&str>,
     })
 }
 
-/// A body that came in chunks.
+/// Decodes a chunked body.
 fn joined(mut body: &str) -> String {
     let mut whole = String::new();
     while let Some((len, rest)) = body.split_once("\r\n") {

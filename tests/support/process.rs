@@ -1,4 +1,5 @@
-//! A server process of a test, with a data directory of its own, on free ports of 127.0.0.1. It ends with the value.
+//! Runs an etcd or kelson process for the differential test, with a temporary data directory and
+//! free loopback ports.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,23 +15,23 @@ use super::client::Client;
 use super::schema::Schema;
 use crate::port::free_port;
 
-/// Attempts to get a first answer, and the pause between them.
+/// Number of readiness checks at startup.
 const START_ATTEMPTS: u32 = 300;
 const START_PAUSE: Duration = Duration::from_millis(100);
 const LOG_LINES_SHOWN: usize = 20;
 
-/// The process.
+/// A server process, killed on drop.
 pub struct Process {
-    /// What it is called in reports.
+    /// The server's name in reports.
     pub name: String,
-    /// Where it listens: `host:port`.
+    /// The client address, as `host:port`.
     pub endpoint: String,
     child: Child,
     directory: TempDir,
 }
 
 impl Process {
-    /// Starts a binary that takes etcd's flags, and waits until it answers.
+    /// Starts a binary that accepts etcd's flags and waits until it serves requests.
     pub async fn start(name: &str, binary: &Path, schema: &Arc<Schema>) -> Result<Self, String> {
         let failed = |error: io::Error| format!("cannot start {}: {error}", binary.display());
         let directory = tempfile::tempdir().map_err(failed)?;
@@ -63,12 +64,12 @@ impl Process {
         Err(format!("{name} does not answer; its log ends:\n{}", process.log_end()))
     }
 
-    /// Whether it has ended by itself.
+    /// Returns true if the process has exited.
     pub fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// The last lines of what it has logged.
+    /// Returns the last lines of the server's log.
     pub fn log_end(&self) -> String {
         let log = fs::read(self.directory.path().join("log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
@@ -93,7 +94,7 @@ impl Drop for Process {
     }
 }
 
-/// The etcd to compare with: in `KELSON_PEERS`, or in `~/.cache/kelson-peers`.
+/// Returns the path of the reference etcd binary, in `$KELSON_PEERS` or `~/.cache/kelson-peers`.
 pub fn etcd_binary() -> Result<PathBuf, String> {
     let directory = match std::env::var_os("KELSON_PEERS") {
         Some(directory) => PathBuf::from(directory),

@@ -1,8 +1,8 @@
-//! Messages as JSON and back, driven by the descriptors that kelson is built from.
+//! Converts protobuf messages to JSON and back, using kelson's descriptors.
 //!
-//! Answers are compared at the level of the wire: the decoder shows what was really sent, so that an unknown field or
-//! an explicitly sent zero is a difference too. Bytes become strings of one character per byte (U+0000 to U+00FF), so
-//! that fixtures can be read.
+//! Responses are compared at the wire level. The decoder shows exactly what was sent, so an unknown
+//! field or an explicit zero counts as a difference. Bytes become strings with one character per
+//! byte (U+0000 to U+00FF), which keeps fixtures readable.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 /// All message types and methods.
 pub struct Schema {
     messages: BTreeMap<String, Vec<Field>>,
-    /// "KV/Range" to the types of its request and its answer.
+    /// Maps a method name such as `KV/Range` to its request and response types.
     methods: BTreeMap<String, (String, String)>,
 }
 
@@ -56,19 +56,19 @@ impl Schema {
         schema
     }
 
-    /// The JSON of a method's encoded request.
+    /// Decodes a request of `method` into JSON.
     pub fn request_json(&self, method: &str, bytes: &[u8]) -> Value {
         self.decode(&self.methods[method].0, bytes)
     }
 
-    /// The encoded request of a method.
+    /// Encodes a JSON request of `method` as protobuf.
     pub fn request_bytes(&self, method: &str, message: &Value) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode(&self.methods[method].0, message, &mut out);
         out
     }
 
-    /// The JSON of a method's encoded answer.
+    /// Decodes a response of `method` into JSON.
     pub fn answer_json(&self, method: &str, bytes: &[u8]) -> Value {
         self.decode(&self.methods[method].1, bytes)
     }
@@ -182,12 +182,12 @@ impl Field {
     }
 }
 
-/// Bytes as a string, one character per byte.
+/// Converts bytes to a string with one character per byte.
 pub fn text(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 
-/// The bytes of such a string.
+/// The inverse of [`text`].
 pub fn bytes(text: &str) -> Vec<u8> {
     text.chars().map(|char| u8::try_from(u32::from(char)).expect("one character per byte")).collect()
 }

@@ -1,5 +1,5 @@
-//! A conversation with one server: takes [`Step`]s, sends them, and gives the answers in a form in which the answers of
-//! two servers can be compared: ids and terms replaced, what has no order sorted.
+//! Executes [`Step`]s against one server and normalises the responses so that two servers can be
+//! compared. IDs and terms are masked, and unordered lists are sorted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::http::{self, Http};
 use super::step::{OWN_MEMBER, Step};
 use super::watch::WatchStream;
 
-/// How long a stream may take to answer.
+/// Timeout for a response on a stream.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The conversation.
+/// A connection to one server, with its open streams.
 pub struct Session {
     client: Client,
     member_id: u64,
@@ -24,7 +24,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Begins with asking the server for its member id.
+    /// Starts a session by fetching the server's member ID.
     pub async fn begin(mut client: Client) -> Result<Self, String> {
         let answer = client.call("Maintenance/Status", &json!({})).await;
         let member_id = answer["ok"]["header"]["member_id"].as_u64();
@@ -32,7 +32,7 @@ impl Session {
         Ok(Self { client, member_id, http: Http::load(), keep_alive: None, watches: BTreeMap::new() })
     }
 
-    /// Takes one step and returns its answer.
+    /// Executes one step and returns its normalised response.
     pub async fn take(&mut self, step: &Step) -> Value {
         let mut answer = match step {
             Step::Gateway { method, message } => {
@@ -78,7 +78,7 @@ impl Session {
         answer
     }
 
-    /// The request with the member's own id where it asks for that.
+    /// Returns `message` with the [`OWN_MEMBER`] placeholder replaced by the server's member ID.
     fn addressed(&self, message: &Value) -> Value {
         let mut message = message.clone();
         if message.get("memberID").is_some_and(|id| id == OWN_MEMBER) {
@@ -117,8 +117,8 @@ impl Session {
         json!([granted, revoked])
     }
 
-    /// Replaces what may differ from server to server and from run to run, and sorts what has no order. `name` is the
-    /// name of the field that holds the value.
+    /// Masks values that vary between servers or runs, and sorts unordered lists. `name` is the
+    /// field that holds `value`.
     fn normalize(&self, name: &str, value: &mut Value) {
         match (name, &mut *value) {
             (
@@ -133,7 +133,7 @@ impl Session {
             ("version", Value::String(version)) if is_release(version) => *value = Value::from("release"),
             ("errors", Value::Array(errors)) => {
                 for error in errors {
-                    // etcd varies the blanks of such texts from build to build.
+                    // The spacing of these messages varies between etcd builds.
                     let words: Vec<&str> = error.as_str().unwrap_or_default().split_whitespace().collect();
                     *error = Value::from(words.join(" ").replace(&self.member_id.to_string(), OWN_MEMBER));
                 }
@@ -155,7 +155,7 @@ impl Session {
     }
 }
 
-/// The messages of a `RangeStream` as if they were one `RangeResponse`.
+/// Merges the messages of a `RangeStream` into one `RangeResponse`.
 fn concatenated(answer: Value) -> Value {
     let Some(messages) = answer["ok"].as_array() else {
         return answer;
@@ -179,7 +179,7 @@ fn concatenated(answer: Value) -> Value {
     json!({"ok": whole})
 }
 
-/// Whether a version is a plain `major.minor.patch`, which clients parse.
+/// Returns true if `version` is a plain `major.minor.patch`, which clients can parse.
 fn is_release(version: &str) -> bool {
     let parts: Vec<&str> = version.split('.').collect();
     parts.len() == 3 && parts.iter().all(|part| part.parse::<u32>().is_ok())

@@ -1,69 +1,70 @@
-//! One step of a conversation with a server. Steps are data: generated, sent, written to fixtures, and replayed.
+//! The steps of a differential test. Steps are plain data, so they can be generated, recorded in
+//! fixtures and replayed.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What stands in a request for the server's own member id, which differs from server to server.
+/// Placeholder for the server's own member ID, which differs between servers.
 pub const OWN_MEMBER: &str = "own";
 
-/// What to send, and with that what to wait for.
+/// A request to send, which also determines the response to wait for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
     /// A unary call.
     Call {
-        /// Like `KV/Put`.
+        /// The method name, such as `KV/Put`.
         method: String,
         /// The request.
         message: Value,
     },
-    /// The same as JSON over HTTP.
+    /// A unary call through the JSON gateway.
     Gateway {
-        /// Like `KV/Put`.
+        /// The method name, such as `KV/Put`.
         method: String,
         /// The request.
         message: Value,
     },
-    /// A page that is read by HTTP.
+    /// An HTTP GET of the given path.
     Page(String),
-    /// `KV/RangeStream`; the answer is the concatenation of its messages.
+    /// A `KV/RangeStream` call. Its messages are merged into one response.
     RangeStream(Value),
-    /// One keep-alive on the session's only keep-alive stream, and its answer.
+    /// One round trip on the session's keep-alive stream.
     KeepAlive(i64),
-    /// A lease that must not outlive the step, or whose id the server chooses: granted, and revoked at once.
+    /// Grants a lease and revokes it immediately. Used for short TTLs and server-assigned IDs.
     GrantAndRevoke(Value),
-    /// Opens watch stream number so and so.
+    /// Opens the watch stream with the given number.
     WatchOpen(u64),
-    /// Creates a watcher and waits for the answer to that.
+    /// Creates a watcher and waits for the response.
     WatchCreate {
-        /// The stream.
+        /// The stream number.
         stream: u64,
         /// The `WatchCreateRequest`.
         message: Value,
     },
-    /// Cancels a watcher. Waits for the answer to that, which only comes for a watcher that exists.
+    /// Cancels a watcher and, if it exists, waits for the response.
     WatchCancel {
-        /// The stream.
+        /// The stream number.
         stream: u64,
-        /// The watcher.
+        /// The ID of the watcher to cancel.
         watch_id: i64,
     },
-    /// Waits until all watchers of the stream have seen everything up to `revision`; the answer is what each received
-    /// since the last such step.
+    /// Waits until all watchers on the stream have caught up to `revision`. The result lists what
+    /// each received since the previous sync.
     WatchSync {
-        /// The stream.
+        /// The stream number.
         stream: u64,
-        /// At least every watcher's start revision and at most the current one.
+        /// Must be at least every watcher's start revision and at most the current revision.
         revision: i64,
     },
-    /// Ends a stream.
+    /// Closes a watch stream.
     WatchClose(u64),
-    /// Forgets who logged in last, by a call of `Auth/Authenticate`.
+    /// Discards the token from the last `Auth/Authenticate` call.
     LogOut,
 }
 
 impl Step {
-    /// The method and the request of a unary call, by whichever way.
+    /// Returns the method and request of a unary call, over gRPC or the gateway.
     pub fn call(&self) -> Option<(&str, &Value)> {
         match self {
             Self::Call { method, message } | Self::Gateway { method, message } => Some((method, message)),
@@ -71,7 +72,7 @@ impl Step {
         }
     }
 
-    /// The method, if it is a unary call.
+    /// Returns the method of a unary call, or an empty string for other steps.
     pub fn method(&self) -> &str {
         self.call().map_or("", |(method, _)| method)
     }

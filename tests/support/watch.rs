@@ -1,5 +1,10 @@
-//! One watch stream: what each of its watchers received, in order, and the promises that hold for any server: events in
-//! revision order, a revision never split, no answer before the creation, nothing older after a progress.
+//! Watch stream client for the differential tests. It records each watcher's events and checks the
+//! guarantees that any server must provide:
+//!
+//! - Events arrive in revision order.
+//! - A revision is never split across responses, except into fragments.
+//! - A watcher receives nothing before its creation is confirmed.
+//! - No event follows a progress notification that covers its revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,22 +14,23 @@ use serde_json::{Value, json};
 use super::client::{Client, Duplex};
 use super::session::STREAM_TIMEOUT;
 
-/// etcd drops a progress request while a watcher is behind; it is sent again after this long.
+/// Retry interval for progress requests, which etcd drops while a watcher is unsynced.
 const PROGRESS_RETRY: Duration = Duration::from_millis(5);
-/// The watch id of answers that belong to no watcher.
+/// The watch ID of responses that apply to the entire stream.
 const NO_WATCHER: i64 = -1;
 
-/// The stream.
+/// A watch stream and the state of its watchers.
 pub struct WatchStream {
     duplex: Duplex,
     active: BTreeSet<i64>,
-    /// What each watcher received since the last sync.
+    /// Events and cancellations that each watcher has received since the last sync.
     received: BTreeMap<i64, Vec<Value>>,
-    /// Up to here each watcher has had everything: by an event, or by an answer to a progress request.
+    /// The revision up to which each watcher is complete, according to events and progress
+    /// responses.
     newest: BTreeMap<i64, i64>,
-    /// The last answer to a progress request since the last watcher was created.
+    /// Revision of the latest progress response. Reset when a watcher is created.
     progress: i64,
-    /// Watchers whose last answer was a fragment: the next one may go on with the same revision.
+    /// Watchers whose last response was a fragment, so the next may continue the same revision.
     in_fragments: BTreeSet<i64>,
     violations: Vec<String>,
     /// Set when the stream has ended.
@@ -40,7 +46,7 @@ enum Answer {
 }
 
 impl WatchStream {
-    /// Opens it; the server answers nothing to that.
+    /// Opens the stream. The server sends nothing until the first request.
     pub fn open(client: &Client) -> Self {
         Self {
             duplex: client.duplex("Watch/Watch"),
@@ -54,7 +60,7 @@ impl WatchStream {
         }
     }
 
-    /// Sends a `WatchCreateRequest` and waits for its answer.
+    /// Sends a `WatchCreateRequest` and waits for its response.
     pub async fn create(&mut self, message: &Value) -> Value {
         self.duplex.send(&json!({"create_request": message})).await;
         let created = async {
@@ -70,7 +76,7 @@ impl WatchStream {
         tokio::time::timeout(STREAM_TIMEOUT, created).await.unwrap_or(timeout)
     }
 
-    /// Cancels a watcher and, if it exists, waits for the answer.
+    /// Cancels a watcher and, if it exists, waits for the response.
     pub async fn cancel(&mut self, watch_id: i64) -> Value {
         let message = if watch_id == 0 { json!({}) } else { json!({"watch_id": watch_id}) };
         self.duplex.send(&json!({"cancel_request": message})).await;
@@ -90,7 +96,8 @@ impl WatchStream {
         tokio::time::timeout(STREAM_TIMEOUT, canceled).await.unwrap_or(timeout)
     }
 
-    /// Asks for progress until it covers `revision`, and hands out what has arrived.
+    /// Requests progress until it reaches `revision`, then returns everything received since the
+    /// last sync.
     pub async fn sync(&mut self, revision: i64) -> Value {
         let synced = tokio::time::timeout(STREAM_TIMEOUT, self.wait_progress(revision)).await.is_ok();
         let received = std::mem::take(&mut self.received);
@@ -122,7 +129,7 @@ impl WatchStream {
                     }
                 }
             };
-            // Elapsed: the request was dropped; the loop sends the next.
+            // On timeout, assume that the request was dropped and send another.
             tokio::time::timeout(PROGRESS_RETRY, answered).await.unwrap_or(());
         }
     }
