@@ -1,7 +1,8 @@
-//! A thin etcd client: one endpoint, one connection, a deadline on every call, never a retry.
+//! A minimal etcd client with one endpoint, one connection and a timeout on every call.
 //!
-//! A retry would turn an unknown outcome into a false one. The crash runs use
-//! [`Client::perform`], all other workloads [`Client::call`] and [`Client::watch`]; observers use the reads.
+//! It never retries, because a retry could report a definite outcome for an indeterminate
+//! operation. Crash runs use [`Client::perform`], other workloads use [`Client::call`] and
+//! [`Client::watch`], and observers use the read methods.
 
 mod admin;
 pub mod call;
@@ -27,33 +28,33 @@ use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::mvccpb;
 use crate::tls::Credentials;
 
-/// Answers may be as large as a whole observed state.
+/// Maximum response size. One response may hold the entire key space.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
-/// A connection whose other end is silent for so long is asked whether it is there (etcd refuses questions that come
-/// more often than every five seconds) …
+/// HTTP/2 keepalive interval. etcd rejects pings that are less than five seconds apart.
 const PING_EVERY: Duration = Duration::from_secs(6);
-/// … and given up when it does not say so.
+/// The connection is closed if a ping is not acknowledged within this time.
 const PING_DEADLINE: Duration = Duration::from_secs(3);
-/// Keys in one page of a full read.
+/// Page size of a full scan.
 const PAGE_KEYS: i64 = 2000;
-/// How a server says that its quota is used up. It says so as well of the write that took the last of it, which stays.
+/// The error text for an exhausted quota. The write that exhausts the quota also gets this error,
+/// but is applied.
 pub const NO_ROOM: &str = "database space exceeded";
-/// A lease id that nobody grants.
+/// A lease ID that no workload grants.
 const LEASE_NOBODY_HAS: i64 = 0x7fff_0000_dead_beef;
 
-/// Why a read of an observer failed.
+/// An error from a client call.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server's answer.
+    /// The call failed with a gRPC status.
     #[error("{0}")]
     Status(#[from] Status),
-    /// No connection.
+    /// The connection could not be established.
     #[error("cannot connect: {0}")]
     Connect(#[from] tonic::transport::Error),
-    /// No answer in time.
+    /// The call timed out.
     #[error("timed out after {0:?}")]
     Deadline(Duration),
-    /// An answer that etcd's contract does not allow.
+    /// The response violates etcd's API contract.
     #[error("unexpected response: {0}")]
     Contract(String),
 }
@@ -62,49 +63,49 @@ pub enum Error {
 #[derive(Clone, Debug)]
 pub struct Client {
     channel: Wire,
-    /// Who uses it, where users count.
+    /// The user that sends requests when authentication is enabled.
     login: Login,
     deadline: Duration,
 }
 
-/// One change out of a watch stream.
+/// A watch event.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Event {
-    /// The key-value after the change; of a deletion only key and mod revision.
+    /// The key-value pair after the event. A delete has only the key and mod revision.
     pub kv: Kv,
-    /// A deletion.
+    /// True for a delete.
     pub deleted: bool,
 }
 
-/// What a watch from an old revision brought.
+/// The result of a watch from a past revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Watched {
     /// Every event of `start..=up_to`, in order of arrival.
     Events(Vec<Event>),
-    /// The start is compacted; this is the oldest revision there is.
+    /// The start revision is compacted. Holds the oldest available revision.
     Compacted(i64),
 }
 
-/// The answer of `HashKV`.
+/// A `HashKV` response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Hash {
-    /// The hash of all key-values up to this revision.
+    /// The revision up to which the store was hashed.
     pub revision: i64,
-    /// The compaction it was computed under; hashes under different ones cannot be compared.
+    /// The compact revision at the time. Hashes are comparable only if it is equal.
     pub compact_revision: i64,
     /// The hash.
     pub hash: u32,
 }
 
 impl Client {
-    /// Connects to `http://host:port`, or to `https://host:port` with these credentials. `deadline` holds for connecting
-    /// and for each call.
+    /// Connects to `http://host:port`, or to `https://host:port` using `credentials`. `deadline` is
+    /// the timeout for connecting and for each call.
     pub async fn connect(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
         let channel = Self::endpoint(url, credentials, deadline)?.connect().await?;
         Ok(Self::on(channel, credentials, deadline))
     }
 
-    /// The same, but the connection is made when it is first needed: the server may be down.
+    /// Like [`Client::connect`], but connects on first use, so the server may be down.
     pub fn connect_later(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
         let channel = Self::endpoint(url, credentials, deadline)?.connect_lazy();
         Ok(Self::on(channel, credentials, deadline))
@@ -120,11 +121,12 @@ impl Client {
         if let Some(config) = credentials.and_then(|credentials| credentials.config(deadline)) {
             endpoint = endpoint.tls_config(config)?;
         }
-        // A connection through a partition would otherwise wait for TCP's ever longer pauses after it is healed.
+        // Without keepalives, a connection would sit in TCP's retransmission backoff after a
+        // partition heals.
         Ok(endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_DEADLINE))
     }
 
-    /// The same connection with another deadline for each call.
+    /// Sets the timeout for each call, keeping the connection.
     pub fn with_deadline(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
@@ -133,7 +135,7 @@ impl Client {
         KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// Waits for an answer until the deadline. A user who has no token logs in first.
+    /// Runs `call` with the timeout, authenticating first if the user has no token.
     async fn within<T>(&self, call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
         let call = async {
             self.login.renew(&self.channel).await?;
@@ -145,7 +147,7 @@ impl Client {
         }
     }
 
-    /// Sends one request, once.
+    /// Sends one request without retries.
     pub async fn perform(&self, action: &Action) -> Outcome {
         match self.within(self.send(action)).await {
             Ok(answer) => Outcome::Acknowledged(answer),
@@ -213,13 +215,13 @@ impl Client {
         Ok(self.kv().txn(pb::TxnRequest { success, ..Default::default() }).await?.into_inner().header)
     }
 
-    /// The current revision, by a linearizable read of a key that does not exist.
+    /// Returns the current revision, using a linearizable read of a nonexistent key.
     pub async fn head(&self) -> Result<i64, Error> {
         let answer = self.within(async { self.kv().range(get("\u{1}")).await }).await?.into_inner();
         Ok(revision(answer.header))
     }
 
-    /// Everything at one revision, in pages.
+    /// Reads all keys at revision `at`, with pagination.
     pub async fn everything_at(&self, at: i64) -> Result<Vec<Kv>, Error> {
         let mut all = Vec::new();
         let mut from: Bytes = Bytes::from_static(b"\0");
@@ -250,7 +252,7 @@ impl Client {
         }
     }
 
-    /// Whether a read at this old revision is refused because of a compaction.
+    /// Returns true if a read at the past revision `at` is rejected as compacted.
     pub async fn is_compacted(&self, at: i64) -> Result<bool, Error> {
         let request = pb::RangeRequest { revision: at, ..get("\u{1}") };
         match self.within(async { self.kv().range(request).await }).await {
@@ -260,7 +262,8 @@ impl Client {
         }
     }
 
-    /// All events of `start..=up_to`, by one watch on every key; the deadline holds between two answers.
+    /// Reads all events in `start..=up_to` with one watch on all keys. The timeout applies to each
+    /// response.
     pub async fn events(&self, start: i64, up_to: i64) -> Result<Watched, Error> {
         if start > up_to {
             return Ok(Watched::Events(Vec::new()));
@@ -275,7 +278,7 @@ impl Client {
         };
         let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
-        // The sender stays until the end: a closed request stream could end the watch.
+        // Keep the sender alive, because closing the request stream could cancel the watch.
         if sender.try_send(request).is_err() {
             return Err(Error::Contract("the new watch request queue is full".into()));
         }
@@ -302,21 +305,21 @@ impl Client {
         }
     }
 
-    /// The ids of all leases.
+    /// Returns the IDs of all leases.
     pub async fn leases(&self) -> Result<Vec<i64>, Error> {
         let mut client = LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let answer = self.within(client.lease_leases(pb::LeaseLeasesRequest {})).await?.into_inner();
         Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// The TTL as granted (in seconds) and the keys of a lease; `None` when it does not exist.
+    /// Returns a lease's granted TTL in seconds and its keys, or `None` if it does not exist.
     pub async fn lease(&self, id: i64) -> Result<Option<(i64, Vec<Key>)>, Error> {
         let mut client = LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
         Ok(lease_of(self.within(client.lease_time_to_live(request)).await?.get_ref()))
     }
 
-    /// `HashKV` at a revision; `None` when the server refuses (compacted, or not offered).
+    /// Calls `HashKV`. Returns `None` if the revision is compacted or the RPC is unimplemented.
     pub async fn hash_at(&self, revision: i64) -> Result<Option<Hash>, Error> {
         let mut client = MaintenanceClient::new(self.channel.clone());
         match self.within(client.hash_kv(pb::HashKvRequest { revision })).await {
@@ -330,8 +333,9 @@ impl Client {
     }
 }
 
-/// Whether a server says that nothing happened. `Unavailable`, `DeadlineExceeded`, `Cancelled`, `Unknown`, `Internal`,
-/// `Aborted` say nothing. Nor does a status with a cause: no server sent it, it is what became of the connection.
+/// Returns true if `status` proves that the request had no effect. `Unavailable`,
+/// `DeadlineExceeded`, `Cancelled`, `Unknown`, `Internal` and `Aborted` are indeterminate. So is a
+/// status with a source error, which comes from the transport and not from the server.
 fn is_definite(status: &Status) -> bool {
     let is_sent = std::error::Error::source(status).is_none();
     let says_no = matches!(
@@ -349,7 +353,7 @@ fn is_definite(status: &Status) -> bool {
     is_sent && says_no && !status.message().contains(NO_ROOM)
 }
 
-/// A lease out of an answer; one that is past its time, but not revoked yet, is still there.
+/// Extracts the granted TTL and keys. An overdue lease exists until it is revoked.
 fn lease_of(answer: &pb::LeaseTimeToLiveResponse) -> Option<(i64, Vec<Key>)> {
     let mut keys: Vec<Key> = answer.keys.iter().map(|key| text(key)).collect();
     keys.sort();
@@ -447,7 +451,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_past_its_time_is_there_until_it_is_revoked() {
+    fn overdue_lease_exists_until_revoked() {
         let answer = |ttl, granted_ttl| pb::LeaseTimeToLiveResponse { ttl, granted_ttl, ..Default::default() };
         assert_eq!(lease_of(&answer(3, 5)), Some((5, vec![])));
         assert_eq!(lease_of(&answer(-1, 5)), Some((5, vec![])));
@@ -455,11 +459,11 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_server_says_of_a_request_is_definite() {
+    fn only_server_rejections_are_definite() {
         assert!(is_definite(&Status::resource_exhausted("etcdserver: too many requests")));
         assert!(!is_definite(&Status::resource_exhausted("etcdserver: mvcc: database space exceeded")));
         assert!(!is_definite(&Status::unavailable("etcdserver: leader changed")));
-        // As a connection ends that the server closes for too many pings.
+        // The status that results when the server closes a connection for too many pings.
         let mut closed = Status::resource_exhausted("h2 protocol error: http2 error");
         closed.set_source(Arc::new(std::io::Error::other("too_many_pings")));
         assert!(!is_definite(&closed));

@@ -1,7 +1,8 @@
-//! A cluster of real processes: started, broken, mended and ended here. Nemeses decide what happens to it, and when.
+//! Manages a cluster of real server processes. It provides the operations that nemeses use to
+//! inject and heal faults.
 //!
-//! Every process is a child of ours and known by its pid; network namespaces have no names and go with their processes.
-//! Dropping the cluster ends everything.
+//! Every member is a child process, tracked by PID. Network namespaces are anonymous and disappear
+//! with their processes. Dropping the cluster kills all members.
 
 pub mod place;
 pub mod proxy;
@@ -28,80 +29,81 @@ use crate::tls::{self, Credentials, Files};
 pub use place::Place;
 pub use traffic::{Dropped, Party, Traffic};
 
-/// Between two questions whether somebody answers.
+/// Interval between availability probes.
 const POLL: Duration = Duration::from_millis(100);
-/// A question about who leads is given up after this.
+/// Timeout of a status request or availability probe.
 const ASK_DEADLINE: Duration = Duration::from_millis(1500);
 
-/// Files that a member may have open where clients try to take them all.
+/// A member's file descriptor limit in runs with hostile clients.
 const FILES_MAX: &str = "--nofile=1024:1024";
-/// How a kelson is told to hold less for clients that do not read than it would on a large machine.
+/// Lowers kelson's response budget for slow clients below its default on a large machine.
 const UNREAD_MAX: &str = "--unread-answer-bytes=67108864";
-/// Passwords cost little: members are asked for them whenever one has forgotten its clients.
+/// Makes logins cheap, because clients authenticate again whenever a member loses its tokens.
 const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
 
-/// What to start.
+/// The configuration of a [`Cluster`].
 pub struct Options {
-    /// The server.
+    /// The server binary and its arguments.
     pub template: Template,
-    /// How many members.
+    /// The cluster size.
     pub members: u32,
-    /// On chaosfs with these directory rules; `None` = on real directories.
+    /// The directory durability model for chaosfs, or `None` to use real directories.
     pub disks: Option<Directories>,
-    /// Clocks can be moved.
+    /// True to enable clock faults.
     pub clocks: bool,
-    /// Clients will be hostile: members have few files and little memory for them.
+    /// True to lower the members' file descriptor and memory limits, for runs with hostile clients.
     pub is_poor: bool,
-    /// Users will count: whatever the harness asks for, it does as root.
+    /// True if authentication will be enabled. The harness then sends its own requests as root.
     pub has_users: bool,
-    /// The run's directory: logs go there.
+    /// The run directory, which receives the logs.
     pub dir: RunDir,
 }
 
-/// A member's output in the run's directory,
+/// Returns the name of a member's log file in the run directory.
 pub fn log_name(member: u32) -> String {
     format!("member-{member}.log")
 }
 
-/// and the file that says how far its clock is off.
+/// Returns the name of the file that holds a member's clock offset.
 fn clock_name(member: u32) -> String {
     format!("clock-{member}")
 }
 
 /// One member's process and disk.
 struct Body {
-    // Dropped in this order: the process before its mount, the mount before the directory below it.
+    // Drop order matters: first the process, then its mount, then the mount point.
     server: Option<Server>,
     fs: Option<ChaosFs>,
     dir: tempfile::TempDir,
-    /// It joins a cluster that is there.
+    /// True if the member joins an existing cluster when it starts.
     joins: bool,
-    /// What goes wrong on its disk may end it.
+    /// True if an exit is expected, for example during a disk fault.
     may_end: bool,
 }
 
-/// The members and what lies between them.
+/// The members and their network.
 pub struct Cluster {
     template: Template,
-    /// Each is locked alone and shortly, never across an await.
+    /// Locked briefly and one at a time, never across an await.
     bodies: Vec<Mutex<Body>>,
     place: Place,
     run_dir: RunDir,
     clocks: bool,
     is_poor: bool,
-    /// A full disk may end a member; kelson's go on.
+    /// True if the server may exit on a full disk. kelson must keep running.
     ends_when_full: bool,
-    /// Certificates of all members; `None` = in the clear.
+    /// Each member's certificate files, or `None` without TLS.
     tls: Option<Vec<Files>>,
-    /// What our clients show.
+    /// The credentials of the harness's clients.
     credentials: Option<Credentials>,
 }
 
 impl Cluster {
-    /// Makes disks and network; starts nothing yet. This process must be where the members' addresses are.
+    /// Creates the disks and the network without starting any member. To use namespaces, the
+    /// process must have entered its own first.
     pub fn new(options: Options) -> anyhow::Result<Self> {
         for member in 0..options.members {
-            // An earlier run in this directory may have left a panic, or a clock that is off.
+            // An earlier run in this directory may have left a logged panic or a clock offset.
             options.dir.remove(&log_name(member))?;
             options.dir.remove(&clock_name(member))?;
         }
@@ -135,47 +137,47 @@ impl Cluster {
         Ok(Self { template, bodies, place, run_dir, clocks, is_poor, ends_when_full, tls, credentials })
     }
 
-    /// Whether members were told to hold little for clients that do not read.
+    /// Returns true if the members run with a reduced response budget.
     pub fn holds_little_unread(&self) -> bool {
         self.template.arguments.iter().any(|argument| argument == UNREAD_MAX)
     }
 
-    /// Whether a full disk may end a member.
+    /// Returns true if a member may exit when its disk is full.
     pub fn ends_when_full(&self) -> bool {
         self.ends_when_full
     }
 
-    /// How many members.
+    /// Returns the number of members.
     pub fn size(&self) -> u32 {
         self.bodies.len() as u32
     }
 
-    /// The network between them.
+    /// Returns a handle for injecting network faults.
     pub fn traffic(&self) -> Traffic {
         self.place.traffic()
     }
 
-    /// Where clients reach a member.
+    /// Returns a member's client URL.
     pub fn url(&self, member: u32) -> String {
         self.with_scheme(&self.place.for_clients(member))
     }
 
-    /// The same as an address.
+    /// Returns a member's client address.
     pub fn client_socket(&self, member: u32) -> anyhow::Result<SocketAddr> {
         Ok(self.place.for_clients(member).parse()?)
     }
 
-    /// Where peers reach it.
+    /// Returns a member's advertised peer URL.
     pub fn peer_url(&self, member: u32) -> String {
         self.with_scheme(&self.place.for_peers(member))
     }
 
-    /// Where it listens for peers itself, as host and port.
+    /// Returns the `host:port` of a member's own peer listener, bypassing any proxy.
     pub fn peer_socket(&self, member: u32) -> String {
         self.place.listens(member).map_or_else(|| self.place.for_peers(member), |(_, peers)| peers)
     }
 
-    /// The command that brings a process to a member's place.
+    /// Returns the command prefix that runs a process in a member's network namespace.
     pub fn inside(&self, member: u32) -> Vec<String> {
         self.place.inside(member)
     }
@@ -184,17 +186,17 @@ impl Cluster {
         format!("{}://{address}", if self.tls.is_some() { "https" } else { "http" })
     }
 
-    /// What clients of members need to know and to show.
+    /// Returns the credentials that clients need.
     pub fn credentials(&self) -> Option<&Credentials> {
         self.credentials.as_ref()
     }
 
-    /// Where a member's output goes.
+    /// Returns the path of a member's log.
     pub fn log(&self, member: u32) -> PathBuf {
         self.run_dir.join(&log_name(member))
     }
 
-    /// Where a member's clock is told how far it is off.
+    /// Returns the path of a member's libfaketime offset file.
     pub fn clock_file(&self, member: u32) -> PathBuf {
         self.run_dir.join(&clock_name(member))
     }
@@ -231,8 +233,8 @@ impl Cluster {
         }
     }
 
-    /// Starts one member on what its disk holds; one that runs is left alone. Call it on the main thread, see
-    /// [`Template::start_as`].
+    /// Starts a member on its existing data, unless it is already running. Must be called on the
+    /// main thread; see [`Template::start_with_session`].
     pub fn start(&self, member: u32) -> io::Result<()> {
         let mut body = self.body(member).lock();
         if body.server.is_none() {
@@ -251,7 +253,8 @@ impl Cluster {
         &self.bodies[member as usize]
     }
 
-    /// Starts all of them and waits until each answers; [`ServerFailed`] when one does not.
+    /// Starts all members and waits until each serves reads. Fails with [`ServerFailed`] if one
+    /// does not.
     pub async fn start_all(&self, limit: Duration) -> anyhow::Result<()> {
         for member in 0..self.size() {
             self.start(member)?;
@@ -269,7 +272,7 @@ impl Cluster {
                 if started.elapsed() > limit {
                     let log = self.tail(member);
                     let text = format!("member {member} did not become available within {limit:?}: {log}");
-                    // On an idle machine it might have.
+                    // A timeout on an overloaded machine is not a server failure.
                     anyhow::ensure!(pulse.end().is_empty(), "the test machine was overloaded: {text}");
                     return Err(ServerFailed::by_log(text, &log));
                 }
@@ -278,17 +281,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// The last lines of a member's log.
+    /// Returns the last lines of a member's log.
     pub fn tail(&self, member: u32) -> String {
         self.body(member).lock().server.as_ref().map(Server::log_tail).unwrap_or_default()
     }
 
-    /// Its process, while it has one.
+    /// Returns a member's PID if it is running.
     pub fn pid(&self, member: u32) -> Option<u32> {
         self.body(member).lock().server.as_ref().map(Server::pid)
     }
 
-    /// SIGKILL; returns the pid that is gone.
+    /// Kills a member with SIGKILL. Returns its PID if it was running.
     pub fn kill(&self, member: u32) -> io::Result<Option<u32>> {
         let body = &mut *self.body(member).lock();
         let Some(mut server) = body.server.take() else { return Ok(None) };
@@ -300,7 +303,7 @@ impl Cluster {
         Ok(Some(server.pid()))
     }
 
-    /// Sends a signal to a member that runs; returns its pid.
+    /// Sends a signal to a member. Returns its PID if it was running.
     pub fn signal(&self, member: u32, signal: Signal) -> io::Result<Option<u32>> {
         let body = self.body(member).lock();
         let Some(server) = &body.server else { return Ok(None) };
@@ -308,7 +311,7 @@ impl Cluster {
         Ok(Some(server.pid()))
     }
 
-    /// Waits until a member that was told to end has ended.
+    /// Waits up to `limit` for a member to exit.
     pub async fn wait_end(&self, member: u32, limit: Duration) -> io::Result<Option<ExitStatus>> {
         let started = Instant::now();
         while started.elapsed() < limit {
@@ -325,7 +328,7 @@ impl Cluster {
         Ok(None)
     }
 
-    /// SIGKILL, then the power goes.
+    /// Kills a member with SIGKILL, then cuts the power to its disk.
     pub fn power_cut(&self, member: u32, keep: f64, seed: u64) -> io::Result<Cut> {
         self.kill(member)?;
         match &mut self.body(member).lock().fs {
@@ -334,17 +337,17 @@ impl Cluster {
         }
     }
 
-    /// Asks a member's disk something, or changes what goes wrong on it.
+    /// Calls `act` on a member's chaosfs, if it has one, to read counters or set faults.
     pub fn disk<T>(&self, member: u32, act: impl FnOnce(&ChaosFs) -> T) -> Option<T> {
         self.body(member).lock().fs.as_ref().map(act)
     }
 
-    /// From now on its end is no surprise, or is one again.
+    /// Sets whether the member is allowed to exit.
     pub fn may_end(&self, member: u32, may: bool) {
         self.body(member).lock().may_end = may;
     }
 
-    /// Kills a member and forgets its data; its next start joins the cluster.
+    /// Kills a member and deletes its data. On its next start it joins the existing cluster.
     pub fn wipe(&self, member: u32) -> io::Result<()> {
         self.kill(member)?;
         let mut body = self.body(member).lock();
@@ -356,7 +359,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Members that ended by themselves since the last call, unless that was to be expected: who, how, last words.
+    /// Returns the unexpected exits since the last call, as (member, exit status, log tail).
     pub fn ended(&self) -> Vec<(u32, String, String)> {
         let mut all = Vec::new();
         for member in 0..self.size() {
@@ -373,7 +376,7 @@ impl Cluster {
         all
     }
 
-    /// Takes note of a member that ended as expected; says how.
+    /// Reaps a member after an expected exit and returns its exit status.
     pub fn take_ended(&self, member: u32) -> Option<String> {
         let mut body = self.body(member).lock();
         let status = body.server.as_mut()?.ended().ok()??;
@@ -381,13 +384,14 @@ impl Cluster {
         Some(status.to_string())
     }
 
-    /// What a member knows about itself.
+    /// Returns a member's status, or `None` if the request fails.
     pub async fn standing(&self, member: u32) -> Option<Standing> {
         let client = self.client(member, ASK_DEADLINE).ok()?;
         client.standing().await.ok()
     }
 
-    /// The leader's place among the members, as those who answer see it in the newest term.
+    /// Returns the index and status of the member that claims leadership in the highest reported
+    /// term.
     pub async fn leader(&self) -> Option<(u32, Standing)> {
         let mut asked = tokio::task::JoinSet::new();
         for member in 0..self.size() {
@@ -403,7 +407,7 @@ impl Cluster {
         known.into_iter().find(|(_, one)| one.term == newest && one.leader == one.member && one.leader != 0)
     }
 
-    /// Whether a member answers a linearizable read.
+    /// Returns true if a member serves a linearizable read.
     pub async fn answers(&self, member: u32) -> bool {
         let answered = match self.client(member, ASK_DEADLINE) {
             Ok(client) => client.head().await.is_ok(),
@@ -415,7 +419,8 @@ impl Cluster {
         answered
     }
 
-    /// Waits until any member answers a linearizable read; how long that took, or `None`.
+    /// Waits until any member serves a linearizable read. Returns the time taken, or `None` after
+    /// `limit`.
     pub async fn answers_again(&self, limit: Duration) -> Option<Duration> {
         let started = Instant::now();
         while started.elapsed() < limit {
@@ -429,7 +434,7 @@ impl Cluster {
         None
     }
 
-    /// A client of a member, with a deadline for each call.
+    /// Returns a client for a member, with `deadline` as the timeout of each call.
     pub fn client(&self, member: u32, deadline: Duration) -> anyhow::Result<Client> {
         Ok(Client::connect_later(&self.url(member), self.credentials(), deadline)?)
     }

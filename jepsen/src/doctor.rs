@@ -1,4 +1,5 @@
-//! What this machine can do for the harness, tried out where that is harmless, and what stands in where it cannot.
+//! `jepsen doctor`: checks the harness's prerequisites, testing them where that is harmless. For
+//! each missing one it prints the impact and the fix.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -9,16 +10,16 @@ use crate::chaosfs::{ChaosFs, Directories};
 use crate::report::Verdict;
 use crate::target::binary_of;
 
-/// One ability.
+/// A prerequisite and the result of checking it.
 struct Ability {
     name: &'static str,
     there: Result<String, String>,
     without: &'static str,
-    /// How to have it.
+    /// Instructions for satisfying the prerequisite.
     install: &'static str,
 }
 
-/// Prints the list. Valid when power cuts are possible, else inconclusive.
+/// Prints all checks. Returns valid if power cuts are possible, and inconclusive otherwise.
 pub fn run() -> Verdict {
     let abilities = [
         Ability {
@@ -94,7 +95,7 @@ fn file(path: &str) -> Result<String, String> {
     if Path::new(path).exists() { Ok(path.into()) } else { Err(format!("{path} not found")) }
 }
 
-/// Mounts, writes, cuts the power and looks.
+/// Mounts chaosfs and checks that a power cut loses an unsynced write.
 fn fuse() -> Result<String, String> {
     file("/dev/fuse")?;
     let text = |error: std::io::Error| error.to_string();
@@ -111,7 +112,7 @@ fn fuse() -> Result<String, String> {
     }
 }
 
-/// Whether members can live on chaosfs: it is mounted once, for nothing.
+/// Checks that chaosfs is usable by mounting and unmounting it.
 pub fn chaosfs() -> Result<(), String> {
     root()?;
     file("/dev/fuse")?;
@@ -120,7 +121,7 @@ pub fn chaosfs() -> Result<(), String> {
     ChaosFs::mount(dir.path(), Directories::Strict).map(drop).map_err(text)
 }
 
-/// 4 KiB writes with `O_DSYNC` by one thread, as a server's log makes them.
+/// Measures single-threaded 4 KiB `O_DSYNC` writes, the access pattern of a WAL.
 fn synchronous_writes_per_second(dir: &Path) -> std::io::Result<u64> {
     const WRITES: u64 = 5000;
     let mut options = std::fs::File::options();
@@ -133,7 +134,7 @@ fn synchronous_writes_per_second(dir: &Path) -> std::io::Result<u64> {
     Ok((WRITES as f64 / started.elapsed().as_secs_f64()) as u64)
 }
 
-/// A tool that runs and says that all is well.
+/// Runs a command and returns the first line of its stdout, or of its stderr on failure.
 fn tool(name: &str, arguments: &[&str]) -> Result<String, String> {
     let run = Command::new(name).args(arguments).stdin(Stdio::null()).output();
     match run {
@@ -147,8 +148,8 @@ fn tool(name: &str, arguments: &[&str]) -> Result<String, String> {
     }
 }
 
-/// Everything that a cluster in namespaces needs, tried in a namespace that goes at once. `JEPSEN_NETWORK=loopback` says
-/// that there is none.
+/// Tests the tools for network namespaces in a temporary namespace. `JEPSEN_NETWORK=loopback`
+/// forces this check to fail.
 pub fn namespaces() -> Result<String, String> {
     if std::env::var("JEPSEN_NETWORK").is_ok_and(|network| network == "loopback") {
         return Err("JEPSEN_NETWORK=loopback".into());
@@ -171,7 +172,7 @@ fn cgroup() -> Result<String, String> {
     file("/sys/fs/cgroup/memory").map(|_| "v1".into())
 }
 
-/// The library that moves clocks, where there is one.
+/// Returns the path of libfaketime if it is installed.
 pub fn faketime() -> Result<String, String> {
     const PLACES: [&str; 3] = [
         "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",

@@ -1,4 +1,5 @@
-//! Histories for other people's checkers: EDN for Elle and Knossos, JSON lines for porcupine.
+//! `jepsen export`: converts histories for external checkers. Writes EDN for Elle and Knossos, and
+//! JSON Lines for Porcupine.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -12,7 +13,7 @@ use crate::history::files::History;
 use crate::history::op::{Op, Reply, Request};
 use crate::workload::Kind;
 
-/// An operation that is told twice: when it is sent and when it ends.
+/// An operation with the EDN values of its invocation and completion.
 struct Told {
     id: u64,
     name: &'static str,
@@ -21,8 +22,8 @@ struct Told {
     failed: bool,
 }
 
-/// The history as Jepsen writes it: one map a line. Of the workloads `register` (Knossos: independent keys),
-/// `append` (Elle: list-append), `wr` (Elle: rw-register) and `set`.
+/// Formats a history as Jepsen EDN, one map per line. Supports the workloads `register` (Knossos,
+/// independent keys), `append` (Elle list-append), `wr` (Elle rw-register) and `set`.
 pub fn edn(history: &History) -> anyhow::Result<String> {
     let told: Vec<Told> = match Kind::of(&history.plan.workload) {
         Some(Kind::Register | Kind::Reads) => registers(&history.ops),
@@ -42,7 +43,7 @@ pub fn edn(history: &History) -> anyhow::Result<String> {
         moments.push((op.end, true, one, op));
     }
     moments.sort_by_key(|(time, ends, _, op)| (*time, *ends, op.id));
-    // An operation without an outcome may still be running, so its process is not used again.
+    // An indeterminate operation may still be in flight, so its process ID is retired.
     let mut process: HashMap<u32, u64> = HashMap::new();
     let mut next = 1 + u64::from(history.ops.iter().map(|op| op.process).max().unwrap_or(0));
     let mut text = String::new();
@@ -150,27 +151,27 @@ fn sets(ops: &[Op]) -> Vec<Told> {
     adds.into_iter().map(add).chain(reads.into_iter().map(read)).collect()
 }
 
-/// One line for porcupine: an access of a register.
+/// One register operation in Porcupine's input.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Line {
-    /// Which history; all of them are judged on their own.
+    /// The history number. Histories are checked independently.
     pub history: u64,
     /// The register.
     pub key: String,
-    /// Nanoseconds.
+    /// Invocation time in nanoseconds.
     pub call: u64,
-    /// Nanoseconds; the largest number there is = it never ended.
+    /// Completion time in nanoseconds, or `i64::MAX` if the operation is indeterminate.
     #[serde(rename = "return")]
     pub end: u64,
     /// `read`, `write`, `swap` or `noswap`.
     pub kind: String,
-    /// The value read or written, or expected; 0 = none.
+    /// The value read, written or expected. 0 means absent.
     pub a: u64,
-    /// The new value of a swap, the value read by a failed one.
+    /// The new value of a `swap`, or the observed value of a `noswap`.
     pub b: u64,
 }
 
-/// The registers of one history as lines for porcupine.
+/// Converts a history's register operations to Porcupine's input.
 pub fn porcupine(number: u64, ops: &[Op]) -> Vec<Line> {
     let line = |key: &String, access: Access| {
         let (kind, a, b) = match access.action {
@@ -192,7 +193,7 @@ mod tests {
     use crate::simulate::{Options, simulate};
 
     #[test]
-    fn every_model_of_jepsen_gets_its_lines() {
+    fn supported_workloads_export_as_edn() {
         for (kind, has) in [
             (Kind::Register, ":f :cas, :value [0 ["),
             (Kind::Append, ":f :txn, :value [[:append 0 "),

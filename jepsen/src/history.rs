@@ -1,7 +1,8 @@
-//! What clients did and what they were told. Plain data: workloads write it, checkers read it, runs store it as JSON.
+//! History types: the plain data that workloads record, checkers read and runs store as JSON.
 //!
-//! Here: the crash runs' operations, whose values name who wrote them. [`op`], [`stream`] and [`files`]: the format of
-//! all histories on disk, and what every other workload and checker works on; [`mixed`] brings the former into it.
+//! This file defines the operations of crash runs, whose values identify their writer. [`op`],
+//! [`stream`] and [`files`] define the common format, which is used on disk and by all other
+//! workloads and checkers. [`mixed`] converts crash-run operations to it.
 
 pub mod files;
 pub mod mixed;
@@ -14,22 +15,23 @@ use serde::Serialize;
 
 use crate::rng::Rng;
 
-/// A key. Everything the harness writes is ASCII; a foreign key is shown with replacement characters.
+/// A key. The harness writes only ASCII, and decodes any other key lossily.
 pub type Key = String;
 
-/// A value, told by who wrote it: no two are equal, and each can be written out again to compare all its bytes.
+/// A unique value that identifies its writer. Its bytes can be regenerated for a full comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Value {
-    /// The operation that writes it.
+    /// The ID of the writing operation.
     pub operation: u64,
-    /// Which of the operation's values.
+    /// The index of this value within the operation.
     pub part: u32,
-    /// Bytes, the header included.
+    /// Encoded length in bytes, including the header.
     pub length: u32,
 }
 
 impl Value {
-    /// The bytes on the wire: `operation.part.length.` and filler up to `length`.
+    /// Encodes the value as the header `operation.part.length.`, with pseudorandom padding up to
+    /// `length`.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = format!("{}.{}.{}.", self.operation, self.part, self.length).into_bytes();
         let mut rng = Rng::new(self.operation ^ (u64::from(self.part) << 40));
@@ -41,7 +43,7 @@ impl Value {
         bytes
     }
 
-    /// The value with exactly these bytes, if any operation could have written them.
+    /// Decodes a value. Returns `None` unless `bytes` is exactly its encoding.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut parts = bytes.splitn(4, |&byte| byte == b'.');
         let mut number = || std::str::from_utf8(parts.next()?).ok()?.parse::<u64>().ok();
@@ -51,52 +53,52 @@ impl Value {
     }
 }
 
-/// A key-value as a server shows it.
+/// A key-value pair returned by the server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Kv {
     /// The key.
     pub key: Key,
-    /// `None`: bytes that no operation wrote.
+    /// The value, or `None` if no operation could have written its bytes.
     pub value: Option<Value>,
-    /// Revision that made the key.
+    /// The revision that created the key.
     pub create_revision: i64,
-    /// Revision of the last change.
+    /// The revision that last modified the key.
     pub mod_revision: i64,
-    /// Puts since it was made.
+    /// Number of puts since the key was created.
     pub version: i64,
-    /// 0 = none.
+    /// The lease ID, or 0 for none.
     pub lease: i64,
 }
 
-/// One request.
+/// A request in a crash run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Put with a lease (0 = none).
+    /// Puts a key. A `lease` of 0 means none.
     Put { key: Key, value: Value, lease: i64 },
-    /// Delete of one key, or of `key..end`.
+    /// Deletes one key or the range `key..end`.
     Delete { key: Key, end: Option<Key> },
-    /// Put if the key's mod revision is the expected one, else get.
+    /// Puts the key if its mod revision is `expected`, and reads it otherwise.
     Cas { key: Key, expected: i64, value: Value },
-    /// One transaction: puts and deletes of different keys.
+    /// Puts and deletes distinct keys in one transaction.
     Many { puts: Vec<(Key, Value)>, deletes: Vec<Key> },
-    /// Read of one key.
+    /// Reads one key.
     Get { key: Key, serializable: bool },
-    /// A request that a server must refuse; nothing of it may ever be seen.
+    /// An invalid request, which the server must reject without any effect.
     Doomed { how: Doom, key: Key, value: Value },
-    /// Lease with an id of ours, in seconds.
+    /// Grants a lease with a client-chosen ID and a TTL in seconds.
     Grant { id: i64, ttl: i64 },
-    /// Revocation: its keys go with it.
+    /// Revokes a lease, which deletes its keys.
     Revoke { id: i64 },
-    /// Compaction.
+    /// Compacts the history up to `revision`.
     Compact { revision: i64 },
 }
 
-/// Why a request must be refused.
+/// The kinds of invalid request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Doom {
-    /// Its lease does not exist.
+    /// A put whose lease does not exist.
     UnknownLease,
     /// A transaction that puts one key twice.
     DuplicateKey,
@@ -104,52 +106,52 @@ pub enum Doom {
     HalfGood,
 }
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The server answered.
+    /// The request succeeded.
     Acknowledged(Answer),
-    /// The server says that it did not happen.
+    /// The server rejected the request, so it had no effect.
     Refused(String),
-    /// Timed out, or the connection went: it happened, or not.
+    /// The request is indeterminate, for example after a timeout or a lost connection.
     Unknown(String),
 }
 
-/// What an answer says, as far as the action has it.
+/// A successful response. Fields that do not apply to the action keep their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Answer {
     /// The header's revision.
     pub revision: i64,
     /// Keys deleted.
     pub deleted: i64,
-    /// Whether the comparison held.
+    /// True if the comparison succeeded.
     pub succeeded: bool,
-    /// What was read: by a get, or by a comparison that did not hold.
+    /// The result of a get, or of the read in a failed compare-and-set.
     pub read: Option<Kv>,
-    /// The TTL as granted, in seconds.
+    /// The granted TTL in seconds.
     pub ttl: i64,
 }
 
-/// One request of one client and its outcome.
+/// A client request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Operation {
-    /// Unique in a run; values name it.
+    /// An ID that is unique within the run and embedded in the written values.
     pub id: u64,
-    /// The client: one request at a time.
+    /// The client. Each has at most one request in flight.
     pub process: u32,
-    /// Nanoseconds since the run began, just before sending.
+    /// Invocation time, in nanoseconds since the start of the run.
     pub start: u64,
-    /// The same, just after the answer; of an unknown outcome, after giving up.
+    /// The time at which the response arrived or the client gave up.
     pub end: u64,
-    /// What was asked.
+    /// The request.
     pub action: Action,
-    /// What came of it.
+    /// The outcome.
     pub outcome: Outcome,
 }
 
 impl Operation {
-    /// The answer, when there was one.
+    /// Returns the response if the request succeeded.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.outcome {
             Outcome::Acknowledged(answer) => Some(answer),
@@ -157,13 +159,13 @@ impl Operation {
         }
     }
 
-    /// Whether it may have happened without an answer.
+    /// Returns true if the operation is indeterminate.
     pub fn is_unknown(&self) -> bool {
         matches!(self.outcome, Outcome::Unknown(_))
     }
 }
 
-/// Appends operations to a file, one JSON object a line.
+/// Writes `items` as JSON Lines.
 pub fn write_lines<T: Serialize>(to: &mut impl Write, items: &[T]) -> io::Result<()> {
     for item in items {
         serde_json::to_writer(&mut *to, item)?;
@@ -177,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_survive_the_wire_and_every_changed_byte_is_noticed() {
+    fn value_round_trips_and_detects_corruption() {
         let value = Value { operation: 77, part: 3, length: 120 };
         let bytes = value.encode();
         assert_eq!(bytes.len(), 120);

@@ -1,4 +1,5 @@
-//! Faults, workloads and checkers for servers of etcd's v3 API; `main.rs` is the command line over this library.
+//! A Jepsen-style test harness for servers that implement etcd's v3 API: nemeses, workloads and
+//! checkers. `main.rs` is the command-line interface to this library.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The command line. Exit codes: 0 valid, 1 invalid, 2 inconclusive or interrupted.
+//! The `jepsen` command. Exit codes: 0 valid, 1 invalid, 2 inconclusive or interrupted.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use jepsen::target::Template;
 use jepsen::tls::Credentials;
 use jepsen::workload::Kind;
 
-/// Faults, workloads and checkers for servers of etcd's v3 API.
+/// Jepsen-style fault injection and consistency checking for servers that implement etcd's v3 API
 #[derive(Parser)]
 #[command(version)]
 struct Cli {
@@ -34,204 +34,214 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Power cuts under load: SIGKILL on a file system that forgets what was not synced, then a check of everything
+    /// Check durability across power cuts: SIGKILL under load, on a file system that drops unsynced
+    /// writes
     PowerCut {
         #[command(flatten)]
         crash: CrashArgs,
-        /// How many crashes
+        /// Number of power cuts under load
         #[arg(long, default_value_t = 200)]
         cuts: usize,
-        /// What makes a directory entry durable; by default `strict`, and for etcd `journal`
+        /// Durability model for directory entries [default: strict; journal for etcd]
         #[arg(long, value_enum)]
         dirs: Option<Dirs>,
-        /// The disk answers syncs without writing: every server must come out invalid
+        /// Make fsync a no-op, as a negative control: the run must be invalid for any server
         #[arg(long)]
         lying_sync: bool,
     },
-    /// kill -9 under load on a real directory, then a check of everything
+    /// Check durability across process crashes: SIGKILL under load, on a real file system
     Kill {
         #[command(flatten)]
         crash: CrashArgs,
-        /// How many crashes
+        /// Number of kills under load
         #[arg(long, default_value_t = 50)]
         kills: usize,
     },
-    /// Situations of disks and members, one check each: full, failing, slow, read-only, torn, truncated, flipped, used twice, …
+    /// Run scripted fault scenarios: full, failing or slow disks, corrupt files, membership edge
+    /// cases and more
     Faults {
         #[command(flatten)]
         target: TargetArgs,
-        /// Only this one; may be repeated
+        /// Run only this scenario; may be repeated
         #[arg(long, value_parser = situation)]
         only: Vec<Situation>,
-        /// The run's directory instead of runs/…
+        /// Output directory [default: a new one in jepsen/runs]
         #[arg(long)]
         out: Option<PathBuf>,
     },
-    /// Seeded sequences of operator actions on kelson's files: a start serves every write, or refuses and changes nothing
+    /// Apply seeded operator actions to kelson's files: a restart must serve every write, or fail
+    /// without changing anything
     #[command(after_help = OPERATOR_EXAMPLES)]
     Operator {
         #[command(flatten)]
         args: OperatorArgs,
     },
-    /// Workloads on a healthy server, or on a cluster that is broken meanwhile, and a check of everything it showed
+    /// Run workloads against a server or cluster, optionally with nemeses, and check the history
     Run {
         #[command(flatten)]
         run: RunArgs,
     },
-    /// Many runs on clusters with faults: `smoke` (under ten minutes), `nightly` (two hours) or `endurance` (as long as told)
+    /// Run a suite of cluster tests with faults: `smoke` (under ten minutes), `nightly` (two hours)
+    /// or `endurance` (for --time)
     #[command(after_help = SUITE_EXAMPLES)]
     Suite {
-        /// Which list
+        /// The suite to run
         #[arg(value_enum)]
         suite: SuiteName,
         #[command(flatten)]
         target: TargetArgs,
-        /// Only these entries of smoke or nightly: numbers, as they are printed, or workloads
+        /// Run only these entries of smoke or nightly, by printed number or by workload
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
-        /// All members speak TLS, and demand certificates of clients and of each other
+        /// Use mutual TLS for client and peer connections
         #[arg(long)]
         tls: bool,
-        /// Added to the seeds of all runs
+        /// Offset added to the seed of every run
         #[arg(long, default_value_t = 0)]
         seed: u64,
-        /// What makes a directory entry durable, where members live on chaosfs; by default `strict`, and for etcd `journal`
+        /// Durability model for directory entries on chaosfs [default: strict; journal for etcd]
         #[arg(long, value_enum)]
         dirs: Option<Dirs>,
-        /// The directory of all runs instead of runs/…
+        /// Output directory for all runs [default: a new one in jepsen/runs]
         #[arg(long)]
         out: Option<PathBuf>,
-        /// How long each run loads, instead of what the list says
+        /// Override the workload duration of each run, such as 20s
         #[arg(long, value_parser = duration)]
         each: Option<Duration>,
         #[command(flatten)]
         endurance: EnduranceArgs,
     },
-    /// Adds up stored runs, of any number of directories: totals, workload by fault, service, targets side by side
+    /// Summarize stored runs: totals, faults by workload, availability and a comparison of targets
     #[command(after_help = REPORT_EXAMPLES)]
     Report {
-        /// Runs, or directories with runs below them
+        /// Run directories, or directories that contain them
         #[arg(required = true)]
         dirs: Vec<PathBuf>,
-        /// Prints JSON instead of text
+        /// Print JSON instead of text
         #[arg(long)]
         json: bool,
-        /// Writes a page to this file
+        /// Write an HTML report to this file
         #[arg(long)]
         html: Option<PathBuf>,
     },
-    /// Shows that the harness bites: targets with a known bug are found, good ones are valid under the same plans
+    /// Validate the harness: it must detect targets with known bugs and pass correct targets under
+    /// the same plans
     #[command(after_help = PROVE_EXAMPLES)]
     Prove {
-        /// Only cases whose names begin so
+        /// Run only cases whose names start with one of these prefixes
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
-        /// kelson with bugs to plant: cargo build --profile test --features mutants --target-dir target/mutants
+        /// Path to kelson with mutants, from: cargo build --profile test --features mutants
+        /// --target-dir target/mutants
         #[arg(long)]
         binary: Option<PathBuf>,
-        /// etcd 3.7.3, for the good cases of etcd and for reads and syncs that it is told to get wrong
+        /// Path to etcd 3.7.3, for the known-good etcd cases and those with serializable reads or
+        /// without fsync
         #[arg(long)]
         etcd: Option<PathBuf>,
-        /// etcd 3.5.0
+        /// Path to etcd 3.5.0
         #[arg(long = "etcd-3-5-0")]
         etcd_3_5_0: Option<PathBuf>,
-        /// etcd 3.5.1
+        /// Path to etcd 3.5.1
         #[arg(long = "etcd-3-5-1")]
         etcd_3_5_1: Option<PathBuf>,
-        /// Only the good targets
+        /// Run only the known-good targets
         #[arg(long, conflicts_with = "bad")]
         good: bool,
-        /// Only the bad targets
+        /// Run only the known-bad targets
         #[arg(long)]
         bad: bool,
-        /// The directory of all runs instead of runs/…
+        /// Output directory for all runs [default: a new one in jepsen/runs]
         #[arg(long)]
         out: Option<PathBuf>,
-        /// Print the cases and end
+        /// List the cases and exit
         #[arg(long)]
         list: bool,
     },
-    /// Runs a stored run's plan again, several times, and says how often it ends alike
+    /// Rerun the plan of a stored run several times and count the verdicts
     Replay {
-        /// The run's directory
+        /// Directory of the stored run
         dir: PathBuf,
-        /// How often
+        /// Number of reruns
         #[arg(long, default_value_t = 5)]
         times: usize,
     },
-    /// Makes an invalid run smaller while it still fails: time, faults, clients, keys, rate
+    /// Minimize an invalid run: reduce its duration, faults, clients, keys and rate while it still
+    /// fails
     #[command(after_help = SHRINK_EXAMPLES)]
     Shrink {
-        /// The run's directory
+        /// Directory of the stored run
         dir: PathBuf,
-        /// Tries of each candidate; it fails when one of them does
+        /// Attempts per candidate; one failing attempt counts as a reproduction
         #[arg(long, default_value_t = 3)]
         tries: u32,
-        /// After this no new candidate is tried
+        /// Time after which no new candidate is started
         #[arg(long, value_parser = duration, default_value = "1h")]
         budget: Duration,
-        /// Where the smallest run goes, instead of DIR-shrunk
+        /// Output directory for the smallest failing run [default: DIR-shrunk]
         #[arg(long)]
         out: Option<PathBuf>,
     },
-    /// Judges a stored run again with the checkers of today, and writes its page again
+    /// Recheck a stored history with the current checkers and regenerate its report
     Check {
-        /// The run's directory
+        /// Directory of the stored run
         dir: PathBuf,
     },
-    /// Writes a stored run for other checkers
+    /// Export a stored history for external checkers
     Export {
-        /// The run's directory
+        /// Directory of the stored run
         dir: PathBuf,
-        /// `history.edn`, for Elle and Knossos
+        /// Write `history.edn`, for Elle and Knossos
         #[arg(long)]
         edn: bool,
-        /// `porcupine.jsonl`, for the program in jepsen/porcupine
+        /// Write `porcupine.jsonl`, for the Porcupine checker in jepsen/porcupine
         #[arg(long)]
         porcupine: bool,
     },
-    /// Hostile clients against a server, and what an innocent one feels meanwhile
+    /// Overload a server with hostile clients and measure the latency of a well-behaved client
     #[command(after_help = SIEGE_EXAMPLES)]
     Siege {
-        /// The server, in the clear: 127.0.0.1:2379. Attack the leader; its store is filled first
+        /// Plaintext client address of the leader, such as 127.0.0.1:2379. Test data is written to
+        /// its store first
         endpoint: std::net::SocketAddr,
-        /// Only these attacks
+        /// Run only these attacks
         #[arg(long, value_delimiter = ',', value_parser = attack)]
         only: Vec<Attack>,
-        /// All at once, instead of one after the other
+        /// Run the attacks concurrently instead of in sequence
         #[arg(long)]
         together: bool,
-        /// How long each lasts
+        /// Duration of each attack
         #[arg(long, value_parser = duration, default_value = "12s")]
         time: Duration,
-        /// The server's process, to watch its memory
+        /// Process ID of the server, to monitor its memory
         #[arg(long)]
         pid: Option<u32>,
     },
-    /// Simulates histories and prints how fast each checker judges them
+    /// Benchmark the checkers on simulated histories
     BenchCheckers {
-        /// Operations of the largest history
+        /// Number of operations in the largest history
         #[arg(long, default_value_t = 1_000_000)]
         ops: usize,
     },
-    /// Answers every request with 403, where a member was: a part of the nemesis `impostor`
+    /// Respond to every request with 403 (used by the `impostor` nemesis)
     #[command(hide = true)]
     Impostor {
-        /// Where it listens
+        /// Address to listen on
         address: String,
     },
-    /// One attack of the siege on a member: a part of the nemeses of hostile clients
+    /// Run one siege attack against a member (used by the `long-work`, `unread` and `flood`
+    /// nemeses)
     #[command(hide = true)]
     Attack {
-        /// The member, in the clear
+        /// Plaintext client address of the member
         server: std::net::SocketAddr,
-        /// Which
+        /// Name of the attack
         #[arg(value_parser = attack)]
         attack: Attack,
-        /// For how long
+        /// Duration of the attack, in milliseconds
         milliseconds: u64,
     },
-    /// What this machine can do, and what stands in where it cannot
+    /// Report which fault-injection features this host supports, and the fallbacks for the others
     Doctor,
 }
 
@@ -289,13 +299,13 @@ Exit code: 0 if the failure was reproduced and shrunk; 2 if it was never reprodu
 
 #[derive(Args)]
 struct OperatorArgs {
-    /// One sequence for each seed, such as 0..2000 (without the last)
+    /// Seed range, such as 0..2000 (end exclusive); each seed is one sequence
     #[arg(long, value_parser = seeds, default_value = "0..200")]
     seeds: Range<u64>,
-    /// Concurrent sequences; they wait most of the time, so use several for each core
+    /// Number of concurrent sequences; they mostly wait, so use several per core
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..), default_value_t = 12)]
     jobs: u16,
-    /// The kelson binary, instead of target/release/kelson
+    /// Path to the kelson binary [default: target/release/kelson]
     #[arg(long)]
     binary: Option<PathBuf>,
     /// The directory of etcd and etcdutl; without it, `kelson export` writes etcd's files
@@ -310,13 +320,13 @@ struct OperatorArgs {
     /// Only these actions, and those that they depend on
     #[arg(long, value_delimiter = ',', value_parser = action)]
     actions: Vec<Action>,
-    /// Actions in a sequence
+    /// Number of actions per sequence
     #[arg(long, default_value_t = 3)]
     length: usize,
     /// A process that neither responds nor exits within this time counts as hung
     #[arg(long, value_parser = duration, default_value = "60s")]
     timeout: Duration,
-    /// A variable for kelson, NAME=VALUE; may be repeated
+    /// Environment variable for kelson, as NAME=VALUE; may be repeated
     #[arg(long, value_parser = variable)]
     env: Vec<(String, String)>,
     /// Keep the files and logs of failed sequences
@@ -363,92 +373,95 @@ fn action(name: &str) -> Result<Action, String> {
         .ok_or_else(|| format!("expected one of: {}", names()))
 }
 
-/// What only `suite endurance` takes.
+/// Flags that only apply to `suite endurance`.
 #[derive(Args)]
 struct EnduranceArgs {
-    /// endurance: until when new runs are begun, such as 90m
+    /// endurance: keep starting new runs for this long, such as 90m
     #[arg(long, value_parser = duration)]
     time: Option<Duration>,
-    /// endurance: sizes of clusters, in turn
+    /// endurance: cluster sizes to rotate through
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=7), default_values_t = [3, 5])]
     members: Vec<u32>,
-    /// endurance: concurrent clients of a run
+    /// endurance: number of concurrent clients per run
     #[arg(long, default_value_t = 16)]
     clients: u32,
-    /// endurance: requests per second, all clients together
+    /// endurance: total requests per second across all clients
     #[arg(long, default_value_t = 1200)]
     rate: u64,
 }
 
 #[derive(Args)]
 struct RunArgs {
-    /// Which one, or `all`
+    /// Name of the workload, or `all`
     #[arg(long, default_value = "all")]
     workload: String,
-    /// How long clients work, such as 20s or 2m
+    /// Duration of the workload, such as 20s or 2m
     #[arg(long, value_parser = duration, default_value = "20s")]
     time: Duration,
-    /// Members that run already, such as 127.0.0.1:2379; their store must be empty
+    /// Test members that are already running, such as 127.0.0.1:2379; the store must be empty
     #[arg(long, value_delimiter = ',')]
     endpoints: Vec<String>,
-    /// Endpoints with TLS: the certificate of their authority, PEM
+    /// CA certificate (PEM) for TLS endpoints
     #[arg(long, requires = "endpoints")]
     cacert: Option<PathBuf>,
-    /// Endpoints that demand one: the clients' certificate, PEM
+    /// Client certificate (PEM) for endpoints that require one
     #[arg(long, requires_all = ["cacert", "key"])]
     cert: Option<PathBuf>,
-    /// The key to that
+    /// Private key (PEM) for --cert
     #[arg(long, requires = "cert")]
     key: Option<PathBuf>,
-    /// Start this: `kelson`, `etcd`, or the path of a binary with etcd's flags
+    /// Server to start: `kelson`, `etcd`, or the path of a binary that accepts etcd's flags
     #[arg(long, default_value = "kelson")]
     target: String,
-    /// The binary to start instead of the target's usual one
+    /// Override the path of the target's binary
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// One more argument for the server; may be repeated
+    /// Extra argument for the server; may be repeated
     #[arg(long = "etcd-args", allow_hyphen_values = true)]
     arguments: Vec<String>,
-    /// Members of a cluster that is started in namespaces of its own
+    /// Start a cluster of this size, with each member in its own network namespace
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
     members: Option<u32>,
-    /// These members speak TLS, and demand certificates of clients and of each other; all are made for the run
+    /// Use mutual TLS for client and peer connections, with certificates generated for the run
     #[arg(long, requires = "members")]
     tls: bool,
-    /// What is broken meanwhile: kinds, `all`, or `swarm` for a part of all that the seed chooses
+    /// Faults to inject: a list of nemeses, `all`, or `swarm` for a random subset chosen by the
+    /// seed
     #[arg(long, value_delimiter = ',')]
     nemesis: Vec<String>,
-    /// What makes a directory entry durable, where members live on chaosfs; by default `strict`, and for etcd `journal`
+    /// Durability model for directory entries on chaosfs [default: strict; journal for etcd]
     #[arg(long, value_enum)]
     dirs: Option<Dirs>,
-    /// Fixes the requests and the faults
+    /// Seed for the requests and the fault schedule
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Concurrent clients
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 10)]
     clients: u32,
-    /// Requests per second, all clients together
+    /// Total requests per second across all clients
     #[arg(long, default_value_t = 500)]
     rate: u64,
-    /// Watches, where the workload has some
+    /// Number of watchers, for workloads that use watches
     #[arg(long, default_value_t = 50)]
     readers: usize,
-    /// Milliseconds after which a client gives a request up
+    /// Client request timeout, in milliseconds
     #[arg(long, default_value_t = load::DEADLINE.as_millis() as u64)]
     deadline_ms: u64,
-    /// Send reads as serializable ones and judge them as linearizable: everybody must come out invalid
+    /// Send serializable reads but check them as linearizable, as a negative control: the run
+    /// should be invalid
     #[arg(long)]
     serializable_reads: bool,
-    /// A variable for the server, NAME=VALUE; may be repeated
+    /// Environment variable for the server, as NAME=VALUE; may be repeated
     #[arg(long, value_parser = variable)]
     env: Vec<(String, String)>,
-    /// Keys that a client uses at one time, at most; register, append and wr only
+    /// Maximum number of keys that a client uses at a time (register, append and wr only)
     #[arg(long)]
     keys: Option<u64>,
-    /// A run's schedule.json: these faults, instead of those that the seed chooses
+    /// Take the faults from this schedule.json instead of generating them from the seed
     #[arg(long)]
     schedule: Option<PathBuf>,
-    /// The run's directory instead of runs/…; with several workloads, one below it for each
+    /// Output directory, with a subdirectory per workload if there are several [default: a new one
+    /// in jepsen/runs]
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -465,7 +478,7 @@ impl RunArgs {
         self.cacert.as_ref().map(|ca| Credentials::read(ca, identity)).transpose()
     }
 
-    /// With TLS where there is an authority to believe, unless it says otherwise.
+    /// Returns the endpoints as URLs. An endpoint without a scheme uses TLS if `--cacert` is set.
     fn endpoints(&self) -> anyhow::Result<Vec<String>> {
         let scheme = if self.cacert.is_some() { "https" } else { "http" };
         let url = |endpoint: &String| match endpoint.contains("://") {
@@ -487,7 +500,7 @@ impl RunArgs {
     }
 }
 
-/// The arguments of a stored run, with the schedule that it had.
+/// Loads the arguments and the fault schedule of a stored run.
 fn stored(dir: &std::path::Path) -> anyhow::Result<RunArgs> {
     let plan = History::read_plan(dir)?;
     anyhow::ensure!(!plan.arguments.is_empty(), "{}: plan.json does not record the run's arguments", dir.display());
@@ -496,7 +509,7 @@ fn stored(dir: &std::path::Path) -> anyhow::Result<RunArgs> {
     let Command::Run { run: mut args } = Cli::try_parse_from(words)?.command else {
         anyhow::bail!("{}: not created by `jepsen run`", dir.display());
     };
-    // It may be one of all.
+    // The stored arguments may say `--workload all`.
     args.workload = workload;
     args.schedule = Some(dir.join(chaos::SCHEDULE)).filter(|path| path.exists());
     Ok(args)
@@ -524,7 +537,7 @@ async fn shrink_run(
         readers: args.readers,
         keys: args.keys,
         schedule: Some(args.schedule()?.ok_or_else(|| anyhow::anyhow!("{}: schedule.json not found", dir.display()))?),
-        // What it had is among its arguments.
+        // Any snapshot flags of the original run are already in its stored arguments.
         installs: false,
     };
     let out =
@@ -539,21 +552,22 @@ fn variable(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Starts this program again in a network namespace of its own, unless it is in one, or this machine has none: then
-/// proxies on 127.0.0.0/8 stand in.
+/// Re-executes this binary in a new network namespace, unless it is already in one. On a host
+/// without namespaces, the harness falls back to proxies on 127.0.0.0/8.
 fn move_into_namespace() -> anyhow::Result<()> {
     let possible = doctor::namespaces();
     if let Err(why) = &possible {
         eprintln!("jepsen: {why}; using proxies on 127.0.0.0/8 instead of network namespaces");
     }
     if !space::moved() && possible.is_ok() {
-        // Returns only when it fails.
+        // Only returns on failure.
         space::enter().map_err(|error| anyhow::anyhow!("cannot create a network namespace: {error}"))?;
     }
     Ok(())
 }
 
-/// The kinds of faults, of these, that this machine and the target cannot have, and why.
+/// Returns the entries of `kinds` that this host or the target does not support, each with the
+/// reason.
 fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> {
     let chaosfs = if kinds.iter().any(|kind| kind.needs_chaosfs()) { doctor::chaosfs() } else { Ok(()) };
     let lacks = |kind: Nemesis| match kind {
@@ -565,11 +579,11 @@ fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> 
     kinds.iter().filter_map(|kind| lacks(*kind).map(|why| (*kind, why))).collect()
 }
 
-/// The kinds of faults that this machine and the target can have; says which ones are left out, but for those that are only for
-/// another target.
+/// Returns the fault kinds that this host and the target support. Prints each skipped kind, unless
+/// it only applies to other targets.
 fn possible(template: &Template) -> Vec<Nemesis> {
-    // Strangers speak kelson's own protocol, where no certificate is asked for; hostile clients speak in the clear, and
-    // what they may cost is what kelson promises.
+    // Rogue peers speak kelson's peer protocol and have no certificate. Hostile clients use
+    // plaintext, and they test resource limits that only kelson guarantees.
     let listens = !template.tls && template.is_kelson();
     let kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_clear_text()).collect();
     let lacking = impossible(&kinds, template);
@@ -579,7 +593,7 @@ fn possible(template: &Template) -> Vec<Nemesis> {
     kinds.into_iter().filter(|kind| lacking.iter().all(|(lacks, _)| lacks != kind)).collect()
 }
 
-/// Runs the same plan again, into directories beside the stored one.
+/// Reruns a stored plan, writing each run to a sibling of `dir`.
 async fn replay(dir: &std::path::Path, times: usize) -> anyhow::Result<Verdict> {
     stored(dir)?;
     move_into_namespace()?;
@@ -595,7 +609,7 @@ async fn replay(dir: &std::path::Path, times: usize) -> anyhow::Result<Verdict> 
     Ok(verdicts.into_iter().fold(Verdict::Valid, Verdict::worse))
 }
 
-/// Kinds of faults by name.
+/// Resolves the values of `--nemesis`.
 fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<Vec<Nemesis>> {
     match names {
         [one] if one == "all" => Ok(possible(template)),
@@ -607,7 +621,7 @@ fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<V
                     .ok_or_else(|| anyhow::anyhow!("unknown nemesis {name}; expected one of: all, swarm, {}", known()))
             };
             let kinds = names.iter().map(of).collect::<anyhow::Result<Vec<_>>>()?;
-            // Asked for by name, it is not left out silently.
+            // A nemesis that was requested by name must not be skipped.
             if let Some((kind, why)) = impossible(&kinds, template).first() {
                 anyhow::bail!("nemesis {} is unavailable: {why} (see `jepsen doctor`)", kind.name());
             }
@@ -633,14 +647,15 @@ fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Prints why a run did not come to its end; what that says.
+/// Prints the error that aborted a run and returns the verdict it implies.
 fn told(error: &anyhow::Error) -> Verdict {
     eprintln!("jepsen: {error:#}");
     Verdict::of_error(error)
 }
 
-/// Each workload on a server of its own, or all on the endpoints, whose store must be empty: then only one. An error is one
-/// of the arguments.
+/// Runs each workload on a fresh server or cluster. With `--endpoints`, only one workload can run,
+/// because each needs an empty store. Returns an error for bad arguments; a failed run becomes a
+/// verdict.
 async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
     let kinds = match args.workload.as_str() {
         "all" => Kind::ALL.to_vec(),
@@ -697,7 +712,7 @@ async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
             (Some(template), None) => alone::run(&template.on_other_ports()?, options).await,
             (None, _) => load::run(options).await,
         };
-        // What the others came to counts, whatever becomes of one.
+        // One aborted workload must not discard the verdicts of the others.
         let verdict = done.unwrap_or_else(|error| told(&error));
         worst = worst.worse(verdict);
     }
@@ -722,9 +737,9 @@ fn check_again(dir: &std::path::Path) -> anyhow::Result<Verdict> {
     load::conclude(&History::read(dir)?, &RunDir::open(dir)?)
 }
 
-/// How long each run of an endurance loads, unless told otherwise,
+/// Default workload duration of each endurance run.
 const ENDURANCE_EACH: Duration = Duration::from_secs(60);
-/// and its watches.
+/// Number of watchers in each endurance run.
 const ENDURANCE_READERS: usize = 50;
 
 fn report(dirs: &[PathBuf], json: bool, html: Option<&std::path::Path>) -> anyhow::Result<Verdict> {
@@ -742,13 +757,13 @@ fn report(dirs: &[PathBuf], json: bool, html: Option<&std::path::Path>) -> anyho
 
 #[derive(Args)]
 struct TargetArgs {
-    /// `kelson`, `etcd`, or the path of a binary with etcd's flags
+    /// Server to start: `kelson`, `etcd`, or the path of a binary that accepts etcd's flags
     #[arg(long, default_value = "kelson")]
     target: String,
-    /// The binary to start instead of the target's usual one
+    /// Override the path of the target's binary
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// One more argument for the server; may be repeated
+    /// Extra argument for the server; may be repeated
     #[arg(long = "etcd-args", allow_hyphen_values = true)]
     arguments: Vec<String>,
 }
@@ -774,31 +789,32 @@ fn situation(name: &str) -> Result<Situation, String> {
 struct CrashArgs {
     #[command(flatten)]
     target: TargetArgs,
-    /// Milliseconds of load before a crash, at most; what a server does every few seconds needs more than the default
+    /// Maximum load time before each crash, in milliseconds; raise it to cover background work that
+    /// runs every few seconds
     #[arg(long, default_value_t = 3000)]
     load_ms_max: u64,
-    /// Crashes of the very first start, before the first one under load
+    /// Number of crashes during the initial bootstrap, before any load
     #[arg(long, default_value_t = 3)]
     creation_cuts: usize,
-    /// Fixes faults and requests
+    /// Seed for the faults and the requests
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// What the clients do
+    /// Client workload
     #[arg(long, value_enum, default_value = "mix")]
     workload: Workload,
-    /// Concurrent clients
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 8)]
     clients: u32,
-    /// Requests per second, all clients together
+    /// Total requests per second across all clients
     #[arg(long, default_value_t = 1000)]
     rate: u64,
-    /// Seconds until a started server must answer
+    /// Server startup timeout, in seconds
     #[arg(long, default_value_t = 30)]
     start_limit: u64,
-    /// The run's directory instead of runs/…
+    /// Output directory [default: a new one in jepsen/runs]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Keep the histories of all crashes, not of the last three
+    /// Keep the history of every crash instead of only the last three
     #[arg(long)]
     keep_history: bool,
 }
@@ -809,19 +825,20 @@ enum SuiteName {
     Smoke,
     /// Every workload five times, 90 s each
     Nightly,
-    /// Run after run until `--time` is used, all workloads and faults; goes on where `--out` has runs
+    /// Cycle through all workloads and faults for `--time`; resumes after any runs in `--out`
     Endurance,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Dirs {
-    /// Only a sync of the directory (POSIX)
+    /// Durable only after an fsync of the directory (POSIX)
     Strict,
-    /// Any sync (ext4, xfs)
+    /// Durable after any fsync (ext4, XFS)
     Journal,
 }
 
-/// What was asked for, or what the target can live with: etcd does not sync the directories in which it makes names.
+/// Returns the requested durability model or the target's default. etcd needs `Journal`, because it
+/// does not fsync the directories in which it creates entries.
 fn rules(dirs: Option<Dirs>, template: &Template) -> Directories {
     match dirs {
         Some(Dirs::Strict) => Directories::Strict,
@@ -833,14 +850,15 @@ fn rules(dirs: Option<Dirs>, template: &Template) -> Directories {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Workload {
-    /// Sets, registers, compare-and-set, wide transactions, deletes, leases, refused requests, compactions
+    /// Sets, registers, compare-and-set, wide transactions, deletes, leases, rejected requests and
+    /// compactions
     Mix,
-    /// The same, with values of some kilobytes
+    /// Like mix, with values of several kilobytes
     Large,
 }
 
 impl CrashArgs {
-    /// Those of kills; power cuts need rules for directories, too.
+    /// Returns the options for `kill`. For `power-cut`, the caller also sets the durability model.
     fn options(self, crashes: usize) -> anyhow::Result<crash::Options> {
         Ok(crash::Options {
             template: self.target.template()?,
@@ -944,13 +962,13 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
     }
 }
 
-/// Whether a process ignores the end of its terminal, by its `/proc/PID/status`: `nohup` starts it so.
+/// Returns true if this `/proc/PID/status` shows that SIGHUP is ignored, as it is under `nohup`.
 fn ignores_hangup(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
-/// Waits for the end of the terminal, for ever where it does not matter.
+/// Waits for SIGHUP. Never completes if the signal is ignored.
 async fn hung_up() {
     let ignored = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status));
     if !ignored && let Ok(mut hangup) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
@@ -970,12 +988,12 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    // Whichever ends first: dropping the run kills its servers and unmounts its file systems.
+    // A signal drops the run, which kills its servers and unmounts its file systems.
     let result = tokio::select! {
         result = run(command) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow::anyhow!("terminated")),
-        // Nobody is there to be told.
+        // The terminal is gone, so print nothing.
         () = hung_up() => return ExitCode::from(Verdict::Inconclusive.exit_code()),
     };
     match result {
@@ -989,13 +1007,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_started_by_nohup_outlives_its_terminal() {
+    fn ignored_sighup_is_detected() {
         assert!(ignores_hangup("SigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"));
         assert!(!ignores_hangup("SigBlk:\t0000000000000001\nSigIgn:\t0000000000001000\n"));
     }
 
     #[test]
-    fn the_help_names_every_attack() {
+    fn siege_help_lists_every_attack() {
         let (attacks, _) = SIEGE_EXAMPLES.split_once("\n\n").expect("examples follow");
         let named: Vec<&str> = attacks.trim_start_matches("Attacks: ").split([',', '\n']).map(str::trim).collect();
         assert!(Attack::ALL.iter().all(|attack| named.contains(&attack.name())), "{named:?}");

@@ -1,7 +1,8 @@
-//! What etcd's contract says that a request does: a store with all its revisions, in memory.
+//! Reference model of etcd's KV semantics: an in-memory MVCC store that keeps every revision.
 //!
-//! Checkers ask it what an answer had to be, given the order of changes that a server showed; the simulator answers with
-//! it. It knows no time, no leases' ends and no compaction.
+//! Checkers use it to compute the expected response, given the order of changes that the server
+//! reported. The simulator uses it to produce responses. It does not model time, lease expiry or
+//! compaction.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -11,52 +12,54 @@ use crate::history::Key;
 use crate::history::op::{Compare, Delete, Expected, Kv, Put, Range, Reply, Request, SortBy, Txn};
 use crate::history::stream::{Event, Log};
 
-/// One revision of one key; `None` = deleted.
+/// One revision of a key. `None` is a tombstone.
 type Version = (i64, Option<Kv>);
 
 /// Every revision of every key.
 #[derive(Clone, Debug, Default)]
 pub struct Store {
-    /// Most requests are of one key; a hash is several times as fast as the tree.
+    /// Maps a key to its index in `versions`. Most requests name one key, and a hash lookup is
+    /// several times faster than the tree.
     places: HashMap<Arc<str>, usize>,
     order: BTreeMap<Arc<str>, usize>,
     versions: Vec<Vec<Version>>,
     revision: i64,
 }
 
-/// What a request comes to.
+/// The result of evaluating a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effect {
-    /// The answer.
+    /// The expected response.
     pub reply: Reply,
-    /// The changes, in order; none = the revision stays.
+    /// The changes, in order. If there are none, the revision does not advance.
     pub events: Vec<Event>,
 }
 
 impl Store {
-    /// An empty store at this revision.
+    /// Creates an empty store at `revision`.
     pub fn new(revision: i64) -> Self {
         Self { revision, ..Self::default() }
     }
 
-    /// What all changes of this order come to, with everything on the way.
+    /// Builds a store by replaying `log`, keeping all intermediate revisions.
     pub fn of(log: &Log) -> Self {
         let mut store = Self::new(log.base);
         log.entries.values().for_each(|entry| store.commit(entry.rev, &entry.events));
         store
     }
 
-    /// The newest revision.
+    /// Returns the current revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// A key as it was at a revision.
+    /// Returns `key` as of revision `at`.
     pub fn get(&self, key: &str, at: i64) -> Option<&Kv> {
         at_revision(&self.versions[*self.places.get(key)?], at)
     }
 
-    /// All keys of `key..end` (one key without an end) as they were at a revision, in their order.
+    /// Returns the keys in `key..end` as of revision `at`, in key order. Without `end`, only `key`
+    /// matches.
     pub fn range<'a>(&'a self, key: &'a str, end: Option<&'a str>, at: i64) -> Vec<&'a Kv> {
         let Some(end) = end else { return self.get(key, at).into_iter().collect() };
         if key >= end {
@@ -68,7 +71,7 @@ impl Store {
             .collect()
     }
 
-    /// Makes the next revision of these changes.
+    /// Commits `events` as the next revision.
     pub fn commit(&mut self, revision: i64, events: &[Event]) {
         self.revision = revision;
         for event in events {
@@ -86,7 +89,8 @@ impl Store {
         }
     }
 
-    /// What a request of KV does on the state at `base`, were its changes to become `revision`.
+    /// Evaluates a KV request against the state at `base` without committing it. Any changes are
+    /// stamped with `revision`.
     pub fn evaluate(&self, request: &Request, base: i64, revision: i64) -> Effect {
         let mut view = View { store: self, base, revision, changed: BTreeMap::new(), events: Vec::new() };
         let mut reply = view.run(request);
@@ -94,7 +98,7 @@ impl Store {
         Effect { reply, events: view.events }
     }
 
-    /// The deletion of all keys of a lease at `base`.
+    /// Returns the delete events for all keys attached to `lease` at `base`.
     pub fn end_of_lease(&self, lease: i64, base: i64, revision: i64) -> Vec<Event> {
         let attached =
             |versions: &&usize| at_revision(&self.versions[**versions], base).is_some_and(|kv| kv.lease == lease);
@@ -111,7 +115,7 @@ fn deletion(key: &str, revision: i64) -> Event {
     Event { kv: Kv { key: key.into(), mod_revision: revision, ..Kv::default() }, deleted: true, prev: None }
 }
 
-/// A state with the changes of the transaction that runs on it.
+/// A snapshot of the store, overlaid with the writes of the running transaction.
 struct View<'a> {
     store: &'a Store,
     base: i64,
@@ -217,7 +221,7 @@ impl View<'_> {
     }
 
     fn holds(&self, compare: &Compare) -> bool {
-        // Of a missing key no comparison of values holds, whatever the relation.
+        // A value comparison on a missing key is false for every operator.
         let missing = || !matches!(compare.is, Expected::Value(_)) && compare.holds_for(&Kv::default());
         match &compare.end {
             None => self.get(&compare.key).map_or_else(missing, |kv| compare.holds_for(kv)),
@@ -266,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_reads_what_it_wrote_and_is_one_revision() {
+    fn txn_reads_own_writes_in_one_revision() {
         let mut store = Store::new(1);
         apply(&mut store, &Request::put("a", "1"));
         let compare = vec![Compare::equal("a", Expected::Value("1".into()))];
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_come_after_order_and_bounds_and_leave_the_count() {
+    fn limit_applies_after_sort_and_filters_and_keeps_count() {
         let mut store = Store::new(1);
         ["c", "a", "b"].iter().for_each(|key| drop(apply(&mut store, &Request::put(*key, *key))));
         let Request::Range(all) = Request::list("") else { unreachable!() };

@@ -1,7 +1,7 @@
-//! The plug for faults: whoever breaks a cluster during a run, and the windows it writes down.
+//! Fault injection: the [`Nemesis`] trait and the fault windows that nemeses record.
 //!
-//! [`schedule`] expands a seed; [`lane`] carries out one of its lanes on a cluster; [`guard`] looks after members that end
-//! by themselves.
+//! [`schedule`] expands a seed into concurrent lanes of faults, [`lane`] executes one lane against
+//! a cluster, and [`guard`] restarts members that exit unexpectedly.
 
 pub mod guard;
 mod hostile;
@@ -26,34 +26,37 @@ use crate::client::Client;
 use crate::history::files::{Fault, Forgotten};
 use crate::history::op::{Op, Outcome, Request};
 
-/// Numbers of nemeses' own requests begin here, far above those of clients,
+/// First operation ID for requests sent by nemeses, far above the IDs of clients.
 const REQUESTS_FROM: u64 = 1 << 40;
-/// and they all have this number of a client.
+/// Process number of all requests sent by nemeses.
 const PROCESS: u32 = 40_000;
-/// How the names of windows begin that no nemesis made, see [`Windows::broken`].
+/// Name prefix of windows that record a server failure rather than an injected fault. See
+/// [`Windows::broken`].
 pub const BROKEN: &str = "broken: ";
-/// How they begin where the server did not do what it had to, unless something else was in its way, which `liveness` decides.
-/// The last word is the kind of fault that it came after.
+/// Name prefix of windows that record a suspected liveness failure. The `liveness` checker decides
+/// whether another fault explains it. The last word of the name is the preceding fault kind.
 pub const SUSPECT: &str = "suspect: ";
-/// Such a window in which nobody answered.
+/// Name prefix of suspect windows in which no member responded.
 pub const SILENT: &str = "suspect: silent after";
-/// What begins the name of a window in which the harness failed at a fault: what follows says nothing of the server.
+/// Name prefix of windows in which the harness failed to inject or heal a fault. Later behaviour
+/// cannot be blamed on the server.
 pub const HARNESS: &str = "harness failed: ";
 
-/// Breaks things until it is told to stop.
+/// Injects faults until it is told to stop.
 ///
-/// Contract: [`Nemesis::run`] opens a window before the first step of a fault and closes it after the fault is undone,
-/// with what shows that it took effect. When `stop` turns true it undoes everything, at once, and returns. It draws all
-/// chance from a seed that it was made with.
+/// [`Nemesis::run`] must open a window before the first step of a fault. After healing the fault,
+/// it closes the window with evidence that the fault took effect. When `stop` becomes true, it
+/// heals everything immediately and returns. All randomness must come from the seed it was created
+/// with.
 pub trait Nemesis: Send {
-    /// What it is called in reports.
+    /// Returns the name used in reports.
     fn name(&self) -> String;
 
-    /// Runs to its end.
+    /// Runs the nemesis to completion.
     fn run(self: Box<Self>, windows: Windows, stop: watch::Receiver<bool>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 }
 
-/// Fault windows of a run, open and closed.
+/// The fault windows of a run: the intervals during which each fault was active.
 #[derive(Clone, Debug)]
 pub struct Windows {
     started: Instant,
@@ -64,17 +67,19 @@ pub struct Windows {
 }
 
 impl Windows {
-    /// No faults yet, on this clock. `collected`: up to which revision the run's collectors have seen everything.
+    /// Creates an empty set of windows, timed from `started`. `collected` is the revision up to
+    /// which the run's collectors have recorded every change.
     pub fn new(started: Instant, collected: Arc<AtomicI64>) -> Self {
         Self { started, faults: Arc::default(), requests: Arc::default(), collected, failure: Arc::default() }
     }
 
-    /// Up to this revision all changes are written down already: what is compacted below it is lost to no checker.
+    /// Returns the revision up to which all changes are recorded. Compacting up to it hides nothing
+    /// from the checkers.
     pub fn collected(&self) -> i64 {
         self.collected.load(Ordering::Relaxed)
     }
 
-    /// Sends a request that belongs into the history, because it changes what clients may see.
+    /// Sends a request that changes what clients can observe, and records it for the history.
     pub async fn send(&self, client: &Client, node: u32, request: Request) -> Outcome {
         let start = self.now();
         let outcome = client.call(&request).await;
@@ -84,7 +89,7 @@ impl Windows {
         outcome
     }
 
-    /// Requests of nemeses so far.
+    /// Returns the requests that nemeses have sent so far.
     pub fn requests(&self) -> Vec<Op> {
         self.requests.lock().clone()
     }
@@ -93,7 +98,8 @@ impl Windows {
         self.started.elapsed().as_nanos() as u64
     }
 
-    /// A fault begins; the number is for [`Windows::close`]. Until then it lasts for ever.
+    /// Opens a window and returns its number for [`Windows::close`]. An open window has no end
+    /// time.
     pub fn open(&self, name: impl Into<String>, nodes: &[u32]) -> usize {
         let fault =
             Fault { name: name.into(), nodes: nodes.to_vec(), start: self.now(), end: u64::MAX, ..Fault::default() };
@@ -102,12 +108,12 @@ impl Windows {
         faults.len() - 1
     }
 
-    /// It is undone. `evidence` says what shows that it took effect.
+    /// Closes a window after its fault is healed. `evidence` shows that the fault took effect.
     pub fn close(&self, number: usize, evidence: impl Into<String>) {
         self.close_with(number, evidence, 1);
     }
 
-    /// It is undone, and had this much effect.
+    /// Closes a window and records the size of the fault's effect.
     pub fn close_with(&self, number: usize, evidence: impl Into<String>, effect: u64) {
         let now = self.now();
         if let Some(fault) = self.faults.lock().get_mut(number) {
@@ -115,41 +121,43 @@ impl Windows {
         }
     }
 
-    /// Power cuts in it made disks forget this.
+    /// Records the data that power cuts discarded during a window.
     pub fn forgot(&self, number: usize, what: Forgotten) {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             fault.forgotten.add(&what);
         }
     }
 
-    /// It turned out which members it is aimed at.
+    /// Records the members that a fault targets, once they are known.
     pub fn aim(&self, number: usize, nodes: &[u32]) {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             fault.nodes = nodes.to_vec();
         }
     }
 
-    /// It left these members without a majority to talk to.
+    /// Records the members that a fault cut off from a majority.
     pub fn cut_off(&self, number: usize, nodes: Vec<u32>) {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             fault.cut_off = nodes;
         }
     }
 
-    /// It did not come to it, such as a request of an operator that was refused: nothing was broken.
+    /// Discards a window whose fault never happened, such as a rejected admin request.
     pub fn abandon(&self, number: usize) {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             fault.name.clear();
         }
     }
 
-    /// Something that the server did wrong beside all histories: it ended by itself, or did not end when told to.
+    /// Records a server failure that no history shows, such as an unexpected exit or an ignored
+    /// SIGTERM.
     pub fn broken(&self, what: &str, node: u32, text: impl Into<String>) {
         let number = self.open(format!("{BROKEN}{what}"), &[node]);
         self.close(number, text);
     }
 
-    /// Since this moment (see `now`) the server has not done what it had to. `name` begins with [`SUSPECT`].
+    /// Records a suspected liveness failure that began at `since`, a value of `now`. `name` starts
+    /// with [`SUSPECT`].
     fn suspect(&self, name: String, nodes: &[u32], since: u64, text: impl Into<String>) {
         let number = self.open(name, nodes);
         self.close(number, text);
@@ -158,18 +166,18 @@ impl Windows {
         }
     }
 
-    /// The harness cannot mend what it broke, such as a disk that it cannot mount again: whatever comes after says nothing
-    /// about the server. The first reason counts.
+    /// Marks the run as inconclusive because the harness cannot heal a fault, for example by
+    /// remounting a disk. Only the first reason is kept.
     pub fn fail(&self, why: impl Into<String>) {
         self.failure.lock().get_or_insert_with(|| why.into());
     }
 
-    /// Why the run proves nothing, if the harness failed.
+    /// Returns the reason if the harness failed.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
     }
 
-    /// All windows so far, but the abandoned ones.
+    /// Returns all windows so far, except abandoned ones.
     pub fn faults(&self) -> Vec<Fault> {
         self.faults.lock().iter().filter(|fault| !fault.name.is_empty()).cloned().collect()
     }
@@ -180,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_lasts_until_it_is_closed() {
+    fn window_stays_open_until_closed() {
         let windows = Windows::new(Instant::now(), Arc::default());
         let number = windows.open("pause", &[1]);
         assert_eq!(windows.faults()[0].end, u64::MAX);
@@ -190,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_failure_of_the_harness_counts() {
+    fn first_harness_failure_is_kept() {
         let windows = Windows::new(Instant::now(), Arc::default());
         assert_eq!(windows.failure(), None);
         windows.clone().fail("a disk is still in use");

@@ -1,4 +1,4 @@
-//! Reads everything that a quiet server shows, for the checkers.
+//! Reads the full observable state of a quiescent server, for the durability checker.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,12 +6,14 @@ use std::time::Duration;
 use crate::check::durability::{Ledger, Observation};
 use crate::client::{Client, Error, Watched};
 
-/// An empty server's revision: nothing changed at it.
+/// The revision of an empty store. It has no events.
 const FIRST_REVISION: i64 = 1;
-/// An answered compaction may take a moment until old reads are refused; etcd answers after the logical mark.
+/// Polls until an acknowledged compaction must reject old reads. That can take a moment, because
+/// etcd responds after the logical compaction.
 const COMPACTION_POLLS: u32 = 3;
 
-/// Reads head, changes, state, leases and hashes. `clock` gives the histories' time.
+/// Reads the current revision, events, keys, leases and hashes. `clock` returns the time on the
+/// history's clock.
 pub async fn observe(
     client: &Client,
     ledger: &Ledger,
@@ -28,7 +30,7 @@ pub async fn observe(
                 seen.events = events;
                 break;
             }
-            // Of the revision it is compacted to, only what is still alive can be read: begin behind it.
+            // Only live keys survive at the compaction revision itself, so resume after it.
             Watched::Compacted(oldest) if oldest > seen.compacted => seen.compacted = oldest,
             Watched::Compacted(oldest) => {
                 return Err(Error::Contract(format!(
@@ -45,7 +47,7 @@ pub async fn observe(
     }
     let mut leases = BTreeMap::new();
     for id in client.leases().await? {
-        // One that runs out between the two calls is not there.
+        // Skip a lease that expires between the two calls.
         if let Some(lease) = client.lease(id).await? {
             leases.insert(id, lease);
         }

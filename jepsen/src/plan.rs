@@ -1,54 +1,58 @@
-//! From a seed to a plan with nothing left to chance: it is written out before the run and can be read.
+//! Expands a seed into a deterministic crash plan, which is saved in readable form before the run.
 //!
-//! Real processes are not deterministic, so a seed fixes the faults and the requests, not the outcome.
+//! Real processes are not deterministic, so a seed fixes the faults and the requests but not the
+//! outcome.
 
 use serde::Serialize;
 
 use crate::rng::Rng;
 
-/// How long clients work before a cut at least, in milliseconds.
+/// Minimum load time before a crash, in milliseconds.
 const LOAD_MS_MIN: u64 = 200;
-/// How long syncs hang before the power goes, in milliseconds; in half of the cuts they do not.
+/// Range of times for which fsyncs stall before half of the power cuts, in milliseconds.
 const HOLD_MS: (u64, u64) = (5, 80);
-/// One cut in this many is followed by another one while the server starts.
+/// One crash in this many is followed by a second crash during startup.
 const INTERRUPTED_START_ONE_IN: u64 = 6;
-/// How far a start gets before that, in milliseconds: squares of these, because most happens early.
+/// Range of the square root of the delay, in milliseconds, before a crash during startup. Squaring
+/// favours short delays, because most startup work happens early.
 const INTERRUPTED_START_ROOT_MS: (u64, u64) = (0, 20);
 
-/// Parts of a plan that draw numbers of their own.
+/// IDs of the plan's independent random streams.
 const CUTS: u64 = 1;
 const CREATION: u64 = 2;
 const CLIENTS: u64 = 1000;
 
-/// One crash.
+/// One planned crash.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct PlannedCut {
-    /// Milliseconds of load before it.
+    /// Load time before the crash, in milliseconds.
     pub load_ms: u64,
-    /// Milliseconds that syncs hang before it, so that a server that answers early is caught.
+    /// Time for which fsyncs stall before the crash, in milliseconds. This exposes a server that
+    /// acknowledges before it syncs.
     pub hold_ms: u64,
-    /// The probability that a page which was not synced survives.
+    /// The probability that an unsynced page survives.
     pub keep: f64,
-    /// Decides which pages do.
+    /// Seed that selects the surviving pages.
     pub seed: u64,
-    /// After this many milliseconds the next start is cut, too.
+    /// If set, the next startup also crashes, after this many milliseconds.
     pub interrupt_start_ms: Option<u64>,
 }
 
-/// Everything a run of crashes does.
+/// The plan of a crash test.
 #[derive(Clone, Debug, Serialize)]
 pub struct Plan {
     /// The seed.
     pub seed: u64,
-    /// Crashes of the very first start, one after the other on what is left: only `keep`, `seed` and
-    /// `interrupt_start_ms` matter.
+    /// Successive crashes during the initial bootstrap, each on the files that the previous one
+    /// left. Only `keep`, `seed` and `interrupt_start_ms` apply.
     pub creation_cuts: Vec<PlannedCut>,
-    /// The crashes in order.
+    /// The crashes under load, in order.
     pub cuts: Vec<PlannedCut>,
 }
 
 impl Plan {
-    /// Expands a seed. More cuts leave the first ones as they were. `load_ms_max`: clients work at most this long.
+    /// Expands a seed. Increasing `cuts` leaves the earlier crashes unchanged. `load_ms_max` bounds
+    /// the load time before each crash.
     pub fn new(seed: u64, cuts: usize, creation_cuts: usize, load_ms_max: u64) -> Self {
         let mut rng = Rng::new(seed).fork(CUTS);
         let cut = |_| PlannedCut {
@@ -70,7 +74,7 @@ impl Plan {
         Self { seed, creation_cuts: (0..creation_cuts).map(creation).collect(), cuts }
     }
 
-    /// The numbers of one client.
+    /// Returns the random stream of one client.
     pub fn client(&self, process: u32) -> Rng {
         Rng::new(self.seed).fork(CLIENTS + u64::from(process))
     }
@@ -85,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_longer_plan_begins_like_a_shorter_one() {
+    fn shorter_plan_is_prefix_of_longer_plan() {
         let (short, long) = (Plan::new(5, 10, 0, 3000), Plan::new(5, 20, 2, 3000));
         assert_eq!(short.cuts, long.cuts[..10]);
         assert_ne!(short.cuts, Plan::new(6, 10, 0, 3000).cuts);

@@ -1,4 +1,5 @@
-//! Generated messages and clients of etcd's API, and of what kelson's members say to each other, from `../proto` by `build.rs`.
+//! Messages and clients for etcd's API and kelson's peer protocol. `build.rs` generates them from
+//! `../proto`.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated")]
 

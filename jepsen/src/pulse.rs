@@ -1,5 +1,6 @@
-//! How busy this machine is: the seconds in which one of its processors kept the harness waiting so long that members, too,
-//! would have missed heartbeats. What a server did not do in time then is no proof against it.
+//! Host stall detector. It records the seconds in which a CPU delayed the harness for so long that
+//! members would also have missed heartbeats. The checkers do not blame the server for deadlines
+//! missed in those seconds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,19 +10,19 @@ use std::time::{Duration, Instant};
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// How often it looks whether it is woken in time,
+/// Sleep interval of each probe thread.
 const EVERY: Duration = Duration::from_millis(10);
-/// and how late that is a second too busy: the heartbeat of leaders with default flags.
+/// Wake-up delay that counts as a stall. It equals the default heartbeat interval.
 const LATE: Duration = Duration::from_millis(100);
 
-/// Threads that look, one on each processor: a leader may be on any. They end when it is dropped.
+/// One probe thread per CPU, because the leader may run on any of them. The threads exit on drop.
 pub struct Pulse {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<BTreeSet<u64>>>,
 }
 
 impl Pulse {
-    /// Looks from now on; seconds are counted from `started`.
+    /// Starts probing. Seconds are counted from `started`.
     pub fn start(started: Instant) -> Self {
         let allowed = sched_getaffinity(None).expect("a process can read its own CPU affinity");
         let processors = (0..CpuSet::MAX_CPU).filter(|processor| allowed.is_set(*processor));
@@ -34,7 +35,7 @@ impl Pulse {
         Self { stop, threads }
     }
 
-    /// The seconds so far in which the machine was too busy, in order.
+    /// Stops probing and returns the seconds in which the host was overloaded, in order.
     pub fn end(mut self) -> Vec<u64> {
         self.stop.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads).into_iter();
@@ -52,7 +53,7 @@ impl Drop for Pulse {
 fn look(processor: usize, started: Instant, stop: &AtomicBool) -> BTreeSet<u64> {
     let mut only = CpuSet::new();
     only.set(processor);
-    // Where that is forbidden it looks at whichever it is on.
+    // If pinning is not permitted, probe whichever CPU the thread runs on.
     match sched_setaffinity(None, &only) {
         Ok(()) | Err(_) => {}
     }

@@ -1,4 +1,5 @@
-//! The directory of a run, its progress lines and its verdict.
+//! Run results: the output directory, the verdict and the summary of a crash test. The submodules
+//! render text and HTML reports.
 
 pub mod campaign;
 mod legend;
@@ -18,20 +19,20 @@ use crate::check::Violation;
 use crate::check::durability::Totals;
 use crate::target::ServerFailed;
 
-/// What a run says in the end; its exit code.
+/// The result of a run, which determines the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Nothing is wrong, and the faults really took effect.
+    /// No anomalies were found, and the faults took effect.
     Valid,
-    /// A promise was broken.
+    /// The server violated a guarantee.
     Invalid,
-    /// Nothing was found, but the run proves nothing: too few faults, or the harness failed.
+    /// No anomalies were found, but too few faults took effect or the harness failed.
     Inconclusive,
 }
 
 impl Verdict {
-    /// 0, 1 or 2.
+    /// Returns 0 for valid, 1 for invalid and 2 for inconclusive.
     pub fn exit_code(self) -> u8 {
         match self {
             Self::Valid => 0,
@@ -40,12 +41,13 @@ impl Verdict {
         }
     }
 
-    /// What an error that ended a run says: the harness failed, which proves nothing, unless it was the server.
+    /// Classifies the error that aborted a run: invalid if the server failed, otherwise
+    /// inconclusive.
     pub fn of_error(error: &anyhow::Error) -> Self {
         if error.is::<ServerFailed>() { Self::Invalid } else { Self::Inconclusive }
     }
 
-    /// The worse of two: invalid, then inconclusive, then valid.
+    /// Returns the worse verdict. Invalid is worse than inconclusive, which is worse than valid.
     pub fn worse(self, other: Self) -> Self {
         match (self, other) {
             (Self::Invalid, _) | (_, Self::Invalid) => Self::Invalid,
@@ -55,84 +57,85 @@ impl Verdict {
     }
 }
 
-/// What happened at one crash.
+/// Statistics of one crash.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct CutReport {
-    /// From 1.
+    /// Sequence number, starting at 1.
     pub number: usize,
-    /// Milliseconds of load before it.
+    /// Load time before the crash, in milliseconds.
     pub load_ms: u64,
     /// The probability that an unsynced page survived; `None` for a kill.
     pub keep: Option<f64>,
-    /// Milliseconds that syncs hung before it.
+    /// Time for which fsyncs stalled before the crash, in milliseconds.
     pub hold_ms: u64,
-    /// Power cuts in it: one, or two with an interrupted start.
+    /// Number of power cuts: one, or two if the restart was interrupted.
     pub cuts: u32,
-    /// See [`Cut`](crate::chaosfs::Cut); sums over the cuts in it.
-    pub pages_dirty: u64,
-    /// See there.
-    pub pages_lost: u64,
-    /// See there.
-    pub pages_torn: u64,
-    /// See there.
-    pub entries_lost: u64,
-    /// Requests answered since the crash before.
-    pub acknowledged: u64,
-    /// Requests without an outcome since then.
-    pub unknown: u64,
-    /// Milliseconds from the start of the process to its first answer.
-    pub start_ms: u64,
-    /// Milliseconds to read and check everything.
-    pub check_ms: u64,
-    /// The revision after the restart.
-    pub head: i64,
-}
-
-/// The end of a run, as `verdict.json`.
-#[derive(Clone, Debug, Serialize)]
-pub struct Summary {
-    /// What it says.
-    pub verdict: Verdict,
-    /// Why it is not valid, in a line.
-    pub reason: String,
-    /// The command that ran.
-    pub command: String,
-    /// The seed of its plan.
-    pub seed: u64,
-    /// The binary under test.
-    pub binary: PathBuf,
-    /// Crashes planned and done.
-    pub crashes_planned: usize,
-    /// Done.
-    pub crashes: usize,
-    /// Power cuts, those during a start included.
-    pub power_cuts: u64,
-    /// Crashes that lost at least a page.
-    pub cuts_with_loss: u64,
-    /// Sums over all of them.
+    /// Unsynced pages. This field and the next three are summed over each
+    /// [`Cut`](crate::chaosfs::Cut).
     pub pages_dirty: u64,
     /// Unsynced pages that were lost.
     pub pages_lost: u64,
     /// Unsynced pages that were torn.
     pub pages_torn: u64,
-    /// Directory changes that were undone.
+    /// Directory changes that were rolled back.
     pub entries_lost: u64,
-    /// Longest start, in milliseconds.
+    /// Requests acknowledged since the previous crash.
+    pub acknowledged: u64,
+    /// Indeterminate requests since the previous crash.
+    pub unknown: u64,
+    /// Time from process start to the first response, in milliseconds.
+    pub start_ms: u64,
+    /// Time to read and check the state, in milliseconds.
+    pub check_ms: u64,
+    /// The revision after the restart.
+    pub head: i64,
+}
+
+/// The summary of a crash test, stored as `verdict.json`.
+#[derive(Clone, Debug, Serialize)]
+pub struct Summary {
+    /// The result of the run.
+    pub verdict: Verdict,
+    /// A one-line reason if the run is not valid.
+    pub reason: String,
+    /// The command that ran.
+    pub command: String,
+    /// The seed of the plan.
+    pub seed: u64,
+    /// The binary under test.
+    pub binary: PathBuf,
+    /// Crashes planned.
+    pub crashes_planned: usize,
+    /// Crashes performed.
+    pub crashes: usize,
+    /// Power cuts, including those during startup.
+    pub power_cuts: u64,
+    /// Crashes that lost at least one page.
+    pub cuts_with_loss: u64,
+    /// Unsynced pages, summed over all crashes.
+    pub pages_dirty: u64,
+    /// Unsynced pages that were lost.
+    pub pages_lost: u64,
+    /// Unsynced pages that were torn.
+    pub pages_torn: u64,
+    /// Directory changes that were rolled back.
+    pub entries_lost: u64,
+    /// Longest startup time, in milliseconds.
     pub start_ms_max: u64,
     /// Counts of requests and checks.
     pub totals: Totals,
-    /// What is wrong.
+    /// The violations found.
     pub violations: Vec<Violation>,
-    /// Seconds.
+    /// Duration of the run, in seconds.
     pub took_seconds: u64,
 }
 
-/// The directory that a run leaves.
+/// The output directory of a run.
 #[derive(Clone, Debug)]
 pub struct RunDir(PathBuf);
 
 impl RunDir {
-    /// Makes it: as given, or `runs/<name>-<time>-<seed>` below the harness' directory.
+    /// Creates `out`, or by default `runs/<name>-<time>-<seed>` in the harness's directory.
     pub fn create(out: Option<&Path>, name: &str, seed: u64) -> io::Result<Self> {
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("runs").join(format!("{name}-{seconds}-{seed}"));
@@ -141,29 +144,30 @@ impl RunDir {
         made.map(Self).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
-    /// The same for a run that is to be made now: the verdict of an earlier one in it goes, as this one may not get that far.
+    /// Creates the directory for a new run and removes any stale verdict, because the new run may
+    /// abort before writing its own.
     pub fn begin(out: Option<&Path>, name: &str, seed: u64) -> io::Result<Self> {
         let dir = Self::create(out, name, seed)?;
         dir.remove("verdict.json")?;
         Ok(dir)
     }
 
-    /// One that is there already.
+    /// Opens an existing run directory.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self(path.canonicalize()?))
     }
 
-    /// A file or directory in it.
+    /// Returns the path of an entry in the directory.
     pub fn join(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// The directory.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Writes a value as JSON, whole.
+    /// Writes `value` as JSON, replacing the file.
     pub fn write_json(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let mut file = BufWriter::new(File::create(self.join(name))?);
         serde_json::to_writer_pretty(&mut file, value)?;
@@ -171,14 +175,14 @@ impl RunDir {
         file.flush()
     }
 
-    /// Writes JSON lines, whole.
+    /// Writes `items` as JSON Lines, replacing the file.
     pub fn write_lines<T: Serialize>(&self, name: &str, items: &[T]) -> io::Result<()> {
         let mut file = BufWriter::new(File::create(self.join(name))?);
         crate::history::write_lines(&mut file, items)?;
         file.flush()
     }
 
-    /// Removes a file of an earlier part of the run, if it is there.
+    /// Removes a file if it exists.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         match std::fs::remove_file(self.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -187,7 +191,7 @@ impl RunDir {
     }
 }
 
-/// The command line as it was typed.
+/// Returns the command line of this process.
 pub fn command_line() -> String {
     std::env::args().collect::<Vec<_>>().join(" ")
 }
@@ -197,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_server_did_makes_a_run_invalid_that_has_no_end() {
+    fn aborted_run_is_invalid_only_if_server_failed() {
         let ended = |log: &str| ServerFailed::by_log("member 0 ended".into(), log).context("a run");
         assert_eq!(Verdict::of_error(&ended("fatal: the log has a hole")), Verdict::Invalid);
         assert_eq!(Verdict::of_error(&ended("bind: Address already in use (os error 98)")), Verdict::Inconclusive);

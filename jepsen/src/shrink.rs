@@ -1,15 +1,16 @@
-//! Makes something that fails smaller while it still fails: a list by delta debugging, a number by halves.
+//! Test-case minimization: delta debugging for lists, and halving for numbers.
 //!
-//! What fails is asked of an oracle, which may be a run of minutes or a checker. It decides how often it tries, and says no
-//! once its budget is used: then what is found so far stands.
+//! An oracle decides whether a candidate still fails. It may be a checker or a run that takes
+//! minutes. The oracle handles its own retries and returns false once its budget is spent, so the
+//! best result so far stands.
 
 use std::ops::AsyncFnMut;
 
-/// Zeller's ddmin: a part of these items that still fails, and fails no more without any one of them, as far as the
-/// oracle is reliable. The items themselves must fail; they keep their order.
+/// Zeller's ddmin. Returns a failing subsequence of `items` from which no single item can be
+/// removed, provided that the oracle is reliable. `items` itself must fail.
 pub async fn ddmin<T: Clone, E>(items: &[T], mut fails: impl AsyncFnMut(&[T]) -> Result<bool, E>) -> Result<Vec<T>, E> {
     let mut items = items.to_vec();
-    // Often nothing of it matters at all.
+    // Often the failure depends on none of the items.
     if !items.is_empty() && fails(&[]).await? {
         return Ok(Vec::new());
     }
@@ -24,7 +25,7 @@ pub async fn ddmin<T: Clone, E>(items: &[T], mut fails: impl AsyncFnMut(&[T]) ->
                 break;
             }
         }
-        // With two parts the rest of one is the other, which was asked already.
+        // With two parts, each complement is the other part, which was already tested.
         if smaller.is_none() && parts > 2 {
             for start in (0..items.len()).step_by(size) {
                 let rest: Vec<T> =
@@ -44,7 +45,8 @@ pub async fn ddmin<T: Clone, E>(items: &[T], mut fails: impl AsyncFnMut(&[T]) ->
     Ok(items)
 }
 
-/// The smallest of `least`, and the halves of `value` above it, that still fails; `value` itself must.
+/// Returns `least` if it fails. Otherwise halves `value` while the result fails and stays above
+/// `least`. `value` itself must fail.
 pub async fn lower<E>(
     mut value: u64,
     least: u64,
@@ -59,12 +61,12 @@ pub async fn lower<E>(
     Ok(value)
 }
 
-/// Removes items one after the other while the rest still fails, in at most so many questions: for checkers, which
-/// answer at once. The last items are tried first.
+/// Removes items, last first, while the remainder still fails, using at most `questions_max` oracle
+/// calls. Intended for fast oracles such as checkers.
 pub fn greedy<T: Clone>(items: &[T], questions_max: usize, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut items = items.to_vec();
     let mut questions = 0;
-    // Large pieces first, then smaller ones, down to single items; again while anything went.
+    // Remove ever smaller chunks, down to single items. Repeat until nothing more can be removed.
     let mut size = (items.len() / 2).max(1);
     loop {
         let mut removed = false;
@@ -92,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs ddmin on 0..count with an oracle for which exactly these items matter; returns what is left and the questions.
+    /// Runs ddmin on `0..count`. Returns the remaining items and the number of oracle calls.
     fn shrink(count: u32, fails: impl Fn(&[u32]) -> bool) -> (Vec<u32>, usize) {
         let items: Vec<u32> = (0..count).collect();
         let mut asked = 0;
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_matters_stays_wherever_it_is() {
+    fn ddmin_keeps_exactly_the_required_items() {
         for needed in [vec![0], vec![31], vec![3, 17], vec![0, 1, 31], vec![5, 6, 7, 20, 30]] {
             let (left, asked) = shrink(32, |part| needed.iter().all(|one| part.contains(one)));
             assert_eq!(left, needed);
@@ -115,26 +117,26 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_by_itself_needs_nothing() {
+    fn unconditional_failure_shrinks_to_empty() {
         assert_eq!(shrink(10, |_| true), (vec![], 1));
     }
 
     #[test]
-    fn one_of_several_reasons_is_enough() {
+    fn ddmin_keeps_one_of_several_causes() {
         let (left, _) = shrink(20, |part| part.contains(&4) || (part.contains(&9) && part.contains(&11)));
         assert!(left == [4] || left == [9, 11], "{left:?}");
     }
 
     #[test]
-    fn an_order_that_matters_is_kept() {
-        // A majority of three must be there: any three will do, but no two.
+    fn ddmin_preserves_order() {
+        // Any three items fail, but no two do.
         let (left, _) = shrink(9, |part| part.len() >= 3 && part.is_sorted());
         assert_eq!(left.len(), 3);
         assert!(left.is_sorted());
     }
 
     #[test]
-    fn an_oracle_that_gives_up_ends_it_with_what_was_found() {
+    fn exhausted_oracle_yields_best_result_so_far() {
         let mut budget = 6;
         let oracle = async |part: &[u32]| {
             if budget == 0 {
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_halved_as_long_as_it_fails() {
+    fn lower_halves_while_failing() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let from = |value, least, limit| {
             let oracle = async |value: u64| Ok::<_, Infallible>(value >= limit);
@@ -161,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn greedy_leaves_a_piece_of_which_nothing_can_go_and_keeps_to_its_questions() {
+    fn greedy_is_minimal_and_respects_call_limit() {
         let items: Vec<u32> = (0..200).collect();
         let needed = |part: &[u32]| [7, 80, 199].iter().all(|one| part.contains(one));
         assert_eq!(greedy(&items, 2000, needed), [7, 80, 199]);

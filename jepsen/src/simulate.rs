@@ -1,8 +1,10 @@
-//! Histories of a server that does not exist: scripts of the workloads against the model, on a clock of its own.
+//! Generates synthetic histories by running the workload scripts against the model on a virtual
+//! clock.
 //!
-//! Requests take effect at one moment between their sending and their answer; some time out (whether they took effect
-//! or not), some are refused. With a [`Bug`] planted, the server breaks a promise now and then. Checkers are proven
-//! with it: every history without a bug must be valid, every one with it invalid. The same seed gives the same history.
+//! Each request takes effect at one instant between its invocation and completion. Some requests
+//! time out, with or without effect, and some are rejected. With a [`Bug`] planted, the server
+//! occasionally violates a guarantee. This tests the checkers: every history without a bug must be
+//! valid, and every history with one must be invalid. The same seed gives the same history.
 
 use std::collections::BTreeMap;
 
@@ -15,77 +17,77 @@ use crate::workload::reader::{self, From};
 use crate::workload::script::{MILLISECOND, SECOND, Script, Step};
 use crate::workload::{Kind, permissions};
 
-/// Nanoseconds that a request takes, at least and at most.
+/// Range of one-way request latencies, in nanoseconds.
 const TAKES: (u64, u64) = (MILLISECOND / 5, 4 * MILLISECOND);
-/// A request without an answer is given up after this long.
+/// Request timeout.
 const GIVES_UP: u64 = 50 * MILLISECOND;
-/// How often the server looks for leases that are over.
+/// Interval between scans for expired leases.
 const LEASES_EVERY: u64 = 100 * MILLISECOND;
 /// The store's revision before the first request.
 const BASE: i64 = 1;
-/// Revisions back that a stale read shows.
+/// Number of revisions by which a stale read lags.
 const STALE: i64 = 3;
 
-/// A promise that the simulated server breaks.
+/// A bug of the simulated server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Bug {
-    /// Answers a write and forgets it.
+    /// Acknowledges a write without applying it.
     LostWrite,
-    /// Answers a read from a few revisions ago, as if it were the newest.
+    /// Serves a linearizable read from a few revisions ago.
     StaleRead,
-    /// Answers a read with the newest revision, but an older value.
+    /// Returns an old value with the current revision.
     WrongRead,
-    /// Answers a write with the revision of the one before.
+    /// Acknowledges a write with the previous write's revision.
     RevisionReused,
     /// Applies only the first half of a transaction.
     HalfTransaction,
-    /// Refuses a write and applies it.
+    /// Rejects a write but applies it.
     RefusedButApplied,
-    /// Applies the success branch although a comparison does not hold.
+    /// Executes the success branch although a comparison fails.
     IgnoredGuard,
-    /// Makes a change that nobody asked for.
+    /// Makes a change that no client requested.
     Phantom,
     /// Applies a write twice.
     AppliedTwice,
-    /// Ends a lease a second early.
+    /// Expires a lease one second early.
     EarlyLease,
-    /// Ends a lease many seconds late.
+    /// Expires a lease ten seconds late.
     LateLease,
-    /// Takes only some keys when a lease ends.
+    /// Deletes a lease's keys in two revisions instead of one.
     LeaseInParts,
-    /// Renews a lease that is revoked.
+    /// Renews a revoked lease.
     LeaseBack,
-    /// Answers a whole TTL as what is left.
+    /// Reports the granted TTL as the remaining TTL.
     FrozenTtl,
-    /// Does what a guest may not ask for.
+    /// Executes a request that the user has no permission for.
     OpenDoor,
 }
 
-/// What to simulate.
+/// Options of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// The workload.
     pub kind: Kind,
-    /// Fixes everything.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Clients.
+    /// Number of clients.
     pub clients: u32,
-    /// Operations, about.
+    /// Approximate number of operations.
     pub ops: usize,
-    /// Of a thousand requests, so many have no outcome, and as many are refused.
+    /// Indeterminate requests per thousand. The same share is rejected.
     pub unknown_per_mille: u64,
-    /// The broken promise.
+    /// The bug to plant.
     pub bug: Option<Bug>,
 }
 
 impl Options {
-    /// Ten clients, a few unknown outcomes, no bug.
+    /// Returns the defaults: ten clients, 1% indeterminate requests and no bug.
     pub fn new(kind: Kind, seed: u64, ops: usize) -> Self {
         Self { kind, seed, clients: 10, ops, unknown_per_mille: 10, bug: None }
     }
 }
 
-/// Simulates a run; also says how often the bug struck.
+/// Simulates a run. Returns the history and the number of times that the bug took effect.
 pub fn simulate(options: Options) -> (History, u64) {
     let mut server = Server::new(options);
     server.run();
@@ -111,13 +113,13 @@ struct Lease {
     revoked: bool,
 }
 
-/// What waits for its moment.
+/// A scheduled event.
 enum Due {
-    /// A client is free.
+    /// A client is ready for its next step.
     Free(usize),
-    /// A request takes effect; it was sent then.
+    /// A request that was invoked at `sent` takes effect.
     Effect { client: usize, id: u64, sent: u64, request: Request },
-    /// Leases are looked at.
+    /// The server scans for expired leases.
     Leases,
 }
 
@@ -131,7 +133,7 @@ struct Server {
     ids: u64,
     store: Store,
     leases: BTreeMap<i64, Lease>,
-    /// What guests may do, by door.
+    /// The guests' permissions, by key prefix.
     rights: BTreeMap<String, Rights>,
     compacted: i64,
     ops: Vec<Op>,
@@ -246,7 +248,7 @@ impl Server {
         self.at(end + pause, Due::Free(client));
     }
 
-    /// Whether a client may have this done, or the bug has it done.
+    /// Returns true if the request is authorized, or if the planted bug lets it through.
     fn lets_in(&mut self, client: usize, request: &Request) -> bool {
         let needed = permissions::needs(request).filter(|_| permissions::is_guest(client as u32));
         let may = |(door, needed): (&str, _)| self.rights.get(door).copied().unwrap_or_default().cover(needed);
@@ -258,7 +260,8 @@ impl Server {
         strikes
     }
 
-    /// Whether this bug is planted, and strikes now. The caller counts, once it really did something.
+    /// Returns true if `bug` is planted and triggers now. The caller increments `struck` if it had
+    /// an effect.
     fn strikes(&mut self, bug: Bug) -> bool {
         self.options.bug == Some(bug) && self.rng.below(if bug == Bug::RefusedButApplied { 1 } else { 12 }) == 0
     }
@@ -313,7 +316,7 @@ impl Server {
             Some(lease) if !lease.revoked || back => {
                 self.struck += u64::from(lease.revoked);
                 let left = lease.ends.saturating_sub(self.now) / SECOND;
-                // A second is within the resolution of the answer.
+                // TTLs have a resolution of one second, so a small difference is not detectable.
                 self.struck += u64::from(frozen && lease.ttl - left as i64 > 2);
                 let ttl = if frozen { lease.ttl } else { left as i64 };
                 Reply { rev, ttl, granted: lease.ttl, keys, ..Reply::default() }
@@ -370,7 +373,7 @@ impl Server {
     fn read(&mut self, request: &Request, head: i64, reply: Reply) -> Reply {
         let old = self.store.evaluate(request, (head - STALE).max(BASE), head).reply;
         let differs = old.kvs != reply.kvs || old.replies != reply.replies;
-        // Old enough that a write between the two had been answered before this read was sent.
+        // The old state must predate a write that was acknowledged before this read was invoked.
         if differs && !request.may_write() && !request.may_be_old() {
             if self.strikes(Bug::StaleRead) {
                 self.struck += 1;
@@ -423,7 +426,7 @@ fn request_would_fail(store: &Store, txn: &crate::history::op::Txn) -> bool {
     !store.evaluate(&Request::Txn(probe), head, head + 1).reply.succeeded
 }
 
-/// What the readers of the workload would have been sent, message by message.
+/// Generates the messages that the workload's watchers would have received.
 fn streams(history: &History, options: Options) -> Vec<Stream> {
     let mut rng = Rng::new(options.seed).fork(3);
     let mut store = Store::new(BASE);
@@ -459,7 +462,8 @@ fn streams(history: &History, options: Options) -> Vec<Stream> {
     streams
 }
 
-/// Sends the events behind `from` up to `to`, several revisions at once now and then, with progress in between.
+/// Appends the events in `(from, to]`, randomly batching revisions and adding progress
+/// notifications.
 fn fill(stream: &mut Stream, history: &History, store: &Store, (from, to): (i64, i64), rng: &mut Rng) {
     let mut batch: Vec<Event> = Vec::new();
     for entry in history.entries.iter().filter(|entry| entry.rev > from && entry.rev <= to) {

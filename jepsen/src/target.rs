@@ -1,6 +1,8 @@
-//! The server under test: a binary with etcd's flags, alone on 127.0.0.1 or as a member of a cluster.
+//! Manages the server under test: any binary that accepts etcd's flags, either standalone on
+//! 127.0.0.1 or as a cluster member.
 //!
-//! It is started, killed and watched by pid; it dies with the harness where `setpriv` is there.
+//! The server is a child process that is signalled and monitored by PID. If `setpriv` is available,
+//! it is killed when the harness exits.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -15,90 +17,94 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::client::Client;
 use crate::tls::Files;
 
-/// Ports are taken from here, below the range from which the kernel gives out its own.
+/// The range from which ports are allocated, below the kernel's ephemeral range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// A killed process that is still there after this long hangs in the kernel.
+/// A process that survives SIGKILL for this long is stuck in the kernel.
 const KILL_MAX: Duration = Duration::from_secs(20);
-/// Between two looks at a server that starts.
+/// Polling interval while a server starts or exits.
 const POLL: Duration = Duration::from_millis(5);
-/// kelson's number of threads that serve connections, for runs in turn: with one, some races cannot happen. Other servers
-/// do not look at the variable.
+/// kelson's I/O thread counts, rotated across runs because some races cannot occur with one thread.
+/// Other servers ignore the variable.
 const IO_THREADS: (&str, [&str; 3]) = ("KELSON_IO_THREADS", ["1", "2", "4"]);
-/// A snapshot every second, and hardly any log behind it: a member that is away for seconds is sent one.
+/// Flags that trigger a snapshot about every second and retain almost none of the log. A member
+/// that lags by seconds must then install a snapshot.
 const INSTALLS: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=10"];
-/// kelson's part of that.
+/// The variable that kelson needs in addition to [`INSTALLS`].
 const INSTALLS_VARIABLE: (&str, &str) = ("KELSON_SNAPSHOT_LOG_BYTES", "1");
-/// Log lines shown when a server fails.
+/// Number of log lines shown when a server fails.
 const TAIL_LINES: usize = 8;
-/// They are looked for in this many bytes.
+/// Number of bytes read from the end of the log to find those lines.
 const TAIL_BYTES: u64 = 16_384;
 
-/// A binary's table of what is loaded lies within its first bytes.
+/// Number of bytes read from a binary to find its ELF program headers.
 const ELF_HEAD_BYTES: u64 = 4096;
-/// Words in a server's log by which its end is no failure of its own: somebody else has its port, or a command before it
-/// failed that was to bring it somewhere.
+/// Log fragments that show that an exit was not the server's fault: its port was taken, or a
+/// wrapper command failed.
 const NOT_ITS_OWN: [&str; 4] = ["address already in use", "nsenter: ", "setpriv: ", "prlimit: "];
 
-/// How to get etcd, behind the place where it was looked for.
+/// Hint appended to the error when etcd is not found.
 const GET_ETCD: &str = "; download etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases and install `etcd` \
      at that path, or set KELSON_PEERS to the directory that contains it";
 
-/// How to start the server.
+/// The launch settings that all members share.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Template {
     /// The binary.
     pub binary: PathBuf,
-    /// Flags besides the ones that every run sets.
+    /// Extra flags, in addition to those that every run sets.
     pub arguments: Vec<String>,
-    /// The port for clients; peers get the next one.
+    /// The client port. The peer port is the next one.
     pub port: u16,
-    /// Variables that every start has.
+    /// Environment variables for every start.
     pub environment: Vec<(String, String)>,
-    /// Members of a cluster speak TLS, to clients and to each other; one alone never does.
+    /// Enables client and peer TLS for cluster members. A standalone server never uses TLS.
     pub tls: bool,
 }
 
-/// One member's part of the command line.
+/// The launch settings of one member.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Launch {
-    /// Its name in the cluster.
+    /// The member's name.
     pub name: String,
-    /// Where clients reach it.
+    /// The advertised client URL.
     pub client_url: String,
-    /// Where peers reach it: what the cluster writes down.
+    /// The advertised peer URL, as stored in the membership.
     pub peer_url: String,
-    /// Where it listens for clients and peers, when something of ours stands between; `None` = at the URLs above.
+    /// The client and peer listen URLs, if the member is behind the harness's proxies. `None` means
+    /// the advertised URLs.
     pub listen_urls: Option<(String, String)>,
     /// `name=url,…` of all members.
     pub initial_cluster: String,
-    /// It joins a cluster that is there.
+    /// True if the member joins an existing cluster.
     pub joins: bool,
-    /// A command before it that brings it somewhere, such as into a network namespace, and becomes it.
+    /// A wrapper command that execs the server, for example to enter a network namespace.
     pub inside: Vec<String>,
-    /// Variables.
+    /// Extra environment variables.
     pub environment: Vec<(String, String)>,
-    /// Its certificates, when the URLs are `https://…`.
+    /// The member's certificates, if the URLs use `https`.
     pub tls: Option<Files>,
 }
 
-/// Why a server is not ready.
+/// The reason that a server did not become ready.
 #[derive(Debug, thiserror::Error)]
 pub enum NotReady {
-    /// It ended by itself.
+    /// The process exited.
     #[error("exited during startup ({0})")]
     Ended(ExitStatus),
-    /// It runs, but does not answer.
+    /// The process is running but does not respond.
     #[error("no response within {0:?}: {1}")]
     Silent(Duration, String),
 }
 
-/// The server failed, where all other errors that end a run are the harness's: it did not start, or answers nobody any more.
+/// The server failed to start or stopped responding. Any other error that aborts a run is a harness
+/// failure.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ServerFailed(pub String);
 
 impl ServerFailed {
-    /// The error for a server that ended or is silent, by the end of its log.
+    /// Builds the error for a server that exited or is unresponsive. It is a harness failure if the
+    /// log shows an external cause.
     pub fn by_log(text: String, log: &str) -> anyhow::Error {
         let log = log.to_lowercase();
         match NOT_ITS_OWN.iter().any(|words| log.contains(words)) {
@@ -108,7 +114,7 @@ impl ServerFailed {
     }
 }
 
-/// Where a target's binary is to be, and how to get one that is not there.
+/// Returns the expected path of a target's binary, and a hint for when it is missing.
 fn place_of(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'static str) {
     match target {
         "etcd" => (peers.unwrap_or_else(|| home.join(".cache/kelson-peers")).join("etcd"), GET_ETCD),
@@ -123,7 +129,8 @@ fn place_of(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'st
     }
 }
 
-/// The binary of `kelson`, `etcd` (in `KELSON_PEERS`, or in `~/.cache/kelson-peers`) or a path.
+/// Resolves a target to a binary: `kelson`, `etcd` (in `KELSON_PEERS` or `~/.cache/kelson-peers`)
+/// or a path.
 pub fn binary_of(target: &str) -> io::Result<PathBuf> {
     let variable = |name: &str| std::env::var_os(name).map(PathBuf::from);
     let (binary, how) = place_of(target, &variable("HOME").unwrap_or_default(), variable("KELSON_PEERS"));
@@ -131,33 +138,34 @@ pub fn binary_of(target: &str) -> io::Result<PathBuf> {
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}{how}", binary.display())))
 }
 
-/// The words before a command by which the kernel kills it when the thread that started it ends, however that happens; none
-/// where the tool is missing.
+/// Returns a command prefix that makes the kernel kill the child when the spawning thread exits for
+/// any reason. It is empty if `setpriv` is missing.
 pub fn dies_with_us() -> &'static [&'static str] {
     const SETPRIV: &str = "/usr/bin/setpriv";
     if Path::new(SETPRIV).exists() { &[SETPRIV, "--pdeathsig", "KILL", "--"] } else { &[] }
 }
 
 impl Template {
-    /// A template for what [`binary_of`] knows.
+    /// Creates a template for a target that [`binary_of`] can resolve.
     pub fn new(target: &str, arguments: Vec<String>) -> io::Result<Self> {
         let binary = binary_of(target)?;
         Ok(Self { binary, arguments, port: free_ports()?, environment: Vec::new(), tls: false })
     }
 
-    /// Whether it is etcd, by the name of its binary.
+    /// Returns true if the binary's file name starts with `etcd`.
     pub fn is_etcd(&self) -> bool {
         self.binary.file_name().is_some_and(|name| name.to_string_lossy().starts_with("etcd"))
     }
 
-    /// Whether it loads libraries, one of which could move its clock. Of what is no ELF file, such as a script, nobody knows.
+    /// Returns true if the binary is dynamically linked, so that libfaketime can be preloaded. This
+    /// is assumed for non-ELF files such as scripts.
     pub fn loads_libraries(&self) -> bool {
         let mut head = Vec::new();
         let read = File::open(&self.binary).and_then(|file| file.take(ELF_HEAD_BYTES).read_to_end(&mut head));
         read.is_err() || has_interpreter(&head).unwrap_or(true)
     }
 
-    /// With as many threads as the run of this number has, unless it says how many.
+    /// Chooses the I/O thread count from the run's number, unless it is already set.
     #[must_use]
     pub fn with_io_threads(mut self, number: u64) -> Self {
         let (name, counts) = IO_THREADS;
@@ -167,7 +175,7 @@ impl Template {
         self
     }
 
-    /// With members that are sent snapshots when they were away for seconds.
+    /// Makes snapshots so frequent that a member that lags by seconds must install one.
     #[must_use]
     pub fn with_installs(mut self) -> Self {
         self.arguments.extend(INSTALLS.map(str::to_owned));
@@ -175,33 +183,34 @@ impl Template {
         self
     }
 
-    /// Where clients connect.
+    /// Returns the client URL.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// The same server on ports of its own.
+    /// Returns a copy with newly allocated ports.
     pub fn on_other_ports(&self) -> io::Result<Self> {
         Ok(Self { port: free_ports()?, ..self.clone() })
     }
 
-    /// The first two lines of what it says to `--version`; empty when it says nothing.
+    /// Returns the first two lines of the `--version` output, or an empty string.
     pub fn version(&self) -> String {
         output_of(Command::new(&self.binary).arg("--version")).lines().take(2).collect::<Vec<_>>().join(", ")
     }
 
-    /// Whether it is kelson, which bears more than etcd, and speaks a protocol of its own between members.
+    /// Returns true for kelson, which must tolerate more faults than etcd and has its own peer
+    /// protocol.
     pub fn is_kelson(&self) -> bool {
         self.version().contains("kelson")
     }
 
-    /// The SHA-256 of its binary, by the tool that every Linux has; empty where it is missing.
+    /// Returns the SHA-256 of the binary, or an empty string if `sha256sum` is missing.
     pub fn sha256(&self) -> String {
         let line = output_of(Command::new("sha256sum").arg(&self.binary));
         line.split_whitespace().next().unwrap_or_default().to_owned()
     }
 
-    /// The only member of its cluster, on 127.0.0.1.
+    /// Returns the launch settings of a single-member cluster on 127.0.0.1.
     pub fn alone(&self) -> Launch {
         let peer_url = format!("http://127.0.0.1:{}", self.port + 1);
         Launch {
@@ -238,13 +247,13 @@ impl Template {
         command
     }
 
-    /// Starts it on a data directory; output goes to the end of `log`.
+    /// Starts a single-member cluster on `data_dir`, appending its output to `log`.
     pub fn start(&self, data_dir: &Path, log: &Path) -> io::Result<Server> {
         self.start_as(&self.alone(), data_dir, log)
     }
 
-    /// Starts it as a member of a cluster. The calling thread must live as long as the server does: the kernel kills the
-    /// server when that thread ends.
+    /// Starts a cluster member. The calling thread must outlive the server, because the kernel
+    /// kills the server when that thread exits.
     pub fn start_as(&self, launch: &Launch, data_dir: &Path, log: &Path) -> io::Result<Server> {
         let mut output = File::options().create(true).append(true).open(log)?;
         writeln!(output, "---- start ----")?;
@@ -256,7 +265,7 @@ impl Template {
     }
 }
 
-/// A running server; dropping it kills it.
+/// A running server. It is killed on drop.
 pub struct Server {
     child: Child,
     url: String,
@@ -265,7 +274,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Waits until it answers a linearizable read, without TLS.
+    /// Waits until the server serves a linearizable read over plaintext.
     pub async fn ready(&mut self, limit: Duration) -> Result<Client, NotReady> {
         let started = Instant::now();
         let mut last = String::from("no request was sent");
@@ -285,17 +294,17 @@ impl Server {
         Err(NotReady::Silent(limit, last))
     }
 
-    /// A connection of its own, with a deadline for each call.
+    /// Opens a new connection with a per-call timeout.
     pub async fn connect(&self, deadline: Duration) -> Result<Client, crate::client::Error> {
         Client::connect(&self.url, None, deadline).await
     }
 
-    /// Its exit status, once it has ended by itself.
+    /// Returns the exit status if the process has exited.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 
-    /// Waits for it to end by itself.
+    /// Waits up to `limit` for the process to exit.
     pub async fn wait_end(&mut self, limit: Duration) -> io::Result<Option<ExitStatus>> {
         let started = Instant::now();
         while started.elapsed() < limit {
@@ -307,8 +316,8 @@ impl Server {
         Ok(None)
     }
 
-    /// SIGKILL, and waits until it is gone. `meanwhile` is called again and again: a process whose requests hang in a
-    /// file system cannot die before they are answered.
+    /// Sends SIGKILL and waits for the exit. `meanwhile` is called repeatedly to release blocked
+    /// file system requests, because a process cannot exit while they are pending.
     pub fn kill(&mut self, mut meanwhile: impl FnMut()) -> io::Result<()> {
         if self.child.try_wait()?.is_some() {
             return Ok(());
@@ -327,28 +336,28 @@ impl Server {
         }
     }
 
-    /// Asks it to end, as an operator does.
+    /// Sends SIGTERM.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Sends it a signal. It is our child and not waited for, so its number is nobody else's.
+    /// Sends a signal. The PID cannot be reused while the child has not been reaped.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidData)?;
         Ok(kill_process(pid, signal)?)
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Where clients connect.
+    /// Returns the client URL.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// The end of what it wrote since this start.
+    /// Returns the last lines logged since this start.
     pub fn log_tail(&self) -> String {
         let shorten = |log: String| {
             let lines: Vec<&str> = log.lines().collect();
@@ -366,7 +375,7 @@ impl Server {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Everything that it wrote since this start.
+    /// Returns everything logged since this start.
     pub fn log_text(&self) -> io::Result<String> {
         let bytes = std::fs::read(&self.log)?;
         Ok(String::from_utf8_lossy(bytes.get(self.log_from as usize..).unwrap_or_default()).into_owned())
@@ -381,7 +390,8 @@ impl Drop for Server {
     }
 }
 
-/// Whether a little-endian ELF file of 64 bits names a program that loads its libraries, by its beginning.
+/// Returns whether a 64-bit little-endian ELF file has a `PT_INTERP` header, given its first bytes.
+/// Returns `None` for other files.
 fn has_interpreter(head: &[u8]) -> Option<bool> {
     const INTERPRETER: [u8; 4] = 3_u32.to_le_bytes();
     let bytes = |at: usize, count: usize| head.get(at..at.checked_add(count)?);
@@ -399,7 +409,7 @@ fn has_interpreter(head: &[u8]) -> Option<bool> {
     Some(false)
 }
 
-/// What a command prints, if it succeeds.
+/// Returns the stdout of a command, or an empty string if it fails.
 fn output_of(command: &mut Command) -> String {
     match command.stdin(Stdio::null()).output() {
         Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -407,9 +417,11 @@ fn output_of(command: &mut Command) -> String {
     }
 }
 
-/// A port whose successor is free, too. They are given back at once: a small race that a run reports as what it is.
+/// Returns the first of two consecutive free ports. They are released immediately, so another
+/// process may take them. A run reports that as a harness failure.
 fn free_ports() -> io::Result<u16> {
-    // Ports are free until somebody listens, so that none is tried again before all others.
+    // An allocated port looks free until its server binds it, so cycle through the whole range
+    // before reusing one.
     static TRIED: AtomicU32 = AtomicU32::new(0);
     let span = u32::from(PORTS.end - PORTS.start) / 2;
     let offset = std::process::id() % span;
@@ -428,14 +440,14 @@ fn free_ports() -> io::Result<u16> {
 mod tests {
     use super::*;
 
-    /// They were the same until somebody listened, and who wanted three pairs before that asked for ever.
+    /// A caller may allocate several pairs before any server listens.
     #[test]
-    fn ports_are_not_given_out_twice() {
+    fn ports_are_not_allocated_twice() {
         assert!(free_ports().unwrap().abs_diff(free_ports().unwrap()) > 1);
     }
 
     #[test]
-    fn etcd_is_looked_for_where_the_operator_says() {
+    fn binary_path_honours_kelson_peers_and_home() {
         let of =
             |target: &str, peers: Option<&str>| place_of(target, Path::new("/home/me"), peers.map(PathBuf::from)).0;
         assert_eq!(of("etcd", Some("/opt/peers")), Path::new("/opt/peers/etcd"));
@@ -444,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_binary_that_loads_no_library_is_known_by_its_head() {
+    fn static_binary_is_detected_from_elf_header() {
         let of = |kinds: &[u32]| {
             let mut head = vec![0; 64];
             head[..6].copy_from_slice(b"\x7fELF\x02\x01");
@@ -457,7 +469,7 @@ mod tests {
         };
         assert_eq!((of(&[6, 3, 1]), of(&[6, 1])), (Some(true), Some(false)));
         assert_eq!(has_interpreter(b"#!/bin/sh\nexec kelson \"$@\"\n"), None);
-        // Whoever runs this was linked as the harness is, dynamically where it is tested.
+        // Check the test binary itself against its memory map.
         let own = Template { binary: "/proc/self/exe".into(), ..Template::default() };
         assert_eq!(own.loads_libraries(), std::fs::read_to_string("/proc/self/maps").unwrap().contains("/ld-"));
     }

@@ -1,8 +1,7 @@
-//! Certificates: those that the harness makes for a cluster of its own, and those by which its clients know a member and
-//! are known.
+//! TLS certificates for the clusters that the harness starts, and the credentials of its clients.
 //!
-//! One authority signs them all. They last longer than any jump of a clock, and their keys lie open in the run's directory:
-//! they guard nothing.
+//! One CA signs all certificates. Their validity outlasts any injected clock jump. The keys are
+//! stored unprotected in the run directory, because they are for tests only.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,25 +16,25 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 use crate::client::Login;
 
-/// The directory of the certificates in a run's directory.
+/// The subdirectory of a run that holds the certificates.
 pub const DIRECTORY: &str = "tls";
-/// The authority's certificate there.
+/// File name of the CA certificate.
 const CA: &str = "ca.crt";
-/// The name of the clients' files, and their common name.
+/// File stem and common name of the client certificate.
 const CLIENT: &str = "client";
 
-/// A member's files, for its flags. It shows the same certificate to clients and to peers.
+/// A member's TLS files. It presents the same certificate to clients and peers.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Files {
-    /// Whom it believes.
+    /// The trusted CA certificate.
     pub ca: PathBuf,
-    /// What it shows,
+    /// The member's certificate.
     pub cert: PathBuf,
-    /// and the key to that.
+    /// The member's private key.
     pub key: PathBuf,
 }
 
-/// Whom clients believe, and what they show. The default is nothing, in the clear.
+/// A client's TLS configuration and login. The default is plaintext and unauthenticated.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     tls: Option<ClientTlsConfig>,
@@ -43,7 +42,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// From PEM files: the members' authority, and the clients' certificate with its key, where members demand one.
+    /// Loads PEM files: the CA certificate and, if the members require one, a client certificate
+    /// and key.
     pub fn read(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow::Result<Self> {
         let pem = |path: &Path| std::fs::read(path).with_context(|| path.display().to_string());
         let mut config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem(ca)?));
@@ -53,7 +53,7 @@ impl Credentials {
         Ok(Self { tls: Some(config), login: Login::default() })
     }
 
-    /// The same for a user: [`ROOT`](crate::client::ROOT) or [`GUEST`](crate::client::GUEST).
+    /// Adds a login as [`ROOT`](crate::client::ROOT) or [`GUEST`](crate::client::GUEST).
     #[must_use]
     pub fn of_user(self, name: &'static str) -> Self {
         Self { login: Login::of(name), ..self }
@@ -63,14 +63,15 @@ impl Credentials {
         &self.login
     }
 
-    /// For a connection with TLS: the handshake has its own deadline, as a member that is stopped still accepts connections.
+    /// Returns the TLS configuration. The handshake needs its own timeout, because a paused member
+    /// still accepts TCP connections.
     pub(crate) fn config(&self, deadline: Duration) -> Option<ClientTlsConfig> {
         self.tls.clone().map(|config| config.timeout(deadline))
     }
 }
 
-/// Makes an authority, a certificate for each member (with its addresses) and one for clients, as PEM files in a new
-/// directory. Returns the members' files and the clients' credentials.
+/// Generates a CA, a certificate for each member's addresses and a client certificate, as PEM files
+/// in `directory`. Returns the members' files and the client credentials.
 pub fn make(directory: &Path, members: &[Vec<IpAddr>]) -> anyhow::Result<(Vec<Files>, Credentials)> {
     std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let mut params = CertificateParams::default();
@@ -83,7 +84,7 @@ pub fn make(directory: &Path, members: &[Vec<IpAddr>]) -> anyhow::Result<(Vec<Fi
     let issue = |name: &str, addresses: &[IpAddr]| -> anyhow::Result<Files> {
         let mut params = CertificateParams::new(addresses.iter().map(ToString::to_string).collect::<Vec<_>>())?;
         params.distinguished_name.push(DnType::CommonName, name);
-        // A member is its peers' client, too.
+        // A member is also a TLS client of its peers.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate()?;
         let (cert_file, key_file) = (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
@@ -99,7 +100,7 @@ pub fn make(directory: &Path, members: &[Vec<IpAddr>]) -> anyhow::Result<(Vec<Fi
 }
 
 impl Files {
-    /// etcd's flags: TLS to clients and to peers, who must show a certificate of the authority.
+    /// Returns etcd's flags for mutual TLS with clients and peers.
     pub fn flags(&self) -> Vec<(&'static str, Option<&Path>)> {
         vec![
             ("--cert-file", Some(&self.cert)),

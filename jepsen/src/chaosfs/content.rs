@@ -1,4 +1,5 @@
-//! One file's bytes on the [`Disk`](super::disk::Disk): live, durable, and which pages differ.
+//! File contents on the [`Disk`](super::disk::Disk): a live copy, a durable copy and the set of
+//! dirty pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -7,42 +8,44 @@ use std::sync::Arc;
 use super::disk::Cut;
 use crate::rng::Rng;
 
-/// The unit of dirtiness, in bytes.
+/// Page size in bytes. Dirty data is tracked per page.
 pub const PAGE: usize = 4096;
-/// The unit that a disk with small sectors writes atomically, in bytes; a torn page is old and new in these pieces.
+/// The atomic write unit of a disk with small sectors, in bytes. A torn page mixes old and new
+/// sectors.
 pub const SECTOR: usize = 512;
 /// One surviving dirty page in this many is torn.
 const TORN_ONE_IN: u64 = 8;
 
-/// Shared by both sides until one of them is written.
+/// A copy-on-write page, shared between the live and durable contents.
 pub(super) type Page = Arc<[u8; PAGE]>;
 
-/// The bytes of one side; a page that is not there reads as zeros.
+/// The live or durable contents of a file. Missing pages read as zeros.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
     pub(super) size: u64,
     pub(super) pages: BTreeMap<u64, Page>,
 }
 
-/// Both sides of a file.
+/// A regular file.
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub(super) live: Content,
     pub(super) durable: Content,
-    /// Pages whose live content is not durable and that the next sync writes.
+    /// Modified pages that the next sync makes durable.
     pub(super) dirty: BTreeSet<u64>,
-    /// Pages that a failed or swallowed sync marked clean: live only, and no later sync writes them.
+    /// Pages that a failed or faked sync marked clean. They are readable, but no later sync
+    /// persists them.
     pub(super) forgotten: BTreeSet<u64>,
 }
 
 impl File {
-    /// Marks a page written.
+    /// Marks a page dirty.
     pub(super) fn touch(&mut self, page: u64) {
         self.forgotten.remove(&page);
         self.dirty.insert(page);
     }
 
-    /// Makes the chosen dirty pages durable, and the size.
+    /// Persists the file size and the dirty pages selected by `chosen`.
     pub(super) fn sync(&mut self, chosen: impl Fn(u64) -> bool) {
         let (live, durable) = (&self.live, &mut self.durable);
         self.dirty.retain(|page| {
@@ -55,7 +58,8 @@ impl File {
             !chosen(*page)
         });
         durable.size = live.size;
-        // A file that was cut and then synced by a write elsewhere must not show old bytes when it grows again.
+        // A synchronous write to another page also persists a truncation. The truncated bytes must
+        // not reappear when the file grows.
         durable.zero_from(live.size);
         self.dirty.retain(|page| *page < first_page_from(live.size));
     }
@@ -96,7 +100,7 @@ impl File {
                 }
             }
         }
-        // Room that a file has within its durable length stays its own, written or not, as with ext4 and xfs.
+        // As on ext4 and XFS, pages within the durable size stay allocated even if never written.
         let zeros = Arc::new([0; PAGE]);
         for page in live.pages.keys() {
             durable.pages.entry(*page).or_insert_with(|| zeros.clone());
@@ -107,7 +111,7 @@ impl File {
 }
 
 impl Content {
-    /// Drops pages that begin at or after `size` and zeroes the rest of the page it falls into. Returns pages dropped.
+    /// Discards all data from offset `size` on. Returns the number of pages freed.
     pub(super) fn zero_from(&mut self, size: u64) -> u64 {
         let dropped = self.pages.split_off(&first_page_from(size)).len() as u64;
         let within = (size % PAGE as u64) as usize;
@@ -121,14 +125,14 @@ impl Content {
     }
 }
 
-/// The part of a request that falls into one page.
+/// The part of an I/O request that lies within one page.
 pub(super) struct Piece {
     pub(super) page: u64,
     pub(super) within: usize,
     pub(super) data: Range<usize>,
 }
 
-/// The pieces of a request, page by page.
+/// Splits an I/O request at page boundaries.
 pub(super) fn pieces(offset: u64, length: usize) -> impl Iterator<Item = Piece> {
     pages_of(offset, length).map(move |page| {
         let start = (page * PAGE as u64).max(offset);
@@ -138,12 +142,12 @@ pub(super) fn pieces(offset: u64, length: usize) -> impl Iterator<Item = Piece> 
     })
 }
 
-/// The pages that a range touches.
+/// Returns the pages that a byte range overlaps.
 pub(super) fn pages_of(offset: u64, length: usize) -> Range<u64> {
     if length == 0 { 0..0 } else { offset / PAGE as u64..(offset + length as u64).div_ceil(PAGE as u64) }
 }
 
-/// The first page that begins at or after this size.
+/// Returns the first page that starts at or after offset `size`.
 pub(super) fn first_page_from(size: u64) -> u64 {
     size.div_ceil(PAGE as u64)
 }

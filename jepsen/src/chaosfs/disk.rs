@@ -1,11 +1,14 @@
-//! The disk model behind [`ChaosFs`](super::ChaosFs): what processes see (*live*) and what a power cut leaves (*durable*).
+//! The disk model of [`ChaosFs`](super::ChaosFs). It separates *live* state, which processes see,
+//! from *durable* state, which survives a power cut.
 //!
-//! It knows no FUSE and no mount: unit tests drive it directly. Pages of 4 KiB are shared between both sides by `Arc`
-//! and copied on the first write after a sync.
+//! The model is independent of FUSE, so unit tests drive it directly. The two states share 4 KiB
+//! pages, which are copied on the first write after a sync.
 //!
-//! * File data: a page is durable after a sync of its file, or of the write itself (`O_DSYNC`). The size goes with it.
-//! * Directory entries: creations, renames and removals stand in one ordered journal until they are durable;
-//!   [`Directories`] says what makes them so. A rename is never half done, as on every journaling file system.
+//! A page becomes durable, together with the file size, when its file is synced or it is written
+//! with `O_DSYNC`.
+//!
+//! Creates, renames and unlinks wait in one ordered journal. [`Directories`] selects when they
+//! become durable. Renames are atomic, as on any journaling file system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -19,61 +22,63 @@ use super::content::{File, PAGE, Page, first_page_from, pages_of, pieces};
 use super::faults::Faults;
 use crate::rng::Rng;
 
-/// An inode's number. Never used twice, also not across power cuts.
+/// An inode number. Never reused, even across power cuts.
 pub type Ino = u64;
 
 /// The root directory.
 pub const ROOT: Ino = 1;
-/// Directory changes that may wait for a sync; beyond it the oldest become durable, as a journal's commit timer does.
+/// Maximum number of unsynced directory changes. Above it the oldest are committed, which imitates
+/// a journal's commit timer.
 const PENDING_CHANGES_MAX: usize = 20_000;
-/// Largest file, in bytes.
+/// Maximum file size.
 const FILE_BYTES_MAX: u64 = 1 << 40;
-/// Size of the disk unless [`Faults`] say less, in bytes.
+/// Disk capacity, unless [`Faults`] lowers it.
 pub const CAPACITY_BYTES: u64 = 16 << 30;
 
-/// What makes a new, renamed or removed directory entry durable.
+/// The durability model for creates, renames and unlinks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Directories {
-    /// Only a sync of that directory: what POSIX promises and no more.
+    /// A change is durable only after a sync of its directory. This is all that POSIX guarantees.
     Strict,
-    /// Any sync commits every change so far, as ext4's and xfs's journals do in practice.
+    /// Any sync commits all earlier changes, as the ext4 and XFS journals do in practice.
     Journal,
 }
 
-/// What a power cut did.
+/// The effects of a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Cut {
-    /// Pages that no sync had made durable.
+    /// Pages that were not durable.
     pub pages_dirty: u64,
-    /// Of those, the pages whose new content is gone.
+    /// Dirty pages whose new contents were lost.
     pub pages_lost: u64,
-    /// Of those that survived, the pages that are old and new in sectors, or garbage.
+    /// Surviving dirty pages that hold a mix of old and new sectors, or garbage.
     pub pages_torn: u64,
-    /// Directory changes that are undone.
+    /// Directory changes that were rolled back.
     pub entries_lost: u64,
 }
 
-/// What was done to the disk since it was made.
+/// Cumulative I/O statistics of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Counters {
-    /// Write requests, synchronous ones too.
+    /// Write requests, including synchronous writes.
     pub writes: u64,
     /// Synchronous writes (`O_DSYNC`, `O_SYNC`).
     pub synchronous_writes: u64,
     /// Syncs of files and directories.
     pub syncs: u64,
-    /// Faults that took effect: failed syncs, writes, reads, full disk, swallowed syncs.
+    /// Faults that took effect: failed syncs, writes and reads, slow reads, a full disk and faked
+    /// syncs.
     pub faults_hit: u64,
 }
 
-/// What `stat` tells.
+/// Inode metadata, as reported by `stat`.
 #[derive(Clone, Debug)]
 pub struct Attributes {
-    /// The inode.
+    /// The inode number.
     pub ino: Ino,
     /// File, directory or symlink.
     pub kind: Kind,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Allocated pages.
     pub pages: u64,
@@ -81,9 +86,9 @@ pub struct Attributes {
     pub mode: u16,
     /// Hard links.
     pub links: u32,
-    /// Owner.
+    /// User and group ID.
     pub owner: (u32, u32),
-    /// Last modification.
+    /// Modification time.
     pub modified: SystemTime,
 }
 
@@ -124,11 +129,12 @@ struct Inode {
     pending_links: u32,
 }
 
-/// One atomic change of directory entries: each name of a directory now stands for this inode, or for nothing.
+/// An atomic update of directory entries. Each item binds a name in a directory to an inode, or
+/// removes the name.
 #[derive(Debug)]
 struct Change(Vec<(Ino, OsString, Option<Ino>)>);
 
-/// The whole disk.
+/// An in-memory file system with separate live and durable state.
 #[derive(Debug)]
 pub struct Disk {
     directories: Directories,
@@ -137,16 +143,16 @@ pub struct Disk {
     pending: Vec<Change>,
     pages_used: u64,
     zero: Page,
-    /// What goes wrong from now on.
+    /// The active faults.
     pub faults: Faults,
-    /// What was done so far.
+    /// I/O statistics.
     pub counters: Counters,
 }
 
 type Result<T> = std::result::Result<T, Errno>;
 
 impl Disk {
-    /// An empty disk with a durable root directory.
+    /// Creates an empty disk with a durable root directory.
     pub fn new(directories: Directories) -> Self {
         let root = Directory { parent: ROOT, live: BTreeMap::new(), durable: BTreeMap::new() };
         let mut root = Inode::new(Body::Directory(root), 0o755);
@@ -164,14 +170,14 @@ impl Disk {
         }
     }
 
-    // ---- names ----
+    // ---- directory entries ----
 
-    /// The inode behind a name. `ENOENT` when there is none.
+    /// Looks up `name` in a directory. Fails with `ENOENT` if it does not exist.
     pub fn lookup(&self, parent: Ino, name: &OsStr) -> Result<Ino> {
         self.directory(parent)?.live.get(name).copied().ok_or(Errno::NOENT)
     }
 
-    /// The inode behind a path relative to the root; links are not followed.
+    /// Resolves a path relative to the root, without following symlinks.
     pub fn resolve(&self, path: &Path) -> Result<Ino> {
         path.components().try_fold(ROOT, |at, part| match part {
             Component::Normal(name) => self.lookup(at, name),
@@ -180,7 +186,8 @@ impl Disk {
         })
     }
 
-    /// Makes an empty file, directory or symlink (`target`). `EEXIST` when the name is taken.
+    /// Creates an empty file, a directory or a symlink to `target`. Fails with `EEXIST` if the name
+    /// exists.
     pub fn make(&mut self, parent: Ino, name: &OsStr, kind: Kind, mode: u16, target: Option<&Path>) -> Result<Ino> {
         self.check_writable()?;
         self.check_absent(parent, name)?;
@@ -196,7 +203,7 @@ impl Disk {
         Ok(ino)
     }
 
-    /// One more name for a file.
+    /// Creates a hard link to a file.
     pub fn link(&mut self, ino: Ino, parent: Ino, name: &OsStr) -> Result<()> {
         self.check_writable()?;
         self.file(ino)?;
@@ -204,7 +211,7 @@ impl Disk {
         self.change(vec![(parent, name.to_owned(), Some(ino))])
     }
 
-    /// Removes the name of a file or symlink.
+    /// Unlinks a file or symlink.
     pub fn unlink(&mut self, parent: Ino, name: &OsStr) -> Result<()> {
         self.check_writable()?;
         let ino = self.lookup(parent, name)?;
@@ -224,7 +231,7 @@ impl Disk {
         self.change(vec![(parent, name.to_owned(), None)])
     }
 
-    /// Moves a name, replacing what stands there unless `keep_existing`. One atomic change.
+    /// Renames atomically, replacing the destination unless `keep_existing` is set.
     pub fn rename(&mut self, from: (Ino, &OsStr), to: (Ino, &OsStr), keep_existing: bool) -> Result<()> {
         self.check_writable()?;
         let ino = self.lookup(from.0, from.1)?;
@@ -252,7 +259,7 @@ impl Disk {
         Ok(())
     }
 
-    /// The entries of a directory with `.` and `..`, in a stable order.
+    /// Lists a directory in a stable order, including `.` and `..`.
     pub fn entries(&self, ino: Ino) -> Result<Vec<(OsString, Ino, Kind)>> {
         let directory = self.directory(ino)?;
         let mut entries = vec![(".".into(), ino, Kind::Directory), ("..".into(), directory.parent, Kind::Directory)];
@@ -262,7 +269,7 @@ impl Disk {
         Ok(entries)
     }
 
-    /// Where a symlink points.
+    /// Returns the target of a symlink.
     pub fn target(&self, ino: Ino) -> Result<PathBuf> {
         match &self.inode(ino)?.body {
             Body::Symlink(target) => Ok(target.clone()),
@@ -272,7 +279,7 @@ impl Disk {
 
     // ---- attributes ----
 
-    /// What `stat` tells.
+    /// Returns an inode's metadata.
     pub fn attributes(&self, ino: Ino) -> Result<Attributes> {
         let inode = self.inode(ino)?;
         let (size, pages) = match &inode.body {
@@ -294,13 +301,13 @@ impl Disk {
         Ok(())
     }
 
-    /// Notes that somebody has the inode open: it stays when its last name goes.
+    /// Records an open handle, which keeps the inode alive after its last unlink.
     pub fn opened(&mut self, ino: Ino) -> Result<()> {
         self.inode_mut(ino)?.opens += 1;
         Ok(())
     }
 
-    /// The opposite of [`Disk::opened`].
+    /// Releases a handle recorded by [`Disk::opened`].
     pub fn closed(&mut self, ino: Ino) {
         if let Some(inode) = self.inodes.get_mut(&ino) {
             inode.opens = inode.opens.saturating_sub(1);
@@ -310,7 +317,7 @@ impl Disk {
 
     // ---- data ----
 
-    /// Up to `length` bytes from `offset`; fewer at the end of the file.
+    /// Reads `length` bytes at `offset`, or fewer at the end of the file.
     pub fn read(&mut self, ino: Ino, offset: u64, length: usize) -> Result<Vec<u8>> {
         if self.faults.read_fails() {
             self.counters.faults_hit += 1;
@@ -328,7 +335,7 @@ impl Disk {
         Ok(data)
     }
 
-    /// Writes into live pages, which are dirty from now on. `ENOSPC` and `EIO` by [`Faults`].
+    /// Writes to the live pages and marks them dirty. [`Faults`] can inject `ENOSPC` or `EIO`.
     pub fn write(&mut self, ino: Ino, offset: u64, data: &[u8]) -> Result<()> {
         self.counters.writes += 1;
         self.check_writable()?;
@@ -349,7 +356,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Cuts or extends a file. Bytes beyond the new end are gone; an extension reads as zeros.
+    /// Truncates a file or extends it with zeros.
     pub fn set_size(&mut self, ino: Ino, size: u64) -> Result<()> {
         self.check_writable()?;
         if size > FILE_BYTES_MAX {
@@ -363,7 +370,7 @@ impl Disk {
             if !size.is_multiple_of(PAGE as u64) && file.live.pages.contains_key(&(size / PAGE as u64)) {
                 file.touch(size / PAGE as u64);
             }
-            // Dirty pages beyond the end exist on neither side any more.
+            // Forget dirty pages past the new end unless they have a durable copy to remove.
             let (dirty, durable) = (&mut file.dirty, &file.durable);
             dirty.retain(|page| *page < first_page_from(size) || durable.pages.contains_key(page));
             file.forgotten.retain(|page| *page < first_page_from(size));
@@ -376,7 +383,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Reserves space for a range, as `fallocate` does; zeros where nothing was. Extends the file unless `keep_size`.
+    /// Allocates zeroed pages for the holes in a range, like `fallocate`. Extends the file unless
+    /// `keep_size` is set.
     pub fn allocate(&mut self, ino: Ino, offset: u64, length: u64, keep_size: bool) -> Result<()> {
         self.check_writable()?;
         let end = offset.checked_add(length).filter(|&end| end <= FILE_BYTES_MAX).ok_or(Errno::FBIG)?;
@@ -408,13 +416,13 @@ impl Disk {
 
     // ---- durability ----
 
-    /// Makes the pages of one synchronous write durable, and the file's size; other dirty pages stay dirty.
+    /// Persists the pages of one synchronous write and the file size. Other pages stay dirty.
     pub fn sync_written(&mut self, ino: Ino, offset: u64, length: usize) -> Result<()> {
         self.counters.synchronous_writes += 1;
         self.sync_pages(ino, |page| pages_of(offset, length).contains(&page))
     }
 
-    /// What `fsync` and `fdatasync` do, on a file or a directory.
+    /// Implements `fsync` and `fdatasync` for a file or directory.
     pub fn sync(&mut self, ino: Ino) -> Result<()> {
         self.counters.syncs += 1;
         self.sync_pages(ino, |_| true)
@@ -450,7 +458,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Bytes of the disk and of those, bytes free. Whoever asks a full disk has met the fault: it may write nothing then.
+    /// Returns the capacity and the free space, in bytes. Reporting a full disk counts as a fault
+    /// hit, because the caller may then not attempt a write.
     pub fn space(&mut self) -> (u64, u64) {
         let capacity = self.faults.capacity_bytes.unwrap_or(CAPACITY_BYTES);
         let free = capacity.saturating_sub(self.pages_used * PAGE as u64);
@@ -458,13 +467,14 @@ impl Disk {
         (capacity, free)
     }
 
-    /// Pages that a power cut now would lose with `keep` 0.
+    /// Returns the number of pages that a power cut with `keep` = 0 would lose.
     pub fn pages_dirty(&self) -> u64 {
         self.files().map(|file| (file.dirty.len() + file.forgotten.len()) as u64).sum()
     }
 
-    /// The power goes: *live* becomes *durable*, but each dirty page survives with probability `keep`, some of them torn,
-    /// and so does a prefix of the directory changes. Whoever had files open must be gone.
+    /// Simulates power loss by reverting to the durable state. Each dirty page survives with
+    /// probability `keep` and may be torn. A random prefix of the pending directory changes also
+    /// survives. Processes with open files must have exited.
     pub fn power_cut(&mut self, keep: f64, rng: &mut Rng) -> Cut {
         let mut cut = Cut::default();
         let surviving = (0..self.pending.len()).take_while(|_| rng.chance(keep)).count();
@@ -487,7 +497,8 @@ impl Disk {
         cut
     }
 
-    /// Flips one bit of a file, in what is seen and in what is durable. Errors: `ENOENT`, `EINVAL` beyond the end.
+    /// Flips one bit in a file's live and durable contents. Fails with `ENOENT` for a missing file
+    /// and `EINVAL` past its end.
     pub fn flip_bit(&mut self, path: &Path, offset: u64, bit: u8) -> Result<()> {
         let ino = self.resolve(path)?;
         let file = self.file_mut(ino)?;
@@ -502,7 +513,7 @@ impl Disk {
         if found { Ok(()) } else { Err(Errno::INVAL) }
     }
 
-    // ---- inside ----
+    // ---- internals ----
 
     fn inode(&self, ino: Ino) -> Result<&Inode> {
         self.inodes.get(&ino).ok_or(Errno::NOENT)
@@ -554,7 +565,7 @@ impl Disk {
         }
     }
 
-    /// Puts a page wherever the range has none, or refuses the whole range with `ENOSPC`.
+    /// Allocates all missing pages in a range, or fails with `ENOSPC` and allocates none.
     fn reserve(&mut self, ino: Ino, offset: u64, length: u64) -> Result<()> {
         let used = self.pages_used;
         let capacity = self.faults.capacity_bytes.unwrap_or(CAPACITY_BYTES) / PAGE as u64;
@@ -575,7 +586,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes a change of names visible and notes it in the journal.
+    /// Applies a directory change to the live state and appends it to the journal.
     fn change(&mut self, sets: Vec<(Ino, OsString, Option<Ino>)>) -> Result<()> {
         let mut unnamed = Vec::new();
         for (parent, name, ino) in &sets {
@@ -607,7 +618,7 @@ impl Disk {
         committed.into_iter().for_each(|change| self.commit(change));
     }
 
-    /// Commits what touched this directory, and with it every earlier change of the same names.
+    /// Commits the changes to directory `ino`, and all earlier changes to the names they involve.
     fn commit_directory(&mut self, ino: Ino) {
         let mut names: BTreeSet<(Ino, OsString)> = BTreeSet::new();
         let mut chosen = vec![false; self.pending.len()];
@@ -647,7 +658,7 @@ impl Disk {
         unnamed.into_iter().for_each(|ino| self.reap(ino));
     }
 
-    /// Drops an inode that has no name on either side, none on the way, and that nobody has open.
+    /// Frees an inode if it has no open handles and no live, durable or pending links.
     fn reap(&mut self, ino: Ino) {
         let Some(inode) = self.inodes.get(&ino) else { return };
         if ino == ROOT || inode.opens + inode.live_links + inode.durable_links + inode.pending_links > 0 {
@@ -658,7 +669,7 @@ impl Disk {
         }
     }
 
-    /// Drops what the durable tree does not reach, after a power cut; what it reaches learns its parent again.
+    /// Frees the inodes that are unreachable after a power cut, and repairs parent pointers.
     fn drop_unreachable(&mut self) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut queue = vec![ROOT];

@@ -1,11 +1,12 @@
-//! What goes wrong on a [`Disk`](super::disk::Disk) besides power cuts. Plain settings; the disk asks before it acts.
+//! Fault settings for a [`Disk`](super::disk::Disk), which consults them before each operation.
+//! Power cuts are triggered separately.
 
 use std::time::Duration;
 
-/// Faults that are in force from now on. The default is none.
+/// The active disk faults. The default has none.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    /// The disk is full at this many bytes of allocated pages: `ENOSPC`.
+    /// Allocations beyond this total fail with `ENOSPC`.
     pub capacity_bytes: Option<u64>,
     /// The nth sync from now fails once with `EIO` (1 = the next); its pages are marked clean and are lost.
     pub fail_sync_in: Option<u64>,
@@ -13,23 +14,23 @@ pub struct Faults {
     pub fail_all_syncs: bool,
     /// The nth write from now fails once with `EIO` (1 = the next).
     pub fail_write_in: Option<u64>,
-    /// The nth read from now fails once with `EIO` (1 = the next). Reads from the kernel's cache are not counted.
+    /// The nth read from now fails once with `EIO` (1 = the next). Page cache hits do not count.
     pub fail_read_in: Option<u64>,
-    /// Syncs answer success and write nothing: a disk that lies.
+    /// Syncs report success without persisting anything.
     pub lying_sync: bool,
-    /// Every change is refused with `EROFS`.
+    /// All modifications fail with `EROFS`.
     pub read_only: bool,
-    /// The disk's sectors are small, so that a power cut tears pages into them. Else it also leaves garbage of whole pages
-    /// that were being written, which etcd does not bear.
+    /// If true, a power cut tears pages only at sector boundaries. Otherwise it can also fill a
+    /// dirty page with garbage, which etcd does not tolerate.
     pub small_sectors: bool,
-    /// Syncs and synchronous writes take this long before they happen.
+    /// Delay before a sync or synchronous write takes effect.
     pub slow_sync: Option<Duration>,
-    /// Reads are answered so much later. Those from the kernel's cache are not.
+    /// Delay added to reads that miss the page cache.
     pub slow_read: Option<Duration>,
 }
 
 impl Faults {
-    /// Nothing goes wrong any more. What the disk is made of stays.
+    /// Clears all faults. Keeps `small_sectors`, which is a property of the device.
     pub fn end(&mut self) {
         *self = Self { small_sectors: self.small_sectors, ..Self::default() };
     }
@@ -47,7 +48,7 @@ impl Faults {
     }
 }
 
-/// Counts one event; true when it is the one.
+/// Counts down one event. Returns true, once, when the countdown expires.
 fn count_down(left: &mut Option<u64>) -> bool {
     match left {
         Some(0 | 1) => {

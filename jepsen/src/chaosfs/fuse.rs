@@ -1,4 +1,5 @@
-//! The kernel's requests, answered from the [`Disk`](super::disk::Disk) model. No policy here.
+//! Translates FUSE requests into calls on the [`Disk`](super::disk::Disk) model, which holds all
+//! policy.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -19,13 +20,14 @@ use super::content::PAGE;
 use super::disk::{Attributes, Disk, Ino, Kind};
 use super::held::Sync;
 
-/// The kernel may keep names and attributes: nobody but it changes them while mounted.
+/// TTL of the kernel's dentry and attribute caches. Caching is safe because all changes to a
+/// mounted disk go through the kernel.
 const CACHE_TIME: Duration = Duration::from_secs(60);
-/// Largest write of one request, in bytes.
+/// Maximum size of one write request.
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 const GENERATION: Generation = Generation(0);
 
-/// One session's view of the shared disk.
+/// The request handler of one FUSE session.
 pub(super) struct Fuse {
     shared: Arc<Shared>,
     handles: AtomicU64,
@@ -271,7 +273,8 @@ impl Filesystem for Fuse {
     ) {
         match self.with(|disk| Ok((disk.read(ino.0, offset, size as usize)?, disk.faults.slow_read))) {
             Ok((data, None)) => reply.data(&data),
-            // Other requests go on meanwhile. The kernel limits how many reads there can be.
+            // Sleep on another thread so that other requests proceed. The kernel bounds the number
+            // of concurrent reads.
             Ok((data, Some(delay))) => drop(std::thread::spawn(move || {
                 std::thread::sleep(delay);
                 reply.data(&data);
@@ -295,7 +298,7 @@ impl Filesystem for Fuse {
         if let Err(error) = self.with(|disk| disk.write(ino.0, offset, data)) {
             return reply.error(error);
         }
-        // O_SYNC contains the bit of O_DSYNC; the kernel sets it for RWF_DSYNC, too.
+        // O_SYNC includes the O_DSYNC bit, and the kernel also sets that bit for RWF_DSYNC.
         if flags.0 as u32 & OFlags::DSYNC.bits() != 0 {
             self.sync(Sync::Written(ino.0, offset, data.len(), (handle, request.pid()), reply));
         } else {

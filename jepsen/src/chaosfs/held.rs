@@ -1,6 +1,8 @@
-//! Syncs that are answered later: slow ones after their delay, those on hold when the power goes.
+//! Deferred syncs. A slow sync completes after its delay, and a held sync fails at the next power
+//! cut.
 //!
-//! The FUSE thread hands them over, so that other requests go on meanwhile, as on a disk whose cache flush hangs.
+//! The FUSE thread queues them here so that other requests proceed, as on a disk whose cache flush
+//! hangs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,23 +12,24 @@ use parking_lot::{Condvar, Mutex};
 
 use super::disk::{Disk, Ino};
 
-/// One sync that waits.
+/// A pending sync request.
 pub(super) enum Sync {
     /// `fsync`, `fdatasync` or a sync of a directory.
     Whole(Ino, ReplyEmpty),
-    /// The sync half of a synchronous write: offset and length.
+    /// The sync that completes a synchronous write, with the write's offset and length.
     Written(Ino, u64, usize, Caller, ReplyWrite),
 }
 
-/// An open file and a thread that uses it.
+/// A file handle and the ID of the thread that uses it.
 pub(super) type Caller = (FileHandle, u32);
 
-/// Whose last request was a synchronous write that succeeded. The kernel sends a sync of the whole file behind each of
-/// them, though only the range was asked for: that one must not make other pages durable.
+/// Callers whose last request was a successful synchronous write. The kernel follows each such
+/// write with a whole-file sync, although only the written range was requested. That sync must not
+/// persist other pages.
 pub(super) type BehindWrite = Mutex<BTreeSet<Caller>>;
 
 impl Sync {
-    /// Makes it durable and answers.
+    /// Performs the sync and replies to the kernel.
     pub(super) fn perform(self, disk: &Mutex<Disk>, behind_write: &BehindWrite) {
         match self {
             Self::Whole(ino, reply) => match disk.lock().sync(ino) {
@@ -56,22 +59,22 @@ impl Sync {
 
 #[derive(Default)]
 struct State {
-    /// With the moment they are due; `None` = when the hold ends. The kernel limits how many there can be.
+    /// Pending syncs with their due times, or `None` if held. The kernel bounds their number.
     waiting: Vec<(Option<Instant>, Sync)>,
     holding: bool,
     stopped: bool,
 }
 
-/// The syncs that wait, and the thread that ends them.
+/// The queue of deferred syncs, served by a timer thread.
 #[derive(Default)]
 pub(super) struct Held {
-    /// Guards the list; never held while the disk is locked.
+    /// Never locked together with the disk.
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Held {
-    /// Takes a sync when syncs are on hold or slow; otherwise gives it back to be performed at once.
+    /// Queues `sync` if syncs are held or slow. Otherwise returns it for the caller to perform.
     pub(super) fn take(&self, sync: Sync, slow: Option<Duration>) -> Option<Sync> {
         let mut state = self.state.lock();
         let due = match slow {
@@ -94,7 +97,7 @@ impl Held {
         self.state.lock().holding = false;
     }
 
-    /// Ends everything that waits with `EIO`.
+    /// Fails all pending syncs with `EIO`.
     pub(super) fn drop_all(&self) {
         let waiting = std::mem::take(&mut self.state.lock().waiting);
         waiting.into_iter().for_each(|(_, sync)| sync.fail());

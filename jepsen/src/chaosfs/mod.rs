@@ -1,10 +1,12 @@
-//! An in-memory file system that forgets what was not synced: FUSE on top of the [`disk`] model.
+//! chaosfs: an in-memory FUSE file system that loses unsynced writes on a simulated power cut. The
+//! [`disk`] module holds the model.
 //!
-//! It needs `/dev/fuse` and root, nothing else. One server process lives on one mount; the harness kills the process,
-//! cuts the power and starts it again on what is left. Locks (`flock`, POSIX) are the kernel's own.
+//! It requires only root and `/dev/fuse`. Each mount serves one server process. The harness kills
+//! the process, cuts the power, and restarts the server on the surviving data. The kernel handles
+//! `flock` and POSIX locks.
 //!
-//! Not modelled: `sync_file_range` (FUSE never sees it, so it gives no durability), extended attributes, modes and times
-//! across power cuts.
+//! Not modelled: extended attributes, the loss of modes and timestamps in a power cut, and
+//! `sync_file_range`, which never reaches FUSE and so persists nothing.
 
 mod content;
 pub mod disk;
@@ -30,22 +32,23 @@ use parking_lot::Mutex;
 
 use crate::rng::Rng;
 
-/// What an error of [`ChaosFs::mount`] is about, for whoever shows it to a person.
+/// User-facing context for errors from [`ChaosFs::mount`].
 pub const MOUNTING: &str = "cannot mount chaosfs (requires root and /dev/fuse; run `jepsen doctor`)";
-/// An unmount that takes longer than this has a process on it that was not killed.
+/// Unmount timeout. Exceeding it means that a live process is still using the mount.
 const UNMOUNT_MAX: Duration = Duration::from_secs(20);
 
-/// What the mount's threads share.
+/// State shared by the mount's threads.
 struct Shared {
-    /// Guards the whole model: requests are short, and one at a time is what makes a cut atomic.
+    /// One lock guards the whole model. Requests are short, and serializing them makes a power cut
+    /// atomic.
     disk: Mutex<Disk>,
-    /// Syncs that are slow or on hold.
+    /// Slow and held syncs.
     held: Held,
-    /// See there. Locked alone and shortly.
+    /// Locked briefly, and never together with another lock.
     behind_write: BehindWrite,
 }
 
-/// A mounted file system. Dropping it unmounts; its content is gone then.
+/// A mounted chaosfs. Dropping it unmounts the file system and discards its contents.
 pub struct ChaosFs {
     shared: Arc<Shared>,
     mountpoint: PathBuf,
@@ -54,7 +57,7 @@ pub struct ChaosFs {
 }
 
 impl ChaosFs {
-    /// Mounts an empty disk on an existing directory. Errors: no root, no `/dev/fuse`.
+    /// Mounts an empty disk on an existing directory. Fails without root or `/dev/fuse`.
     pub fn mount(mountpoint: &Path, directories: Directories) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             disk: Mutex::new(Disk::new(directories)),
@@ -70,23 +73,25 @@ impl ChaosFs {
         Ok(mounted)
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mountpoint
     }
 
-    /// From now on syncs (and synchronous writes) wait and nothing becomes durable, until the power is cut. A server
-    /// that answers before its sync is caught red-handed.
+    /// Blocks all syncs and synchronous writes until the next power cut. This exposes a server that
+    /// acknowledges a write before its sync completes.
     pub fn hold_syncs(&self) {
         self.shared.held.hold();
     }
 
-    /// Syncs that wait end now with `EIO`, unsynced. Call it once the server is killed: it cannot die before.
+    /// Fails pending syncs with `EIO` without persisting them. Call this after killing the server,
+    /// which cannot exit while a sync is pending.
     pub fn drop_held_syncs(&self) {
         self.shared.held.drop_all();
     }
 
-    /// Cuts the power, see [`Disk::power_cut`], and mounts what is left. Processes on the mount must be dead.
+    /// Cuts the power (see [`Disk::power_cut`]) and remounts. All processes using the mount must
+    /// have exited.
     pub fn power_cut(&mut self, keep: f64, seed: u64) -> io::Result<Cut> {
         self.shared.held.drop_all();
         self.detach()?;
@@ -96,42 +101,42 @@ impl ChaosFs {
         Ok(cut)
     }
 
-    /// Changes what goes wrong.
+    /// Updates the active faults.
     pub fn faults(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.shared.disk.lock().faults);
     }
 
-    /// What was done so far.
+    /// Returns the I/O statistics.
     pub fn counters(&self) -> Counters {
         self.shared.disk.lock().counters
     }
 
-    /// Bytes of allocated pages.
+    /// Returns the total size of the allocated pages.
     pub fn bytes_used(&self) -> u64 {
         let (capacity, free) = self.shared.disk.lock().space();
         capacity - free
     }
 
-    /// Pages that a power cut now would lose with `keep` 0.
+    /// Returns the number of pages that a power cut with `keep` = 0 would lose.
     pub fn pages_dirty(&self) -> u64 {
         self.shared.disk.lock().pages_dirty()
     }
 
-    /// Flips one bit of a file given by its path below the mount. Nobody may have it open: the kernel's cache would hide
-    /// the flip.
+    /// Flips one bit of the file at `path`, relative to the mount point. The file must not be open,
+    /// because the page cache would hide the change.
     pub fn flip_bit(&mut self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {
         self.detach()?;
         self.shared.disk.lock().flip_bit(path, offset, bit)?;
         self.attach()
     }
 
-    /// Copies all files to a real directory, as evidence.
+    /// Copies all files to a real directory for debugging.
     pub fn export(&self, to: &Path) -> io::Result<()> {
         export(&mut self.shared.disk.lock(), ROOT, to)
     }
 
     fn attach(&mut self) -> io::Result<()> {
-        // File handles begin anew.
+        // File handle numbers restart with each session.
         self.shared.behind_write.lock().clear();
         let mut config = Config::default();
         config.mount_options = vec![
@@ -155,9 +160,10 @@ impl ChaosFs {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        // It is unmounted already: only its thread is left to collect.
+        // Already unmounted, so this only joins the session thread.
         match session.join() {
-            // What the kernel says, instead of "no such device", to a read that has just taken a request when the mount goes.
+            // The kernel returns ECONNABORTED instead of ENODEV if the unmount races with a read
+            // that has just dequeued a request.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
             ended => ended,
         }

@@ -1,4 +1,4 @@
-//! The model without a mount, then the mount itself where `/dev/fuse` is there.
+//! Tests of the disk model, and of a real mount if `/dev/fuse` is available.
 
 use std::ffi::OsStr;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -10,7 +10,7 @@ fn name(text: &str) -> &OsStr {
     OsStr::new(text)
 }
 
-/// A disk with one synced, named, empty file.
+/// Creates a disk with one empty file whose directory entry is durable.
 fn disk_with_file() -> (Disk, u64) {
     let mut disk = Disk::new(Directories::Strict);
     let ino = disk.make(ROOT, name("f"), Kind::File, 0o644, None).unwrap();
@@ -29,7 +29,7 @@ fn content(disk: &mut Disk, path: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn a_power_cut_loses_what_was_not_synced() {
+fn power_cut_loses_unsynced_writes() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"old").unwrap();
     disk.sync(ino).unwrap();
@@ -41,7 +41,7 @@ fn a_power_cut_loses_what_was_not_synced() {
 }
 
 #[test]
-fn a_power_cut_that_keeps_everything_loses_nothing_but_may_tear() {
+fn surviving_pages_may_be_torn() {
     let (mut disk, ino) = disk_with_file();
     disk.faults.small_sectors = true;
     let data: Vec<u8> = (0..PAGE * 64).map(|i| (i % 251) as u8 | 1).collect();
@@ -56,7 +56,7 @@ fn a_power_cut_that_keeps_everything_loses_nothing_but_may_tear() {
 }
 
 #[test]
-fn a_disk_with_large_sectors_leaves_garbage_of_pages_that_were_good() {
+fn large_sector_tear_corrupts_synced_data() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, &[1; PAGE * 64]).unwrap();
     disk.sync(ino).unwrap();
@@ -67,7 +67,7 @@ fn a_disk_with_large_sectors_leaves_garbage_of_pages_that_were_good() {
 }
 
 #[test]
-fn a_synchronous_write_makes_only_its_own_pages_durable() {
+fn synchronous_write_persists_only_its_own_pages() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, &[1; PAGE]).unwrap();
     disk.write(ino, PAGE as u64, &[2; PAGE]).unwrap();
@@ -79,7 +79,7 @@ fn a_synchronous_write_makes_only_its_own_pages_durable() {
 }
 
 #[test]
-fn a_new_file_needs_a_sync_of_its_directory() {
+fn new_file_is_lost_without_directory_sync() {
     let mut disk = Disk::new(Directories::Strict);
     let ino = disk.make(ROOT, name("f"), Kind::File, 0o644, None).unwrap();
     disk.write(ino, 0, b"data").unwrap();
@@ -89,7 +89,7 @@ fn a_new_file_needs_a_sync_of_its_directory() {
 }
 
 #[test]
-fn a_journal_commits_names_with_any_sync() {
+fn journal_mode_commits_entries_on_any_sync() {
     let mut disk = Disk::new(Directories::Journal);
     let ino = disk.make(ROOT, name("f"), Kind::File, 0o644, None).unwrap();
     disk.write(ino, 0, b"data").unwrap();
@@ -99,7 +99,7 @@ fn a_journal_commits_names_with_any_sync() {
 }
 
 #[test]
-fn a_rename_is_undone_whole_until_its_directory_is_synced() {
+fn unsynced_rename_rolls_back_atomically() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"one").unwrap();
     disk.sync(ino).unwrap();
@@ -114,7 +114,7 @@ fn a_rename_is_undone_whole_until_its_directory_is_synced() {
 }
 
 #[test]
-fn a_rename_survives_once_its_directory_is_synced() {
+fn rename_survives_after_directory_sync() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"one").unwrap();
     disk.sync(ino).unwrap();
@@ -128,7 +128,7 @@ fn a_rename_survives_once_its_directory_is_synced() {
 }
 
 #[test]
-fn a_removed_file_comes_back_unless_its_directory_is_synced() {
+fn unlink_is_durable_only_after_directory_sync() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"data").unwrap();
     disk.sync(ino).unwrap();
@@ -143,7 +143,7 @@ fn a_removed_file_comes_back_unless_its_directory_is_synced() {
 }
 
 #[test]
-fn a_removed_file_that_is_open_can_be_read_and_is_dropped_at_close() {
+fn unlinked_file_is_readable_until_closed() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"data").unwrap();
     disk.opened(ino).unwrap();
@@ -155,7 +155,7 @@ fn a_removed_file_that_is_open_can_be_read_and_is_dropped_at_close() {
 }
 
 #[test]
-fn a_truncated_file_shows_no_old_bytes_when_it_grows_again() {
+fn truncated_bytes_do_not_reappear_on_growth() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, &[7; 3 * PAGE]).unwrap();
     disk.sync(ino).unwrap();
@@ -169,7 +169,7 @@ fn a_truncated_file_shows_no_old_bytes_when_it_grows_again() {
 }
 
 #[test]
-fn a_truncation_that_was_not_synced_is_undone() {
+fn unsynced_truncation_rolls_back() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, &[7; 2 * PAGE]).unwrap();
     disk.sync(ino).unwrap();
@@ -179,7 +179,7 @@ fn a_truncation_that_was_not_synced_is_undone() {
 }
 
 #[test]
-fn a_failed_sync_marks_pages_clean_and_a_later_sync_does_not_save_them() {
+fn retrying_failed_sync_does_not_persist_pages() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"data").unwrap();
     disk.faults.fail_sync_in = Some(1);
@@ -191,7 +191,7 @@ fn a_failed_sync_marks_pages_clean_and_a_later_sync_does_not_save_them() {
 }
 
 #[test]
-fn a_lying_disk_answers_and_loses() {
+fn lying_sync_succeeds_but_loses_data() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, b"data").unwrap();
     disk.faults.lying_sync = true;
@@ -201,7 +201,7 @@ fn a_lying_disk_answers_and_loses() {
 }
 
 #[test]
-fn a_full_disk_refuses_new_pages_but_not_reserved_ones() {
+fn full_disk_accepts_writes_only_to_allocated_pages() {
     let (mut disk, ino) = disk_with_file();
     disk.allocate(ino, 0, 2 * PAGE as u64, false).unwrap();
     disk.faults.capacity_bytes = Some(2 * PAGE as u64);
@@ -211,9 +211,9 @@ fn a_full_disk_refuses_new_pages_but_not_reserved_ones() {
     disk.write(ino, 2 * PAGE as u64, b"x").unwrap();
 }
 
-/// They were gone, and a member was blamed that found no room in its own log.
+/// Losing the allocation would cause a spurious `ENOSPC` in a member's preallocated WAL.
 #[test]
-fn reserved_pages_outlast_a_power_cut() {
+fn preallocation_survives_power_cut() {
     let (mut disk, ino) = disk_with_file();
     disk.allocate(ino, 0, 4 * PAGE as u64, false).unwrap();
     disk.sync(ino).unwrap();
@@ -223,7 +223,7 @@ fn reserved_pages_outlast_a_power_cut() {
 }
 
 #[test]
-fn a_flipped_bit_is_seen_now_and_after_a_cut() {
+fn bit_flip_is_visible_and_durable() {
     let (mut disk, ino) = disk_with_file();
     disk.write(ino, 0, &[0; 8]).unwrap();
     disk.sync(ino).unwrap();
@@ -235,7 +235,7 @@ fn a_flipped_bit_is_seen_now_and_after_a_cut() {
 }
 
 #[test]
-fn the_same_seed_cuts_the_same_way() {
+fn power_cut_is_deterministic() {
     let run = |seed| {
         let (mut disk, ino) = disk_with_file();
         disk.write(ino, 0, &[9; 40 * PAGE]).unwrap();
@@ -247,7 +247,7 @@ fn the_same_seed_cuts_the_same_way() {
 }
 
 #[test]
-fn through_the_kernel_synced_data_survives_and_the_rest_does_not() {
+fn mount_keeps_only_synced_data() {
     if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
         eprintln!("skipping the mount test: it requires root and /dev/fuse");
         return;
@@ -277,7 +277,8 @@ fn through_the_kernel_synced_data_survives_and_the_rest_does_not() {
     let buffer = vec![4; 2 * PAGE];
     let aligned = buffer.as_ptr().align_offset(PAGE);
     direct.write_all_at(&buffer[aligned..aligned + PAGE], 16384).unwrap();
-    // Neither path of synchronous writes makes other pages durable, nor swallows the sync that follows it.
+    // A synchronous write, buffered or direct, must neither persist other pages nor suppress a
+    // later explicit sync.
     let syncs = fs.counters().syncs;
     direct.sync_data().unwrap();
     assert_eq!(fs.counters().syncs, syncs + 1);

@@ -1,7 +1,9 @@
-//! Strict serializability of list-append transactions: the order of each list is the order of its versions.
+//! The `append` checker: strict serializability of list-append transactions, as in Elle. The
+//! elements of each list reveal its version order.
 //!
-//! Besides cycles: elements read twice, that nobody wrote, of transactions that did not happen (G1a) or from the middle
-//! of one (G1b), lists of which neither is the other's beginning, and acknowledged appends that later reads miss.
+//! Besides dependency cycles, it detects duplicate and never-written elements, aborted reads (G1a),
+//! intermediate reads (G1b), incompatible orders (two reads of a list, neither a prefix of the
+//! other) and lost appends.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,31 +12,31 @@ use super::graph::{Graph, Node, RW, WR, WW};
 use crate::history::op::{Op, Reply, Request};
 use crate::workload::append::PREFIX;
 
-/// A step of a transaction.
+/// A micro-operation within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Appends an element to a list.
     Append(String, u64),
-    /// Read a list.
+    /// Reads a list.
     Read(String, Vec<u64>),
 }
 
-/// A transaction.
+/// A list-append transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// The operation.
+    /// The operation ID.
     pub id: u64,
-    /// When it began.
+    /// Invocation time.
     pub start: u64,
-    /// When it was answered; `None` = it happened, or not.
+    /// Completion time, or `None` if there was no response.
     pub end: Option<u64>,
-    /// It certainly did not happen.
+    /// True if the transaction definitely did not take effect.
     pub failed: bool,
-    /// What it did. Of one without an answer only the appends are known.
+    /// The micro-operations. Only the appends are known if there was no response.
     pub steps: Vec<Step>,
 }
 
-/// Finds the transactions on lists in a history.
+/// Extracts the list-append transactions from a history.
 pub fn lift(ops: &[Op]) -> Vec<Transaction> {
     ops.iter().filter_map(transaction).collect()
 }
@@ -45,7 +47,7 @@ fn transaction(op: &Op) -> Option<Transaction> {
     let mut failed = op.is_refused();
     let (requests, replies): (&[Request], &[Reply]) = match &op.request {
         Request::Txn(txn) => {
-            // A guard that did not hold: nothing of it happened.
+            // If the comparison failed, none of the appends took effect.
             failed |= reply.is_some_and(|reply| !reply.succeeded);
             (&txn.success, reply.map_or(&[], |reply| &reply.replies))
         }
@@ -74,7 +76,7 @@ fn transaction(op: &Op) -> Option<Transaction> {
     (!steps.is_empty()).then_some(Transaction { id: op.id, start: op.start, end, failed, steps })
 }
 
-/// The numbers of a list; what is no number was written by nobody.
+/// Parses a list. A non-numeric element becomes a value that no client appends.
 fn elements(list: &str) -> Vec<u64> {
     list.split(' ').filter(|word| !word.is_empty()).map(|word| word.parse().unwrap_or(u64::MAX)).collect()
 }
@@ -83,7 +85,7 @@ fn elements(list: &str) -> Vec<u64> {
 struct Writer {
     /// Index of the transaction.
     at: usize,
-    /// The transaction appends to this key again.
+    /// True if the same transaction appends to this key again later.
     intermediate: bool,
 }
 
@@ -93,11 +95,11 @@ struct Run<'a> {
     keys: Vec<&'a str>,
     numbers: HashMap<&'a str, usize>,
     writers: HashMap<(usize, u64), Writer>,
-    /// Reads without what their own transaction had appended: key, transaction, list.
+    /// External reads as (key, transaction, list), with the transaction's own appends removed.
     reads: Vec<(usize, usize, &'a [u64])>,
 }
 
-/// Judges transactions.
+/// Checks the transactions for strict serializability.
 pub fn check(transactions: &[Transaction]) -> Finding {
     let mut run = Run {
         finding: Finding::new("append"),
@@ -158,7 +160,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The longest read of each key is its order; all others must be its beginnings.
+    /// Infers each key's version order from its longest read. All other reads must be prefixes of
+    /// it.
     fn orders(&mut self) -> Vec<&'a [u64]> {
         let mut longest: Vec<(&[u64], usize)> = vec![(&[], 0); self.keys.len()];
         for &(key, at, list) in &self.reads {
@@ -209,9 +212,10 @@ impl<'a> Run<'a> {
         longest.into_iter().map(|(order, _)| order).collect()
     }
 
-    /// An append that was answered before a read began must be in it.
+    /// Checks that a read includes every append acknowledged before its invocation.
     fn check_missing(&mut self, orders: &[&[u64]]) {
-        // Of an element in the order, cycles tell. One in no read has no place there, so it is looked for here.
+        // Cycle detection covers elements in the version order. An element that was never read is
+        // not in that order, so it needs this check.
         let mut latest: Vec<Option<(u64, usize)>> = vec![None; self.keys.len()];
         for &(key, at, _) in &self.reads {
             latest[key] = latest[key].max(Some((self.transactions[at].start, at)));
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_serial_history_is_valid_and_so_are_concurrent_readers_of_old_lists() {
+    fn strictly_serializable_history_is_valid() {
         let one = transaction(1, (0, 10), &[append("x", 1)]);
         let two = transaction(2, (5, 20), &[read("x", &[1]), append("x", 2)]);
         let three = transaction(3, (15, 30), &[read("x", &[1])]);
@@ -287,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cycle_has_its_name_and_its_edges() {
+    fn cycles_are_classified_by_their_edges() {
         let ww = [
             transaction(1, (0, 9), &[append("x", 1), append("y", 1)]),
             transaction(2, (0, 9), &[append("x", 2), append("y", 2)]),
@@ -323,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_of_what_cannot_be_are_named() {
+    fn detects_non_cycle_anomalies() {
         let failed = Transaction { failed: true, ..transaction(1, (0, 5), &[append("x", 1)]) };
         assert_eq!(names(&[failed, transaction(2, (6, 9), &[read("x", &[1])])]), ["G1a"]);
         let middle = [

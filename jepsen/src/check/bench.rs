@@ -1,4 +1,4 @@
-//! How fast checkers are, on simulated histories: `jepsen bench-checkers`.
+//! `jepsen bench-checkers`: measures checker throughput on simulated histories.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -12,7 +12,7 @@ use crate::workload::Kind;
 
 type Checker = (&'static str, fn(&History, &Log) -> Finding);
 
-/// Prints a line for each checker. Checkers whose work grows faster than the history get smaller ones.
+/// Prints one line per checker. Superlinear checkers run on shorter histories.
 pub fn run(ops: usize) {
     let by_revisions: Checker = ("revisions", |history, log| revisions::check(&history.ops, log));
     let cases: [(Kind, usize, Vec<Checker>); 8] = [

@@ -1,5 +1,6 @@
-//! The term changes only with a reason: a fault that may cost a cluster its leader, or a machine that was too busy to carry
-//! heartbeats in time. What clients, operators and strangers do is none.
+//! The `calm` checker: detects spurious elections. The term may change only after a fault that can
+//! depose the leader, or when the test machine was too overloaded to deliver heartbeats. Client
+//! load, maintenance requests and unauthenticated peers must not cause an election.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,12 @@ use crate::nemesis::SUSPECT;
 use crate::nemesis::schedule::Kind;
 
 const SECOND: u64 = 1_000_000_000;
-/// A fault is a reason for so long after it was mended: whoever comes back may have to be outvoted.
+/// Grace period after a fault is healed, because a rejoining member may force an election.
 const AFTERMATH: u64 = 10 * SECOND;
-/// So is a second in which this machine was too busy.
+/// Grace period after a second in which the test machine was overloaded.
 const BUSY_AFTERMATH: u64 = 3 * SECOND;
 
-/// Judges what members say of their term.
+/// Checks the terms in the members' Status responses.
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut finding = Finding::new("calm");
     let mut terms: BTreeMap<u32, (&Op, u64)> = BTreeMap::new();
@@ -66,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_changes_only_after_what_may_cost_a_leader() {
+    fn term_change_requires_disruptive_fault_or_overload() {
         let judged = |name: &str, busy: &[u64]| {
             let fault =
                 Fault { name: name.into(), start: 99 * SECOND, end: 100 * SECOND, effect: 1, ..Fault::default() };

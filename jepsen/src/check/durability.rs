@@ -1,8 +1,9 @@
-//! What a server must still show after a crash: the ledger of everything acknowledged so far.
+//! The durability checker for crash runs: verifies that acknowledged writes survive every restart.
 //!
-//! One [`Ledger`] lives through a run. After each restart it gets the operations since the last one and an
-//! [`Observation`] of the quiet server, decides what became of the unknown ones, and says what is wrong. Acknowledged
-//! means: there, at its revision, with its effect, for ever. Unknown means: whole or not at all, decided once.
+//! One [`Ledger`] spans a run. After each restart it receives the operations since the previous
+//! restart and an [`Observation`] of the idle server. An acknowledged write must be present
+//! permanently, at its revision and with its full effect. An indeterminate write must be applied
+//! atomically or not at all, and the first observation fixes which.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,72 +15,72 @@ use super::{Kind, Violation};
 use crate::client::{Event, Hash};
 use crate::history::{Action, Key, Kv, Operation, Outcome, Value};
 
-/// A report of more than this many violations tells nothing new.
+/// Maximum number of violations reported. Further ones add no information.
 const VIOLATIONS_MAX: usize = 200;
 const SECOND: u64 = 1_000_000_000;
 
-/// What a quiet server shows after a restart.
+/// The state of an idle server after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// Nanoseconds on the histories' clock, when the observation ended.
+    /// End time of the observation, in nanoseconds on the history's clock.
     pub time: u64,
     /// The current revision.
     pub head: i64,
-    /// When `head` was read, if that was before `time`.
+    /// The time at which `head` was read, if earlier than `time`.
     pub head_time: Option<u64>,
-    /// Changes up to and including this revision cannot be read any more, 0 = none.
+    /// Events up to and including this revision are compacted, or 0 if none are.
     pub compacted: i64,
-    /// Whether a read just below the newest acknowledged compaction was refused.
+    /// True if the server rejected a read just below the last acknowledged compaction.
     pub compaction_holds: bool,
-    /// All changes of `compacted + 1..=head`.
+    /// All events in `compacted + 1..=head`.
     pub events: Vec<Event>,
-    /// Every key-value at `head`.
+    /// All key-value pairs at `head`.
     pub state: Vec<Kv>,
-    /// Every lease: TTL as granted and keys.
+    /// The granted TTL and attached keys of each lease.
     pub leases: BTreeMap<i64, (i64, Vec<Key>)>,
     /// The hash at `head`.
     pub hash: Option<Hash>,
-    /// The hash at the head of the previous observation, asked again.
+    /// The hash at the previous observation's head, recomputed after the restart.
     pub hash_before: Option<Hash>,
 }
 
-/// Counts of a run, for its report.
+/// Statistics for a run's report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Totals {
     /// Requests sent.
     pub operations: u64,
-    /// Acknowledged requests that changed something.
+    /// Acknowledged requests that created a revision.
     pub writes_acknowledged: u64,
     /// Acknowledged requests of all kinds.
     pub acknowledged: u64,
-    /// Requests refused.
+    /// Rejected requests.
     pub refused: u64,
-    /// Requests without an outcome.
+    /// Indeterminate requests.
     pub unknown: u64,
-    /// Of those, the ones that turned out to have happened.
+    /// Indeterminate requests that were found to be applied.
     pub unknown_applied: u64,
-    /// Acknowledged writes that were gone.
+    /// Acknowledged writes that were lost.
     pub lost: u64,
-    /// Changes read back and compared.
+    /// Events read back and compared.
     pub events_checked: u64,
-    /// Hashes compared with the ones before the crash.
+    /// Hashes compared with their value before the crash.
     pub hashes_compared: u64,
 }
 
-/// What is known of a lease.
+/// The checker's knowledge of one lease.
 #[derive(Clone, Copy, Debug)]
 struct LeaseFacts {
     ttl: i64,
     granted_after: u64,
-    /// Its grant was acknowledged or it was seen.
+    /// True if the grant was acknowledged or the lease was observed.
     certain: bool,
-    /// A revocation may have happened.
+    /// True if an indeterminate revoke may have taken effect.
     revoking: bool,
-    /// It is gone for certain: revoked, or expired, or never granted.
+    /// True if the lease is known to be revoked, expired or never granted.
     gone: bool,
 }
 
-/// Everything that must be there.
+/// The verified state that the server must retain across crashes.
 #[derive(Debug, Default)]
 pub struct Ledger {
     head: i64,
@@ -91,51 +92,52 @@ pub struct Ledger {
     totals: Totals,
 }
 
-/// The replay of one epoch's changes, while it is judged.
+/// Working state for replaying one epoch, the interval between two observations.
 struct Replay<'a> {
     operations: &'a [Operation],
     by_id: HashMap<u64, usize>,
     by_revision: HashMap<i64, usize>,
-    /// Where each operation was found in the log.
+    /// The revision at which each operation was found.
     found: HashMap<usize, i64>,
-    /// Older versions of the keys that changed, for reads.
+    /// Past versions of the modified keys, used to check reads.
     history: BTreeMap<Key, Vec<(i64, Option<Kv>)>>,
     base: i64,
     violations: Vec<Violation>,
 }
 
 impl Ledger {
-    /// A ledger of an empty server, whose revision is 1.
+    /// Creates the ledger for an empty server at revision 1.
     pub fn new() -> Self {
         Self { head: 1, ..Self::default() }
     }
 
-    /// The revision up to which everything is verified; compactions beyond it would hide evidence.
+    /// Returns the last verified revision. Compacting past it would discard unchecked events.
     pub fn head(&self) -> i64 {
         self.head
     }
 
-    /// The newest compaction that is known to have happened.
+    /// Returns the highest observed compact revision.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// The verified state, for workloads that want to know what there is.
+    /// Returns the verified key space, from which workloads choose existing keys.
     pub fn state(&self) -> &BTreeMap<Key, Kv> {
         &self.state
     }
 
-    /// The hash at [`Ledger::head`], to be asked for again after the next crash.
+    /// Returns the hash at [`Ledger::head`], for comparison after the next crash.
     pub fn hash(&self) -> Option<Hash> {
         self.hash
     }
 
-    /// Counts so far.
+    /// Returns the statistics so far.
     pub fn totals(&self) -> Totals {
         self.totals
     }
 
-    /// Judges one epoch: `operations` since the last observation, then a crash, then `seen`.
+    /// Checks one epoch: the `operations` since the last observation against the state `seen` after
+    /// the crash.
     pub fn judge(&mut self, operations: &[Operation], seen: &Observation) -> Vec<Violation> {
         let mut replay = Replay::new(operations, self.head);
         self.count(operations);
@@ -175,7 +177,8 @@ impl Ledger {
         replay.violations
     }
 
-    /// Counts requests; [`Ledger::judge`] does, others only for what can no longer be judged.
+    /// Adds `operations` to the totals. [`Ledger::judge`] does this itself, so call it only for
+    /// operations that cannot be checked.
     pub fn count(&mut self, operations: &[Operation]) {
         self.totals.operations += operations.len() as u64;
         for operation in operations {
@@ -199,7 +202,7 @@ impl Ledger {
         }
     }
 
-    /// What was verified before must still read the same, as far as it is not compacted.
+    /// Checks that previously verified revisions are unchanged, unless compacted.
     fn check_old_log(
         &self,
         seen: &Observation,
@@ -240,8 +243,8 @@ impl Ledger {
         }
     }
 
-    /// Finds the operation behind one new revision, compares effects and applies them. `now` is the
-    /// earliest time by which the revision is known to have existed.
+    /// Attributes a new revision to an operation, compares the effects and applies the events.
+    /// `now` is the earliest time by which the revision is known to have existed.
     fn replay_revision(&mut self, replay: &mut Replay<'_>, revision: i64, events: &[Event], now: u64) {
         let owner = match self.owner(replay, revision, events, now) {
             Ok(owner) => owner,
@@ -290,7 +293,7 @@ impl Ledger {
         self.apply(replay, revision, events);
     }
 
-    /// The operation whose effect these events are: `Ok(None)` is a lease that ran out.
+    /// Returns the index of the operation that produced `events`, or `None` for a lease expiry.
     fn owner(
         &self,
         replay: &Replay<'_>,
@@ -328,7 +331,7 @@ impl Ledger {
         let lease = events.first().and_then(|event| self.state.get(&event.kv.key)).map_or(0, |kv| kv.lease);
         let ended = self.leases.get(&lease).filter(|_| self.lease_effect(lease) == actual);
         let may_have_run_out = ended.is_some_and(|facts| expired(facts, now));
-        // A request without an answer may have found the lease gone already.
+        // An indeterminate request may have arrived after the lease expired.
         let came_too_late = |operation: &Operation| {
             let has_seen_it = |other: &Operation| other.answer().is_some_and(|answer| answer.revision >= revision);
             operation.is_unknown()
@@ -371,7 +374,8 @@ impl Ledger {
         }
     }
 
-    /// What an action changes in the present state: key → new value, or `None` for a deletion.
+    /// Returns the changes that `action` would make to the current state: each key's new value, or
+    /// `None` for a delete.
     fn effect(&self, action: &Action) -> BTreeMap<Key, Option<Value>> {
         match action {
             Action::Put { key, value, .. } | Action::Cas { key, value, .. } => {
@@ -402,7 +406,8 @@ impl Ledger {
         self.state.values().filter(|kv| kv.lease == id).map(|kv| (kv.key.clone(), None)).collect()
     }
 
-    /// Create revision, version and lease must follow from the state before; a CAS must have held.
+    /// Checks that create revision, version and lease follow from the previous state, and that the
+    /// comparison of a CAS held.
     fn check_fields(&self, replay: &mut Replay<'_>, operation: &Operation, revision: i64, events: &[Event]) {
         if let Action::Cas { key, expected, .. } = &operation.action {
             let before = self.state.get(key).map_or(0, |kv| kv.mod_revision);
@@ -448,7 +453,7 @@ impl Ledger {
         }
     }
 
-    /// Every acknowledged operation: found, or a read that was right.
+    /// Checks that every acknowledged write was found and every read returned the correct value.
     fn check_acknowledged(&mut self, replay: &mut Replay<'_>, seen: &Observation) {
         for (index, operation) in replay.operations.iter().enumerate() {
             let Some(answer) = operation.answer() else { continue };
@@ -551,7 +556,8 @@ impl Ledger {
                 None if facts.gone || may_be_gone => facts.gone = true,
                 None => report(format!("lease {id} (TTL {} s) disappeared before it could expire", facts.ttl)),
             }
-            // One that may have run out during the observation had its keys until then, but only this time.
+            // A lease may expire during the observation, after its keys were read. That is
+            // tolerated for one observation only.
             if facts.gone && (was_gone || !expired(facts, seen.time)) && attached.contains_key(id) {
                 report(format!("lease {id} no longer exists, but its keys {:?} do", attached[id]));
             }
@@ -607,7 +613,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Where operations stand in time and in the order of revisions.
+    /// Returns each operation's position in real time and in revision order.
     fn placed(&self) -> Vec<Placed> {
         let place = |(index, operation): (usize, &Operation)| {
             let answer = operation.answer();
@@ -629,7 +635,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Whether an acknowledged operation has a revision of its own. A revocation's is found by its keys.
+/// Returns true if the operation was acknowledged and created a revision. A revoke is matched to
+/// its revision by its keys instead.
 fn changes_revision(operation: &Operation) -> bool {
     let Some(answer) = operation.answer() else { return false };
     match &operation.action {
@@ -664,7 +671,7 @@ fn effect_of(events: &[Event]) -> BTreeMap<Key, Option<Value>> {
     events.iter().map(|event| (event.kv.key.clone(), if event.deleted { None } else { event.kv.value })).collect()
 }
 
-/// Long lists are cut: a person reads this.
+/// Maximum number of keys listed in a message.
 const SHOWN_MAX: usize = 6;
 
 fn show(events: &[Event]) -> String {

@@ -1,54 +1,54 @@
-//! What a checker says of a history.
+//! The result types that checkers return and reports display.
 
 use serde::Serialize;
 
 use crate::history::stream::Stream;
 
-/// Anomalies kept by one checker; more tell nothing new.
+/// Maximum number of anomalies kept per checker. Further ones are only counted.
 const ANOMALIES_MAX: usize = 50;
 
-/// A checker's judgement.
+/// A checker's verdict, like Jepsen's `:valid?`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Judgement {
-    /// Everything that was looked at is as it must be.
+    /// No anomalies were found.
     Valid,
-    /// Something could not be decided: a limit of the search, or evidence that is missing.
+    /// The checker reached a search limit or lacked evidence.
     Unknown,
-    /// A promise was broken.
+    /// At least one anomaly was found.
     Invalid,
 }
 
-/// A dependency between two operations of a cycle.
+/// An edge in a dependency cycle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Link {
-    /// The operation that must come first,
+    /// The operation that must be ordered first.
     pub from: u64,
-    /// the one that must come later,
+    /// The operation that must be ordered second.
     pub to: u64,
-    /// `ww`, `wr`, `rw` or `rt`,
+    /// The dependency type: `ww`, `wr`, `rw` or `rt`.
     pub kind: &'static str,
-    /// and why, in words.
+    /// A human-readable explanation of the dependency.
     pub why: String,
 }
 
-/// One broken promise with the smallest piece of history that shows it.
+/// A violation of a guarantee, with a minimal counterexample.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Anomaly {
-    /// Its kind, such as `stale-read` or `G-single`.
+    /// The anomaly type, such as `stale-read` or `G-single`.
     pub name: String,
-    /// What was expected and what was seen, for a person.
+    /// A description of the expected and observed behaviour.
     pub text: String,
     /// The operations involved.
     pub operations: Vec<u64>,
     /// The watch streams involved.
     pub streams: Vec<u64>,
-    /// The cycle, if it is one.
+    /// The dependency cycle, if there is one.
     pub cycle: Vec<Link>,
-    /// The smallest piece of the history in which the checker finds the same: see [`piece`](super::piece). Empty where it
-    /// was not looked for.
+    /// A minimal sub-history that reproduces the anomaly (see [`piece`](super::piece)). Empty if
+    /// the history was not minimized.
     pub piece: Vec<u64>,
-    /// The same of watches: what is left of the streams, without the events and messages that are not needed.
+    /// The watch streams, reduced to the responses and events that reproduce the anomaly.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub watched: Vec<Stream>,
 }
@@ -56,39 +56,39 @@ pub struct Anomaly {
 /// The result of one checker.
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
-    /// Which checker.
+    /// The checker's name.
     pub checker: &'static str,
-    /// What it says.
+    /// The verdict.
     pub judgement: Judgement,
-    /// How many operations, events or answers it looked at.
+    /// Number of operations, events or responses checked.
     pub checked: u64,
-    /// What it could not decide, in words.
+    /// Descriptions of the checks that could not be decided.
     pub undecided: Vec<String>,
-    /// What is wrong, at most a few dozen.
+    /// The first anomalies found, up to `ANOMALIES_MAX`.
     pub anomalies: Vec<Anomaly>,
-    /// How many there are altogether.
+    /// Total number of anomalies.
     pub anomaly_count: u64,
 }
 
 impl Finding {
-    /// Nothing looked at yet: valid.
+    /// Creates an empty, valid result.
     pub fn new(checker: &'static str) -> Self {
         let (undecided, anomalies) = (Vec::new(), Vec::new());
         Self { checker, judgement: Judgement::Valid, checked: 0, undecided, anomalies, anomaly_count: 0 }
     }
 
-    /// Something is wrong in these operations.
+    /// Records an anomaly that involves `operations`.
     pub fn wrong(&mut self, name: &str, text: impl Into<String>, operations: impl IntoIterator<Item = u64>) {
         let operations = operations.into_iter().collect();
         self.add(Anomaly { name: name.into(), text: text.into(), operations, ..Anomaly::default() });
     }
 
-    /// Something is wrong on this stream.
+    /// Records an anomaly on a watch stream.
     pub fn wrong_stream(&mut self, name: &str, text: impl Into<String>, stream: u64) {
         self.add(Anomaly { name: name.into(), text: text.into(), streams: vec![stream], ..Anomaly::default() });
     }
 
-    /// Something is wrong.
+    /// Records an anomaly and marks the result invalid.
     pub fn add(&mut self, anomaly: Anomaly) {
         self.judgement = Judgement::Invalid;
         self.anomaly_count += 1;
@@ -97,7 +97,7 @@ impl Finding {
         }
     }
 
-    /// Something cannot be decided.
+    /// Records an undecided check. The result becomes unknown unless it is already invalid.
     pub fn undecided(&mut self, why: impl Into<String>) {
         self.judgement = self.judgement.max(Judgement::Unknown);
         if self.undecided.len() < ANOMALIES_MAX {
@@ -105,7 +105,7 @@ impl Finding {
         }
     }
 
-    /// Whether it found an anomaly of this kind.
+    /// Returns true if an anomaly of type `name` was recorded.
     pub fn has(&self, name: &str) -> bool {
         self.anomalies.iter().any(|anomaly| anomaly.name == name)
     }
@@ -118,7 +118,7 @@ impl std::fmt::Display for Finding {
             write!(to, "\n    {} {:?}: {}", anomaly.name, anomaly.operations, anomaly.text)?;
         }
         for why in self.undecided.iter().take(3) {
-            // Where another checker is exact, see `judge`.
+            // The result stays valid if an exact checker covers the same property. See `judge`.
             let does_not_count = if self.judgement == Judgement::Valid { " (covered by another checker)" } else { "" };
             write!(to, "\n    unknown{does_not_count}: {why}")?;
         }

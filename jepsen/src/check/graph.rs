@@ -1,35 +1,37 @@
-//! Dependencies between transactions, and cycles among them: what `append` and `wr` have in common.
+//! The transaction dependency graph and cycle search shared by the `append` and `wr` checkers, as
+//! in Elle.
 //!
-//! Edges: `ww` (overwrote), `wr` (read what it wrote), `rw` (read what it overwrote), `rt` (ended before it began). A cycle
-//! contradicts strict serializability; its name tells which weaker promise is broken as well.
+//! Edges are `ww` (write dependency), `wr` (read dependency), `rw` (anti-dependency) and `rt`
+//! (real-time order). Any cycle violates strict serializability. Its Adya classification (G0, G1c,
+//! G-single, G2) shows which weaker isolation levels it also violates.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 
 use super::finding::{Anomaly, Finding, Link};
 
-/// Nodes of a component that a shortest cycle is sought from.
+/// Maximum number of start nodes per component in the search for a shortest cycle.
 const STARTS_MAX: usize = 40;
-/// Components reported.
+/// Maximum number of components reported.
 const CYCLES_MAX: usize = 10;
 
-/// Write after write.
+/// Write dependency: the target overwrote the source's write.
 pub const WW: u8 = 1;
-/// Read after write.
+/// Read dependency: the target read the source's write.
 pub const WR: u8 = 2;
-/// Write after read.
+/// Anti-dependency: the target overwrote the version that the source read.
 pub const RW: u8 = 4;
-/// Real time.
+/// Real-time order: the source completed before the target was invoked.
 pub const RT: u8 = 8;
 
-/// A transaction in time.
+/// A transaction and its real-time interval.
 #[derive(Clone, Copy, Debug)]
 pub struct Node {
-    /// The operation.
+    /// The operation ID.
     pub id: u64,
-    /// When it began.
+    /// Invocation time.
     pub start: u64,
-    /// When it was answered; `None` = it was not.
+    /// Completion time, or `None` if the transaction was not acknowledged.
     pub end: Option<u64>,
 }
 
@@ -37,7 +39,7 @@ pub struct Node {
 struct Edge {
     to: u32,
     kind: u8,
-    /// Which key, as the caller numbers them.
+    /// The caller's index of the key.
     key: u32,
 }
 
@@ -49,26 +51,26 @@ pub struct Graph {
 }
 
 impl Graph {
-    /// A graph without edges but those of real time.
+    /// Creates a graph with only real-time edges.
     pub fn new(nodes: Vec<Node>) -> Self {
         let mut graph = Self { edges: vec![Vec::new(); nodes.len()], nodes };
         graph.add_real_time();
         graph
     }
 
-    /// Adds a dependency on a key; one of a transaction on itself says nothing.
+    /// Adds a dependency through `key`. Self-edges are ignored.
     pub fn add(&mut self, from: usize, to: usize, kind: u8, key: usize) {
         if from != to {
             self.edges[from].push(Edge { to: to as u32, kind, key: key as u32 });
         }
     }
 
-    /// Real time with as few edges as possible: from each transaction that ended to the next ones to begin, as long as
-    /// no one that ended later says the same.
+    /// Adds the transitive reduction of the real-time order.
     fn add_real_time(&mut self) {
         let mut moments: Vec<(u64, bool, usize)> = Vec::with_capacity(self.nodes.len() * 2);
         for (at, node) in self.nodes.iter().enumerate() {
-            // At one moment beginnings come first: equal times are concurrent.
+            // Invocations sort before completions, so operations with equal timestamps are
+            // concurrent.
             moments.push((node.start, false, at));
             moments.extend(node.end.map(|end| (end, true, at)));
         }
@@ -87,7 +89,8 @@ impl Graph {
         }
     }
 
-    /// Reports a cycle of each component, under the name of the weakest promise that it breaks. `key` names a key.
+    /// Reports one cycle per strongly connected component, classified by the weakest isolation
+    /// level it violates. `key` maps a key index to its name.
     pub fn check(&self, finding: &mut Finding, key: impl Fn(u32) -> String) {
         let all: Vec<u32> = (0..self.nodes.len() as u32).collect();
         let mut suspects: Vec<Vec<u32>> = self.components(&all, WW | WR | RW | RT);
@@ -110,7 +113,8 @@ impl Graph {
         }
     }
 
-    /// Strongly connected components of more than one node, by edges of the mask between the given nodes (Tarjan).
+    /// Returns the strongly connected components with more than one node (Tarjan's algorithm),
+    /// using only the nodes in `among` and the edge types in `mask`.
     fn components(&self, among: &[u32], mask: u8) -> Vec<Vec<u32>> {
         const NEW: u32 = u32::MAX;
         let place: HashMap<u32, u32> = match among.len() == self.nodes.len() {
@@ -148,7 +152,8 @@ impl Graph {
                     }
                 }
                 if let Some((step, to)) = descend {
-                    // The same edge is looked at again after the return, and takes over the lower number then.
+                    // This edge is visited again after the child returns, which propagates the
+                    // low-link.
                     calls.push((at, step));
                     calls.push((to, 0));
                     continue;
@@ -167,7 +172,7 @@ impl Graph {
         found
     }
 
-    /// The cycle with the fewest `rw` edges, then the shortest.
+    /// Builds an anomaly from the cycle with the fewest `rw` edges, preferring shorter cycles.
     fn anomaly(&self, component: &[u32], mask: u8, key: &impl Fn(u32) -> String) -> Anomaly {
         let cycle = component
             .iter()
@@ -199,7 +204,7 @@ impl Graph {
         Anomaly { name, text, operations, cycle: links, ..Anomaly::default() }
     }
 
-    /// The cheapest way from a node back to itself.
+    /// Returns the lowest-cost cycle through `start` (Dijkstra's algorithm).
     fn cycle(&self, start: u32, component: &[u32], mask: u8) -> Option<(u64, Vec<(u32, Edge)>)> {
         const RW_COST: u64 = 1 << 32;
         let inside: std::collections::HashSet<u32> = component.iter().copied().collect();

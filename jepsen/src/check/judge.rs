@@ -1,4 +1,4 @@
-//! Which checkers judge which workload, and what they say together.
+//! Selects the checkers for a workload, runs them and combines their verdicts.
 
 use super::finding::{Finding, Judgement};
 use super::{
@@ -12,7 +12,7 @@ use crate::model::Store;
 use crate::nemesis::BROKEN;
 use crate::workload::Kind;
 
-/// Runs every checker that the history's workload has.
+/// Runs all checkers that apply to the history's workload.
 pub fn judge(history: &History) -> Vec<Finding> {
     let (log, disagreements) = history.log();
     let ops = &history.ops[..];
@@ -28,10 +28,11 @@ pub fn judge(history: &History) -> Vec<Finding> {
         findings.push(liveness::check(ops, &history.faults, &history.plan));
         findings.push(served::check(ops, &history.faults, &history.plan));
     } else if history.faults.iter().any(|fault| fault.name.starts_with(BROKEN)) {
-        // There was nothing to mend, but the server may have ended.
+        // No faults were injected, but the server may still have crashed.
         findings.push(liveness::check_broken(&history.faults));
     }
-    // What judges every workload may have nothing to look at, such as hostile clients; the others must have something.
+    // A common checker may have no input, for example in a run without hostile clients. A
+    // workload's own checkers must have some.
     let common = findings.len();
     let kind = Kind::of(&history.plan.workload);
     if !history.streams.is_empty() || matches!(kind, Some(Kind::Watch | Kind::Kubernetes)) {
@@ -63,13 +64,14 @@ pub fn judge(history: &History) -> Vec<Finding> {
     findings
 }
 
-/// Finds the smallest piece of the history for what each checker found first; this may take seconds each.
+/// Minimizes the history for each checker's first anomaly. This can take seconds per checker.
 pub fn explain(findings: &mut [Finding], history: &History) {
     let (log, _) = history.log();
     findings.iter_mut().filter(|one| one.judgement == Judgement::Invalid).for_each(|one| shrink(one, history, &log));
 }
 
-/// `search` has found its own piece; the others have no need of one, or name no operation.
+/// Minimizes one finding. `search` does this itself, and the other omitted checkers either need no
+/// counterexample or name no operations.
 fn shrink(finding: &mut Finding, history: &History, log: &Log) {
     let (ops, faults) = (&history.ops[..], &history.faults[..]);
     match finding.checker {
@@ -84,7 +86,7 @@ fn shrink(finding: &mut Finding, history: &History, log: &Log) {
         "lease" => piece::find(ops, finding, |part| lease::check(part, log, faults)),
         "lock" => piece::find(ops, finding, |part| lock::check(part, log, faults)),
         "watch" => {
-            // Of all operations it looks at compactions only.
+            // Compactions are the only operations that the watch checker uses.
             let compactions: Vec<Op> =
                 ops.iter().filter(|op| matches!(op.request, Request::Compact(_))).cloned().collect();
             let store = Store::of(log);
@@ -98,8 +100,9 @@ fn shrink(finding: &mut Finding, history: &History, log: &Log) {
     }
 }
 
-/// `search` is a second opinion. Where it is undecided, as with many operations without an outcome, and the exact
-/// `revisions` found nothing, its limits are told and do not make the run one that proves nothing.
+/// Treats an unknown `search` result as valid if the exact `revisions` checker passed. `search` is
+/// only a cross-check, and many indeterminate operations can exhaust its step limit. The report
+/// still mentions the limit.
 fn excuse_search(findings: &mut [Finding]) {
     let exact = findings.iter().any(|one| one.checker == "revisions" && one.judgement == Judgement::Valid);
     for finding in findings.iter_mut().filter(|one| one.checker == "search" && exact) {
@@ -109,7 +112,7 @@ fn excuse_search(findings: &mut [Finding]) {
     }
 }
 
-/// The worst of all.
+/// Returns the most severe verdict.
 pub fn worst(findings: &[Finding]) -> Judgement {
     findings.iter().map(|finding| finding.judgement).max().unwrap_or(Judgement::Unknown)
 }

@@ -1,8 +1,9 @@
-//! Leases: no key goes before its lease has run out, none stays much longer, all keys of a lease go in one revision, and
-//! what is left of a TTL only falls between two keep-alives.
+//! The `lease` checker. A lease must expire neither early nor very late, its keys must be deleted
+//! in one revision, and its remaining TTL must decrease between keep-alives.
 //!
-//! Times are the clients': a lease lives at least from the sending of its last answered renewal for its TTL, and what a
-//! watch shows happened before it arrived, and before any response at its revision or a later one.
+//! All times come from the client's clock. A lease lasts at least its TTL from the invocation of
+//! its last acknowledged renewal. An event happened before a watch delivered it, and before any
+//! response at the same or a later revision.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -14,38 +15,40 @@ use crate::history::stream::Log;
 use crate::model::Store;
 
 const SECOND: u64 = 1_000_000_000;
-/// How late an end may be in quiet times: etcd looks every half second and revokes at a limited rate.
+/// Allowed expiry delay in the absence of faults. etcd checks for expiry every 500 ms and
+/// rate-limits revocations.
 const LATE_MAX: u64 = 3 * SECOND;
-/// A lease that is still there so long after everything that could have given it more time will never end.
+/// A lease that outlives its latest possible expiry by this much is considered immortal.
 const FOR_EVER: u64 = 10 * SECOND;
-/// A write that takes longer waited for a disk.
+/// A write slower than this is assumed to have waited for a stalled disk.
 const SLOW: u64 = SECOND;
-/// Servers count whole seconds.
+/// Servers report TTLs in whole seconds.
 const RESOLUTION: i64 = 1;
 
-/// What is known of one lease.
+/// The observed lifetime of one lease.
 #[derive(Default)]
 struct Life<'a> {
     ttl: i64,
     granted: Option<&'a Op>,
-    /// Answered grants and keep-alives: from sending to answer.
+    /// Invocation and completion times of acknowledged grants and keep-alives.
     renewals: Vec<(u64, u64)>,
-    /// Keep-alives without an answer: it may live longer than is known.
+    /// True if an indeterminate keep-alive may have extended the lease.
     maybe_longer: bool,
-    /// When the last request had ended that may have given it time.
+    /// Completion time of the last request that may have renewed the lease.
     asked: u64,
     revokes: Vec<&'a Op>,
-    /// The first moment by which it was surely over: its keys went, a revocation or an answer said so.
+    /// The earliest time by which the lease was known to be gone, from the deletion of its keys, a
+    /// revoke or a TTL response.
     gone: Option<u64>,
 }
 
 impl Life<'_> {
-    /// The moment before which it cannot have ended by itself.
+    /// Returns the earliest time at which the lease may expire.
     fn earliest_end(&self) -> u64 {
         self.renewals.iter().map(|(start, _)| start + self.ttl as u64 * SECOND).max().unwrap_or(0)
     }
 
-    /// The moment at which it must have ended, but for the server's slack.
+    /// Returns the time by which the lease must expire, excluding the allowed delay.
     fn latest_end(&self) -> Option<u64> {
         let last = self.renewals.iter().map(|(_, end)| end + self.ttl as u64 * SECOND).max()?;
         (!self.maybe_longer).then_some(last)
@@ -60,7 +63,7 @@ impl Life<'_> {
     }
 }
 
-/// Judges all leases.
+/// Checks every lease in the history.
 pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
     let mut store = Store::new(log.base);
     log.entries.values().for_each(|entry| store.commit(entry.rev, &entry.events));
@@ -74,8 +77,8 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
     run.finding
 }
 
-/// Times in which a member knew no leader, or another one than before, whatever the reason (a busy machine is one): as in
-/// a fault, leases may have been given their whole TTL again.
+/// Returns implicit fault windows: periods in which a member had no leader or saw a leader change,
+/// for any reason, including overload. A new leader may reset every lease to its full TTL.
 fn unrest(ops: &[Op]) -> Vec<Fault> {
     let mut last: HashMap<u32, (&Op, bool, (u64, &str))> = HashMap::new();
     let mut times = Vec::new();
@@ -89,7 +92,7 @@ fn unrest(ops: &[Op]) -> Vec<Fault> {
             times.push(Fault { name, nodes, start: before.start, end: op.end, ..Fault::default() });
         }
     }
-    // Where a write took so long the disks stood still, and the ends of leases waited with it.
+    // A slow write indicates a disk stall, which also delays lease expiry.
     let writes = |op: &&Op| matches!(op.request, Request::Put(_) | Request::Grant(..) | Request::Revoke(_));
     for op in ops.iter().filter(writes).filter(|op| op.end - op.start > SLOW) {
         times.push(Fault { name: "slow disk".to_owned(), start: op.start, end: op.end, ..Fault::default() });
@@ -139,13 +142,13 @@ impl Run<'_> {
         self.faults.iter().all(|fault| fault.end < from || fault.start > to)
     }
 
-    /// Revisions that requests of clients made, as far as they could have deleted something.
+    /// Returns the revisions of acknowledged requests that could have deleted keys.
     fn owned(&self) -> HashSet<i64> {
         let deleting = |op: &&Op| matches!(op.request, Request::Delete(_) | Request::Txn(_));
         self.ops.iter().filter(deleting).filter_map(|op| op.reply()).map(|reply| reply.rev).collect()
     }
 
-    /// Deletions that nobody asked for are ends of leases.
+    /// Checks lease expiries, which appear as deletions that no client requested.
     fn check_ends(&mut self) {
         let owned = self.owned();
         let open: Vec<&Op> = self.ops.iter().filter(|op| op.is_unknown() && op.request.may_write()).collect();
@@ -159,7 +162,7 @@ impl Run<'_> {
                 continue;
             };
             let went = visible.by(entry.rev, entry.t);
-            // A deletion without an outcome may have been this one.
+            // An indeterminate delete may explain this revision.
             let deletes = |op: &&Op| entry.events.iter().any(|event| may_delete(&op.request, &event.kv.key));
             let maybe = open.iter().any(|op| op.start <= went && deletes(op));
             if let Some(life) = self.lives.get_mut(&id).filter(|_| !maybe) {
@@ -199,14 +202,14 @@ impl Run<'_> {
         }
     }
 
-    /// Keys that are still there at the end although their lease is over.
+    /// Checks that no key of an expired lease remains at the end of the run.
     fn check_remains(&mut self) {
         let end = self.ops.iter().map(|op| op.end).max().unwrap_or(0);
         for (id, life) in &self.lives {
             let Some(latest) = life.latest_end().filter(|latest| latest + LATE_MAX < end) else { continue };
             let head = self.log.head();
             let remains = self.store.end_of_lease(*id, head, head + 1);
-            // The last thing that the log showed may be older than the end: then it proves nothing.
+            // The log proves nothing if its last entry predates the expiry deadline.
             let seen = self.log.entries.values().next_back().map_or(0, |entry| entry.t);
             if !remains.is_empty() && seen > latest + LATE_MAX && self.quiet(latest, seen) {
                 let text = format!("lease {id} should have expired, but its key {} still exists", remains[0].kv.key);
@@ -215,8 +218,9 @@ impl Run<'_> {
         }
     }
 
-    /// Keys that a read shows although their lease has to be over, whatever happened before: a new leader gives all leases their
-    /// whole time again, and may lose one. In quiet times the other checks find it sooner.
+    /// Detects reads of keys whose lease must have expired despite any faults. A new leader resets
+    /// all TTLs and could lose track of a lease. Without faults, the other checks detect this
+    /// sooner.
     fn check_survivors(&mut self) {
         let mut told: HashSet<i64> = HashSet::new();
         for op in self.ops {
@@ -240,7 +244,7 @@ impl Run<'_> {
         }
     }
 
-    /// An answered revocation took all keys.
+    /// Checks that an acknowledged revoke deleted all of the lease's keys.
     fn check_revokes(&mut self) {
         for (id, life) in &self.lives {
             for op in &life.revokes {
@@ -255,7 +259,7 @@ impl Run<'_> {
         }
     }
 
-    /// What keep-alives and questions for the TTL were told.
+    /// Checks the KeepAlive and TimeToLive responses.
     fn check_answers(&mut self) {
         let mut answers: HashMap<i64, Vec<(&Op, &Reply)>> = HashMap::new();
         for op in self.ops {
@@ -283,7 +287,7 @@ impl Run<'_> {
     }
 }
 
-/// Whether a request deletes this key, if it is there. A revocation is known by its lease.
+/// Returns true if `request` can delete `key`. Revokes are matched by lease ID instead.
 fn may_delete(request: &Request, key: &str) -> bool {
     match request {
         Request::Delete(delete) => match &delete.end {
@@ -299,8 +303,9 @@ fn is_gone(op: &Op, reply: &Reply) -> bool {
     if matches!(op.request, Request::TimeToLive(_)) { reply.ttl < 0 && reply.granted == 0 } else { reply.ttl <= 0 }
 }
 
-/// `extended`: whether a new leader may have given every lease its whole TTL again since a moment, with the time of an
-/// election on top, as etcd's does.
+/// Returns the anomaly in a KeepAlive or TimeToLive response, if any. `extended(t)` is true if a
+/// leader elected since `t` may have reset leases to their full TTL plus an election timeout, as
+/// etcd does.
 fn wrong_answer(life: &Life, op: &Op, reply: &Reply, extended: impl Fn(u64) -> bool) -> Option<(&'static str, String)> {
     let asks = matches!(op.request, Request::TimeToLive(_));
     if is_gone(op, reply) {
@@ -308,8 +313,8 @@ fn wrong_answer(life: &Life, op: &Op, reply: &Reply, extended: impl Fn(u64) -> b
         return (early && !life.revoked_before(op.end))
             .then(|| ("early-end", "reported as not found before its TTL elapsed".into()));
     }
-    // What etcd's leader says of a lease that is past its time and not revoked; if it does not lead any more its
-    // successor may have given the lease time again, or ended it.
+    // etcd's leader reports a negative TTL for a lease that is overdue but not yet revoked. If that
+    // leader has been deposed, its successor may have renewed or revoked the lease.
     let is_overdue = asks && reply.ttl < 0;
     if !is_overdue && life.gone.is_some_and(|gone| gone < op.start) {
         return Some(("came-back", format!("reported a TTL of {} s after it expired or was revoked", reply.ttl)));
@@ -327,7 +332,8 @@ fn wrong_answer(life: &Life, op: &Op, reply: &Reply, extended: impl Fn(u64) -> b
     }
     let whole = |nanoseconds: u64| (nanoseconds / SECOND) as i64;
     let before = || life.renewals.iter().filter(|(start, _)| *start <= op.end);
-    // The newest renewal that had surely happened, and the newest that may have.
+    // The last definite renewal gives the lower bound, and the last possible renewal the upper
+    // bound.
     let surely = before().filter(|(_, end)| *end <= op.start).map(|(start, _)| *start).max()?;
     let least = life.ttl - whole(op.end.saturating_sub(surely)) - 1 - RESOLUTION;
     if reply.ttl < least {
@@ -346,7 +352,7 @@ mod tests {
     use crate::history::stream::{Entry, Event};
 
     #[test]
-    fn a_deletion_without_an_outcome_excuses_only_the_end_of_its_own_keys() {
+    fn indeterminate_delete_explains_only_its_own_keys() {
         let op = |id: u64, start: u64, request: Request, outcome: Outcome| {
             let (start, end) = (start * SECOND, start * SECOND + 1);
             Op { id, process: 1, node: 0, start, end, request, outcome }
@@ -375,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn an_early_expiry_is_found_although_the_watch_reports_it_late() {
+    fn detects_early_expiry_despite_late_watch_event() {
         let op = |id: u64, second: u64, request: Request, rev: i64| {
             let (start, outcome) = (second * SECOND, Outcome::Ok { out: Reply { rev, ttl: 5, ..Reply::default() } });
             Op { id, process: 1, node: 0, start, end: start + 1, request, outcome }
@@ -394,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_a_fault_made_immortal_is_found() {
+    fn detects_lease_that_never_expires_after_fault() {
         let answer = |out: Reply| Outcome::Ok { out };
         let op = |id: u64, second: u64, request: Request, outcome: Outcome| {
             let (start, end) = (second * SECOND, second * SECOND + 1);

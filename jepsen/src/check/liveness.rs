@@ -1,5 +1,8 @@
-//! After all faults are undone: progress, every member answers and takes writes, equal hashes. And what the guard saw: members
-//! that ended by themselves. And whether each kind of fault had an effect at all, without which a run proves nothing.
+//! The `liveness` checker. After all faults are healed, the cluster must make progress, every
+//! member must serve reads and writes, and all hashes must match.
+//!
+//! It also reports the crashes that the nemesis guard recorded. A run is inconclusive if one of its
+//! fault kinds had no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,15 +13,16 @@ use crate::nemesis::schedule::Kind;
 use crate::nemesis::{BROKEN, HARNESS, SILENT, SUSPECT};
 
 const SECOND: u64 = 1_000_000_000;
-/// Some client's request is answered within this.
+/// Time allowed after healing for the first successful request.
 const PROGRESS_MAX: u64 = 10 * SECOND;
-/// Every member answers, and takes writes, and all hashes are equal, within this. Writes have no less time: a member whose disk
-/// was full needs some seconds to tell the others that it has room again.
+/// Time allowed after healing for every member to serve reads and writes, and for hashes to
+/// converge. Writes get the full time because a member whose disk was full needs several seconds to
+/// clear its alarm.
 const WHOLE_MAX: u64 = 30 * SECOND;
-/// What members are asked to read and to write once all is mended; nobody else uses it.
+/// The key reserved for probe reads and writes after healing.
 pub const RECOVERED: &str = "\u{1}";
 
-/// Judges only what the server did wrong beside all histories.
+/// Reports only the server failures recorded outside the client history, such as crashes.
 pub fn check_broken(faults: &[Fault]) -> Finding {
     let mut finding = Finding::new("liveness");
     for fault in faults.iter().filter(|fault| fault.name.starts_with(BROKEN)) {
@@ -27,13 +31,14 @@ pub fn check_broken(faults: &[Fault]) -> Finding {
     finding
 }
 
-/// Judges the time after `plan.healed`, and the faults before.
+/// Checks recovery after `plan.healed`, and the faults injected before it.
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut finding = check_broken(faults);
     check_suspects(&mut finding, ops, faults, plan);
     let is_harness = |fault: &&Fault| fault.name.starts_with(HARNESS);
     if let Some(failed) = faults.iter().find(is_harness) {
-        // Members that it did not start again, for instance, are silent through no fault of theirs.
+        // After a harness error the server may not be to blame. For example, a member may never
+        // have been restarted.
         finding.undecided(format!("{}: {}", failed.name, failed.evidence));
         return finding;
     }
@@ -72,7 +77,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
             finding.undecided(format!("no `{kind}` fault took effect"));
         }
     }
-    // A fault that met nothing is repeated at once: then the repetition counts.
+    // The nemesis immediately retries an ineffective fault, and an effective retry is enough.
     let repeated = |fault: &Fault| {
         faults.iter().any(|other| other.name == fault.name && other.effect > 0 && other.start >= fault.end)
     };
@@ -83,22 +88,23 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     finding
 }
 
-/// Whether it has an answer that only a quorum can give.
+/// Returns true if `op` succeeded and required a quorum.
 fn is_by_quorum(op: &Op) -> bool {
     let is_of_one = matches!(op.request, Request::Status | Request::HashKv(_) | Request::Hold(..));
     op.reply().is_some() && !op.request.may_be_old() && !is_of_one
 }
 
-/// What the server did not do after a fault while no other one was in its way. On a machine that was too busy it is undecided.
+/// Reports failures to recover from a fault when no other fault interfered. The result is unknown
+/// if the test machine was overloaded.
 fn check_suspects(finding: &mut Finding, ops: &[Op], faults: &[Fault], plan: &Plan) {
     for suspect in faults.iter().filter(|fault| fault.name.starts_with(SUSPECT)) {
         let meets = |start: u64, end: u64| start < suspect.end && end > suspect.start;
         let own = suspect.name.rsplit(' ').next().and_then(Kind::of);
         let is_in_the_way = |fault: &Fault| match Kind::of(&fault.name) {
-            // A hand-over takes a moment, and not all of this time.
+            // A leadership transfer is too brief to explain the whole window.
             Some(Kind::MoveLeader) => false,
             Some(kind) => Some(kind) != own && kind.may_cost_the_leader() && meets(fault.start, fault.end),
-            // Members that the harness did not start again are missing ever since.
+            // A member that the harness failed to restart stays down for the rest of the run.
             None => fault.name.starts_with(HARNESS) && fault.start < suspect.end,
         };
         let is_served = |op: &Op| op.start > suspect.start && op.end < suspect.end && is_by_quorum(op);
@@ -114,19 +120,19 @@ fn check_suspects(finding: &mut Finding, ops: &[Op], faults: &[Fault], plan: &Pl
     }
 }
 
-/// Something must be there within a time after everything was mended.
+/// A recovery deadline, measured from the time at which all faults were healed.
 struct Limit<'a> {
     plan: &'a Plan,
-    /// What it is called when it is not.
+    /// The anomaly to report if the deadline is missed.
     name: &'a str,
     time: u64,
-    /// Until when what never came was waited for.
+    /// The time at which the harness stopped waiting.
     waited: u64,
 }
 
 impl Limit<'_> {
-    /// `end`: when it came, if it did. Seconds in which this machine was too busy do not count: what would have come in
-    /// time without them is undecided.
+    /// Checks `end`, the recovery time if there was one. The result is unknown if the deadline
+    /// would have been met without the seconds in which the test machine was overloaded.
     fn judge(&self, finding: &mut Finding, end: Option<u64>, text: impl FnOnce() -> String) {
         let Self { plan, name, time, waited } = self;
         let end = end.unwrap_or_else(|| *waited.max(&(plan.healed + time + 1)));
@@ -144,8 +150,8 @@ impl Limit<'_> {
     }
 }
 
-/// Each member takes a write again. Reads alone do not show that: a cluster with an alarm answers them, too. In older runs
-/// members were not asked for a write, and nothing is said of them.
+/// Checks that every member accepts writes again. Reads are not enough, because a cluster with an
+/// alarm still serves them. Stored histories without probe writes are skipped.
 fn check_writes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
     let puts = |op: &&Op| op.start >= plan.healed && matches!(op.request, Request::Put(_));
     let is_asked = |op: &&Op| matches!(&op.request, Request::Put(put) if put.key == RECOVERED);
@@ -162,7 +168,7 @@ fn check_writes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
     }
 }
 
-/// The answers to the last question of each member for its hash.
+/// Compares the members' final HashKV responses.
 fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
     let asked = ops.iter().filter(|op| matches!(op.request, Request::HashKv(_)) && op.start >= plan.healed);
     let mut last: BTreeMap<u32, &Op> = BTreeMap::new();
@@ -195,7 +201,8 @@ fn member(op: &Op) -> Option<&Member> {
     op.reply().and_then(|reply| reply.member.as_deref())
 }
 
-/// Whether two members gave different hashes of one revision under one compaction: they will not agree any more.
+/// Returns true if two members have different hashes at the same revision and compact revision, so
+/// waiting cannot make them converge.
 pub fn hashes_never_equal(round: &[Op]) -> bool {
     let mut known: BTreeMap<(i64, i64), u32> = BTreeMap::new();
     let differs =
@@ -203,7 +210,7 @@ pub fn hashes_never_equal(round: &[Op]) -> bool {
     round.iter().filter_map(member).any(differs)
 }
 
-/// Whether this many members gave the same hash of the same revision under the same compaction.
+/// Returns true if `members` members reported the same hash, revision and compact revision.
 pub fn equal_hashes(round: &[Op], members: usize) -> bool {
     let hashes: Vec<_> = round.iter().filter_map(member).collect();
     let different: BTreeSet<_> = hashes.iter().map(|one| (one.hash, one.hash_revision, one.compact_revision)).collect();
@@ -216,7 +223,7 @@ mod tests {
     use crate::check::finding::Judgement;
     use crate::history::op::{Failure, Outcome, Reply};
 
-    /// A request to member 0 in this second, answered at once or refused.
+    /// Builds a request to member 0 that succeeds or fails immediately at `second`.
     fn op(second: u64, request: Request, is_answered: bool) -> Op {
         let (start, end) = (second * SECOND, second * SECOND + 1);
         let member = Some(Box::new(Member::default()));
@@ -228,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_answers_reads_and_takes_no_writes_is_found() {
+    fn detects_cluster_that_serves_only_reads() {
         let judged = |key: &str, written_at: u64| {
             let puts = (21..65).map(|second| op(second, Request::put(key, "1"), second >= written_at));
             let reads = [op(21, Request::get(RECOVERED), true), op(65, Request::HashKv(1), true)];
@@ -243,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_without_effect_leaves_a_run_undecided_unless_it_was_repeated_with_one() {
+    fn ineffective_fault_is_unknown_unless_retry_takes_effect() {
         let slow = |start, effect: u64| Fault {
             name: "slow".into(),
             start,
@@ -262,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silence_that_the_next_fault_ends_is_found_unless_something_was_in_the_way() {
+    fn detects_unavailability_unless_another_fault_explains_it() {
         let fault = |name: &str, start: u64, end: u64| Fault {
             name: name.into(),
             start: start * SECOND,
@@ -287,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_harness_that_failed_at_a_fault_leaves_silence_undecided() {
+    fn harness_error_makes_unavailability_unknown() {
         let plan = Plan { nodes: 1, healed: 1, ..Plan::default() };
         assert_eq!(check(&[], &[], &plan).judgement, Judgement::Invalid);
         let failed = Fault { name: format!("{HARNESS}power-cut"), evidence: "in use".into(), ..Fault::default() };
@@ -295,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn seconds_in_which_the_machine_was_too_busy_do_not_count() {
+    fn overloaded_seconds_do_not_count_toward_deadline() {
         let judged = |busy: std::ops::Range<u64>, end: Option<u64>| {
             let plan = Plan { healed: 20 * SECOND, busy: busy.collect(), ..Plan::default() };
             let mut finding = Finding::new("liveness");

@@ -1,7 +1,9 @@
-//! Locks and elections: everything done under the fence was done by the holder.
+//! The `lock` checker, for locks and elections: every fenced write must come from the current
+//! holder.
 //!
-//! In an asynchronous network no lock keeps two clients from believing that they hold it; the fence keeps the second one
-//! from doing anything. Two believers at once are wrong only in quiet times.
+//! In an asynchronous network, two clients can both believe that they hold a lock. The fencing
+//! token stops the stale one from writing. Overlapping holds are therefore an anomaly only in the
+//! absence of faults.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +15,14 @@ use crate::model::Store;
 use crate::workload::lock::ELEMENTS;
 use crate::workload::script::SECOND;
 
-/// Judges a history of the workloads `lock` and `election`.
+/// Checks a history of the `lock` or `election` workload.
 pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
     let mut finding = Finding::new("lock");
     let mut store = Store::new(log.base);
     for entry in log.entries.values() {
         for event in entry.events.iter().filter(|event| !event.deleted && event.kv.key.starts_with(ELEMENTS)) {
             finding.checked += 1;
-            // The element's value is the key under which its writer held.
+            // The element's value is its writer's lock key.
             let key = &event.kv.value;
             let name = &key[..key.find('/').map_or(0, |at| at + 1)];
             let end = prefix_end(name);
@@ -62,8 +64,9 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
     finding
 }
 
-/// Until when a believer could trust its lease, which is in its key's name and which it never renews: what a new leader
-/// gives it on top it cannot know of.
+/// Returns a function that gives the time until which a holder could rely on its lease. The lease
+/// ID is part of the lock key. Holders never renew, and cannot know of an extension by a new
+/// leader.
 fn trusted_until(ops: &[Op]) -> impl Fn(&Op) -> u64 {
     let granted = ops.iter().filter(|op| op.reply().is_some());
     let ends: BTreeMap<i64, u64> = granted
@@ -94,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_belief_counts_for_as_long_as_its_lease_could_be_trusted() {
+    fn hold_counts_only_within_lease_ttl() {
         let grant = |id, lease| op(id, (id, id + 1), Request::Grant(lease, 5));
         let judge = |first: (u64, u64), second: (u64, u64)| {
             let ops = [grant(0, 17), grant(1, 18), hold(2, first, 17), hold(3, second, 18)];

@@ -1,4 +1,5 @@
-//! Members: one leader a term, nothing of a member goes back while it lives, equal hashes at equal revisions.
+//! The `members` checker. Each term has at most one leader, a running member's term, revision and
+//! applied index never decrease, and hashes match at equal revisions.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,11 +7,12 @@ use super::finding::Finding;
 use crate::history::files::Fault;
 use crate::history::op::{Member, Op, Reply, Request};
 
-/// Faults that end a member's life: afterwards it may have applied less, and show older revisions until it caught up.
+/// Faults that restart a member. Its applied index and revision may then be lower until it catches
+/// up.
 const ENDS: [&str; 9] =
     ["kill", "power", "rolling", "disk-full", "sync-error", "member", "ghost", "impostor", "broken"];
 
-/// Judges all answers to questions for status and hash.
+/// Checks all Status and HashKV responses.
 pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
     let mut finding = Finding::new("members");
     let mut leaders: HashMap<u64, (&str, u64)> = HashMap::new();
@@ -36,8 +38,9 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
             }
             continue;
         }
-        // etcd tells the leader at once and the term with the first entry that it applies in it. So only a member counts
-        // that says it leads, twice, and has applied something in between.
+        // etcd reports a new leader immediately, but the new term only after applying an entry from
+        // it. So trust a member's claim to lead only if two samples agree and it applied an entry
+        // between them.
         let surely = before.get(&op.node).is_some_and(|(.., old)| {
             (old.term, &old.leader) == (member.term, &member.leader) && old.applied < member.applied
         });
@@ -60,7 +63,7 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
                     && fault.end >= earlier.start
             });
             let went_back = match () {
-                // Another member by the same name.
+                // A new member has replaced the old one under the same name.
                 () if wiped => None,
                 () if member.term < old.term => Some(format!("term regressed to {} from {}", member.term, old.term)),
                 () if ended => None,

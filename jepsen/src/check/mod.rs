@@ -1,4 +1,5 @@
-//! Checkers: pure functions from what clients were told and what a server shows to what is wrong.
+//! Checkers: pure functions that find anomalies in a client history and the observed server state.
+//! [`judge`] selects them by workload, and crash runs use [`durability`].
 
 pub mod append;
 pub mod bench;
@@ -28,61 +29,63 @@ pub mod wr;
 
 use serde::Serialize;
 
-/// What is wrong, by kind; one kind, one promise of etcd's contract.
+/// A kind of violation. Each corresponds to one of etcd's API guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// An acknowledged write is not there.
+    /// An acknowledged write is missing.
     LostWrite,
-    /// The current revision is below one that was seen.
+    /// The current revision is lower than a previously observed revision.
     RevisionWentBack,
-    /// An acknowledged write is there at another revision, or twice.
+    /// An acknowledged write was applied at a different revision, or twice.
     WrongRevision,
-    /// A transaction is there in part, or with another effect than its requests have.
+    /// A transaction was applied partially or with the wrong effect.
     HalfTransaction,
-    /// A refused request had an effect.
+    /// A rejected request took effect.
     RefusedButApplied,
-    /// A request that must be refused was acknowledged.
+    /// An invalid request was acknowledged.
     AcceptedDoomed,
-    /// A change that no open request explains, such as one that was already found not to have happened.
+    /// No pending request explains a change. One example is a write that an earlier observation
+    /// showed to be absent.
     Unexplained,
-    /// A revision without any change.
+    /// A revision has no events.
     Hole,
-    /// A change that was seen at an earlier restart is different or gone.
+    /// An event verified after an earlier restart has changed or disappeared.
     HistoryChanged,
-    /// Create revision, mod revision, version or lease of a change do not follow from the changes before it.
+    /// An event's create revision, mod revision, version or lease is inconsistent with earlier
+    /// events.
     WrongFields,
     /// A read disagrees with the state at its revision.
     WrongRead,
-    /// The order of revisions contradicts the order in time.
+    /// Revision order contradicts real-time order.
     WrongOrder,
-    /// The full read disagrees with the sum of all changes.
+    /// A full scan differs from the result of replaying all events.
     StateDiffers,
-    /// A lease is missing, came back, has other keys or another TTL.
+    /// A lease was lost, reappeared, or has the wrong keys or TTL.
     Lease,
     /// The keys of a lease were deleted before its TTL had passed, and no request explains it.
     EarlyExpiry,
-    /// A compaction was forgotten, or nobody asked for it.
+    /// A compaction was lost, or happened without being requested.
     Compaction,
-    /// `HashKV` of one revision changed.
+    /// The `HashKV` result for a revision changed.
     HashChanged,
-    /// The server did not start, or did not answer in time after it did.
+    /// The server failed to start or to become available in time.
     Unbootable,
-    /// The server ended by itself.
+    /// The server exited unexpectedly.
     Died,
 }
 
-/// One thing that is wrong.
+/// A violation found in a crash run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Violation {
-    /// Which promise.
+    /// The guarantee that was violated.
     pub kind: Kind,
-    /// What was expected and what was seen, for a person.
+    /// A description of the expected and observed behaviour.
     pub text: String,
 }
 
 impl Violation {
-    /// A violation with its story.
+    /// Creates a violation with a description.
     pub fn new(kind: Kind, text: impl Into<String>) -> Self {
         Self { kind, text: text.into() }
     }

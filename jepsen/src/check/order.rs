@@ -1,25 +1,27 @@
-//! Linearizability by revisions: exact, without search.
+//! Checks revision order against real-time order. This decides linearizability exactly, without a
+//! search, because etcd exposes its total order.
 //!
-//! etcd exposes its total order. A change at revision r has position 2r, a read that saw revision r has 2r + 1. A history
-//! is linearizable exactly when every operation's position is at least that of every operation that ended before it
-//! began (a change's strictly more), and each read equals the state at its revision; the latter is checked elsewhere.
+//! A write at revision r has position 2r, and a read at revision r has position 2r + 1. A history
+//! is linearizable if and only if two conditions hold. First, an operation's position is at least
+//! that of every operation that completed before its invocation (strictly greater for a write).
+//! Second, each read matches the state at its revision, which the callers check.
 
 use super::{Kind, Violation};
 
-/// One operation with its place in time and in the total order.
+/// An operation's real-time interval and its position in the total order.
 #[derive(Clone, Copy, Debug)]
 pub struct Placed {
-    /// The operation's id, for the report.
+    /// The operation ID, for reports.
     pub id: u64,
-    /// Nanoseconds, before sending.
+    /// Invocation time in nanoseconds.
     pub start: u64,
-    /// Nanoseconds, after the answer; `None` when there was no answer.
+    /// Completion time in nanoseconds, or `None` if the operation is indeterminate.
     pub end: Option<u64>,
-    /// The revision of the change, or the revision a read saw.
+    /// The revision that a write created or a read observed.
     pub revision: i64,
-    /// A change (or a read).
+    /// True for a write, false for a read.
     pub changes: bool,
-    /// Serializable reads may be old; what they saw still happened.
+    /// True for a serializable read. It may be stale, but it still constrains later operations.
     pub may_be_old: bool,
 }
 
@@ -29,7 +31,7 @@ impl Placed {
     }
 }
 
-/// Every operation that comes before one that ended before it began.
+/// Reports every operation whose position violates real-time order.
 pub fn check(operations: &[Placed]) -> Vec<Violation> {
     let text = |(operation, latest): (&Placed, &Placed)| {
         format!(
@@ -44,7 +46,8 @@ pub fn check(operations: &[Placed]) -> Vec<Violation> {
     violations(operations).into_iter().map(|pair| Violation::new(Kind::WrongOrder, text(pair))).collect()
 }
 
-/// The same as pairs: the operation, and one that ended before it began although it stands behind it.
+/// Returns the pairs `(a, b)` in which `b` completed before `a` was invoked but is not ordered
+/// before it.
 pub fn violations(operations: &[Placed]) -> Vec<(&Placed, &Placed)> {
     let mut by_start: Vec<&Placed> = operations.iter().collect();
     by_start.sort_by_key(|operation| operation.start);
@@ -83,19 +86,19 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_misses_an_ended_write_is_found() {
+    fn detects_read_that_misses_completed_write() {
         assert_eq!(check(&[placed(1, 0, 10, 5, true), placed(2, 11, 12, 5, false)]), []);
         assert_eq!(check(&[placed(1, 0, 10, 5, true), placed(2, 11, 12, 4, false)]).len(), 1);
     }
 
     #[test]
-    fn a_write_below_an_ended_read_is_found() {
+    fn detects_write_ordered_before_completed_read() {
         assert_eq!(check(&[placed(1, 0, 10, 5, false), placed(2, 11, 12, 6, true)]), []);
         assert_eq!(check(&[placed(1, 0, 10, 5, false), placed(2, 11, 12, 5, true)]).len(), 1);
     }
 
     #[test]
-    fn an_operation_without_an_answer_never_ends() {
+    fn indeterminate_operation_never_completes() {
         let unknown = Placed { end: None, ..placed(1, 0, 0, 9, true) };
         assert_eq!(check(&[unknown, placed(2, 11, 12, 4, true)]), []);
     }

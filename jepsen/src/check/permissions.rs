@@ -1,10 +1,11 @@
-//! Permissions: guests are let in to what they may do, and to nothing else, from the answer to a change on, whichever
-//! member they ask.
+//! The `permissions` checker: authorization must be linearizable. Once a permission change is
+//! acknowledged, every member must enforce it.
 //!
-//! A door has one keeper, who changes one thing after the other. So a guest's request has seen the first so many of his
-//! changes: no fewer than were answered before it began, nor than a request had seen that had ended by then, and no more
-//! than were begun before it ended. One of these numbers has to explain what he was told. That is exact when each takes the
-//! smallest, which leaves the others most to choose from.
+//! Each key prefix has one administrator, which makes its changes sequentially. A guest request
+//! therefore observes the first n changes. n is at least the number acknowledged before its
+//! invocation, and at least the n of any request that had completed by then. It is at most the
+//! number invoked before its completion. Some n in that range must explain the result. Choosing the
+//! smallest is exact, because it constrains later requests the least.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,19 +13,19 @@ use super::finding::Finding;
 use crate::history::op::{Op, Outcome, Request, Rights};
 use crate::workload::permissions::{is_guest, needs};
 
-/// The code of a refusal that speaks of permissions. All others say nothing of them.
+/// The only gRPC status code that reveals an authorization decision.
 const DENIED: &str = "PermissionDenied";
 
-/// What happened at one door.
+/// The history of one key prefix.
 #[derive(Default)]
 struct Door<'a> {
-    /// The keeper's changes, but for refused ones, and what guests may do since.
+    /// The permission changes that were not rejected, with the resulting guest rights.
     changes: Vec<(&'a Op, Rights)>,
-    /// What guests asked for, what that takes, and whether they were let in.
+    /// The guest requests, with the rights they require and whether they were allowed.
     tries: Vec<(&'a Op, Rights, bool)>,
 }
 
-/// Judges what guests were answered and what they were denied.
+/// Checks that each guest request was allowed or denied correctly.
 pub fn check(ops: &[Op]) -> Finding {
     let mut finding = Finding::new("permissions");
     let mut doors: BTreeMap<&str, Door<'_>> = BTreeMap::new();
@@ -52,9 +53,10 @@ impl Door<'_> {
     fn judge(mut self, finding: &mut Finding) {
         self.changes.sort_by_key(|(op, _)| op.start);
         self.tries.sort_by_key(|(op, ..)| op.start);
-        // At first a guest may do nothing.
+        // A guest starts with no rights.
         let rights_after = |seen: usize| seen.checked_sub(1).map(|last| self.changes[last].1).unwrap_or_default();
-        // Tries that are under way, by their end, with what they had seen; and the most that those had that are over.
+        // `running` holds in-flight requests as (completion time, changes observed). `known` is the
+        // most changes that any completed request observed.
         let mut running: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut known = 0;
         for (op, needed, is_let_in) in &self.tries {
@@ -63,7 +65,7 @@ impl Door<'_> {
                 running.pop_first();
                 known = known.max(seen);
             }
-            // The last change may have no answer: it happens any time, or never.
+            // The last change may be indeterminate, and can then take effect at any time or never.
             let answered =
                 self.changes.partition_point(|(change, _)| change.reply().is_some() && change.end < op.start);
             let begun = self.changes.partition_point(|(change, _)| change.start <= op.end);
@@ -92,7 +94,8 @@ mod tests {
 
     const READS: Rights = Rights { reads: true, writes: false };
 
-    /// A request of the keeper (0) or of a guest; an error's code instead of an answer.
+    /// Builds a request from the administrator (process 0) or a guest. `error` is the status code
+    /// of a failure.
     fn op(process: u32, (start, end): (u64, u64), request: Request, error: Option<&str>) -> Op {
         let outcome = match error {
             None => Outcome::Ok { out: Reply::default() },
@@ -110,7 +113,8 @@ mod tests {
         op(1, times, Request::get("door/0/0/1"), error)
     }
 
-    /// What is wrong when guests may read from 10 to 20 on, and no more from 30 to 40 on.
+    /// Returns the anomalies in `tries`, given that read access is granted during 10..20 and
+    /// revoked during 30..40.
     fn wrong(tries: &[Op]) -> Vec<String> {
         let changes = [permit((10, 20), READS, None), permit((30, 40), Rights::default(), None)];
         let ops: Vec<Op> = changes.into_iter().chain(tries.iter().cloned()).collect();
@@ -118,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permission_counts_from_one_answer_to_the_other() {
+    fn permission_applies_between_grant_and_revoke() {
         let denied = Some(DENIED);
         let cases = [
             ((1, 9), false, true),
@@ -142,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_after_one_who_was_turned_away_is_turned_away_too() {
+    fn observed_revocation_applies_to_later_requests() {
         let denied = Some(DENIED);
         assert_eq!(wrong(&[get((31, 33), denied), get((34, 36), None)]), ["let-in"]);
         assert!(wrong(&[get((31, 33), None), get((34, 36), denied)]).is_empty());
@@ -150,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_without_an_answer_may_happen_any_time() {
+    fn indeterminate_change_may_apply_at_any_time() {
         let judged = |error, tried| {
             let ops = [permit((10, 20), READS, None), permit((30, 40), Rights::default(), error), get((90, 91), tried)];
             check(&ops).anomaly_count

@@ -1,10 +1,12 @@
-//! The smallest piece of a history that still fails: operations are removed as long as the checker finds the same.
+//! Counterexample minimization: removes operations from a history while the checker still reports
+//! the same anomaly.
 //!
-//! The same is an anomaly of the same name that shares an operation with the one that was found, or, for a cycle, names
-//! just the same operations; without its witnesses (the reads that fix an order, the writes that were read) it is gone.
+//! Two anomalies are the same if they have the same name and share an operation. Cycles must have
+//! exactly the same operations. Witnesses are kept, such as the reads that establish a version
+//! order and the writes they observed, because the anomaly disappears without them.
 //!
-//! Of watches, whole streams go first, then messages and single events. What is removed leaves gaps that a checker finds,
-//! too, so that there the same is an anomaly of the same name on the same stream that says the same.
+//! For watches, whole streams are removed first, then responses and single events. Removal creates
+//! gaps that the checker also reports, so a watch anomaly must match in name, stream and text.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,25 +16,27 @@ use crate::history::op::{Op, Request};
 use crate::history::stream::{Message, Stream};
 use crate::shrink::greedy;
 
-/// Questions to a checker about one anomaly.
+/// Maximum number of checker runs per minimization.
 const QUESTIONS_MAX: usize = 3000;
-/// No more questions after this.
+/// Time limit for minimizing one anomaly.
 const TIME_MAX: Duration = Duration::from_secs(8);
-/// A larger piece shows nothing: then the anomaly's own operations stand for it.
+/// Maximum size of a useful counterexample. Above it, reports show the anomaly's own operations
+/// instead.
 const PIECE_MAX: usize = 60;
 
-/// Finds the piece of the first anomaly that names operations, and writes it down there.
+/// Minimizes the history for the first anomaly that names operations, and stores the result in its
+/// `piece`.
 pub fn find(ops: &[Op], finding: &mut Finding, check: impl Fn(&[Op]) -> Finding) {
     let Some(anomaly) = finding.anomalies.iter_mut().find(|anomaly| !anomaly.operations.is_empty()) else { return };
     let started = Instant::now();
     let mut part: Vec<Op> = ops.iter().filter(|op| !matches!(op.request, Request::Status)).cloned().collect();
     let named: BTreeSet<u64> = anomaly.operations.iter().copied().collect();
-    // Statuses matter to the checkers that look at them only.
+    // Keep the Status samples only if the anomaly is about them.
     if !part.iter().any(|op| named.contains(&op.id)) {
         part = ops.to_vec();
     }
     let fails = |part: &[Op]| {
-        // Without the operations that it names it cannot be the same: no need to ask.
+        // Skip the checker if the anomaly's own operations have been removed.
         let there: BTreeSet<u64> = part.iter().map(|op| op.id).filter(|id| named.contains(id)).collect();
         let enough = if anomaly.cycle.is_empty() { !there.is_empty() } else { there.len() == named.len() };
         enough && started.elapsed() < TIME_MAX && check(part).anomalies.iter().any(|other| is_same(anomaly, other))
@@ -46,10 +50,11 @@ pub fn find(ops: &[Op], finding: &mut Finding, check: impl Fn(&[Op]) -> Finding)
     }
 }
 
-/// One thing that a stream sent: place of the stream, of the message in it, of the event in that, where it has events.
+/// A removable item: stream index, response index, and event index if the response has events.
 type Sent = (usize, usize, Option<usize>);
 
-/// Finds what is left of the streams for the first anomaly that names one, and writes it down there.
+/// Minimizes the streams for the first anomaly that names one, and stores the result in its
+/// `watched`.
 pub fn find_watched(streams: &[Stream], finding: &mut Finding, check: impl Fn(&[Stream]) -> Finding) {
     let Some(anomaly) = finding.anomalies.iter_mut().find(|anomaly| !anomaly.streams.is_empty()) else { return };
     let started = Instant::now();
@@ -60,7 +65,8 @@ pub fn find_watched(streams: &[Stream], finding: &mut Finding, check: impl Fn(&[
         };
         named && started.elapsed() < TIME_MAX && check(part).anomalies.iter().any(says)
     };
-    // Most checks look at one stream at a time, and a cache also at those that it was kept up to date by before.
+    // Most checks need only one stream. A reflector's cache also depends on the reader's earlier
+    // streams.
     let alone: Vec<Stream> = streams.iter().filter(|stream| anomaly.streams.contains(&stream.id)).cloned().collect();
     let reader = |stream: &&Stream| alone.iter().any(|one| one.process == stream.process);
     let readers: Vec<Stream> = streams.iter().filter(reader).cloned().collect();
@@ -73,7 +79,7 @@ pub fn find_watched(streams: &[Stream], finding: &mut Finding, check: impl Fn(&[
     }
 }
 
-/// What can be removed from a stream: all but its creation.
+/// Lists a stream's removable items, which excludes the create response.
 fn sent(place: usize, stream: &Stream) -> Vec<Sent> {
     let messages = (0..).zip(&stream.messages).filter(|(_, message)| !message.created);
     let events = |(at, message): (usize, &Message)| match message.events.len() {
@@ -83,7 +89,8 @@ fn sent(place: usize, stream: &Stream) -> Vec<Sent> {
     messages.flat_map(events).collect()
 }
 
-/// The streams with this part, in order, of what they sent.
+/// Returns copies of the streams with only their create responses and the items in `sent`, in
+/// order.
 fn only(streams: &[Stream], sent: &[Sent]) -> Vec<Stream> {
     let mut all = Vec::new();
     for (place, stream) in (0..).zip(streams) {
@@ -112,7 +119,8 @@ mod tests {
     use crate::simulate::{Bug, Options, simulate};
     use crate::workload::Kind;
 
-    /// The first anomaly with a piece that a checker found in a history with this bug.
+    /// Injects `bug` and returns the history's length and the first minimized anomaly from
+    /// `checker`.
     fn piece(kind: Kind, bug: Bug, checker: &str) -> (usize, Anomaly) {
         for seed in 1..20 {
             let (history, _) = simulate(Options { bug: Some(bug), ..Options::new(kind, seed, 600) });
@@ -128,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn of_hundreds_of_operations_a_few_are_left() {
-        // A list's order needs the writers of all its elements.
+    fn long_history_shrinks_to_few_operations() {
+        // A list's version order depends on the writers of all its elements.
         for (kind, checker, most) in [(Kind::Append, "append", PIECE_MAX), (Kind::Register, "search", 12)] {
             let (all, anomaly) = piece(kind, Bug::StaleRead, checker);
             assert!(all >= 500 && anomaly.piece.len() <= most, "{checker}: {} of {all}", anomaly.piece.len());
@@ -138,7 +146,8 @@ mod tests {
         }
     }
 
-    /// What is left of the streams of a history in which this happens to some of them, for what this checker finds first.
+    /// Corrupts one stream with `plant`. Returns the total event count and the first minimized
+    /// anomaly from `checker`.
     fn watched(kind: Kind, checker: &str, plant: impl Fn(&mut Stream) -> bool) -> (usize, Anomaly) {
         let (mut history, _) = simulate(Options::new(kind, 3, 600));
         assert!(history.streams.iter_mut().any(plant), "no stream is suitable for the mutation");
@@ -155,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn of_a_stream_with_a_wrong_value_that_event_is_left() {
+    fn wrong_value_shrinks_to_one_event() {
         let (all, anomaly) = watched(Kind::Watch, "watch", |stream| {
-            // Of a transaction all events would be left.
+            // Avoid transactions, because all of their events would be kept.
             let alone = stream.messages.iter_mut().filter(|message| message.events.len() == 1);
             let late = alone.flat_map(|message| &mut message.events).nth(10);
             late.map(|event| event.kv.value.push('!')).is_some()
@@ -168,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_stream_that_skips_a_revision_its_neighbours_are_left() {
+    fn skipped_revision_shrinks_to_its_neighbours() {
         let (_, anomaly) = watched(Kind::Watch, "watch", |stream| {
             let Some(skipped) = stream.messages.iter().flat_map(|message| &message.events).nth(20) else {
                 return false;
@@ -187,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_cache_with_a_wrong_object_what_it_was_kept_by_is_left() {
+    fn wrong_initial_list_shrinks_to_no_events() {
         let (all, anomaly) = watched(Kind::Kubernetes, "reflector", |stream| {
             let Some(listing) = &mut stream.listing else { return false };
             listing.kvs.first_mut().map(|kv| kv.value.push('!')).is_some()
@@ -198,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cycle_keeps_all_its_operations() {
+    fn minimized_cycle_keeps_all_its_operations() {
         let (_, anomaly) = piece(Kind::Append, Bug::StaleRead, "append");
         if !anomaly.cycle.is_empty() {
             assert!(anomaly.operations.iter().all(|id| anomaly.piece.contains(id)), "{anomaly:?}");

@@ -1,5 +1,5 @@
-//! The proof that checkers find what they are for: simulated histories are valid, and each planted bug makes them
-//! invalid, under the checkers that must see it, with many seeds.
+//! Mutation tests of the checkers. Across several seeds, histories from the correct model must be
+//! valid, and the expected checkers must detect each injected bug.
 
 use super::finding::{Finding, Judgement};
 use super::judge::{judge, worst};
@@ -11,9 +11,9 @@ use crate::rng::Rng;
 use crate::simulate::{Bug, Options, simulate};
 use crate::workload::Kind;
 
-/// Seeds of each case.
+/// Seeds per test case.
 const SEEDS: u64 = 8;
-/// Operations of a history.
+/// Operations per history.
 const OPS: usize = 1200;
 
 fn shown(findings: &[Finding]) -> String {
@@ -33,19 +33,20 @@ fn histories_without_a_bug_are_valid() {
 }
 
 #[test]
-fn a_run_of_watches_in_which_nobody_watched_proves_nothing() {
+fn watch_workload_without_streams_is_unknown() {
     let (mut history, _) = simulate(Options::new(Kind::Watch, 1, OPS));
     history.streams.clear();
     assert_eq!(worst(&judge(&history)), Judgement::Unknown);
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history() {
+fn simulated_history_is_deterministic() {
     let options = Options::new(Kind::Kubernetes, 3, 300);
     assert_eq!(simulate(options).0, simulate(options).0);
 }
 
-/// Plants a bug; each named checker must find it whenever it struck `needed` times.
+/// Injects `bug` and asserts that all `checkers` detect it whenever it triggered at least `needed`
+/// times.
 fn planted(kind: Kind, bug: Bug, needed: u64, checkers: &[&str]) {
     let mut struck_at_all = 0;
     for seed in 100..100 + SEEDS {
@@ -72,7 +73,7 @@ fn planted(kind: Kind, bug: Bug, needed: u64, checkers: &[&str]) {
 }
 
 #[test]
-fn registers_with_a_bug_are_invalid_by_revisions_and_by_search() {
+fn detects_register_bugs() {
     for bug in [Bug::LostWrite, Bug::StaleRead, Bug::IgnoredGuard] {
         planted(Kind::Register, bug, 3, &["revisions", "search"]);
     }
@@ -84,7 +85,7 @@ fn registers_with_a_bug_are_invalid_by_revisions_and_by_search() {
 }
 
 #[test]
-fn lists_with_a_bug_are_invalid_by_revisions_and_by_cycles() {
+fn detects_list_append_bugs() {
     for bug in [Bug::LostWrite, Bug::StaleRead, Bug::WrongRead, Bug::HalfTransaction, Bug::IgnoredGuard] {
         planted(Kind::Append, bug, 3, &["revisions", "append"]);
     }
@@ -94,7 +95,7 @@ fn lists_with_a_bug_are_invalid_by_revisions_and_by_cycles() {
 }
 
 #[test]
-fn blind_writes_with_a_bug_are_invalid_by_revisions_and_by_cycles() {
+fn detects_rw_register_bugs() {
     for bug in [Bug::LostWrite, Bug::StaleRead, Bug::WrongRead, Bug::Phantom, Bug::HalfTransaction] {
         planted(Kind::Wr, bug, 3, &["revisions", "wr"]);
     }
@@ -104,7 +105,7 @@ fn blind_writes_with_a_bug_are_invalid_by_revisions_and_by_cycles() {
 }
 
 #[test]
-fn sets_with_a_bug_are_invalid() {
+fn detects_set_bugs() {
     planted(Kind::Set, Bug::LostWrite, 3, &["revisions", "set-full"]);
     planted(Kind::Set, Bug::IgnoredGuard, 3, &["revisions", "set-full"]);
     planted(Kind::Set, Bug::RefusedButApplied, 1, &["revisions", "set-full"]);
@@ -112,7 +113,7 @@ fn sets_with_a_bug_are_invalid() {
 }
 
 #[test]
-fn totals_with_a_bug_are_invalid() {
+fn detects_bank_and_counter_bugs() {
     planted(Kind::Bank, Bug::HalfTransaction, 1, &["revisions", "bank"]);
     planted(Kind::Bank, Bug::IgnoredGuard, 3, &["revisions", "bank"]);
     planted(Kind::Counter, Bug::LostWrite, 3, &["revisions", "counter"]);
@@ -120,21 +121,21 @@ fn totals_with_a_bug_are_invalid() {
 }
 
 #[test]
-fn leases_with_a_bug_are_invalid() {
+fn detects_lease_bugs() {
     for bug in [Bug::EarlyLease, Bug::LateLease, Bug::LeaseInParts, Bug::FrozenTtl, Bug::LeaseBack] {
         planted(Kind::Lease, bug, 1, &["lease"]);
     }
 }
 
 #[test]
-fn doors_that_let_everybody_in_are_invalid() {
+fn detects_missing_permission_check() {
     planted(Kind::Permissions, Bug::OpenDoor, 10, &["permissions"]);
 }
 
 #[test]
-fn locks_whose_fence_is_ignored_are_invalid() {
+fn detects_lock_and_fencing_bugs() {
     planted(Kind::Lock, Bug::LostWrite, 3, &["revisions", "fenced-set"]);
-    // Two holders that both add: beliefs and fences must both tell.
+    // Both the overlapping holds and the write by a non-holder must be detected.
     for seed in 0..SEEDS {
         let (mut history, _) = simulate(Options::new(Kind::Election, seed, OPS));
         let mut holds: Vec<&mut Op> =
@@ -163,7 +164,7 @@ fn with_events(stream: &mut Stream, at_least: usize, rng: &mut Rng) -> Option<us
     (!long.is_empty()).then(|| *rng.pick(&long))
 }
 
-/// Every way a stream can go wrong, and the anomaly that names it (empty = any).
+/// Watch stream mutations: a description, the expected anomaly (empty for any) and the mutation.
 const MUTATIONS: [(&str, &str, Mutation); 14] = [
     ("duplicated event", "duplicate-event", |stream, rng| {
         let Some(at) = with_events(stream, 1, rng) else { return false };
@@ -246,7 +247,7 @@ const MUTATIONS: [(&str, &str, Mutation); 14] = [
 ];
 
 #[test]
-fn streams_with_a_bug_are_invalid() {
+fn detects_watch_stream_bugs() {
     for (what, name, mutate) in MUTATIONS {
         let mut struck = 0;
         for seed in 0..SEEDS * 2 {
@@ -268,7 +269,7 @@ fn streams_with_a_bug_are_invalid() {
 }
 
 #[test]
-fn a_stream_that_stands_still_in_the_end_is_found_where_the_machine_was_not_busy() {
+fn detects_stalled_stream_unless_machine_was_overloaded() {
     let judged = |still_ms: u64, busy: &[u64]| {
         let (mut history, _) = simulate(Options::new(Kind::Watch, 1, OPS));
         (history.plan.stopped, history.plan.busy) = (100_000_000_000, busy.to_vec());
@@ -282,10 +283,11 @@ fn a_stream_that_stands_still_in_the_end_is_found_where_the_machine_was_not_busy
 }
 
 #[test]
-fn a_stream_that_needs_what_is_compacted_must_be_cancelled() {
+fn watch_from_compacted_revision_must_be_cancelled() {
     let compacted = |canceled: bool, kind: Kind| {
         let (mut history, _) = simulate(Options { unknown_per_mille: 0, ..Options::new(kind, 1, OPS) });
-        // They were answered, for this compaction is made up.
+        // Drop the historical reads. They succeeded, which would contradict the fabricated
+        // compaction.
         history.ops.retain(|op| !matches!(&op.request, Request::Range(range) if range.revision > 0));
         let id = 1_000_000;
         let out = Reply { rev: 300, ..Reply::default() };
@@ -316,7 +318,7 @@ fn a_stream_that_needs_what_is_compacted_must_be_cancelled() {
 }
 
 #[test]
-fn a_cache_that_misses_an_event_or_began_with_a_wrong_list_is_found() {
+fn detects_wrong_list_and_missed_events_in_reflector() {
     let mut found = (0, 0);
     for seed in 0..SEEDS {
         let (history, _) = simulate(Options::new(Kind::Kubernetes, seed, OPS));
@@ -354,7 +356,7 @@ fn status(id: u64, node: u32, term: u64, leader: &str, rev: i64, applied: u64) -
 }
 
 #[test]
-fn members_that_contradict_themselves_or_each_other_are_found() {
+fn detects_inconsistent_member_status() {
     let names = |ops: Vec<Op>, faults: Vec<Fault>| -> Vec<String> {
         let finding = super::members::check(&history_of(ops, faults.clone()).ops, &faults);
         finding.anomalies.into_iter().map(|anomaly| anomaly.name).collect()
@@ -391,7 +393,7 @@ fn members_that_contradict_themselves_or_each_other_are_found() {
 }
 
 #[test]
-fn members_that_show_different_orders_are_found() {
+fn detects_diverged_revision_logs() {
     let (mut history, _) = simulate(Options::new(Kind::Register, 1, 300));
     let mut other: Vec<Entry> = history.entries.iter().map(|entry| Entry { node: 1, ..entry.clone() }).collect();
     history.entries.append(&mut other.clone());
@@ -404,7 +406,7 @@ fn members_that_show_different_orders_are_found() {
 }
 
 #[test]
-fn a_read_of_an_old_revision_is_refused_only_when_it_may_be_compacted() {
+fn historical_read_may_fail_only_if_revision_is_unavailable() {
     let refused = |revision: i64, compacted: i64| {
         let (mut history, _) = simulate(Options::new(Kind::Register, 1, OPS));
         let end = history.ops.iter().map(|op| op.end).max().unwrap_or(0);
@@ -425,7 +427,7 @@ fn a_read_of_an_old_revision_is_refused_only_when_it_may_be_compacted() {
 }
 
 #[test]
-fn a_read_of_what_was_compacted_before_it_began_is_found() {
+fn detects_read_of_compacted_revision() {
     let found = |revision: i64, start: u64| {
         let (mut history, _) = simulate(Options::new(Kind::Register, 1, OPS));
         let last = history.ops.iter().map(|op| op.end).max().unwrap_or(0);
@@ -445,14 +447,14 @@ fn a_read_of_what_was_compacted_before_it_began_is_found() {
 }
 
 #[test]
-fn a_server_that_ended_by_itself_is_found_where_there_was_no_fault() {
+fn detects_crash_in_run_without_faults() {
     let (mut history, _) = simulate(Options::new(Kind::Register, 1, 300));
     history.faults.push(Fault { name: "broken: ended by itself".into(), ..Fault::default() });
     assert!(judge(&history).iter().any(|finding| finding.has("broken: ended by itself")));
 }
 
 #[test]
-fn an_unknown_write_is_never_a_reason_and_a_refused_one_always() {
+fn applied_write_may_be_indeterminate_but_not_failed() {
     for seed in 0..SEEDS {
         let (mut history, _) = simulate(Options { unknown_per_mille: 0, ..Options::new(Kind::Register, seed, 400) });
         let writes: Vec<usize> =
@@ -469,7 +471,7 @@ fn an_unknown_write_is_never_a_reason_and_a_refused_one_always() {
 }
 
 #[test]
-fn the_write_that_took_the_last_room_happened_though_it_was_told_that_there_is_none() {
+fn write_that_exhausts_quota_may_apply_despite_error() {
     let (mut history, _) = simulate(Options { unknown_per_mille: 0, ..Options::new(Kind::Register, 1, 400) });
     let msg = "etcdserver: mvcc: database space exceeded".into();
     let told = Outcome::Info { err: Failure { code: "ResourceExhausted".into(), msg, definite: false } };
@@ -484,7 +486,7 @@ fn the_write_that_took_the_last_room_happened_though_it_was_told_that_there_is_n
 }
 
 #[test]
-fn a_store_that_invents_versions_is_found() {
+fn detects_wrong_key_version() {
     let (mut history, _) = simulate(Options::new(Kind::Register, 2, 300));
     let event: &mut Event = &mut history.entries[20].events[0];
     event.kv.version += 1;

@@ -1,6 +1,8 @@
-//! Caches as kube-apiserver keeps them: a list in pages at one revision, then the watch from the next one on.
+//! The `reflector` checker. It models kube-apiserver's caches, which do a paginated list at one
+//! revision and then watch from the next.
 //!
-//! At every notification of progress, and at the end, the cache must equal the state at that revision.
+//! At every progress notification and at the end of the run, the cache must equal the store at that
+//! revision.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +11,19 @@ use crate::history::op::Kv;
 use crate::history::stream::{Log, Stream};
 use crate::model::Store;
 
-/// Judges all streams that continue a list.
+/// Checks all streams that follow a list.
 pub fn check(streams: &[Stream], log: &Log) -> Finding {
     check_on(&Store::of(log), streams)
 }
 
-/// The same for whoever asks often: the store is what the log comes to.
+/// Like [`check`], but reuses a `store` built from the log across calls.
 pub fn check_on(store: &Store, streams: &[Stream]) -> Finding {
     let mut finding = Finding::new("reflector");
     let by_id: BTreeMap<u64, &Stream> = streams.iter().map(|stream| (stream.id, stream)).collect();
     let mut caches: BTreeMap<u64, BTreeMap<&str, &Kv>> = BTreeMap::new();
     for stream in by_id.values() {
         let Some(mut cache) = beginning(stream, &caches, store, &mut finding) else { continue };
-        // A false start makes every later comparison false; it is reported once.
+        // One mismatch makes all later comparisons fail, so report only the first.
         let mut broken = false;
         for message in &stream.messages {
             for event in &message.events {
@@ -42,7 +44,7 @@ pub fn check_on(store: &Store, streams: &[Stream]) -> Finding {
     finding
 }
 
-/// The list, or the cache of the stream that this one continues.
+/// Returns a stream's initial cache: its list, or the cache of the stream it resumes.
 fn beginning<'a>(
     stream: &'a Stream,
     caches: &BTreeMap<u64, BTreeMap<&'a str, &'a Kv>>,

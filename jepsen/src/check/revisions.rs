@@ -1,9 +1,16 @@
-//! Linearizability of any history of KV requests, by revisions: exact and without search, a million operations in seconds.
+//! The `revisions` checker: decides linearizability of any KV history from its revisions. It is
+//! exact and needs no search, so a million operations take seconds.
 //!
-//! Given the order of changes (the log), each request is evaluated on the state it must have seen. A history is
-//! linearizable exactly when every answer is the one its state gives, every change has one owner and every owner its
-//! change, refused requests changed nothing, and positions agree with real time (see [`order`](super::order)). Requests
-//! without an outcome may own changes that nobody else does; which of several equal ones does is decided by matching.
+//! Each request is evaluated on the state that the revision log says it must have seen. A history
+//! is linearizable if and only if:
+//!
+//! - every response matches that evaluation;
+//! - revisions and writes correspond one to one;
+//! - failed requests had no effect;
+//! - positions agree with real time (see [`order`](super::order)).
+//!
+//! Revisions without an acknowledged write are assigned to indeterminate requests by bipartite
+//! matching.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -15,10 +22,10 @@ use crate::history::op::{Failure, Kv, Op, Outcome, Reply, Request};
 use crate::history::stream::{Entry, Event, Log, show};
 use crate::model::Store;
 
-/// What etcd says when it refuses a revision as compacted, or as one to come.
+/// Text common to etcd's errors for compacted and future revisions.
 const OF_A_REVISION: &str = "required revision";
 
-/// Judges all KV requests of a history against the log.
+/// Checks all KV requests in a history against the revision log.
 pub fn check(ops: &[Op], log: &Log) -> Finding {
     let mut run = Run { finding: Finding::new("revisions"), store: Store::new(log.base), log, placed: Vec::new() };
     for entry in log.entries.values() {
@@ -40,12 +47,13 @@ pub fn check(ops: &[Op], log: &Log) -> Finding {
     run.finding
 }
 
-/// Of writes that were told that there is no room, only the one that took the last of it may have happened. All whose values
-/// are in no change are refused ones: checkers that search would get lost among so many that may have happened.
+/// Resolves indeterminate "database space exceeded" errors. Only the write that exhausted the quota
+/// can have been applied, so writes whose values appear in no event are marked as failed. That many
+/// indeterminate operations would overwhelm the search-based checkers.
 pub fn settle_refusals(ops: &mut [Op], entries: &[Entry]) {
     let is_open = |op: &Op| {
         let is_told = matches!(&op.outcome, Outcome::Info { err } if err.msg.contains(NO_ROOM));
-        // A deletion leaves no value to know it by.
+        // A delete leaves no value by which to identify it.
         is_told && op.request.may_put() && !deletes(&op.request)
     };
     if !ops.iter().any(is_open) {
@@ -75,7 +83,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Create revision and version must follow from the revision before; a deletion needs something to delete.
+    /// Checks that create revision and version follow from the previous state, and that deleted
+    /// keys existed.
     fn check_fields(&mut self, entry: &Entry) {
         for (index, event) in entry.events.iter().enumerate() {
             let kv = &event.kv;
@@ -100,7 +109,8 @@ impl Run<'_> {
         }
     }
 
-    /// The answer must be what the request gives on its state; a change must be in the log, and its alone.
+    /// Checks a response against the model. A write must also be in the log, at a revision that no
+    /// other write claims.
     fn check_answer(&mut self, op: &Op, reply: &Reply, owners: &mut HashMap<i64, u64>) {
         let rev = reply.rev;
         if rev < self.log.base || rev > self.log.head() {
@@ -154,7 +164,7 @@ impl Run<'_> {
         }
     }
 
-    /// A refused request whose value is in the log did happen.
+    /// Detects failed writes whose value appears in the log.
     fn check_refused(&mut self, ops: &[Op]) {
         let mut refused: HashMap<(&str, &str), u64> = HashMap::new();
         for op in ops.iter().filter(|op| op.is_refused()) {
@@ -163,7 +173,7 @@ impl Run<'_> {
             });
         }
         for op in ops.iter().filter(|op| !op.is_refused()) {
-            // Equal values of others prove nothing.
+            // Ignore values that another request may have written.
             puts(&op.request, &mut |key, value| {
                 refused.remove(&(key, value));
             });
@@ -179,7 +189,8 @@ impl Run<'_> {
         }
     }
 
-    /// A linearizable read of a revision that had been shown before it began, and that nobody can have compacted, is answered.
+    /// Checks that no linearizable read was rejected for a revision that was already observed and
+    /// cannot have been compacted.
     fn check_refusals(&mut self, ops: &[Op]) {
         let compactions: Vec<Op> = ops.iter().filter(|op| matches!(op.request, Request::Compact(_))).cloned().collect();
         let mut floor = None;
@@ -190,7 +201,7 @@ impl Run<'_> {
             }
             self.finding.checked += 1;
             let newest = floor.get_or_insert_with(|| Floor::new(&self.placed)).before(op.start) / 2;
-            // A compaction's own revision can still be read. What happened before the run nobody knows.
+            // The compact revision itself stays readable. Compactions before the run are unknown.
             let compacted = compacted_perhaps(&compactions, op.end).max(self.log.base);
             if range.revision <= newest && range.revision >= compacted {
                 let text = format!(
@@ -202,8 +213,9 @@ impl Run<'_> {
         }
     }
 
-    /// A linearizable read of what had been compacted before it began is refused, however well its answer agrees with the past:
-    /// a member that has forgotten the compaction may have dropped a part of it.
+    /// Checks that a linearizable read of an already compacted revision fails. Even a correct
+    /// result is an anomaly, because a member that lost the compaction may have discarded part of
+    /// that history.
     fn check_compacted(&mut self, ops: &[Op]) {
         let compaction = |op: &Op| match op.request {
             Request::Compact(revision) if op.reply().is_some() => Some((revision, op.end, op.id)),
@@ -226,8 +238,9 @@ impl Run<'_> {
         }
     }
 
-    /// Gives each revision without an answered owner to a request without an outcome, to a revocation, or to the end of a
-    /// lease. An unknown one has no end, so the only order it can break is with what ended before it began.
+    /// Attributes each unclaimed revision to an indeterminate request, a revoke or a lease expiry.
+    /// An indeterminate request never completes, so only operations that completed before its
+    /// invocation constrain it.
     fn match_unknown(&mut self, ops: &[Op], owners: &HashMap<i64, u64>) {
         let open: Vec<&Op> =
             ops.iter().filter(|op| op.is_unknown() && op.request.may_write() && is_kv(&op.request)).collect();
@@ -242,7 +255,7 @@ impl Run<'_> {
         let floor = Floor::new(&self.placed);
         let mut wanted: Vec<(i64, Vec<usize>)> = Vec::new();
         for entry in self.log.entries.values().filter(|entry| !owners.contains_key(&entry.rev)) {
-            // Nobody need have asked for it, though somebody may have, whose request would do the same.
+            // A lease expiry needs no request, even if some request would have the same effect.
             if self.is_end_of_lease(entry) {
                 continue;
             }
@@ -305,7 +318,7 @@ fn placed(op: &Op, revision: i64, changes: bool) -> Placed {
     Placed { id: op.id, start: op.start, end: Some(op.end), revision, changes, may_be_old }
 }
 
-/// The highest position of what had ended before a moment.
+/// Maps a time to the highest position among the operations that completed before it.
 struct Floor(BTreeMap<u64, i64>);
 
 impl Floor {
@@ -327,7 +340,7 @@ impl Floor {
     }
 }
 
-/// Gives each revision one of its candidates, none twice, as many as possible (augmenting paths).
+/// Finds a maximum bipartite matching of revisions to candidate operations, using augmenting paths.
 fn assign(wanted: &[(i64, Vec<usize>)], candidates: usize) -> HashMap<i64, usize> {
     fn augment(
         at: usize,
@@ -350,7 +363,7 @@ fn assign(wanted: &[(i64, Vec<usize>)], candidates: usize) -> HashMap<i64, usize
     owner.iter().enumerate().filter_map(|(candidate, at)| Some((wanted[(*at)?].0, candidate))).collect()
 }
 
-/// Whether an answer says that something changed.
+/// Returns true if the response shows that the request modified the store.
 fn wrote(request: &Request, reply: &Reply) -> bool {
     match request {
         Request::Put(_) => true,
@@ -376,7 +389,8 @@ fn puts<'a>(request: &'a Request, with: &mut impl FnMut(&'a str, &'a str)) {
         Request::Put(put) => with(&put.key, &put.value),
         Request::Txn(txn) => {
             for request in txn.success.iter().chain(&txn.failure) {
-                // Transactions of the workloads nest one deep at most; plain recursion would need a boxed closure.
+                // Workloads nest transactions at most one level deep. Recursion would need a boxed
+                // closure.
                 match request {
                     Request::Put(put) => with(&put.key, &put.value),
                     Request::Txn(inner) => inner.success.iter().chain(&inner.failure).for_each(|request| {
@@ -392,7 +406,8 @@ fn puts<'a>(request: &'a Request, with: &mut impl FnMut(&'a str, &'a str)) {
     }
 }
 
-/// Whether two answers agree in what the request asks for. Servers differ in the lease of an answer without values.
+/// Returns true if two responses to `request` match. Leases are ignored in keys-only ranges, where
+/// servers differ.
 fn same(expected: &Reply, actual: &Reply, request: &Request) -> bool {
     let keys_only = matches!(request, Request::Range(range) if range.keys_only);
     let kvs = match keys_only {
@@ -416,7 +431,7 @@ fn same(expected: &Reply, actual: &Reply, request: &Request) -> bool {
         && expected.replies.iter().zip(&actual.replies).zip(branch).all(|((a, b), request)| same(a, b, request))
 }
 
-/// Whether events make the same changes; what was there before is the watch checker's.
+/// Compares events, ignoring `prev_kv`, which the watch checker covers.
 fn same_changes(a: &[Event], b: &[Event]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.deleted == b.deleted && a.kv == b.kv)
 }

@@ -1,8 +1,10 @@
-//! Linearizability of registers by search, without a look at revisions: a second opinion on the checker by revisions.
+//! The `search` checker: register linearizability without using revisions, as a cross-check of the
+//! `revisions` checker.
 //!
-//! Wing and Gong's search with Lowe's memory of what was tried: operations are taken in an order that real time allows
-//! as long as the register agrees, else taken back. Key by key, because linearizability is local. Operations without an
-//! outcome may be taken at any time after their start, or never.
+//! Like Porcupine, it uses Wing and Gong's backtracking search with Lowe's memoization. It
+//! linearizes operations in an order that real time allows, and backtracks when the register model
+//! rejects one. Keys are checked independently, because linearizability is a local property. An
+//! indeterminate operation may take effect at any time after its invocation, or never.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -10,40 +12,41 @@ use super::finding::{Anomaly, Finding, Judgement};
 use crate::history::op::{Expected, Op, Request};
 use crate::shrink::greedy;
 
-/// Steps of one key's search beyond which it is undecided.
+/// Step limit of the search for one key. Exceeding it makes the result unknown.
 const STEPS_MAX: u64 = 3_000_000;
-/// Questions in search of a key's smallest failing piece,
+/// Maximum number of searches when minimizing a counterexample.
 const QUESTIONS_MAX: usize = 2000;
-/// each of at most so many steps: small pieces need few.
+/// Step limit of each search during minimization. Small histories need few steps.
 const PIECE_STEPS_MAX: u64 = 100_000;
 
-/// What an operation does to a register; values are numbers, 0 = there is none.
+/// An operation on a register. Values are interned as numbers, and 0 means absent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Read this.
+    /// A read that returned this value.
     Read(u64),
-    /// Wrote this; 0 deleted it.
+    /// A write of this value, or a delete if it is 0.
     Write(u64),
-    /// Replaced the first by the second.
+    /// A successful compare-and-set, with the old and new values.
     Swap(u64, u64),
-    /// Did not replace the first, but read the second.
+    /// A failed compare-and-set, with the expected and observed values.
     NoSwap(u64, u64),
 }
 
 /// One operation on one register.
 #[derive(Clone, Copy, Debug)]
 pub struct Access {
-    /// The operation.
+    /// The operation ID.
     pub id: u64,
-    /// When it began.
+    /// Invocation time.
     pub start: u64,
-    /// When it was answered; `None` = it happened, or not.
+    /// Completion time, or `None` if the operation is indeterminate.
     pub end: Option<u64>,
-    /// What it did.
+    /// The operation and its result.
     pub action: Action,
 }
 
-/// Registers out of a history: single keys, compare-and-set by value. Serializable reads promise less and are left out.
+/// Partitions a history into registers, keeping single-key operations and compare-and-set by value.
+/// Serializable reads are omitted because they may be stale.
 pub fn lift(ops: &[Op]) -> BTreeMap<String, Vec<Access>> {
     let mut registers: BTreeMap<String, Vec<Access>> = BTreeMap::new();
     let mut numbers: HashMap<String, u64> = HashMap::new();
@@ -82,7 +85,7 @@ pub fn lift(ops: &[Op]) -> BTreeMap<String, Vec<Access>> {
     registers
 }
 
-/// Judges every register of a history.
+/// Checks every register in a history for linearizability.
 pub fn check(ops: &[Op]) -> Finding {
     let mut finding = Finding::new("search");
     for (key, accesses) in lift(ops) {
@@ -102,8 +105,8 @@ pub fn check(ops: &[Op]) -> Finding {
     finding
 }
 
-/// Of the shortest beginning that cannot be ordered what is left when operations are removed while the rest cannot be
-/// ordered either.
+/// Returns a minimal counterexample. Finds the shortest non-linearizable prefix, then removes
+/// operations while it stays non-linearizable.
 fn smallest(accesses: &[Access]) -> Vec<u64> {
     let mut ends: Vec<u64> = accesses.iter().filter_map(|access| access.end).collect();
     ends.sort_unstable();
@@ -111,7 +114,7 @@ fn smallest(accesses: &[Access]) -> Vec<u64> {
         let begun = accesses.iter().filter(|access| access.start <= moment);
         begun.map(|access| Access { end: access.end.filter(|end| *end <= moment), ..*access }).collect()
     };
-    // A beginning of a linearizable history is linearizable, so the failing ones are a tail of all.
+    // Linearizability is prefix-closed, so binary search finds the first failing prefix.
     let first = ends.partition_point(|end| register(&until(*end)) != Judgement::Invalid);
     let moment = ends.get(first).copied().unwrap_or(u64::MAX);
     let beginning = until(moment);
@@ -123,8 +126,9 @@ fn smallest(accesses: &[Access]) -> Vec<u64> {
     ids
 }
 
-/// Whether a part has all writers of the values that it needs: those it reads or compares with. Then it can be ordered
-/// when the whole can, by leaving the others out of the whole's order; so it proves something when it cannot.
+/// Returns true if `part` contains every writer of the values it reads or compares. Restricting a
+/// linearization of `all` to such a subset keeps it valid, so a non-linearizable subset is a real
+/// counterexample.
 fn is_closed(part: &[Access], all: &[Access]) -> bool {
     let needed: HashSet<u64> = part
         .iter()
@@ -140,7 +144,7 @@ fn is_closed(part: &[Access], all: &[Access]) -> bool {
     })
 }
 
-/// A place in the list of calls and returns that are not yet taken.
+/// A node in the doubly linked list of calls and returns that are not yet linearized.
 #[derive(Clone, Copy)]
 struct Place {
     access: usize,
@@ -149,7 +153,7 @@ struct Place {
     after: usize,
 }
 
-/// Searches for an order of one register's operations.
+/// Searches for a linearization of one register's operations.
 pub fn register(accesses: &[Access]) -> Judgement {
     register_within(accesses, STEPS_MAX)
 }
@@ -172,7 +176,7 @@ struct Search<'a> {
     returns_left: usize,
 }
 
-/// The list's head; the first place behind it is 1.
+/// Index of the list's sentinel. Entries start at 1.
 const HEAD: usize = 0;
 
 impl<'a> Search<'a> {
@@ -210,7 +214,8 @@ impl<'a> Search<'a> {
         self.places[after].before = at;
     }
 
-    /// What was taken, without the part that everything was taken of, and the value after it.
+    /// Returns the memoization key: the bitset of linearized operations without its all-ones
+    /// prefix, and the register's value.
     fn key(&self, value: u64) -> (usize, Vec<u64>, u64) {
         let full = self.taken.iter().take_while(|word| **word == u64::MAX).count();
         let last = self.taken.iter().rposition(|word| *word != 0).map_or(full, |last| last + 1).max(full);
@@ -247,7 +252,7 @@ impl<'a> Search<'a> {
                 at = self.places[at].after;
                 continue;
             }
-            // A return whose call was not taken: the last choice was wrong.
+            // Reached a return whose call is not linearized, so backtrack.
             let Some((back, before)) = stack.pop() else { return Judgement::Invalid };
             let access = self.places[back].access;
             if let Some(end) = self.returns[access] {
@@ -263,7 +268,8 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The value after an action, if its answer agrees with the value before.
+/// The register model. Returns the value after `action`, or `None` if the action is illegal in this
+/// state.
 fn step(value: u64, action: Action) -> Option<u64> {
     match action {
         Action::Read(read) => (read == value).then_some(value),
@@ -282,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_operations_find_an_order_and_later_ones_keep_theirs() {
+    fn only_concurrent_operations_may_be_reordered() {
         let history = [
             access(1, 0, 10, Action::Write(1)),
             access(2, 1, 9, Action::Write(2)),
@@ -297,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_piece_keeps_who_wrote_what_is_read_and_nothing_else() {
-        // Sound reads and writes before, beside and after a read of what was overwritten.
+    fn counterexample_keeps_only_stale_read_and_its_witnesses() {
+        // Surround one stale read with valid reads and writes.
         let mut history: Vec<Access> = Vec::new();
         for n in 0..20 {
             history.push(access(10 + n, 40 * n, 40 * n + 9, Action::Write(100 + n)));
@@ -309,13 +315,13 @@ mod tests {
         history.push(access(2, 803, 804, Action::Read(119)));
         let piece = smallest(&history);
         assert!(piece.contains(&1) && piece.contains(&27), "a stale read and its writer: {piece:?}");
-        // One later write, or a read of it with its writer, shows that it is stale.
+        // One later write, possibly with a read of it, proves that the read is stale.
         assert!(piece.len() <= 4, "{piece:?}");
         assert_eq!(history.len(), 42);
     }
 
     #[test]
-    fn an_unknown_write_may_happen_late_or_never_but_not_early() {
+    fn indeterminate_write_cannot_apply_before_invocation() {
         let unknown = access(1, 5, None, Action::Write(1));
         assert_eq!(
             register(&[unknown, access(2, 6, 7, Action::Read(0)), access(3, 8, 9, Action::Read(1))]),

@@ -1,5 +1,6 @@
-//! Innocent clients are served while others are hostile: what they wait is compared with the quiet time of the same run, so
-//! that a busy machine does not lie.
+//! The `served` checker: hostile clients must not starve normal ones. Latency during an attack is
+//! compared with a baseline from the same run, so a slow test machine does not cause false
+//! positives.
 
 use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
@@ -9,22 +10,23 @@ use crate::nemesis::schedule::Kind;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLISECOND;
-/// Numbers of processes from here on are samplers, readers and final reads.
+/// Process IDs from this value up belong to status samplers, watchers and final reads.
 const CLIENTS_BELOW: u32 = 10_000;
-/// For so long after any fault an answer may be late because of it.
+/// Time after a fault during which it may still delay responses.
 const AFTERMATH: u64 = 5 * SECOND;
-/// This share of all requests
+/// The latency quantile that is compared.
 const SHARE: f64 = 0.9;
-/// may take so many times as long as in quiet time,
+/// Maximum allowed slowdown relative to the baseline.
 const TIMES_MAX: u64 = 10;
-/// and so long in any case.
+/// Latency up to this value is always acceptable.
 const FINE: u64 = SECOND;
-/// Fewer requests say nothing,
+/// Minimum sample size for computing the quantile.
 const REQUESTS_MIN: usize = 20;
-/// unless it is so many and all of them take that long: whoever is stuck asks for nothing more.
+/// Minimum sample size if every request is slow. It is lower because blocked clients send few
+/// requests.
 const STUCK_MIN: usize = 5;
 
-/// Judges how long requests took that need a quorum.
+/// Checks the latency of requests that need a quorum.
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut finding = Finding::new("served");
     let is_hostile = |fault: &&Fault| Kind::of(&fault.name).is_some_and(Kind::is_of_clients);
@@ -60,14 +62,14 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     finding
 }
 
-/// What so many do not exceed; `None` where there are too few.
+/// Returns the [`BUDGET`] quantile of the latencies, or `None` if there are too few.
 fn percentile<'a>(ops: impl Iterator<Item = &'a Op>) -> Option<u64> {
     let mut times: Vec<u64> = ops.map(|op| op.end - op.start).collect();
     times.sort_unstable();
     (times.len() >= REQUESTS_MIN).then(|| times[(times.len() as f64 * SHARE) as usize])
 }
 
-/// What all take at least, where they are too few for more.
+/// Returns the minimum latency, as a fallback for samples too small for a quantile.
 fn shortest<'a>(ops: impl Iterator<Item = &'a Op>) -> Option<u64> {
     let times: Vec<u64> = ops.map(|op| op.end - op.start).collect();
     times.iter().copied().min().filter(|_| times.len() >= STUCK_MIN)
@@ -79,7 +81,7 @@ mod tests {
     use crate::check::finding::Judgement;
     use crate::history::op::{Outcome, Reply};
 
-    /// Requests one after the other, each of so many milliseconds.
+    /// Builds `count` sequential requests that each take `milliseconds`.
     fn requests(from: u64, count: u64, milliseconds: u64) -> impl Iterator<Item = Op> {
         (0..count).map(move |number| {
             let start = from + number * milliseconds * MILLISECOND;
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attack_may_cost_others_some_times_their_usual_wait_and_no_more() {
+    fn attack_may_slow_clients_only_within_limit() {
         assert_eq!(judged(100, "compact", &[]), Judgement::Valid);
         assert_eq!(judged(1100, "compact", &[]), Judgement::Invalid);
         let always: Vec<u64> = (100..200).collect();
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_are_stuck_for_the_whole_attack_are_found_though_they_ask_for_little() {
+    fn detects_blocked_clients_from_few_requests() {
         let judged = |count: u64, milliseconds: u64| {
             let attacked = 100 * SECOND;
             let ops: Vec<Op> = requests(0, 100, 10).chain(requests(attacked, count, milliseconds)).collect();

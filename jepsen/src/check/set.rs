@@ -1,4 +1,5 @@
-//! Sets: every acknowledged element is in every later read, no element twice, none that nobody added ("set-full").
+//! Set checkers, modelled on Jepsen's `set-full`. Every acknowledged element must appear in all
+//! later reads, and no read may contain a duplicate or an element that was never added.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,32 +10,32 @@ use crate::workload::{lock, set};
 /// An attempt to add an element.
 #[derive(Clone, Debug)]
 pub struct Add {
-    /// The operation.
+    /// The operation ID.
     pub id: u64,
     /// The element.
     pub element: String,
-    /// When it was answered; `None` = it was not.
+    /// Completion time, or `None` if there was no response.
     pub end: Option<u64>,
-    /// It certainly did not happen.
+    /// True if the add definitely did not take effect.
     pub failed: bool,
 }
 
 /// A read of the whole set.
 #[derive(Clone, Debug)]
 pub struct Read {
-    /// The operation.
+    /// The operation ID.
     pub id: u64,
-    /// When it began.
+    /// Invocation time.
     pub start: u64,
-    /// When it ended.
+    /// Completion time.
     pub end: u64,
-    /// It may be old.
+    /// True for a serializable read, which may be stale.
     pub may_be_old: bool,
-    /// What it showed.
+    /// The elements returned.
     pub elements: Vec<String>,
 }
 
-/// A set out of a history: elements that are keys below a prefix.
+/// Extracts the operations on a set stored as one key per element under `prefix`.
 pub fn lift_keys(ops: &[Op], prefix: &str) -> (Vec<Add>, Vec<Read>) {
     let added = |request: &Request| match request {
         Request::Put(put) => put.key.strip_prefix(prefix).map(str::to_owned),
@@ -49,7 +50,8 @@ pub fn lift_keys(ops: &[Op], prefix: &str) -> (Vec<Add>, Vec<Read>) {
     lift(ops, added, read)
 }
 
-/// A set out of a history: the words in the value of one key; a put adds the last one.
+/// Extracts the operations on a set stored as a space-separated list in `key`. Each put adds the
+/// last element of its value.
 pub fn lift_list(ops: &[Op], key: &str) -> (Vec<Add>, Vec<Read>) {
     let added = |request: &Request| match request {
         Request::Put(put) if put.key == key => put.value.rsplit(' ').next().map(str::to_owned),
@@ -88,7 +90,7 @@ fn lift(
     (adds, reads)
 }
 
-/// Judges the sets of the `set` workload.
+/// Checks both sets of the `set` workload.
 pub fn check(ops: &[Op]) -> Finding {
     let mut finding = Finding::new("set-full");
     for (adds, reads) in [lift_keys(ops, set::KEYS), lift_list(ops, set::LIST)] {
@@ -97,7 +99,7 @@ pub fn check(ops: &[Op]) -> Finding {
     finding
 }
 
-/// Judges the set that is added to under a lock.
+/// Checks the set that clients add to while holding a lock.
 pub fn check_fenced(ops: &[Op]) -> Finding {
     let mut finding = Finding::new("fenced-set");
     let (adds, reads) = lift_keys(ops, lock::ELEMENTS);
@@ -105,12 +107,13 @@ pub fn check_fenced(ops: &[Op]) -> Finding {
     finding
 }
 
-/// Judges one set.
+/// Checks one set and records its anomalies in `finding`.
 pub fn judge(adds: &[Add], reads: &[Read], finding: &mut Finding) {
     finding.checked += (adds.len() + reads.len()) as u64;
     let by_element: HashMap<&str, &Add> = adds.iter().map(|add| (add.element.as_str(), add)).collect();
     let mut shown: Vec<HashSet<&str>> = Vec::with_capacity(reads.len());
-    // When an element was there for certain: answered, or seen by a read that ended.
+    // The time from which each element is known to exist: the completion of its add or of the first
+    // read that returned it.
     let mut known: HashMap<&str, u64> =
         adds.iter().filter(|add| !add.failed).filter_map(|add| Some((add.element.as_str(), add.end?))).collect();
     for read in reads {
@@ -181,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_stale_duplicated_and_phantom_elements_are_told_apart() {
+    fn classifies_lost_stale_duplicate_and_phantom_elements() {
         let acked = [("a", Some(5), false)];
         assert_eq!(verdict(&acked, &[(6, &["a"])]), Vec::<String>::new());
         assert_eq!(verdict(&acked, &[(4, &[]), (6, &["a"])]), Vec::<String>::new());

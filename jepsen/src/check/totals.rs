@@ -1,4 +1,5 @@
-//! Totals: accounts that always hold the same sum, at every revision; a counter that shows every increment once.
+//! The `bank` and `counter` checkers. Account balances must have the same total at every revision,
+//! and a counter must reflect each increment exactly once.
 
 use super::finding::Finding;
 use crate::history::op::{Op, Request};
@@ -6,10 +7,10 @@ use crate::history::stream::Log;
 use crate::model::Store;
 use crate::workload::bank::{ACCOUNT_COUNT, ACCOUNTS, COUNTER, OPENING};
 
-/// The sum that the accounts hold.
+/// The expected sum of all balances.
 const TOTAL: i64 = ACCOUNT_COUNT as i64 * OPENING;
 
-/// Judges every read of all accounts, and the state at every revision.
+/// Checks the total in every read of all accounts, and in the store at every revision.
 pub fn bank(ops: &[Op], log: &Log) -> Finding {
     let mut finding = Finding::new("bank");
     for op in ops {
@@ -48,7 +49,8 @@ fn wrong_sum(balances: &[i64]) -> Option<String> {
     })
 }
 
-/// Judges every read of the counter: no increment that was answered before is missing, none counts twice.
+/// Checks that every counter read lies between the numbers of acknowledged and of possible
+/// increments.
 pub fn counter(ops: &[Op]) -> Finding {
     let mut finding = Finding::new("counter");
     let (mut begun, mut ended): (Vec<u64>, Vec<u64>) = (Vec::new(), Vec::new());

@@ -1,15 +1,16 @@
-//! The time by which each revision existed, as the responses of a history prove it.
+//! Derives from a history's responses the time by which each revision must have existed.
 //!
-//! The lease checkers judge a lease's age at that time. A watch or a later observation may report
+//! The lease checkers measure a lease's age at that time. A watch or a later observation may report
 //! the deletion of its keys much later, when the TTL has passed anyway.
 
 use std::collections::BTreeMap;
 
-/// For each revision that a response named, the earliest arrival of a response at or after it.
+/// Maps each observed revision to the earliest arrival of a response at that revision or a later
+/// one.
 pub struct Visible(BTreeMap<i64, u64>);
 
 impl Visible {
-    /// From the revision and the arrival time of each response.
+    /// Builds the map from the revision and arrival time of each response.
     pub fn new(responses: impl IntoIterator<Item = (i64, u64)>) -> Self {
         let mut responses: Vec<(i64, u64)> = responses.into_iter().collect();
         responses.sort_unstable();
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_response_at_a_later_revision_proves_the_earlier_ones() {
+    fn later_revision_implies_earlier_ones() {
         let visible = Visible::new([(4, 90), (7, 50), (2, 10), (7, 60)]);
         assert_eq!([2, 3, 4, 7, 8].map(|revision| visible.by(revision, 100)), [10, 50, 50, 50, 100]);
         assert_eq!(visible.by(3, 20), 20);

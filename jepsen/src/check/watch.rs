@@ -1,8 +1,10 @@
-//! What etcd promises of a watch, against the order of changes.
+//! The `watch` checker: verifies etcd's watch guarantees against the revision log.
 //!
-//! Ordered, unique, complete from its start (also when it continues another one), whole revisions at once, filters and
-//! ranges respected, previous key-values right, nothing before its start, progress that is true and never taken back,
-//! and cancelled, not skipped, when what it needs is compacted.
+//! - Events are ordered, unique and complete from the start revision, including on a resumed watch.
+//! - Each revision is delivered atomically, and none precedes the start revision.
+//! - Key ranges and filters are respected, and `prev_kv` is correct.
+//! - Progress notifications are accurate and never go backward.
+//! - A watcher that needs a compacted revision is cancelled instead of skipping it.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -14,22 +16,22 @@ use crate::history::stream::{Ended, Entry, Event, Log, Message, Stream, show};
 use crate::model::Store;
 
 const SECOND: u64 = 1_000_000_000;
-/// A stream that has shown nothing new for so many milliseconds, though there is something for it, stands still. Broken
-/// connections are given up sooner.
+/// A stream is stalled if it has pending events but delivers nothing for this long. Dead
+/// connections time out sooner.
 const STILL_MIN_MS: u64 = 10_000;
 
-/// What decides which events a watch wants: key, end, no puts, no deletions.
+/// The fields that select a watch's events: key, range end, `no_put` and `no_delete`.
 type Wishes<'a> = (&'a str, Option<&'a str>, bool, bool);
 
-/// Judges all streams.
+/// Checks all watch streams.
 pub fn check(streams: &[Stream], ops: &[Op], log: &Log) -> Finding {
     check_on(&Store::of(log), streams, ops, log)
 }
 
-/// The same for whoever asks often: the store is what the log comes to.
+/// Like [`check`], but reuses a `store` built from the log across calls.
 pub fn check_on(store: &Store, streams: &[Stream], ops: &[Op], log: &Log) -> Finding {
     let mut finding = Finding::new("watch");
-    // A reader that resumes often has many streams with the same expectations.
+    // A reader that resumes often has many streams with the same expected events.
     let mut cached: HashMap<Wishes, Rc<Vec<&Entry>>> = HashMap::new();
     for stream in streams {
         let watch = &stream.watch;
@@ -43,13 +45,14 @@ pub fn check_on(store: &Store, streams: &[Stream], ops: &[Op], log: &Log) -> Fin
     finding
 }
 
-/// Whether a stream stood still in the end, on a machine that had the time to serve it.
+/// Returns true if the stream was stalled at the end of the run and the test machine was not
+/// overloaded.
 pub fn stands_still(stream: &Stream, plan: &Plan) -> bool {
     let was_busy = || plan.busy.iter().any(|second| (second + 1) * SECOND > plan.stopped);
     matches!(stream.ended, Ended::Behind(still) if still >= STILL_MIN_MS) && plan.stopped > 0 && !was_busy()
 }
 
-/// Judges the streams that had not shown everything when the run was over.
+/// Checks the streams that had not caught up by the end of the run.
 pub fn check_behind(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
     for stream in streams {
         let Ended::Behind(still) = stream.ended else { continue };
@@ -66,14 +69,14 @@ pub fn check_behind(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
     }
 }
 
-/// The newest compaction that a member had answered before a moment. Another one may not know of it yet: a watch is not
-/// linearizable.
+/// Returns the highest compaction that `node` acknowledged before `moment`. Other members may not
+/// have applied it yet, and watches are not linearizable.
 pub fn compacted_before(ops: &[Op], node: u32, moment: u64) -> i64 {
     let answered = |op: &&Op| op.node == node && op.reply().is_some() && op.end < moment;
     ops.iter().filter(answered).filter_map(compaction).max().unwrap_or(0)
 }
 
-/// The newest compaction that may have happened before a moment.
+/// Returns the highest compaction that may have taken effect before `moment`.
 pub fn compacted_perhaps(ops: &[Op], moment: u64) -> i64 {
     ops.iter().filter(|op| !op.is_refused() && op.start < moment).filter_map(compaction).max().unwrap_or(0)
 }
@@ -90,21 +93,22 @@ struct Run<'a> {
     ops: &'a [Op],
     log: &'a Log,
     store: &'a Store,
-    /// Revisions with something for this stream.
+    /// The revisions with events for this stream.
     expected: Rc<Vec<&'a Entry>>,
-    /// The first of them that was not yet shown.
+    /// Index in `expected` of the first undelivered revision.
     cursor: usize,
     start: i64,
-    /// The newest revision shown.
+    /// The last revision delivered.
     last: i64,
-    /// The newest revision that progress promised to be complete.
+    /// The highest revision in a progress notification.
     promised: i64,
     finding: &'a mut Finding,
 }
 
 impl Run<'_> {
     fn judge(mut self) {
-        // etcd's progress answers may overtake the creation, for they come from another queue.
+        // etcd may send a progress response before the create response, because they use different
+        // queues.
         let overtaking = self.stream.messages.iter().take_while(|message| message.is_progress()).count();
         let Some((first, rest)) = self.stream.messages[overtaking..].split_first() else {
             return self.ends();
@@ -118,7 +122,7 @@ impl Run<'_> {
         };
         self.cursor = self.expected.partition_point(|entry| entry.rev < self.start);
         let mut response: Vec<&Event> = Vec::new();
-        // The creation may carry a cancellation; nothing else comes with it.
+        // A create response can carry a cancellation but nothing else.
         for message in std::iter::once(first).chain(rest) {
             response.extend(&message.events);
             if message.fragment {
@@ -140,7 +144,7 @@ impl Run<'_> {
         self.finding.wrong_stream(name, text, self.stream.id);
     }
 
-    /// One response: whole revisions, each in its turn.
+    /// Checks that a reassembled response contains complete revisions in order.
     fn response(&mut self, events: &[&Event], message: &Message) {
         self.finding.checked += events.len() as u64;
         for revision in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
@@ -209,7 +213,7 @@ impl Run<'_> {
         let right = match (&event.prev, before) {
             (Some(prev), before) => self.stream.watch.prev_kv && before == Some(prev),
             (None, None) => true,
-            // What was there before may be compacted by the time that it is sent.
+            // The previous version may have been compacted before the event was sent.
             (None, Some(_)) => !self.stream.watch.prev_kv || compacted_perhaps(self.ops, message.t) >= revision,
         };
         if !right {
@@ -229,7 +233,8 @@ impl Run<'_> {
                 "false-progress",
                 format!("progress notification for revision {revision} arrived before the events of revision {missed}"),
             );
-            // Said once; what comes late is told apart from what is skipped by the promise.
+            // Reported once here. `manifest_checksum` later distinguishes a late revision from a
+            // skipped one.
         }
         if revision < self.last {
             self.wrong(
@@ -243,12 +248,12 @@ impl Run<'_> {
         self.promised = self.promised.max(revision);
     }
 
-    /// A compaction must really be in the way of what comes next.
+    /// Checks that a cancelled watcher's next revision really was compacted.
     fn canceled(&mut self, message: &Message) {
         self.finding.checked += 1;
         let compacted = message.compact_revision;
         if compacted == 0 {
-            // Nobody here asks for what a server may refuse, or cancels by himself.
+            // The workloads never create an invalid watch or cancel one.
             return self
                 .wrong("false-cancel", format!("the watch was cancelled without a compaction: {:?}", message.reason));
         }
@@ -298,7 +303,7 @@ impl Run<'_> {
         } else if let Ended::Broken(why) = &stream.ended
             && why.starts_with("behind")
         {
-            // As older runs have it.
+            // Older stored histories encode `Ended::Behind` this way.
             self.finding.undecided(format!("stream {}: {why}", stream.id));
         }
     }

@@ -1,6 +1,8 @@
-//! Strict serializability of transactions of blind writes and reads: mod revisions give the order of each key's versions.
+//! The `wr` checker: strict serializability of transactions with reads and blind writes, like
+//! Elle's rw-register. Mod revisions give each key's version order.
 //!
-//! The graph is that of [`append`](super::append). Values are the operation's number, so each names its writer.
+//! It builds the same dependency graph as [`append`](super::append). Each value is an operation
+//! number, which identifies its writer.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,7 +10,7 @@ use super::finding::Finding;
 use super::graph::{Graph, Node, RW, WR, WW};
 use crate::history::op::{Op, Reply, Request};
 
-/// Judges all transactions and single requests on keys that begin with `prefix`, deletions aside.
+/// Checks all transactions and single requests on keys under `prefix`. Deletes are ignored.
 pub fn check(ops: &[Op], prefix: &str) -> Finding {
     let mut finding = Finding::new("wr");
     let mut run = Run::default();
@@ -25,12 +27,13 @@ struct Run<'a> {
     nodes: Vec<Node>,
     keys: Vec<&'a str>,
     numbers: HashMap<&'a str, usize>,
-    /// Key and value → the transaction that writes it, and whether it certainly did not happen.
+    /// Maps (key, value) to the writing transaction and whether it definitely failed.
     writers: HashMap<(usize, &'a str), (usize, bool)>,
-    /// Key and mod revision → value.
+    /// Each key's values by mod revision.
     versions: HashMap<usize, BTreeMap<i64, &'a str>>,
     conflicts: Vec<(String, u64)>,
-    /// Key, mod revision (0 = the key was not there), transaction.
+    /// External reads as (key, mod revision, transaction). Revision 0 means that the key was
+    /// absent.
     reads: Vec<(usize, i64, usize)>,
 }
 
@@ -67,7 +70,7 @@ impl<'a> Run<'a> {
                     for kv in &answer.kvs {
                         let key = self.number(&kv.key);
                         self.saw(key, kv.mod_revision, &kv.value, op.id);
-                        // What it wrote itself says nothing of the others.
+                        // Reading the transaction's own write creates no dependency.
                         if own.get(&key) != Some(&kv.value.as_str()) {
                             self.reads.push((key, kv.mod_revision, at));
                         }

@@ -1,31 +1,32 @@
-//! Requests of operators: who leads, members, hand-over, defragmentation, snapshots. Sent once, like all others.
+//! Administrative RPCs for the nemeses: status, membership, leadership transfer, defragmentation
+//! and snapshots. None is retried.
 
 use super::{ANSWER_BYTES_MAX, Client, Error, Wire, revision};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
-/// What a member says of itself and its cluster.
+/// A member's Status response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Its id.
+    /// The member's ID.
     pub member: u64,
-    /// The leader's id, 0 = none.
+    /// The leader's ID, or 0 if there is none.
     pub leader: u64,
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// Its newest revision.
+    /// The member's current revision.
     pub revision: i64,
 }
 
-/// One member in the list of members.
+/// An entry in the member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Its id.
+    /// The member's ID.
     pub id: u64,
-    /// Its URLs for peers.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
-    /// It has no vote.
+    /// True for a learner.
     pub learner: bool,
 }
 
@@ -38,7 +39,7 @@ impl Client {
         ClusterClient::new(self.channel.clone())
     }
 
-    /// What the member knows; it need not be true any more.
+    /// Returns the member's local status, which may be stale.
     pub async fn standing(&self) -> Result<Standing, Error> {
         let mut client = self.maintenance();
         let answer = self.within(client.status(pb::StatusRequest {})).await?.into_inner();
@@ -46,19 +47,19 @@ impl Client {
         Ok(Standing { member, leader: answer.leader, term: answer.raft_term, revision: revision(answer.header) })
     }
 
-    /// Asks the leader to hand over to this member.
+    /// Transfers leadership to member `to`. Must be sent to the leader.
     pub async fn move_leader(&self, to: u64) -> Result<(), Error> {
         let mut client = self.maintenance();
         self.within(client.move_leader(pb::MoveLeaderRequest { target_id: to })).await.map(drop)
     }
 
-    /// Asks the member to defragment its store.
+    /// Defragments the member's backend.
     pub async fn defragment(&self) -> Result<(), Error> {
         let mut client = self.maintenance();
         self.within(client.defragment(pb::DefragmentRequest {})).await.map(drop)
     }
 
-    /// A whole snapshot, as a file has it. The deadline holds between two pieces.
+    /// Downloads a snapshot file. The timeout applies to each chunk.
     pub async fn snapshot(&self) -> Result<Vec<u8>, Error> {
         let mut client = self.maintenance();
         let mut pieces = self.within(client.snapshot(pb::SnapshotRequest {})).await?.into_inner();
@@ -69,7 +70,7 @@ impl Client {
         Ok(bytes)
     }
 
-    /// All members, linearizably.
+    /// Lists the members with a linearizable read.
     pub async fn members(&self) -> Result<Vec<Listed>, Error> {
         let mut client = self.cluster();
         let answer = self.within(client.member_list(pb::MemberListRequest { linearizable: true })).await?.into_inner();
@@ -83,7 +84,7 @@ impl Client {
         self.within(client.member_remove(pb::MemberRemoveRequest { id })).await.map(drop)
     }
 
-    /// Adds a member with this URL for peers; returns its id.
+    /// Adds a member and returns its ID.
     pub async fn add_member(&self, peer_url: &str, learner: bool) -> Result<u64, Error> {
         let mut client = self.cluster();
         let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: learner };
@@ -91,7 +92,7 @@ impl Client {
         answer.member.map(|member| member.id).ok_or_else(|| Error::Contract("MemberAdd returned no member".into()))
     }
 
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voter.
     pub async fn promote_member(&self, id: u64) -> Result<(), Error> {
         let mut client = self.cluster();
         self.within(client.member_promote(pb::MemberPromoteRequest { id })).await.map(drop)

@@ -1,4 +1,4 @@
-//! Requests of the common history over the wire: sent once, answered or not.
+//! Sends the history's [`Request`]s over gRPC, and converts between history and protobuf types.
 
 use tonic::{ConnectError, Status};
 
@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::mvccpb;
 
 impl Client {
-    /// Sends one request, once, and says how it ended.
+    /// Sends one request without retries and returns its outcome.
     pub async fn call(&self, request: &Request) -> Outcome {
         match self.within(self.answer(request)).await {
             Ok(out) => Outcome::Ok { out },
@@ -84,7 +84,7 @@ impl Client {
     }
 }
 
-/// What an error says of a request's fate.
+/// Classifies an error as a definite failure (`fail`) or as indeterminate (`info`).
 pub fn without_answer(status: &Status) -> Outcome {
     let code = format!("{:?}", status.code());
     let definite = is_unsent(status) || is_definite(status);
@@ -92,7 +92,7 @@ pub fn without_answer(status: &Status) -> Outcome {
     if err.definite { Outcome::Fail { err } } else { Outcome::Info { err } }
 }
 
-/// Whether there was no connection, or no end of its handshake: then nothing was sent.
+/// Returns true if the connection or its handshake failed, so the request was never sent.
 fn is_unsent(status: &Status) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(status);
     while let Some(error) = cause {
@@ -104,12 +104,12 @@ fn is_unsent(status: &Status) -> bool {
     false
 }
 
-/// An answer that has a header and nothing else of interest.
+/// Builds a reply that has only the header's revision.
 pub fn at(header: Option<pb::ResponseHeader>) -> Reply {
     Reply { rev: super::revision(header), ..Reply::default() }
 }
 
-/// A read as a message.
+/// Converts a range request to protobuf.
 pub fn range_of(range: &Range) -> pb::RangeRequest {
     use pb::range_request::{SortOrder, SortTarget};
     let (sort_order, sort_target) = match range.sort {
@@ -143,7 +143,7 @@ pub fn range_of(range: &Range) -> pb::RangeRequest {
     }
 }
 
-/// A write as a message.
+/// Converts a put request to protobuf.
 pub fn put_of(put: &Put) -> pb::PutRequest {
     pb::PutRequest {
         key: bytes_of(&put.key),
@@ -154,7 +154,7 @@ pub fn put_of(put: &Put) -> pb::PutRequest {
     }
 }
 
-/// A deletion as a message.
+/// Converts a delete request to protobuf.
 pub fn delete_of(delete: &Delete) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest {
         key: bytes_of(&delete.key),
@@ -194,12 +194,12 @@ fn op_of(request: &Request) -> pb::RequestOp {
         Request::Put(put) => op(One::RequestPut(put_of(put))),
         Request::Delete(delete) => op(One::RequestDeleteRange(delete_of(delete))),
         Request::Txn(txn) => op(One::RequestTxn(txn_of(txn))),
-        // Nothing else fits into a transaction; a server refuses an operation without a request.
+        // No other request is valid in a transaction. The server rejects an empty operation.
         _ => pb::RequestOp { request: None },
     }
 }
 
-/// A transaction as a message.
+/// Converts a transaction to protobuf.
 pub fn txn_of(txn: &Txn) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: txn.compare.iter().map(compare_of).collect(),
@@ -208,27 +208,27 @@ pub fn txn_of(txn: &Txn) -> pb::TxnRequest {
     }
 }
 
-/// What answers a read.
+/// Converts a range response from protobuf.
 pub fn of_range(answer: pb::RangeResponse) -> Reply {
     let kvs = answer.kvs.into_iter().map(kv_of).collect();
     Reply { kvs, more: answer.more, count: answer.count, ..at(answer.header) }
 }
 
-/// What answers a write.
+/// Converts a put response from protobuf.
 pub fn of_put(answer: pb::PutResponse) -> Reply {
     Reply { prev: answer.prev_kv.into_iter().map(kv_of).collect(), ..at(answer.header) }
 }
 
-/// What answers a deletion.
+/// Converts a delete response from protobuf.
 pub fn of_delete(answer: pb::DeleteRangeResponse) -> Reply {
     let prev = answer.prev_kvs.into_iter().map(kv_of).collect();
     Reply { deleted: answer.deleted, prev, ..at(answer.header) }
 }
 
-/// What answers a transaction.
+/// Converts a transaction response from protobuf.
 pub fn of_txn(answer: pb::TxnResponse) -> Reply {
     use pb::response_op::Response;
-    // The inner headers say nothing that the outer one does not.
+    // The nested headers are redundant.
     let inner = |response: pb::ResponseOp| match response.response {
         Some(Response::ResponseRange(range)) => Reply { rev: 0, ..of_range(range) },
         Some(Response::ResponsePut(put)) => Reply { rev: 0, ..of_put(put) },
@@ -240,7 +240,7 @@ pub fn of_txn(answer: pb::TxnResponse) -> Reply {
     Reply { succeeded: answer.succeeded, replies, ..at(answer.header) }
 }
 
-/// A key-value out of an answer.
+/// Converts a key-value pair from protobuf.
 pub fn kv_of(kv: mvccpb::KeyValue) -> Kv {
     Kv {
         key: text(&kv.key),

@@ -1,5 +1,5 @@
-//! Who a client says that he is, where a server knows users: root, or a guest, whose role of the same name permits what
-//! [`Request::Permit`](crate::history::op::Request) says.
+//! Client authentication. A client logs in as `root` or as `guest`, whose role of the same name
+//! gets its permissions from [`Request::Permit`](crate::history::op::Request).
 
 use std::sync::Arc;
 
@@ -16,51 +16,53 @@ use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 
-/// May do everything.
+/// The user with all permissions.
 pub const ROOT: &str = "root";
-/// May do what he was permitted.
+/// The user whose permissions the workload changes.
 pub const GUEST: &str = "guest";
-/// Of both; it guards nothing.
+/// The password of both users. Not a secret.
 const PASSWORD: &str = "jepsen";
-/// The header that has a token.
+/// The gRPC metadata key of the auth token.
 const TOKEN: &str = "token";
-/// How a member says that it does not know a token: it has started since, or was sent a snapshot.
+/// The error text for an unknown token. A member loses its tokens when it restarts or installs a
+/// snapshot.
 const UNKNOWN_TOKEN: &str = "invalid auth token";
 
-/// A connection whose requests say who sends them.
+/// A channel that attaches the auth token to each request.
 pub(super) type Wire = InterceptedService<Channel, Login>;
 
-/// A user, and the token that he was given; clones share it. The default is nobody.
+/// A user and its auth token, which clones share. The default is anonymous.
 #[derive(Clone, Debug, Default)]
 pub struct Login(Option<Arc<User>>);
 
 #[derive(Debug)]
 struct User {
     name: &'static str,
-    // Guards the token; held for a moment.
+    // Locked only briefly.
     token: Mutex<Option<AsciiMetadataValue>>,
 }
 
 impl Login {
-    /// The login of [`ROOT`] or [`GUEST`]; it gets its token when it is first needed.
+    /// Creates a login for [`ROOT`] or [`GUEST`] that authenticates on first use.
     pub fn of(name: &'static str) -> Self {
         Self(Some(Arc::new(User { name, token: Mutex::new(None) })))
     }
 
-    /// Gets a token, where one is needed and missing. The error is a refusal: what was to be asked was not sent.
+    /// Authenticates if the user has no token. An error is a definite failure, because the caller's
+    /// request has not been sent.
     pub(super) async fn renew(&self, wire: &Wire) -> Result<(), Status> {
         let Some(user) = self.0.as_ref().filter(|user| user.token.lock().is_none()) else { return Ok(()) };
         let request = pb::AuthenticateRequest { name: user.name.into(), password: PASSWORD.into() };
         match AuthClient::new(wire.clone()).authenticate(request).await {
             Ok(answer) => *user.token.lock() = AsciiMetadataValue::try_from(answer.into_inner().token).ok(),
-            // Users do not count yet.
+            // Authentication is not enabled yet.
             Err(status) if status.code() == Code::FailedPrecondition => {}
             Err(status) => return Err(Status::unauthenticated(format!("authentication failed: {}", status.message()))),
         }
         Ok(())
     }
 
-    /// Forgets the token when a member's refusal says that it does not know it.
+    /// Discards the token if the error text `refusal` says that it is invalid.
     pub(super) fn heed(&self, refusal: &str) {
         if let Some(user) = self.0.as_ref().filter(|_| refusal.contains(UNKNOWN_TOKEN)) {
             *user.token.lock() = None;
@@ -78,7 +80,7 @@ impl Interceptor for Login {
 }
 
 impl Client {
-    /// Makes root, and a guest who may do nothing yet. From then on users count.
+    /// Creates `root` and a `guest` without permissions, then enables authentication.
     pub async fn begin_users(&self) -> Result<(), Error> {
         let mut auth = AuthClient::new(self.channel.clone());
         for name in [ROOT, GUEST] {
@@ -91,7 +93,7 @@ impl Client {
         self.within(auth.auth_enable(pb::AuthEnableRequest {})).await.map(drop)
     }
 
-    /// Says what guests may do with all keys that begin so, from now on.
+    /// Sets the guest role's permissions on all keys under `prefix`.
     pub(super) async fn permit(&self, prefix: &str, rights: Rights) -> Result<Option<pb::ResponseHeader>, Status> {
         use authpb::permission::Type;
         let mut auth = AuthClient::new(self.channel.clone());
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_shown_until_a_member_does_not_know_it() {
+    fn token_is_sent_until_rejected() {
         let (login, nobody) = (Login::of(GUEST), Login::default());
         let user = login.0.as_ref().unwrap();
         *user.token.lock() = Some(AsciiMetadataValue::from_static("letters.7"));
@@ -126,7 +128,7 @@ mod tests {
         };
         login.heed("etcdserver: permission denied");
         assert_eq!((shown(&login).as_deref(), shown(&nobody)), (Some("letters.7"), None));
-        // As a watch says it.
+        // The form that the error takes in a watch's cancel reason.
         login.heed("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
         assert_eq!(shown(&login), None);
     }

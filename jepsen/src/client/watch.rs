@@ -1,4 +1,4 @@
-//! One watcher on a stream of its own: created, read message by message, asked for progress, never resumed by itself.
+//! The watch client. Each watcher has its own gRPC stream and never resumes automatically.
 
 use tokio::sync::mpsc;
 use tonic::Streaming;
@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::mvccpb;
 
-/// Requests that wait on one stream: its creation and questions for progress.
+/// Capacity of a stream's queue of create and progress requests.
 const REQUESTS_MAX: usize = 8;
 
 /// An open watch.
@@ -21,8 +21,9 @@ pub struct Watcher {
 }
 
 impl Client {
-    /// Opens a watch; the deadline holds until the server accepts the stream. `asks` for progress in the same breath, when
-    /// the server cannot have shown anything yet.
+    /// Opens a watch. The timeout applies until the server accepts the stream. If `asks` is set, a
+    /// progress request directly follows the create request, before the server can have sent any
+    /// events.
     pub async fn watch(&self, watch: &Watch, asks: bool) -> Result<Watcher, Error> {
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
         requests
@@ -41,16 +42,19 @@ impl Client {
 }
 
 impl Watcher {
-    /// The next message, without its time; `None` = the stream ended. Waits as long as the caller does.
+    /// Waits, without a timeout, for the next response. Its timestamp is left unset. Returns `None`
+    /// when the stream closes.
     pub async fn next(&mut self) -> Result<Option<Message>, Error> {
         let Some(answer) = self.answers.message().await? else { return Ok(None) };
         self.login.heed(&answer.cancel_reason);
         Ok(Some(message_of(answer)))
     }
 
-    /// Asks how far the stream is. The server may drop the question; one that finds the queue full is not sent.
+    /// Requests a progress notification. The request is dropped if the queue is full, and the
+    /// server may ignore it.
     pub fn ask_progress(&self) {
-        // A full queue holds such a question already; a closed one shows when the stream is read.
+        // A full queue already holds a progress request. A closed stream is reported by the next
+        // read.
         drop(self.requests.try_send(progress_request()));
     }
 }
@@ -60,7 +64,7 @@ fn progress_request() -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(ask) }
 }
 
-/// The request that creates a watcher.
+/// Builds the create request for `watch`.
 pub fn create_of(watch: &Watch) -> pb::WatchRequest {
     use pb::watch_create_request::FilterType;
     let filters = [(watch.no_put, FilterType::Noput), (watch.no_delete, FilterType::Nodelete)];
@@ -77,7 +81,7 @@ pub fn create_of(watch: &Watch) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }
 }
 
-/// A response, without its time.
+/// Converts a watch response from protobuf, leaving the timestamp unset.
 pub fn message_of(answer: pb::WatchResponse) -> Message {
     Message {
         t: 0,

@@ -1,4 +1,5 @@
-//! Where members live: in network namespaces of their own, or all on 127.0.0.0/8 behind proxies.
+//! The cluster's network layout: one network namespace per member, or loopback addresses behind TCP
+//! proxies.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -9,21 +10,22 @@ use super::proxy::Links;
 use super::space::{self, Spaces};
 use super::traffic::Traffic;
 
-/// The port for clients, and the next one for peers, where each member has an address of its own.
+/// The client port in a network namespace. The peer port is one higher.
 const CLIENT_PORT: u16 = 2379;
-/// Where proxies look for a free pair of ports.
+/// The range in which the proxies search for a free pair of ports.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// The cluster's network.
 pub enum Place {
-    /// One namespace for each member, on a bridge in ours.
+    /// One namespace per member, connected by a bridge in the harness's namespace.
     Spaces(Spaces),
-    /// Proxies at 127.0.1.N, members at 127.0.2.N, all with this port and the next.
+    /// Proxies on 127.0.1.N and members on 127.0.2.N, all using the given port and the next.
     Loopback(u16, Links, Vec<AbortHandle>),
 }
 
 impl Place {
-    /// Namespaces, when this process has been put into one by [`space::enter`]; else proxies, on the current runtime.
+    /// Creates namespaces if the process has been through [`space::enter`]. Otherwise starts
+    /// proxies on the current runtime.
     pub fn new(members: u32) -> io::Result<Self> {
         if space::moved() {
             return Ok(Self::Spaces(Spaces::new(members)?));
@@ -55,17 +57,17 @@ impl Place {
         }
     }
 
-    /// Where clients reach a member, as host and port.
+    /// Returns a member's advertised client address as `host:port`.
     pub fn for_clients(&self, member: u32) -> String {
         self.reach(member, 0)
     }
 
-    /// Where peers reach it.
+    /// Returns a member's advertised peer address as `host:port`.
     pub fn for_peers(&self, member: u32) -> String {
         self.reach(member, 1)
     }
 
-    /// Where it listens, for clients and peers, if something of ours stands between.
+    /// Returns a member's client and peer listen addresses if it is behind a proxy.
     pub fn listens(&self, member: u32) -> Option<(String, String)> {
         match self {
             Self::Spaces(_) => None,
@@ -76,17 +78,18 @@ impl Place {
         }
     }
 
-    /// Every address that a member is reached at, or that others see it come from: what its certificate names.
+    /// Returns the IP addresses for a member's certificate: all that it is reached at or connects
+    /// from.
     pub fn addresses(&self, member: u32) -> Vec<IpAddr> {
         let all = match self {
             Self::Spaces(_) => vec![space::address(member)],
-            // Peers see the proxies' own address, and etcd compares it with their certificates.
+            // Peers see the proxy's source address, which etcd checks against the certificate.
             Self::Loopback(..) => vec![proxy_address(member), member_address(member), "127.0.0.1".into()],
         };
         all.iter().map(|address| address.parse().expect("generated addresses are valid")).collect()
     }
 
-    /// The command that brings a process to its member's place.
+    /// Returns the command prefix that runs a process in a member's namespace, if there is one.
     pub fn inside(&self, member: u32) -> Vec<String> {
         match self {
             Self::Spaces(spaces) => spaces.inside(member),
@@ -94,14 +97,14 @@ impl Place {
         }
     }
 
-    /// A member runs as this process now.
+    /// Records a member's current PID.
     pub fn runs(&self, member: u32, pid: u32) {
         if let Self::Loopback(_, links, _) = self {
             links.runs(member, pid);
         }
     }
 
-    /// What cuts and heals.
+    /// Returns a handle for injecting network faults.
     pub fn traffic(&self) -> Traffic {
         match self {
             Self::Spaces(_) => Traffic::Bridge,

@@ -1,8 +1,9 @@
-//! Links for machines without namespaces: members on 127.0.0.0/8, and a TCP proxy of ours before each of their ports.
+//! Network faults for machines without namespaces, using a TCP proxy in front of each member port.
 //!
-//! Everybody connects to a proxy at 127.0.1.N, which knows by the kernel's table of sockets whose process is at the other
-//! end, and passes bytes on to the member at 127.0.2.N. A cut holds bytes and new connections back, in one direction if
-//! need be; TCP hides loss, so what would be lost is late instead.
+//! Clients and peers connect to a proxy on 127.0.1.N, which forwards to the member on 127.0.2.N.
+//! The proxy identifies the connecting process from the kernel's socket table. A partition, which
+//! can be one-way, stalls data and new connections. Packet loss is modelled as delay, which is how
+//! it appears over TCP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, SocketAddrV4};
@@ -17,14 +18,14 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::traffic::Party;
 
-/// Bytes passed on at a time.
+/// Size of the forwarding buffer.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Between two looks whether a cut is healed.
+/// Poll interval while waiting for a partition to heal.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// What a lost packet costs: TCP's shortest time to send again.
+/// The delay for a lost packet: Linux's minimum TCP retransmission timeout.
 const RESEND: Duration = Duration::from_millis(200);
 
-/// What is wrong with the links now, and whom it has met.
+/// The active link faults and counters of the affected traffic.
 #[derive(Default)]
 struct State {
     cuts: BTreeSet<(Party, Party)>,
@@ -35,32 +36,32 @@ struct State {
     chunks: u64,
 }
 
-/// The links of a cluster.
+/// Fault state shared by a cluster's proxies.
 #[derive(Clone, Default)]
 pub struct Links(Arc<Mutex<State>>);
 
 impl Links {
-    /// Nothing goes from the one to the other, for each of these pairs.
+    /// Blocks traffic for each `(from, to)` pair, replacing any earlier partition.
     pub fn cut(&self, pairs: &[(Party, Party)]) {
         self.0.lock().cuts = pairs.iter().copied().collect();
     }
 
-    /// This share of what these members send and receive is late, in percent.
+    /// Simulates packet loss by delaying `percent` of the traffic to and from `members`.
     pub fn lose(&self, members: &[u32], percent: u64) {
         self.0.lock().lossy = members.iter().map(|member| (Party::Member(*member), percent)).collect();
     }
 
-    /// All that these members send and receive is late.
+    /// Delays all traffic to and from `members`.
     pub fn slow(&self, members: &[u32], delay: Duration) {
         self.0.lock().slow = members.iter().map(|member| (Party::Member(*member), delay)).collect();
     }
 
-    /// How much was held back since the last time that everything was healed.
+    /// Returns the number of chunks delayed since the last heal.
     pub fn held(&self) -> u64 {
         self.0.lock().held
     }
 
-    /// Everything is as it should be; how much was held back.
+    /// Heals all links and returns the number of chunks that were delayed.
     pub fn heal(&self) -> u64 {
         let state = &mut *self.0.lock();
         state.cuts.clear();
@@ -69,7 +70,7 @@ impl Links {
         std::mem::take(&mut state.held)
     }
 
-    /// A member's process.
+    /// Records a member's current PID.
     pub fn runs(&self, member: u32, pid: u32) {
         self.0.lock().pids.insert(member, pid);
     }
@@ -78,7 +79,7 @@ impl Links {
         self.0.lock().cuts.contains(&(from, to))
     }
 
-    /// Waits while the link is cut; counts once.
+    /// Waits while the link is partitioned, and counts the wait as one delayed chunk.
     async fn pass(&self, from: Party, to: Party) {
         if self.is_cut(from, to) {
             self.0.lock().held += 1;
@@ -88,20 +89,21 @@ impl Links {
         }
     }
 
-    /// How late a chunk is.
+    /// Returns the delay for the next chunk.
     fn lateness(&self, from: Party, to: Party) -> Duration {
         let state = &mut *self.0.lock();
         state.chunks += 1;
         let of = |late: &BTreeMap<Party, Duration>| late.get(&from).or(late.get(&to)).copied().unwrap_or_default();
         let percent = state.lossy.get(&from).or(state.lossy.get(&to)).copied().unwrap_or(0);
-        // A fixed sieve instead of chance: 37 has no common divisor with 100.
+        // A deterministic substitute for randomness. 37 is coprime to 100, so it selects exactly
+        // `percent` of every 100 chunks.
         let lost = if state.chunks * 37 % 100 < percent { RESEND } else { Duration::ZERO };
         let late = of(&state.slow) + lost;
         state.held += u64::from(late > Duration::ZERO);
         late
     }
 
-    /// Whose process has the other end of a connection; nobody's of ours is a client's.
+    /// Returns the party whose process owns the socket at `end`. Any non-member counts as a client.
     fn owner(&self, end: SocketAddr) -> Party {
         let SocketAddr::V4(end) = end else { return Party::Clients };
         let Some(inode) = inode_of(end) else { return Party::Clients };
@@ -114,7 +116,7 @@ impl Links {
         pids.iter().find(|(_, pid)| has(pid)).map_or(Party::Clients, |(member, _)| Party::Member(*member))
     }
 
-    /// Passes connections on for ever.
+    /// Spawns a task that forwards connections to `target` until it is aborted.
     pub fn serve(
         &self,
         listener: std::net::TcpListener,
@@ -125,7 +127,7 @@ impl Links {
         let (listener, links) = (TcpListener::from_std(listener)?, self.clone());
         let task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
-            // A failed accept is the other side's affair.
+            // Accept errors are left for the connecting side to handle.
             loop {
                 if let Ok((stream, from)) = listener.accept().await {
                     let links = links.clone();
@@ -141,7 +143,7 @@ impl Links {
         let (from, to) = (self.owner(from), Party::Member(member));
         self.pass(from, to).await;
         self.pass(to, from).await;
-        // Nobody listens: dropping the near end says so.
+        // If the member is down, closing the accepted connection tells the caller.
         let Ok(far) = TcpStream::connect(target).await else { return };
         if near.set_nodelay(true).is_err() || far.set_nodelay(true).is_err() {
             return;
@@ -153,7 +155,7 @@ impl Links {
         }
     }
 
-    /// Passes bytes on until either end goes; then both do.
+    /// Forwards data until either side closes. The caller then closes both.
     async fn copy(&self, mut source: OwnedReadHalf, mut target: OwnedWriteHalf, from: Party, to: Party) {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
@@ -167,7 +169,7 @@ impl Links {
     }
 }
 
-/// The kernel's number of the socket with this local address.
+/// Returns the inode of the TCP socket with this local address.
 fn inode_of(address: SocketAddrV4) -> Option<String> {
     let table = std::fs::read_to_string("/proc/self/net/tcp").ok()?;
     let local = format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port());
@@ -183,7 +185,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_cut_holds_bytes_back_until_it_is_healed() {
+    async fn partition_stalls_data_until_healed() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let links = Links::default();
         let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_known_by_its_process() {
+    async fn connection_is_attributed_to_its_process() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(server.local_addr().unwrap()).await.unwrap();
         let links = Links::default();

@@ -1,7 +1,7 @@
-//! Network namespaces: the harness moves into one of its own with a bridge, and each member gets one more.
+//! Network namespaces: one for the harness, which contains a bridge, and one for each member.
 //!
-//! None of them has a name. A namespace goes when its last process does, so nothing is left behind, however the harness
-//! ends; addresses exist only inside.
+//! The namespaces are anonymous and disappear with their last process, so nothing leaks even if the
+//! harness is killed. Their addresses are not visible from outside.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -9,22 +9,23 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Set for the process that was moved.
+/// Environment variable that marks the re-executed process.
 const MOVED: &str = "JEPSEN_IN_NAMESPACE";
-/// Addresses of members begin behind this one; the harness has the last one.
+/// The /24 prefix of the cluster's network. Members start at host 1 and the harness has the last
+/// address.
 const NETWORK: &str = "198.18.0";
 const HARNESS: u32 = 254;
-/// The harness' end of the cables.
+/// The bridge that joins the members' veth pairs.
 const BRIDGE: &str = "jepsen0";
-/// A helper process has its namespace after this long, or never.
+/// Time allowed for a holder process to enter its new namespace.
 const HELPER_MAX: Duration = Duration::from_secs(5);
 
-/// Whether this process is in a namespace of its own.
+/// Returns true if this process has entered its own namespace.
 pub fn moved() -> bool {
     std::env::var_os(MOVED).is_some()
 }
 
-/// Starts this program again, as the same process, in a network namespace of its own. Returns only when that fails.
+/// Re-executes the harness in a new network namespace. Returns only on failure.
 pub fn enter() -> io::Result<Infallible> {
     let program = std::env::current_exe()?;
     Err(Command::new("unshare")
@@ -35,22 +36,22 @@ pub fn enter() -> io::Result<Infallible> {
         .exec())
 }
 
-/// A member's address.
+/// Returns a member's IP address.
 pub fn address(member: u32) -> String {
     format!("{NETWORK}.{}", member + 1)
 }
 
-/// The address that clients come from.
+/// Returns the source IP address of all clients.
 pub fn clients_address() -> String {
     format!("{NETWORK}.{HARNESS}")
 }
 
-/// The harness' end of a member's cable.
+/// Returns the name of the bridge end of a member's veth pair.
 pub fn cable(member: u32) -> String {
     format!("jepsen-m{member}")
 }
 
-/// Runs a command that must succeed; its output.
+/// Runs a command and returns its stdout. A non-zero exit status is an error.
 pub fn tool(name: &str, arguments: &[&str], input: &str) -> io::Result<String> {
     let mut child = Command::new(name)
         .args(arguments)
@@ -59,7 +60,7 @@ pub fn tool(name: &str, arguments: &[&str], input: &str) -> io::Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| io::Error::new(error.kind(), format!("{name}: {error}")))?;
-    // Its inputs are small; the pipe takes them whole.
+    // The input fits in the pipe buffer, so this write cannot block.
     child.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     if output.status.success() {
@@ -69,11 +70,11 @@ pub fn tool(name: &str, arguments: &[&str], input: &str) -> io::Result<String> {
     Err(io::Error::other(format!("{name} {}: {said}", arguments.join(" "))))
 }
 
-/// The namespaces of all members; each is held by a process that sleeps.
+/// The members' namespaces, each kept alive by a sleeping holder process.
 pub struct Spaces(Vec<Child>);
 
 impl Spaces {
-    /// Makes bridge, namespaces, cables and addresses.
+    /// Creates the bridge, namespaces and veth pairs, and assigns addresses.
     pub fn new(members: u32) -> io::Result<Self> {
         let harness = format!("{}/24", clients_address());
         tool("ip", &["link", "set", "lo", "up"], "")?;
@@ -113,7 +114,7 @@ impl Spaces {
         within(&["ip", "link", "set", "eth0", "up"])
     }
 
-    /// The command that brings a process into a member's namespace.
+    /// Returns the command prefix that runs a process in a member's namespace.
     pub fn inside(&self, member: u32) -> Vec<String> {
         let pid = self.0[member as usize].id();
         vec!["nsenter".into(), format!("--net=/proc/{pid}/ns/net"), "--".into()]
@@ -122,7 +123,8 @@ impl Spaces {
 
 impl Drop for Spaces {
     fn drop(&mut self) {
-        // Cables go with their namespace, but some time after it: the next cluster's must not meet them.
+        // The kernel removes a dead namespace's veth pairs asynchronously. Delete them now so that
+        // the next cluster can reuse the names.
         let cables = (0..self.0.len() as u32).map(cable);
         for link in cables.chain([BRIDGE.to_owned()]) {
             if let Err(error) = tool("ip", &["link", "delete", &link], "") {

@@ -1,6 +1,8 @@
-//! What goes wrong between members, and between them and clients: cuts in one direction each, loss, slow cables.
+//! Network fault injection among members and clients: directional partitions, packet loss and
+//! latency.
 //!
-//! On the bridge between namespaces nft drops packets and counts them, which is the evidence; tc slows cables down.
+//! With namespaces, nftables drops packets on the bridge and `tc` slows links down. Their counters
+//! prove that a fault took effect. Without namespaces, the proxies do both jobs.
 
 use std::io;
 use std::time::Duration;
@@ -8,7 +10,7 @@ use std::time::Duration;
 use super::proxy::Links;
 use super::space::{address, cable, clients_address, tool};
 
-/// Who sends or receives.
+/// The sender or receiver of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Party {
@@ -27,19 +29,20 @@ impl Party {
     }
 }
 
-/// What was dropped or held back until it was healed.
+/// The number of packets or chunks that a fault dropped or delayed.
 pub type Dropped = u64;
 
-/// The network's faults. All calls block for some tens of milliseconds: call them off the main thread.
+/// Injects network faults. Calls block for tens of milliseconds, so keep them off the main thread.
 #[derive(Clone)]
 pub enum Traffic {
-    /// The bridge in this process' namespace.
+    /// Uses the bridge in the harness's namespace.
     Bridge,
-    /// Proxies of ours.
+    /// Uses the loopback proxies.
     Proxies(Links),
 }
 
-/// Frames of a member enter the bridge in `pre`; what clients send leaves this namespace through `out`.
+/// Creates and flushes the nftables chains. Frames from members pass through `pre`, and frames from
+/// clients through `out`.
 const CHAINS: &str = "add table bridge jepsen
 add chain bridge jepsen pre { type filter hook prerouting priority 0; }
 add chain bridge jepsen out { type filter hook output priority 0; }
@@ -48,7 +51,7 @@ flush chain bridge jepsen out
 ";
 
 impl Traffic {
-    /// From now on nothing goes from the one to the other, for each of these pairs; what was cut before is open again.
+    /// Blocks traffic for each `(from, to)` pair, replacing any earlier partition.
     pub fn cut(&self, pairs: &[(Party, Party)]) -> io::Result<()> {
         if let Self::Proxies(links) = self {
             links.cut(pairs);
@@ -61,7 +64,7 @@ impl Traffic {
         self.apply(&pairs.iter().map(rule).collect::<String>())
     }
 
-    /// From now on this share of all packets from and to these members is lost, in percent.
+    /// Drops `percent` of the packets to and from `members`.
     pub fn lose(&self, members: &[u32], percent: u64) -> io::Result<()> {
         if let Self::Proxies(links) = self {
             links.lose(members, percent);
@@ -83,7 +86,8 @@ impl Traffic {
         tool("nft", &["-f", "-"], &format!("{CHAINS}{rules}")).map(drop)
     }
 
-    /// What [`Traffic::dropped`] counts, in words: proxies lose nothing, they let pieces wait.
+    /// Returns the unit of [`TrafficCounters::dropped`] for reports. Proxies delay data instead of
+    /// dropping it.
     pub fn met(&self) -> &'static str {
         match self {
             Self::Bridge => "packets dropped",
@@ -91,7 +95,7 @@ impl Traffic {
         }
     }
 
-    /// Packets dropped by the rules in force.
+    /// Returns the number of packets that the active rules have dropped.
     pub fn dropped(&self) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.held());
@@ -100,7 +104,7 @@ impl Traffic {
         Ok(numbers_after(&listed, "counter packets "))
     }
 
-    /// Opens everything; how many packets the last rules dropped.
+    /// Removes all rules and returns the number of packets they dropped.
     pub fn heal(&self) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.heal());
@@ -110,8 +114,9 @@ impl Traffic {
         Ok(dropped)
     }
 
-    /// Makes what a member receives slow: by netem where the kernel has it (delay, loss, duplicates, reordering), else
-    /// by little bandwidth, so that packets queue. Says which.
+    /// Slows traffic to `members` and returns a description of the method. Uses netem (delay, loss,
+    /// duplication and reordering) if the kernel has it, and otherwise limits bandwidth so that
+    /// packets queue.
     pub fn slow(&self, members: &[u32], delay_ms: u64) -> io::Result<String> {
         if let Self::Proxies(links) = self {
             links.slow(members, Duration::from_millis(delay_ms));
@@ -138,7 +143,7 @@ impl Traffic {
         Ok(how)
     }
 
-    /// Makes cables fast again; how many packets were held back or dropped.
+    /// Undoes [`TrafficCounters::slow`] and returns the number of packets delayed or dropped.
     pub fn fast(&self, members: &[u32]) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.heal());
@@ -150,7 +155,7 @@ impl Traffic {
         Ok(held)
     }
 
-    /// How many packets slow cables held back or dropped so far.
+    /// Returns the number of packets that slow links have delayed or dropped so far.
     pub fn held_back(&self, members: &[u32]) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.held());
@@ -174,7 +179,7 @@ fn chain(from: Party) -> &'static str {
     }
 }
 
-/// The sum of all numbers that stand behind these words.
+/// Sums the numbers that directly follow each occurrence of `words`.
 fn numbers_after(text: &str, words: &str) -> u64 {
     let number = |rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse::<u64>();
     text.split(words).skip(1).filter_map(|rest| number(rest).ok()).sum()
@@ -185,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_are_summed_up() {
+    fn counters_are_summed() {
         let listed = "ip saddr 1 counter packets 12 bytes 700 drop\nip saddr 2 counter packets 30 bytes 1 drop";
         assert_eq!(numbers_after(listed, "counter packets "), 42);
         assert_eq!(numbers_after("nothing", "counter packets "), 0);

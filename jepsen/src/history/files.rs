@@ -1,5 +1,12 @@
-//! A whole run's evidence, and its files: `history.jsonl` (operations), `streams.jsonl` (watches), `events.jsonl` (what
-//! each member showed of the order of changes), `nemesis.jsonl` (faults), `plan.json` (what ran).
+//! A run's complete history and the files that store it.
+//!
+//! | File | Contents |
+//! |---|---|
+//! | `plan.json` | the run's parameters |
+//! | `history.jsonl` | client operations |
+//! | `streams.jsonl` | watch streams |
+//! | `events.jsonl` | the revisions collected from each member |
+//! | `nemesis.jsonl` | fault windows |
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
@@ -12,43 +19,44 @@ use serde::{Deserialize, Serialize};
 use super::op::Op;
 use super::stream::{Entry, Log, Stream};
 
-/// A window in which a fault was in force.
+/// A time window in which a fault was active.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// Which kind, such as `pause`.
+    /// The fault kind, such as `pause`.
     pub name: String,
-    /// The members it was aimed at.
+    /// The targeted members.
     pub nodes: Vec<u32>,
-    /// Of them, those that it left without a majority to talk to, where it cut links.
+    /// For a partition, the targeted members that could not reach a quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cut_off: Vec<u32>,
-    /// Nanoseconds since the run began, before the first step of it.
+    /// The time just before injection, in nanoseconds since the start of the run.
     pub start: u64,
-    /// The same, after it was undone.
+    /// The time just after the fault was healed.
     pub end: u64,
-    /// What shows that it took effect; empty = nothing does.
+    /// Evidence that the fault took effect, or empty if there is none.
     pub evidence: String,
-    /// How much effect it had, in a unit of its kind: packets dropped, pages lost, processes ended, milliseconds.
+    /// The size of the effect. The unit depends on the kind: packets dropped, pages lost, processes
+    /// killed or milliseconds.
     #[serde(default)]
     pub effect: u64,
-    /// What the disks of its members forgot, where the power went.
+    /// For a power cut, the data that the disks lost.
     #[serde(default, skip_serializing_if = "Forgotten::is_nothing")]
     pub forgotten: Forgotten,
 }
 
-/// What disks forgot in power cuts: sums over the members that were hit.
+/// Data lost in power cuts, summed over the affected members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Forgotten {
-    /// Members whose power went.
+    /// Members that lost power.
     pub members: u64,
-    /// Pages that no sync covered,
+    /// Pages that were not synced.
     pub pages_unsynced: u64,
-    /// those of them that were lost,
+    /// Unsynced pages that were lost.
     pub pages_lost: u64,
-    /// and those that were torn.
+    /// Unsynced pages that were torn.
     pub pages_torn: u64,
-    /// Directory changes that were undone.
+    /// Directory changes that were rolled back.
     pub entries_lost: u64,
 }
 
@@ -57,7 +65,7 @@ impl Forgotten {
         *self == Self::default()
     }
 
-    /// Adds another one's numbers.
+    /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Self) {
         self.members += other.members;
         self.pages_unsynced += other.pages_unsynced;
@@ -67,67 +75,68 @@ impl Forgotten {
     }
 }
 
-/// What ran, for whoever reads the files later.
+/// A run's parameters and metadata, stored for checking, reporting and replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Plan {
-    /// The workload: which checkers judge it.
+    /// The workload, which determines the checkers.
     pub workload: String,
-    /// Its seed.
+    /// The random seed.
     pub seed: u64,
-    /// How many members.
+    /// Number of members.
     pub nodes: u32,
-    /// How many clients.
+    /// Number of clients.
     pub clients: u32,
-    /// Requests per second, all clients together.
+    /// Total requests per second across all clients.
     pub rate: u64,
     /// Seconds of load.
     pub seconds: u64,
-    /// What was tested, such as a binary.
+    /// The system under test, such as a binary's path.
     pub target: String,
-    /// The command to run it again.
+    /// The command that repeats the run.
     pub command: String,
-    /// The revision before the first operation. The store was empty then.
+    /// The revision of the empty store before the first operation.
     pub base: i64,
-    /// Kinds of faults that were to happen.
+    /// The scheduled fault kinds.
     pub nemeses: Vec<String>,
-    /// When all faults were undone, in nanoseconds since the run began; 0 = there were to be none.
+    /// The time at which all faults were healed, in nanoseconds since the start of the run. 0 in a
+    /// run without faults.
     pub healed: u64,
-    /// The same of the last answer, from when on streams had only to show the rest; 0 = not known.
+    /// The time of the last response, after which watches only had to catch up. 0 if unknown.
     pub stopped: u64,
     /// The command's arguments.
     pub arguments: Vec<String>,
-    /// The first lines of what the binary says to `--version`,
+    /// The first lines of the binary's `--version` output.
     pub version: String,
-    /// and the SHA-256 of its file.
+    /// The SHA-256 of the binary.
     pub sha256: String,
-    /// Seconds since the run began in which this machine was too busy: the harness itself was woken so late that members,
-    /// too, would miss heartbeats. Limits of time do not count them.
+    /// The seconds of the run in which the test machine was overloaded: the harness's own timers
+    /// fired late enough for members to miss heartbeats. Deadlines exclude these seconds.
     pub busy: Vec<u64>,
 }
 
-/// Everything a run leaves to be judged.
+/// Everything that a run records for the checkers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// What ran.
+    /// The run's parameters.
     pub plan: Plan,
-    /// Operations, in order of their end.
+    /// Operations in completion order.
     pub ops: Vec<Op>,
-    /// Watches.
+    /// Watch streams.
     pub streams: Vec<Stream>,
-    /// What each member showed of the order of changes.
+    /// The revisions collected from each member.
     pub entries: Vec<Entry>,
-    /// Faults.
+    /// Fault windows.
     pub faults: Vec<Fault>,
 }
 
 impl History {
-    /// The order of all changes, and where members disagree on it.
+    /// Returns the merged revision log and any disagreements between members.
     pub fn log(&self) -> (Log, Vec<String>) {
         Log::merge(self.plan.base, &self.entries)
     }
 
-    /// Writes all files into a directory that is there.
+    /// Writes all files into the existing directory `dir`.
     pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let mut plan = BufWriter::new(File::create(dir.join("plan.json"))?);
         serde_json::to_writer_pretty(&mut plan, &self.plan)?;
@@ -138,7 +147,7 @@ impl History {
         write(&dir.join("nemesis.jsonl"), &self.faults)
     }
 
-    /// Reads `plan.json`, which is all that is needed to run it again.
+    /// Reads `plan.json`, which is enough to replay the run.
     pub fn read_plan(dir: &Path) -> anyhow::Result<Plan> {
         let path = dir.join("plan.json");
         let file = File::open(&path).with_context(|| path.display().to_string())?;
@@ -146,7 +155,7 @@ impl History {
             .with_context(|| format!("{} is not the plan of a workload run", path.display()))
     }
 
-    /// Reads what [`History::write`] wrote. Only `plan.json` and `history.jsonl` must be there.
+    /// Reads the output of [`History::write`]. Only `plan.json` and `history.jsonl` are required.
     pub fn read(dir: &Path) -> anyhow::Result<Self> {
         let plan = Self::read_plan(dir)?;
         anyhow::ensure!(dir.join("history.jsonl").exists(), "history.jsonl not found in {}", dir.display());

@@ -1,6 +1,7 @@
-//! The crash runs' operations in the common format of a history.
+//! Converts crash-run operations to the common history format.
 //!
-//! Their ledger works on values that name their operation; on disk all workloads look alike.
+//! The durability checker uses values that identify their writer, but all workloads share one
+//! format on disk.
 
 use super::op::{Compare, Delete, Expected, Failure, Kv, Op, Outcome, Put, Range, Reply, Request, Txn};
 use super::{Action, Doom, Key, Operation, Value};
@@ -73,7 +74,7 @@ fn delete(key: &Key, end: Option<Key>) -> Request {
     Request::Delete(Delete { key: key.clone(), end, prev_kv: false })
 }
 
-/// The value's header; its filler follows from it.
+/// Returns the value's header, which determines its padding.
 fn text(value: &Value) -> String {
     format!("{}.{}.{}.", value.operation, value.part, value.length)
 }
@@ -95,7 +96,7 @@ mod tests {
     use crate::history::{Answer, write_lines};
 
     #[test]
-    fn an_operation_of_a_crash_run_is_stored_like_all_others() {
+    fn crash_run_operation_uses_common_format() {
         let value = Value { operation: 7, part: 0, length: 40 };
         let action = Action::Cas { key: "reg/1".into(), expected: 3, value };
         let outcome =

@@ -1,37 +1,39 @@
-//! One operation of any workload: a request of etcd's API, when it was sent and what came back.
+//! The operation format shared by all workloads: an etcd request, its invocation and completion
+//! times, and its outcome.
 //!
-//! A history is a file of these, one JSON object a line: `{i,p,node,t0,t1,f,in,ty,out|err}`. `ty` is `ok` (answered),
-//! `fail` (it certainly did not happen) or `info` (it happened, or not). What a workload means by its requests (a list
-//! append, a transfer) follows from keys and values; checkers lift it out.
+//! A history file has one JSON object per line: `{i,p,node,t0,t1,f,in,ty,out|err}`. As in Jepsen,
+//! `ty` is `ok` (succeeded), `fail` (definitely had no effect) or `info` (indeterminate). Checkers
+//! derive a request's meaning in its workload, such as a list append or a transfer, from its keys
+//! and values.
 
 use serde::{Deserialize, Serialize};
 
 use super::Key;
 
-/// A key-value as a server shows it. Everything the harness writes is text.
+/// A key-value pair returned by the server. The harness writes only text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Kv {
     /// The key.
     pub key: Key,
-    /// The value; empty where it was not asked for, and in deletions.
+    /// The value. Empty in keys-only reads and delete events.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub value: String,
-    /// Revision that made the key.
+    /// The revision that created the key.
     #[serde(rename = "create", skip_serializing_if = "zero")]
     pub create_revision: i64,
-    /// Revision of the last change.
+    /// The revision that last modified the key.
     #[serde(rename = "mod")]
     pub mod_revision: i64,
-    /// Puts since it was made.
+    /// Number of puts since the key was created.
     #[serde(skip_serializing_if = "zero")]
     pub version: i64,
-    /// 0 = none.
+    /// The lease ID, or 0 for none.
     #[serde(skip_serializing_if = "zero")]
     pub lease: i64,
 }
 
-/// How a range is sorted before its limit is applied.
+/// The sort target of a range. Sorting happens before the limit is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SortBy {
@@ -47,34 +49,34 @@ pub enum SortBy {
     Value,
 }
 
-/// A read of one key or a range, with every option that etcd has.
+/// A read of one key or a range, with all of etcd's options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Range {
-    /// The key, or the first one.
+    /// The key, or the start of the range.
     pub key: Key,
-    /// The first key behind the range; `None` = one key.
+    /// The exclusive end of the range, or `None` for a single key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<Key>,
-    /// 0 = the newest.
+    /// The revision to read at, or 0 for the current revision.
     #[serde(skip_serializing_if = "zero")]
     pub revision: i64,
-    /// 0 = none.
+    /// Maximum number of keys, or 0 for no limit.
     #[serde(skip_serializing_if = "zero")]
     pub limit: i64,
-    /// May be answered from an old state.
+    /// Allows a stale read from the member's local state.
     #[serde(skip_serializing_if = "no")]
     pub serializable: bool,
-    /// No values.
+    /// Omits the values.
     #[serde(skip_serializing_if = "no")]
     pub keys_only: bool,
-    /// Only how many.
+    /// Returns only the number of keys.
     #[serde(skip_serializing_if = "no")]
     pub count_only: bool,
-    /// By what, and whether descending.
+    /// The sort target, and true for descending order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sort: Option<(SortBy, bool)>,
-    /// Bounds of mod and create revisions, 0 = none: min mod, max mod, min create, max create.
+    /// Revision filters as `[min mod, max mod, min create, max create]`. 0 means unbounded.
     #[serde(skip_serializing_if = "no_bounds")]
     pub bounds: [i64; 4],
 }
@@ -85,12 +87,12 @@ pub struct Range {
 pub struct Put {
     /// The key.
     pub key: Key,
-    /// Its new value.
+    /// The new value.
     pub value: String,
-    /// 0 = none.
+    /// The lease ID, or 0 for none.
     #[serde(skip_serializing_if = "zero")]
     pub lease: i64,
-    /// Answer with what was there.
+    /// Returns the previous key-value pair.
     #[serde(skip_serializing_if = "no")]
     pub prev_kv: bool,
 }
@@ -99,74 +101,74 @@ pub struct Put {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Delete {
-    /// The key, or the first one.
+    /// The key, or the start of the range.
     pub key: Key,
-    /// The first key behind the range; `None` = one key.
+    /// The exclusive end of the range, or `None` for a single key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<Key>,
-    /// Answer with what was there.
+    /// Returns the deleted key-value pairs.
     #[serde(skip_serializing_if = "no")]
     pub prev_kv: bool,
 }
 
-/// What a comparison looks at, and what it must be.
+/// The target field and operand of a comparison.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expected {
-    /// The version; 0 = the key is not there.
+    /// The version, which is 0 for a missing key.
     Version(i64),
     /// The create revision.
     Create(i64),
     /// The mod revision.
     Mod(i64),
-    /// The value; of a missing key no comparison of values holds.
+    /// The value. Any value comparison on a missing key fails.
     Value(String),
     /// The lease.
     Lease(i64),
 }
 
-/// How what a comparison looks at must stand to what is expected.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Relation {
-    /// The same.
+    /// The field equals the operand.
     #[default]
     Equal,
-    /// Another.
+    /// The field differs from the operand.
     NotEqual,
-    /// More.
+    /// The field is greater than the operand.
     Greater,
-    /// Less.
+    /// The field is less than the operand.
     Less,
 }
 
-/// A comparison that a transaction depends on.
+/// A condition of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
-    /// Of this key,
+    /// The key, or the start of the range.
     pub key: Key,
-    /// or of all up to this one; `None` = one key.
+    /// The exclusive end of the range, or `None` for a single key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<Key>,
-    /// Must stand so
+    /// The operator.
     #[serde(default, skip_serializing_if = "is_equal")]
     pub relation: Relation,
-    /// to this.
+    /// The target field and operand.
     pub is: Expected,
 }
 
 impl Compare {
-    /// An equality of one key.
+    /// Creates an equality test on a single key.
     pub fn equal(key: impl Into<Key>, is: Expected) -> Self {
         Self { key: key.into(), end: None, relation: Relation::Equal, is }
     }
 
-    /// Whether it is an equality of one key.
+    /// Returns true for an equality test on a single key.
     pub fn is_equality(&self) -> bool {
         self.relation == Relation::Equal && self.end.is_none()
     }
 
-    /// Whether it holds for a key-value; a missing key is one of zeros.
+    /// Evaluates the comparison on `kv`. Pass a zeroed pair for a missing key.
     pub fn holds_for(&self, kv: &Kv) -> bool {
         let order = match &self.is {
             Expected::Version(expected) => kv.version.cmp(expected),
@@ -188,31 +190,31 @@ impl Compare {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Txn {
-    /// All of these must hold.
+    /// The conditions.
     pub compare: Vec<Compare>,
-    /// Then these, in order,
+    /// Requests to run, in order, if all conditions hold.
     pub success: Vec<Request>,
-    /// else these.
+    /// Requests to run otherwise.
     pub failure: Vec<Request>,
 }
 
-/// What guests may do with some keys, or what a request takes.
+/// Permissions that the guest role has, or that a request requires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// Read, watch and compare them.
+    /// Permission to read, watch and compare.
     pub reads: bool,
-    /// Put and delete them.
+    /// Permission to put and delete.
     pub writes: bool,
 }
 
 impl Rights {
-    /// Whether they are enough for what takes these.
+    /// Returns true if these permissions include `needed`.
     pub fn cover(self, needed: Self) -> bool {
         (self.reads || !needed.reads) && (self.writes || !needed.writes)
     }
 }
 
-/// One request. As JSON: its name in `f`, the rest in `in`.
+/// A request. In JSON, `f` holds its name and `in` its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "in", rename_all = "snake_case")]
 pub enum Request {
@@ -226,146 +228,149 @@ pub enum Request {
     Txn(Txn),
     /// KV.Compact.
     Compact(i64),
-    /// Lease.LeaseGrant with an id of ours and a TTL in seconds.
+    /// Lease.LeaseGrant with a client-chosen ID and a TTL in seconds.
     Grant(i64, i64),
     /// Lease.LeaseRevoke.
     Revoke(i64),
-    /// Lease.LeaseKeepAlive, once.
+    /// A single Lease.LeaseKeepAlive exchange.
     KeepAlive(i64),
     /// Lease.LeaseTimeToLive with keys.
     TimeToLive(i64),
-    /// Auth.RoleGrantPermission, or RoleRevokePermission where nothing is left: what guests may do, from now on, with all keys
-    /// that begin so.
+    /// Sets the guest role's permissions on a key prefix, with Auth.RoleGrantPermission, or with
+    /// RoleRevokePermission if the rights are empty.
     Permit(Key, Rights),
     /// Maintenance.Status.
     Status,
-    /// Maintenance.HashKV; 0 = the newest revision.
+    /// Maintenance.HashKV at a revision, or 0 for the current revision.
     HashKv(i64),
-    /// Not a request: for this long a client believed that it held the lock (or was the leader) of this name, by the
-    /// key whose create revision is its fence. Its times are those of the belief.
+    /// A pseudo-operation that spans the time during which a client believed it held a lock or had
+    /// won an election. The fields are the lock's name, the client's key, and that key's create
+    /// revision, which is the fencing token.
     Hold(Key, Key, i64),
 }
 
-/// What Maintenance says of a member.
+/// The fields of a Status or HashKV response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Member {
-    /// The member's id, as text: it has 64 bits.
+    /// The member ID, as a string because JSON numbers may not preserve 64 bits.
     pub member: String,
-    /// The leader's id; "0" = none.
+    /// The leader's ID, or "0" if there is none.
     pub leader: String,
-    /// Raft's term.
+    /// The Raft term.
     pub term: u64,
-    /// Raft's applied index.
+    /// The applied index.
     pub applied: u64,
-    /// A hash of all key-values,
+    /// The hash of the key-value store.
     pub hash: u32,
-    /// up to this revision,
+    /// The revision up to which the store was hashed.
     pub hash_revision: i64,
-    /// under this compaction.
+    /// The compact revision at the time of hashing.
     pub compact_revision: i64,
 }
 
-/// An answer, as far as the request has it. Flat, so that reading one does not depend on the request.
+/// A successful response. One flat type covers all requests, so it can be parsed without knowing
+/// the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reply {
     /// The header's revision.
     pub rev: i64,
-    /// What was read.
+    /// The key-value pairs read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub kvs: Vec<Kv>,
-    /// Keys in the range, whatever the limit.
+    /// Number of keys in the range, ignoring the limit.
     #[serde(skip_serializing_if = "zero")]
     pub count: i64,
-    /// The limit cut something off.
+    /// True if the limit truncated the result.
     #[serde(skip_serializing_if = "no")]
     pub more: bool,
     /// Keys deleted.
     #[serde(skip_serializing_if = "zero")]
     pub deleted: i64,
-    /// What was there before a put or deletion that asked for it.
+    /// The previous key-value pairs, if the put or delete set `prev_kv`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prev: Vec<Kv>,
-    /// Whether all comparisons held.
+    /// True if all comparisons held.
     #[serde(skip_serializing_if = "no")]
     pub succeeded: bool,
-    /// Answers of a transaction's requests, in order.
+    /// The responses to a transaction's requests, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replies: Vec<Reply>,
-    /// Seconds: as granted, or left. Not found is 0 for a keep-alive and -1 for a time to live.
+    /// The granted or remaining TTL in seconds. For a missing lease, KeepAlive returns 0 and
+    /// TimeToLive returns -1.
     #[serde(skip_serializing_if = "zero")]
     pub ttl: i64,
-    /// Seconds as granted, where `ttl` is what is left.
+    /// The granted TTL in seconds, in a TimeToLive response.
     #[serde(skip_serializing_if = "zero")]
     pub granted: i64,
-    /// Keys of a lease, sorted.
+    /// The keys attached to a lease, sorted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<Key>,
-    /// Of a status or hash.
+    /// The result of Status or HashKV.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<Box<Member>>,
 }
 
-/// Why there is no answer.
+/// The error of a failed or indeterminate operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// gRPC's name of the code, or `deadline`, `connection`.
+    /// The gRPC status code's name, `deadline` or `connection`.
     pub code: String,
-    /// The text.
+    /// The error message.
     pub msg: String,
-    /// It certainly did not happen.
+    /// True if the request definitely had no effect.
     pub definite: bool,
 }
 
-/// How an operation ended.
+/// The outcome of an operation: Jepsen's `:ok`, `:fail` or `:info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "ty", rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was answered.
+    /// The operation succeeded.
     Ok {
-        /// The answer.
+        /// The response.
         out: Reply,
     },
-    /// It certainly did not happen.
+    /// The operation definitely had no effect.
     Fail {
-        /// Why.
+        /// The error.
         err: Failure,
     },
-    /// Timed out, or the connection went: it happened, or not.
+    /// The operation is indeterminate, for example after a timeout or a lost connection.
     Info {
-        /// Why.
+        /// The error.
         err: Failure,
     },
 }
 
-/// One operation.
+/// A client request with its times and outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Op {
-    /// Unique in a history.
+    /// An ID that is unique within the history.
     #[serde(rename = "i")]
     pub id: u64,
-    /// The client; one operation at a time.
+    /// The client. Each has at most one operation in flight.
     #[serde(rename = "p")]
     pub process: u32,
-    /// The member it was sent to, from 0.
+    /// The zero-based index of the member that received the request.
     pub node: u32,
-    /// Nanoseconds since the run began, just before sending.
+    /// Invocation time, in nanoseconds since the start of the run.
     #[serde(rename = "t0")]
     pub start: u64,
-    /// The same, just after the answer, or after giving up.
+    /// The time at which the response arrived or the client gave up.
     #[serde(rename = "t1")]
     pub end: u64,
-    /// What was asked.
+    /// The request.
     #[serde(flatten)]
     pub request: Request,
-    /// What came of it.
+    /// The outcome.
     #[serde(flatten)]
     pub outcome: Outcome,
 }
 
 impl Op {
-    /// The answer, when there was one.
+    /// Returns the response if the operation succeeded.
     pub fn reply(&self) -> Option<&Reply> {
         match &self.outcome {
             Outcome::Ok { out } => Some(out),
@@ -373,19 +378,19 @@ impl Op {
         }
     }
 
-    /// Whether it may have happened without an answer.
+    /// Returns true if the operation is indeterminate.
     pub fn is_unknown(&self) -> bool {
         matches!(self.outcome, Outcome::Info { .. })
     }
 
-    /// Whether it certainly did not happen.
+    /// Returns true if the operation definitely had no effect.
     pub fn is_refused(&self) -> bool {
         matches!(self.outcome, Outcome::Fail { .. })
     }
 }
 
 impl Request {
-    /// The name, as in `f`.
+    /// Returns the name stored in the `f` field.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Range(_) => "range",
@@ -404,22 +409,22 @@ impl Request {
         }
     }
 
-    /// A linearizable read of one key.
+    /// Creates a linearizable read of one key.
     pub fn get(key: impl Into<Key>) -> Self {
         Self::Range(Range { key: key.into(), ..Range::default() })
     }
 
-    /// A linearizable read of all keys that begin so.
+    /// Creates a linearizable read of all keys under `prefix`.
     pub fn list(prefix: &str) -> Self {
         Self::Range(Range { key: prefix.into(), end: Some(prefix_end(prefix)), ..Range::default() })
     }
 
-    /// A put without a lease.
+    /// Creates a put without a lease.
     pub fn put(key: impl Into<Key>, value: impl Into<String>) -> Self {
         Self::Put(Put { key: key.into(), value: value.into(), ..Put::default() })
     }
 
-    /// Whether it could change a key, if everything went its way.
+    /// Returns true if any branch of the request can modify a key.
     pub fn may_write(&self) -> bool {
         match self {
             Self::Put(_) | Self::Delete(_) | Self::Revoke(_) => true,
@@ -428,7 +433,8 @@ impl Request {
         }
     }
 
-    /// Whether it could put a key, if everything went its way: what a server without room refuses.
+    /// Returns true if any branch of the request contains a put. A server that is out of space
+    /// rejects such requests.
     pub fn may_put(&self) -> bool {
         match self {
             Self::Put(_) => true,
@@ -437,8 +443,8 @@ impl Request {
         }
     }
 
-    /// Whether the contract lets it see an old state: a range that asks for it, or a transaction of nothing else. etcd
-    /// answers a transaction without any request locally as well.
+    /// Returns true if the request may observe stale state: a serializable range, or a transaction
+    /// with only such ranges. etcd also serves an empty transaction locally.
     pub fn may_be_old(&self) -> bool {
         match self {
             Self::Range(range) => range.serializable,
@@ -451,7 +457,7 @@ impl Request {
     }
 }
 
-/// The first key behind all keys that begin with an ASCII prefix.
+/// Returns the exclusive range end for an ASCII prefix.
 pub fn prefix_end(prefix: &str) -> Key {
     let mut bytes = prefix.as_bytes().to_vec();
     match bytes.last_mut() {
@@ -488,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_names_that_are_promised_and_reads_back() {
+    fn json_round_trips_with_documented_field_names() {
         let put = Put { key: "k".into(), value: "v".into(), lease: 7, prev_kv: true };
         let out =
             Reply { rev: 9, prev: vec![Kv { key: "k".into(), mod_revision: 3, ..Kv::default() }], ..Reply::default() };
@@ -516,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_ends_behind_its_last_key() {
+    fn prefix_end_sorts_after_all_prefixed_keys() {
         assert_eq!(prefix_end("a/"), "a0");
         assert!(prefix_end("a/").as_str() > "a/zzz");
     }

@@ -1,4 +1,4 @@
-//! What a watch stream was asked for and everything it sent, and the log of changes that follows from one.
+//! Watch streams as recorded in a history, and the revision log built from their events.
 
 use std::collections::BTreeMap;
 
@@ -7,44 +7,44 @@ use serde::{Deserialize, Serialize};
 use super::Key;
 use super::op::Kv;
 
-/// One change.
+/// A watch event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Event {
-    /// The key-value after it; of a deletion only key and mod revision.
+    /// The key-value pair after the event. A delete has only the key and mod revision.
     pub kv: Kv,
-    /// A deletion.
+    /// True for a delete.
     #[serde(rename = "del", skip_serializing_if = "std::ops::Not::not")]
     pub deleted: bool,
-    /// The key-value before it, where it was asked for and there was one.
+    /// The previous key-value pair, if it existed and the watch set `prev_kv`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prev: Option<Kv>,
 }
 
-/// What a watcher was created with.
+/// The parameters of a watch create request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Watch {
-    /// The key, or the first one.
+    /// The key, or the start of the range.
     pub key: Key,
-    /// The first key behind the range; `None` = one key.
+    /// The exclusive end of the range, or `None` for a single key.
     pub end: Option<Key>,
-    /// 0 = from now on.
+    /// The first revision to deliver, or 0 for future events only.
     pub start_revision: i64,
-    /// Events say what was there before.
+    /// Includes the previous key-value pair in each event.
     pub prev_kv: bool,
-    /// Large responses may be cut.
+    /// Allows the server to split large responses.
     pub fragment: bool,
-    /// The server tells its progress by itself.
+    /// Requests periodic progress notifications.
     pub progress_notify: bool,
-    /// No puts.
+    /// Filters out put events.
     pub no_put: bool,
-    /// No deletions.
+    /// Filters out delete events.
     pub no_delete: bool,
 }
 
 impl Watch {
-    /// Whether a key is in its range.
+    /// Returns true if `key` is in the watched range.
     pub fn covers(&self, key: &str) -> bool {
         match &self.end {
             None => key == self.key,
@@ -52,100 +52,103 @@ impl Watch {
         }
     }
 
-    /// Whether it wants this event.
+    /// Returns true if `event` matches the range and filters.
     pub fn wants(&self, event: &Event) -> bool {
         let filtered = if event.deleted { self.no_delete } else { self.no_put };
         !filtered && self.covers(&event.kv.key)
     }
 }
 
-/// One response on a stream.
+/// A watch response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Message {
-    /// Nanoseconds since the run began, when it arrived.
+    /// Arrival time, in nanoseconds since the start of the run.
     pub t: u64,
     /// The header's revision.
     pub rev: i64,
-    /// The watcher was created.
+    /// True in the response to the create request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub created: bool,
-    /// The watcher was cancelled,
+    /// True if the server cancelled the watcher.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub canceled: bool,
-    /// because of this compaction, unless 0.
+    /// The compact revision that caused the cancellation, or 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub compact_revision: i64,
-    /// The reason in words.
+    /// The cancel reason.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// More of the same response follows.
+    /// True if more fragments of this response follow.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub fragment: bool,
-    /// The changes. Neither these nor a mark above: a notification of progress.
+    /// The events. A response with no events and no flags is a progress notification.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<Event>,
 }
 
 impl Message {
-    /// Whether it says only that everything up to its revision was sent.
+    /// Returns true for a progress notification, which states that all events up to `rev` were
+    /// sent.
     pub fn is_progress(&self) -> bool {
         self.events.is_empty() && !self.created && !self.canceled && !self.fragment
     }
 }
 
-/// A list that a reflector's cache began with.
+/// The paginated list that initialized a reflector's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
-    /// The revision of all its pages.
+    /// The revision at which all pages were read.
     pub rev: i64,
-    /// What they said.
+    /// The key-value pairs from all pages.
     pub kvs: Vec<Kv>,
 }
 
-/// How a stream ended.
+/// The reason why a stream terminated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ended {
-    /// The client was done with it.
+    /// The client closed the stream.
     #[default]
     Closed,
-    /// The server cancelled it.
+    /// The server cancelled the watcher.
     Canceled,
-    /// The connection broke or the stream ended.
+    /// The connection failed or the server closed the stream.
     Broken(String),
-    /// The run was over, and it had not shown everything. The reader had waited so many milliseconds for anything new.
+    /// The stream had not caught up by the end of the run. Holds the milliseconds since it last
+    /// made progress.
     Behind(u64),
 }
 
-/// One watcher from its creation to its end.
+/// The full record of one watcher.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stream {
-    /// Unique in a history.
+    /// An ID that is unique within the history.
     pub id: u64,
-    /// The reader; a reader has one stream after the other.
+    /// The reader. Each has one stream open at a time.
     pub process: u32,
-    /// The member.
+    /// The member that served the watch.
     pub node: u32,
-    /// Nanoseconds since the run began, when it was asked for.
+    /// The time of the create request, in nanoseconds since the start of the run.
     pub opened: u64,
-    /// As it was asked for.
+    /// The create request.
     pub watch: Watch,
-    /// The stream of the same reader that this one continues: its start is the revision behind all that one showed.
+    /// The reader's earlier stream that this one resumes, starting after its last delivered
+    /// revision.
     pub resumes: Option<u64>,
-    /// The cache it keeps up to date, for a reflector.
+    /// For a reflector, the list that initialized the cache.
     pub listing: Option<Listing>,
-    /// Everything that came, in order.
+    /// All responses, in order.
     pub messages: Vec<Message>,
-    /// At the end of the run the reader waited until everything up to this revision was there or shown to be; `None` =
-    /// it did not wait, or in vain.
+    /// The revision that the stream caught up to at the end of the run, through events or a
+    /// progress notification. `None` if the reader did not wait or timed out.
     pub settled: Option<i64>,
-    /// How it ended.
+    /// The reason why the stream terminated.
     pub ended: Ended,
 }
 
 impl Stream {
-    /// The revision up to which everything was shown: of the last whole event or of progress.
+    /// Returns the highest revision in any event or progress notification.
     pub fn shown(&self) -> i64 {
         let of = |message: &Message| match message.events.last() {
             Some(event) => event.kv.mod_revision,
@@ -156,36 +159,38 @@ impl Stream {
     }
 }
 
-/// All changes of one revision; none = the member left it out, for it showed later ones.
+/// The events of one revision, as collected from one member. No events means that the member
+/// skipped this revision and delivered later ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The member that showed it.
+    /// The member that delivered the revision.
     pub node: u32,
     /// The revision.
     pub rev: i64,
-    /// Nanoseconds since the run began, when it arrived; the earliest of all members after merging.
+    /// Arrival time, in nanoseconds since the start of the run. Merging keeps the earliest across
+    /// members.
     pub t: u64,
-    /// The changes, in order.
+    /// The events, in order.
     pub events: Vec<Event>,
 }
 
-/// The order of all changes: what every checker by revision relies on.
+/// The revision log: the total order of all writes, on which the revision-based checkers rely.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Log {
-    /// By revision; nothing else happened from the first to the last.
+    /// Every revision from the first to the last.
     pub entries: BTreeMap<i64, Entry>,
-    /// The revision before the first entry. The store was empty then.
+    /// The revision of the empty store before the first entry.
     pub base: i64,
 }
 
 impl Log {
-    /// The newest revision.
+    /// Returns the highest revision.
     pub fn head(&self) -> i64 {
         self.entries.last_key_value().map_or(self.base, |(rev, _)| *rev)
     }
 
-    /// Merges what the members showed. Says which revisions two of them show differently, which one leaves out, and which
-    /// nobody shows.
+    /// Merges the revisions collected from all members. Also describes each revision that differs
+    /// between members, or that one or all of them skipped.
     pub fn merge(base: i64, entries: &[Entry]) -> (Self, Vec<String>) {
         let mut log = Self { base, ..Self::default() };
         let mut wrong = Vec::new();
@@ -223,14 +228,14 @@ impl Log {
     }
 }
 
-/// The first revision behind `base` and up to `head` that no member showed.
+/// Returns the first revision in `base + 1..=head` that no member delivered.
 pub fn first_gap(base: i64, head: i64, entries: &[Entry]) -> Option<i64> {
     let shown = entries.iter().filter(|entry| !entry.events.is_empty());
     let seen: std::collections::BTreeSet<i64> = shown.map(|entry| entry.rev).collect();
     (base + 1..=head).find(|rev| !seen.contains(rev))
 }
 
-/// Events for a person.
+/// Formats the first few events for a message.
 pub fn show(events: &[Event]) -> String {
     let one = |event: &Event| match event.deleted {
         true => format!("delete {}", event.kv.key),
@@ -256,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_disagree_and_revisions_that_nobody_shows_are_named() {
+    fn merge_reports_disagreements_and_gaps() {
         let (log, wrong) = Log::merge(1, &[entry(1, 2, "a"), entry(0, 2, "a"), entry(0, 3, "b")]);
         assert_eq!((log.head(), log.entries[&2].t, wrong.len()), (3, 0, 0));
         assert_eq!(Log::merge(1, &[entry(0, 2, "a"), entry(1, 2, "b")]).1.len(), 1);
@@ -264,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_one_member_leaves_out_is_named_though_others_show_it() {
+    fn merge_reports_revision_skipped_by_one_member() {
         let left_out = Entry { node: 1, rev: 3, ..Entry::default() };
         let shown = [entry(1, 2, "a"), left_out.clone(), entry(1, 4, "c"), entry(0, 2, "a"), entry(0, 3, "b")];
         let (log, wrong) = Log::merge(1, &shown);

@@ -1,4 +1,5 @@
-//! Looks after the members during a run: one that ends by itself is written down as broken and started again.
+//! Supervises the members during a run. An unexpected exit is recorded as a server failure, and the
+//! member is restarted.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,18 +10,19 @@ use tokio::sync::watch;
 use super::{Nemesis, Windows};
 use crate::cluster::Cluster;
 
-/// Between two looks.
+/// Polling interval.
 const EVERY: Duration = Duration::from_millis(100);
-/// A member that ended is started again after this.
+/// Delay before a member that exited is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
-/// A member that keeps ending is left alone after so many times.
+/// Maximum number of restarts per run, to end crash loops.
 const RESTARTS_MAX: usize = 10;
 
-/// The guard.
+/// A nemesis that injects no faults and only restarts crashed members.
 pub struct Guard {
-    /// Whom it looks after,
+    /// The supervised cluster.
     pub cluster: Arc<Cluster>,
-    /// and for how long: until the run stops and nobody else holds this any more.
+    /// A token shared with the lanes. The guard runs until the run has stopped and every lane has
+    /// dropped its clone.
     pub at_work: Arc<()>,
 }
 

@@ -1,5 +1,5 @@
-//! Hostile clients: the siege's attacks on one member, by a process of their own. The run's clients are the innocent ones, and
-//! the checker `served` looks at what they felt.
+//! Hostile-client nemeses: a child process runs one siege attack against a member. The workload's
+//! clients act as the well-behaved clients, and the `served` checker verifies their latency.
 
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -11,14 +11,14 @@ use super::lane::{Fault, Outcome, wait};
 use super::schedule::Kind;
 use crate::siege::{Attack, resident_megabytes};
 
-/// Between two looks at the attack, and at the member's memory.
+/// Polling interval for the attacker process and the member's memory.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// An attack whose time has come ends within this.
+/// Grace period for the attacker to exit after its duration has elapsed.
 const END_MAX: Duration = Duration::from_secs(3);
-/// What an attack may cost a member in memory, in MB, where it holds little for those who do not read.
+/// Maximum memory growth, in MB, of a member that runs with a small response budget.
 const MEMORY_MB_MAX: u64 = 400;
 
-/// The attacks of a kind.
+/// Returns the attacks that belong to a fault kind.
 fn attacks(kind: Kind) -> &'static [Attack] {
     use Attack::{
         Compares, Connections, Lists, Metrics, PeersPort, ReadTxns, Settings, Snapshots, Strangers, Unfinished,

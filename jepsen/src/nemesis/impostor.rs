@@ -1,6 +1,8 @@
-//! Whatever listens where a member was: it answers every request of HTTP/2 with 403 and nothing else, as a proxy or another
-//! service might. `jepsen impostor` runs it inside the member's namespace.
-//! [`Parrot`] is one that speaks gRPC, and has one answer for everything.
+//! A fake server that takes over a member's address. It responds to every HTTP/2 request with a
+//! bare 403, as a proxy or an unrelated service might. `jepsen impostor` runs it in the member's
+//! network namespace.
+//!
+//! [`Parrot`] is a gRPC variant that returns one fixed message for every call.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -9,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::siege::framed;
 
-/// What every client begins with.
+/// Length of the HTTP/2 client preface.
 const PREFACE: usize = 24;
 const HEAD: usize = 9;
 const DATA: u8 = 0;
@@ -17,23 +19,24 @@ const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const ACKNOWLEDGED: u8 = 1;
-/// End of the headers.
+/// The `END_HEADERS` flag.
 const BEGUN: u8 = 4;
-/// End of the stream and of the headers.
+/// The `END_STREAM` and `END_HEADERS` flags.
 const WHOLE: u8 = 5;
-/// `:status: 403`, by its place in HPACK's table and as text.
+/// `:status: 403` in HPACK, with an indexed name and a literal value.
 const FORBIDDEN: [u8; 5] = [8, 3, b'4', b'0', b'3'];
-/// `:status: 200` and gRPC's `content-type`; and its trailer when all went well.
+/// `:status: 200` and gRPC's `content-type` in HPACK. `GRPC_OK` is the trailer of a successful
+/// call.
 const GRPC: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 const GRPC_OK: &[u8] = b"\x00\x0bgrpc-status\x010";
 
-/// Answers for ever; prints a line for each request.
+/// Serves forever and prints one line per request.
 pub fn serve(address: &str) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     for stream in listener.incoming() {
         let stream = stream?;
         std::thread::spawn(move || {
-            // A client that goes away is no matter.
+            // Client disconnects are expected.
             drop(converse(stream, |stream, id| {
                 println!("refused");
                 send(stream, HEADERS, WHOLE, id, &FORBIDDEN)
@@ -43,16 +46,17 @@ pub fn serve(address: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Answers every call with the same message, on a free port of 127.0.0.1, until it is dropped.
+/// A gRPC server on a free port of 127.0.0.1 that returns the same message for every call, until it
+/// is dropped.
 pub struct Parrot {
-    /// Where it listens.
+    /// The listening address.
     pub address: SocketAddr,
     answers: Arc<AtomicU64>,
     listening: tokio::task::JoinHandle<io::Result<()>>,
 }
 
 impl Parrot {
-    /// Listens, and says this.
+    /// Starts a server that always returns `message`.
     pub async fn start(message: &impl prost::Message) -> io::Result<Self> {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await?;
         let (address, answers) = (listener.local_addr()?, Arc::<AtomicU64>::default());
@@ -67,14 +71,14 @@ impl Parrot {
             loop {
                 let (stream, answer) = (listener.accept().await?.0.into_std()?, answer.clone());
                 stream.set_nonblocking(false)?;
-                // It ends when the caller goes away.
+                // The thread exits when the client disconnects.
                 std::thread::spawn(move || drop(converse(stream, answer)));
             }
         });
         Ok(Self { address, answers, listening })
     }
 
-    /// How often it has said it.
+    /// Returns the number of responses sent.
     pub fn answers(&self) -> u64 {
         self.answers.load(Ordering::Relaxed)
     }
@@ -86,7 +90,7 @@ impl Drop for Parrot {
     }
 }
 
-/// Speaks as much HTTP/2 as it takes to answer each request when its headers have come.
+/// Implements just enough HTTP/2 to respond to each request once its headers arrive.
 fn converse(mut stream: TcpStream, answer: impl Fn(&mut TcpStream, &[u8; 4]) -> io::Result<()>) -> io::Result<()> {
     let mut preface = [0; PREFACE];
     stream.read_exact(&mut preface)?;

@@ -1,4 +1,5 @@
-//! Carries out one lane of a schedule: waits, breaks, holds, mends, and writes each window down with its evidence.
+//! Executes one lane of a fault schedule. Each step waits, injects a fault, holds it, heals it, and
+//! records a window with evidence of the effect.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,29 +12,29 @@ use super::{HARNESS, Nemesis, SILENT, Windows};
 use crate::cluster::Cluster;
 use crate::rng::Rng;
 
-/// After a fault is undone, its window stays open until somebody answers, at most for this long: whoever has not answered by then
-/// would not have for want of time.
+/// After a fault is healed, its window stays open until a member responds, for at most this long. A
+/// longer outage is not just a slow recovery.
 const AFTERMATH_MAX: Duration = Duration::from_secs(20);
-/// A fault that showed no effect is repeated so many times.
+/// Maximum number of retries of a fault that had no effect.
 const REPEATS_MAX: usize = 2;
-/// Kinds that had no effect when the load's time is over get so much more.
+/// Maximum overtime for fault kinds that have had no effect by the planned end of the workload.
 const LATE_MAX: Duration = Duration::from_secs(60);
-/// Faults are held this long then, at most, in milliseconds.
+/// Maximum duration of a fault during overtime, in milliseconds.
 const LATE_HOLD_MS_MAX: u64 = 2500;
-/// A kind that comes late is tried so many times.
+/// Attempts per fault kind during overtime.
 const LATE_TRIES_MAX: usize = 4;
-/// Quiet time before each of them.
+/// Quiet period before each overtime attempt.
 const LATE_WAIT: Duration = Duration::from_millis(500);
 
-/// What came of a fault.
+/// The observed effect of a fault.
 pub(super) struct Outcome {
-    /// Empty = nothing shows that it took effect.
+    /// Evidence that the fault took effect. Empty if there is none.
     pub evidence: String,
-    /// In its kind's unit.
+    /// Size of the effect, in a unit that depends on the fault kind.
     pub effect: u64,
 }
 
-/// A fault in progress: what its kind's code needs.
+/// The context of a fault in progress.
 pub(super) struct Fault<'a> {
     pub cluster: &'a Arc<Cluster>,
     pub step: &'a Step,
@@ -45,16 +46,16 @@ pub(super) struct Fault<'a> {
 }
 
 impl Fault<'_> {
-    /// Waits as long as the step says, or until the run stops.
+    /// Waits for the step's hold time, or until the run stops.
     pub async fn hold(&mut self) {
         wait(Duration::from_millis(self.step.hold_ms), &mut self.stop).await;
     }
 
-    /// Whom the step hits, now; the window is told.
+    /// Resolves the step's target to members and records them in the window.
     pub async fn whom(&mut self) -> Vec<u32> {
         let size = self.cluster.size();
         let mut all: Vec<u32> = (0..size).collect();
-        // Shuffled: each prefix is a random part.
+        // Shuffle, so that any prefix is a random subset.
         (1..all.len()).rev().for_each(|last| all.swap(last, self.rng.below(last as u64 + 1) as usize));
         let leader = match self.step.whom {
             Whom::Leader | Whom::Follower => self.cluster.leader().await.map(|(leader, _)| leader),
@@ -78,31 +79,31 @@ impl Fault<'_> {
     }
 }
 
-/// Sleeps; false when the run stops meanwhile.
+/// Sleeps for `time`. Returns false if the run stops first.
 pub(super) async fn wait(time: Duration, stop: &mut watch::Receiver<bool>) -> bool {
-    // An error says that nobody can stop the run any more: then it is over.
+    // An error means that the sender was dropped, which also counts as a stop.
     tokio::time::timeout(time, stop.wait_for(|stop| *stop)).await.is_err()
 }
 
-/// Runs a blocking call of the network off the main thread.
+/// Offloads a blocking network operation to the blocking pool.
 pub(super) async fn aside<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
     Ok(tokio::task::spawn_blocking(call).await?)
 }
 
-/// One lane of a schedule on a cluster.
+/// A nemesis that executes one lane of a schedule.
 pub struct Lane {
-    /// The cluster.
+    /// The cluster under test.
     pub cluster: Arc<Cluster>,
-    /// Its steps, in order.
+    /// The steps, in order.
     pub steps: Vec<Step>,
-    /// Which lane.
+    /// The fault category of this lane.
     pub lane: LaneOf,
-    /// Held as long as it works, see [`Guard`](super::guard::Guard).
+    /// A token that keeps the [`Guard`](super::guard::Guard) running until this lane finishes.
     pub at_work: Arc<()>,
 }
 
 impl Lane {
-    /// One fault, undone in the end. Whether anything shows that it had an effect.
+    /// Injects and heals one fault. Returns true if there is evidence of an effect.
     async fn perform(&self, step: &Step, windows: &Windows, stop: &watch::Receiver<bool>) -> bool {
         let number = windows.open(step.kind.name(), &[]);
         let rng = Rng::new(step.seed);
@@ -120,7 +121,8 @@ impl Lane {
                 let had_effect = outcome.as_ref().is_ok_and(|outcome| outcome.effect > 0);
                 match outcome {
                     Ok(outcome) => windows.close_with(number, outcome.evidence, outcome.effect),
-                    // Refused, or lost in another fault: nothing was changed that a fault could be blamed for.
+                    // The request was rejected or lost to another fault, so it cannot explain any
+                    // anomaly.
                     Err(_) => windows.abandon(number),
                 }
                 return had_effect;
@@ -129,8 +131,8 @@ impl Lane {
         let mended = windows.now();
         let answered = self.cluster.answers_again(AFTERMATH_MAX).await;
         if answered.is_none() && outcome.is_ok() {
-            // The next fault may end the silence, and nobody would know of it. Where the harness failed it may be the
-            // harness's.
+            // Record the outage now, because the next fault may end it and so hide it. If the
+            // harness failed, the outage may be its own doing and is not recorded.
             let all: Vec<u32> = (0..self.cluster.size()).collect();
             let text = format!("no member responded for {AFTERMATH_MAX:?} after the fault was healed");
             windows.suspect(format!("{SILENT} {}", step.kind.name()), &all, mended, text);
@@ -144,7 +146,7 @@ impl Lane {
                 windows.close_with(number, format!("{evidence}{after}"), effect);
                 return true;
             }
-            // The run's end cut it short.
+            // The run ended before the fault could take effect.
             Ok(_) if *stop.borrow() => windows.abandon(number),
             Ok(Outcome { evidence, .. }) => {
                 eprintln!("jepsen: {} had no effect: {evidence}", step.kind.name());
@@ -160,10 +162,11 @@ impl Lane {
         false
     }
 
-    /// One fault, and again while it has no effect: a network without traffic drops nothing, an idle disk fails nothing.
+    /// Injects a fault and retries if it has no effect. An idle network drops no packets, and an
+    /// idle disk fails no I/O.
     async fn insist(&self, step: &Step, windows: &Windows, stop: &watch::Receiver<bool>) -> bool {
         for repeat in 0..=REPEATS_MAX {
-            // Another seed: what it drew may be why.
+            // Change the seed, because its random choices may be why the fault had no effect.
             let step = Step { seed: step.seed.wrapping_add(repeat as u64), ..step.clone() };
             if self.perform(&step, windows, stop).await {
                 return true;
@@ -175,9 +178,10 @@ impl Lane {
         false
     }
 
-    /// The load's time is over before some kinds had an effect: it goes on until they had, once each.
+    /// Extends the workload until each kind in `missing` has had an effect, within the overtime
+    /// limits.
     async fn late(&self, missing: &[Kind], windows: &Windows) {
-        // Nobody sends on it, but it must not be closed either: that would count as a stop.
+        // The sender is unused but must stay alive, because a closed channel counts as a stop.
         let (open, go_on) = watch::channel(false);
         let until = tokio::time::Instant::now() + LATE_MAX;
         for kind in missing {
@@ -218,7 +222,8 @@ impl Nemesis for Lane {
                     missing.retain(|kind| *kind != step.kind);
                 }
             }
-            // A lane that is done before the load is waits for it: it may have something to add.
+            // A lane that finishes early waits for the end of the workload, because it may need
+            // overtime.
             wait(Duration::MAX, &mut stop).await;
             self.late(&missing, &windows).await;
         })

@@ -1,4 +1,5 @@
-//! A member is removed, loses its data, and joins again, as a voter or first as a learner.
+//! Membership nemeses: a member is removed, wiped and added again, either as a voter or as a
+//! learner that is then promoted.
 
 use std::time::{Duration, Instant};
 
@@ -9,15 +10,16 @@ use super::lane::{Fault, Outcome};
 use super::schedule::Kind;
 use crate::client::{Client, Error};
 
-/// A change of members may take so long, with retries after answers that leave it open.
+/// Time limit for a membership change, including retries after indeterminate results.
 const CHANGE_MAX: Duration = Duration::from_secs(30);
-/// A cluster is right to add and promote nobody while other faults keep members apart. Whoever gave up then would start one that is no member, ever after.
+/// Time limit for re-adding or promoting a member. A cluster may rightly reject both while other
+/// faults partition it. Giving up early would leave the rest of the run restarting a non-member.
 const RETURN_MAX: Duration = Duration::from_secs(180);
-/// One request of it.
+/// Timeout of one membership request.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// A member that was removed while it was away learns of it within this, and ends.
+/// Time limit for a member that was removed while down to learn of its removal and exit.
 const GHOST_MAX: Duration = Duration::from_secs(30);
-/// Between two tries.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(300);
 
 impl Fault<'_> {
@@ -33,28 +35,28 @@ impl Fault<'_> {
             match id_of(&client, &url).await {
                 Ok(Some(old)) => break old,
                 Ok(None) => anyhow::bail!("the member to remove is not in the member list"),
-                // Nothing is broken yet, and a busy member may answer the next question.
+                // No fault has been injected yet, and a busy member may respond to a retry.
                 Err(error) if !patience.more().await => return Err(error),
                 Err(_) => {}
             }
         };
-        // A removed member ends by itself: no surprise.
+        // A removed member is expected to exit.
         self.cluster.may_end(member, true);
         let is_ghost = self.step.kind == Kind::Ghost;
         if is_ghost {
             self.cluster.kill(member)?;
         }
         let patience = Patience::new();
-        // An answer that got lost may have been a yes.
+        // The removal may have succeeded even if its response was lost.
         while client.remove_member(old).await.is_err() && !id_of(&client, &url).await.is_ok_and(|id| id.is_none()) {
             if !patience.more().await {
-                // A ghost was killed for this.
+                // Restart the member in case the `ghost` nemesis killed it.
                 self.cluster.start(member)?;
                 self.cluster.may_end(member, false);
                 return Ok(Outcome { evidence: "the removal was rejected".into(), effect: 0 });
             }
         }
-        // From here on it must come back, whatever it takes.
+        // From here on the member must be brought back, even if the run stops.
         self.hold().await;
         if is_ghost {
             self.haunt(member).await?;
@@ -64,7 +66,7 @@ impl Fault<'_> {
         let new = loop {
             let refused = match id_of(&client, &url).await {
                 Ok(Some(id)) => break id,
-                // Whether it was added shows in the next list.
+                // The next member list shows whether this succeeded.
                 Ok(None) => client.add_member(&url, learner).await.err(),
                 Err(_) => None,
             };
@@ -103,7 +105,7 @@ impl Fault<'_> {
 }
 
 impl Fault<'_> {
-    /// A change of members was refused for all this time, though the cluster answered in the end.
+    /// Records that a responsive cluster kept rejecting a membership change past the time limit.
     fn suspect(&self, what: &str, member: u32, since: u64, refused: Option<Error>) {
         if let Some(error) = refused {
             let name = format!("{SUSPECT}{what} after {}", self.step.kind.name());
@@ -111,7 +113,7 @@ impl Fault<'_> {
         }
     }
 
-    /// A removed member is started on what it had: it is told, and ends.
+    /// Restarts a removed member on its old data. The member must learn of its removal and exit.
     async fn haunt(&self, member: u32) -> anyhow::Result<()> {
         self.cluster.start(member)?;
         if self.cluster.wait_end(member, GHOST_MAX).await?.is_none() {
@@ -134,7 +136,7 @@ async fn is_voter(client: &Client, id: u64) -> bool {
     client.members().await.is_ok_and(|members| members.iter().any(|one| one.id == id && !one.learner))
 }
 
-/// The end of retries.
+/// A retry timer that expires after [`CHANGE_MAX`].
 struct Patience(Instant);
 
 impl Patience {
@@ -142,7 +144,7 @@ impl Patience {
         Self(Instant::now())
     }
 
-    /// Waits a little; false when it is at its end.
+    /// Sleeps until the next retry. Returns false if the timer has expired.
     async fn more(&self) -> bool {
         tokio::time::sleep(PAUSE).await;
         self.0.elapsed() < CHANGE_MAX

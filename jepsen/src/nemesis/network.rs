@@ -1,4 +1,5 @@
-//! Faults between members, and between them and clients.
+//! Network nemeses: partitions, packet loss and delay, between members and between members and
+//! clients.
 
 use std::time::{Duration, Instant};
 
@@ -7,18 +8,18 @@ use super::schedule::Kind;
 use crate::cluster::Party;
 use crate::rng::Rng;
 
-/// Shares of packets that are lost, in percent.
+/// Packet loss rates, in percent.
 const LOSS_PERCENT: [u64; 4] = [1, 5, 15, 30];
-/// How slow links are, in milliseconds.
+/// Link delays, in milliseconds.
 const DELAY_MS: [u64; 4] = [10, 50, 150, 400];
-/// A flapping partition changes after this, in milliseconds.
+/// Range of intervals at which a flapping partition toggles, in milliseconds.
 const FLAP_MS: (u64, u64) = (50, 500);
-/// A fault of the network that no packet met is held this much longer, for one to come.
+/// Extra time for which a fault is held if it has not affected any packet yet.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// Between two looks whether one came.
+/// Polling interval for the packet counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Shapes of partitions.
+/// Partition topologies.
 const SHAPES: [&str; 9] =
     ["halves", "leader", "leader", "ring", "bridge", "one-way", "peers-only", "client-only", "flapping"];
 
@@ -94,7 +95,7 @@ impl Fault<'_> {
         Ok(aside(move || traffic.cut(&pairs)).await??)
     }
 
-    /// Waits for a packet to be dropped, as far as patience goes.
+    /// Waits for a limited time until a packet is dropped.
     async fn until_dropped(&self) -> anyhow::Result<()> {
         let until = Instant::now() + PATIENCE;
         while self.dropped().await? == 0 && Instant::now() < until {
@@ -121,14 +122,14 @@ fn number(party: Party) -> Option<u32> {
     }
 }
 
-/// The members that can no longer talk, in both directions, to as many as make a majority with them.
+/// Returns the members that lack two-way links to a majority, counting themselves.
 fn without_majority(pairs: &Pairs, size: u32) -> Vec<u32> {
     let is_cut = |a: u32, b: u32| pairs.contains(&(Party::Member(a), Party::Member(b)));
     let talks = |a: u32| (0..size).filter(|b| !is_cut(a, *b) && !is_cut(*b, a)).count() as u32;
     (0..size).filter(|member| talks(*member) <= size / 2).collect()
 }
 
-/// Which directions a shape cuts. `one` is the member that it is about.
+/// Returns the directed links that a topology cuts. `one` is the targeted member.
 fn shape_of(shape: &str, size: u32, one: u32, rng: &mut Rng) -> Pairs {
     let mut all: Vec<u32> = (0..size).collect();
     (1..all.len()).rev().for_each(|last| all.swap(last, rng.below(last as u64 + 1) as usize));
@@ -141,7 +142,7 @@ fn shape_of(shape: &str, size: u32, one: u32, rng: &mut Rng) -> Pairs {
     let half = all.len() / 2;
     match shape {
         "halves" | "flapping" => between(&all[..half], &all[half..]),
-        // Each sees a majority, but no two the same one.
+        // Every member sees a majority, but no two see the same one.
         "ring" => {
             let seen = all.len() / 2 + 1;
             let reach = (seen - 1) / 2 + (seen - 1) % 2;
@@ -153,7 +154,7 @@ fn shape_of(shape: &str, size: u32, one: u32, rng: &mut Rng) -> Pairs {
             let cut = indices.flat_map(|a| (a + 1..all.len()).map(move |b| (a, b))).filter(|(a, b)| far(*a, *b));
             cut.flat_map(|(a, b)| both(Party::Member(all[a]), Party::Member(all[b]))).collect()
         }
-        // Two halves and one member that both see.
+        // Two halves, connected only through one member.
         "bridge" => {
             let middle = others.len() / 2;
             between(&others[..middle], &others[middle..])
@@ -168,7 +169,7 @@ fn shape_of(shape: &str, size: u32, one: u32, rng: &mut Rng) -> Pairs {
         }
         "client-only" => both(Party::Member(one), Party::Clients).to_vec(),
         "peers-only" => between(&[one], &others),
-        // Cut off from everybody.
+        // Isolated from both peers and clients.
         _ => {
             let mut pairs = between(&[one], &others);
             pairs.extend(both(Party::Member(one), Party::Clients));
@@ -182,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shape_cuts_something_and_never_a_member_from_itself() {
+    fn every_topology_cuts_links_but_no_self_links() {
         for shape in SHAPES {
             for size in [3, 5, 7] {
                 let pairs = shape_of(shape, size, 1, &mut Rng::new(u64::from(size)));
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_cut_off_is_known_by_the_links_that_are_left() {
+    fn minority_is_derived_from_remaining_links() {
         let of = |shape, size| without_majority(&shape_of(shape, size, 1, &mut Rng::new(1)), size);
         for shape in ["leader", "peers-only", "one-way"] {
             assert_eq!(of(shape, 3), [1], "{shape}");
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_ring_each_member_sees_a_majority() {
+    fn ring_leaves_every_member_a_majority() {
         for size in [3u32, 5, 7] {
             let pairs = shape_of("ring", size, 0, &mut Rng::new(1));
             for member in 0..size {

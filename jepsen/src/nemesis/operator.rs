@@ -1,5 +1,6 @@
-//! What operators do while a cluster is busy. A request that is refused, or lost in another fault, counts as none, but for a
-//! hand-over that may come later.
+//! Admin nemeses: maintenance requests against a cluster under load. A request that is rejected or
+//! lost to another fault is not recorded, except for a leadership transfer, which may still happen
+//! later.
 
 use std::time::Duration;
 
@@ -9,15 +10,16 @@ use super::lane::{Fault, Outcome};
 use super::schedule::Kind;
 use crate::history::op::{Outcome as Answered, Request};
 
-/// A request of an operator may take so long.
+/// Timeout of an admin request.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// A compaction keeps this many revisions, so that watches that were just broken find what they missed,
+/// Minimum number of revisions that a compaction retains, so that recently interrupted watches can
+/// resume.
 const KEEP_REVISIONS: u64 = 100;
-/// or up to so many.
+/// Upper bound of the randomly chosen retention.
 const KEEP_REVISIONS_MAX: u64 = 1500;
-/// Between two looks at who leads after a hand-over.
+/// Polling interval for the new leader after a leadership transfer.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Looks at who leads after a hand-over.
+/// Maximum number of polls after a leadership transfer.
 const LOOKS_MAX: u32 = 20;
 
 impl Fault<'_> {
@@ -29,7 +31,8 @@ impl Fault<'_> {
             Kind::Compact => {
                 let keep = self.rng.between(KEEP_REVISIONS, KEEP_REVISIONS_MAX) as i64;
                 let head = client.head().await?;
-                // A slow workload has few revisions: then half of them. What no collector has seen yet must stay.
+                // A slow workload has few revisions, so retain at most half. Never compact
+                // revisions that no collector has recorded.
                 let at = (head - keep.min(head / 2)).min(self.windows.collected());
                 anyhow::ensure!(at > 1, "too few revisions to compact");
                 let outcome = self.windows.send(&client, member, Request::Compact(at)).await;
@@ -55,7 +58,8 @@ impl Fault<'_> {
         let standing = self.cluster.standing(target).await.context("the transferee does not respond")?;
         self.windows.aim(self.number, &[leader, target]);
         if let Err(error) = self.cluster.client(leader, DEADLINE)?.move_leader(standing.member).await {
-            // It may still happen, and would be a change without a reason then.
+            // Keep the window: the transfer may still happen, and would otherwise look like an
+            // unexplained election.
             return Ok(Outcome { evidence: format!("transfer requested: {error}"), effect: 0 });
         }
         for _ in 0..LOOKS_MAX {

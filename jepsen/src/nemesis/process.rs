@@ -1,4 +1,5 @@
-//! Faults of members and their disks.
+//! Process and disk nemeses: kills, rolling restarts, pauses, power cuts, clock jumps and I/O
+//! faults.
 
 use std::time::{Duration, Instant};
 
@@ -10,19 +11,21 @@ use crate::chaosfs::{Counters, Faults};
 use crate::cluster::Cluster;
 use crate::history::files::Forgotten;
 
-/// A member that was told to end does so within this.
+/// Time limit for a member to exit after SIGTERM.
 const END_MAX: Duration = Duration::from_secs(20);
-/// A stopped process is seen as stopped after this long, or never.
+/// Time limit for a process to show as stopped after SIGSTOP.
 const STOP_MAX: Duration = Duration::from_secs(2);
-/// A disk fault is held this much longer when nothing has met it yet: a server writes into files made before.
+/// Extra time for which a disk fault is held if no I/O has hit it yet. The server may be writing to
+/// preallocated files.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// A member whose sync has failed ends within this, or does not: it may look at its log only now and then, and the machine be busy.
+/// Time to wait for a member to exit after a failed fsync. It may check its WAL only periodically,
+/// and the host may be busy.
 const FAILED_MAX: Duration = Duration::from_secs(5);
-/// How long syncs hang before a power cut in half of the cuts, in milliseconds.
+/// Range of times for which fsyncs stall before half of the power cuts, in milliseconds.
 const HOLD_SYNCS_MS: (u64, u64) = (5, 300);
-/// How long slow syncs take, in milliseconds.
+/// Range of latencies of a slow fsync, in milliseconds.
 const SLOW_SYNC_MS: (u64, u64) = (20, 800);
-/// How far clocks jump, in seconds.
+/// Clock offsets, in seconds.
 const JUMP_SECONDS: [i64; 6] = [1, -1, 30, -30, 3600, -86_400];
 
 impl Fault<'_> {
@@ -61,13 +64,13 @@ impl Fault<'_> {
         }
         let keep = *self.rng.pick(&[0.0, 0.5, 0.9]);
         let mut sum = Forgotten::default();
-        // All of them die before any power goes: it is one cut.
+        // Kill all targets before cutting any disk, so that the cut is simultaneous.
         for member in &members {
             self.cluster.kill(*member)?;
         }
         for member in &members {
             let cut = self.cluster.power_cut(*member, keep, self.rng.bits()).inspect_err(|error| {
-                // Its disk is gone: it cannot be started on what it had.
+                // The disk is unavailable, so the member cannot restart on its data.
                 self.windows.fail(format!("simulating a power cut on member {member}: {error}"));
             })?;
             sum.add(&Forgotten {
@@ -102,7 +105,7 @@ impl Fault<'_> {
             }
             self.windows.aim(self.number, &(0..=member).collect::<Vec<_>>());
             let started = Instant::now();
-            // While it is told to end, its end is no surprise to the guard.
+            // Tell the guard that this exit is expected.
             self.cluster.may_end(member, true);
             let told = self.cluster.signal(member, Signal::TERM)?;
             let status = self.cluster.wait_end(member, END_MAX).await?;
@@ -209,7 +212,8 @@ impl Fault<'_> {
                 Kind::SlowSync => syncs(&after) - syncs(&before),
                 _ => after.faults_hit - before.faults_hit,
             };
-            // What failed just now may still be on its way to end the process, also when the run is over.
+            // A recent I/O error may still be about to terminate the process, so wait even if the
+            // run has stopped.
             let limit = if may_end && after.faults_hit > before.faults_hit { FAILED_MAX } else { Duration::ZERO };
             let ended = end_within(self.cluster, *member, limit).await;
             story.extend(ended.map(|status| format!("member {member} exited ({status})")));
@@ -225,7 +229,7 @@ impl Fault<'_> {
     }
 }
 
-/// Waits for a member to end by itself, as it may; says how it did.
+/// Waits up to `limit` for a member that is allowed to exit, and returns its exit status.
 async fn end_within(cluster: &Cluster, member: u32, limit: Duration) -> Option<String> {
     let started = Instant::now();
     loop {
@@ -241,7 +245,7 @@ fn syncs(counters: &Counters) -> u64 {
     counters.syncs + counters.synchronous_writes
 }
 
-/// Whether a process has stopped, as the kernel tells.
+/// Returns true once the kernel reports the process as stopped, or false on timeout.
 async fn is_stopped(pid: u32) -> bool {
     let started = Instant::now();
     while started.elapsed() < STOP_MAX {
@@ -254,7 +258,7 @@ async fn is_stopped(pid: u32) -> bool {
     false
 }
 
-/// Whether the library that moves clocks is in a process.
+/// Returns true if the process has loaded libfaketime.
 fn is_faked(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/maps")).is_ok_and(|maps| maps.contains("libfaketime"))
 }

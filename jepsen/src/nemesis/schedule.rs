@@ -1,7 +1,8 @@
-//! From a seed to a schedule of faults with nothing left to chance but what the cluster makes of it.
+//! Expands a seed into a deterministic fault schedule. Only the cluster's reaction varies between
+//! runs.
 //!
-//! Faults of processes, of the network and of operators come in three lanes that run beside each other, so that they
-//! overlap; in one lane a fault is undone before the next begins.
+//! Process, network and admin faults run in three concurrent lanes, so they overlap. Within a lane,
+//! each fault is healed before the next begins.
 
 use std::time::Duration;
 
@@ -9,103 +10,104 @@ use serde::{Deserialize, Serialize};
 
 use crate::rng::Rng;
 
-/// What is broken.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// SIGKILL, and started again.
+    /// SIGKILL, then a restart.
     Kill,
-    /// All members, one after the other: SIGTERM, and started again.
+    /// A rolling restart of all members, with SIGTERM.
     Rolling,
-    /// SIGSTOP, longer than an election and than short leases.
+    /// SIGSTOP, for long enough to outlast an election and short leases.
     Pause,
-    /// SIGKILL, and the power goes.
+    /// SIGKILL, with loss of unsynced writes.
     PowerCut,
     /// The disk is full.
     DiskFull,
-    /// A sync fails.
+    /// An fsync fails.
     SyncError,
-    /// Syncs take long.
+    /// Every fsync is slow.
     SlowSync,
     /// The wall clock jumps.
     Clock,
     /// A member is removed, wiped, and added again.
     Member,
-    /// Links are cut.
+    /// A network partition.
     Partition,
-    /// Packets are lost.
+    /// Packet loss.
     Loss,
-    /// Packets are late.
+    /// Packet delay.
     Slow,
-    /// The leader is asked to hand over.
+    /// A leadership transfer.
     MoveLeader,
     /// Old revisions are compacted.
     Compact,
-    /// Stores are defragmented.
+    /// A member is defragmented.
     Defrag,
-    /// A snapshot is read.
+    /// A snapshot is downloaded.
     Snapshot,
     /// A member is cut off from its peers; clients still reach it.
     Isolate,
-    /// A member is removed while it is down, and started again on what it had, before it is wiped and added again.
+    /// A member is removed while it is down and restarted on its old data. It is then wiped and
+    /// added again.
     Ghost,
-    /// Somebody who is no member speaks on the peers' port as if.
+    /// A rogue peer, which is not a member, sends Raft messages to the peer ports.
     Stranger,
-    /// A member is down, and something else answers at its address.
+    /// A member is down, and another service responds at its address.
     Impostor,
-    /// Clients ask a member for what takes long.
+    /// Clients send expensive requests.
     LongWork,
-    /// Clients ask a member for much and read nothing.
+    /// Clients request large responses and never read them.
     Unread,
-    /// Clients have so many connections and streams that they alone are work.
+    /// Clients flood a member with connections and streams.
     Flood,
 }
 
-/// Which of them exclude each other.
+/// A lane of the schedule. Faults in the same lane never overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LaneOf {
-    /// Members and their disks.
+    /// Process, disk and membership faults.
     Processes,
-    /// What lies between them.
+    /// Network faults.
     Network,
-    /// Requests.
+    /// Admin requests, rogue peers and hostile clients.
     Operators,
 }
 
-/// Whom it hits; who that is shows when it happens.
+/// The target of a fault. It is resolved to members when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Whom {
-    /// The leader, or anybody while there is none.
+    /// The leader, or a random member if there is no leader.
     Leader,
-    /// One that does not lead.
+    /// One follower.
     Follower,
-    /// Fewer than half.
+    /// Fewer than half of the members.
     Minority,
-    /// More than half.
+    /// More than half of the members.
     Majority,
-    /// Everybody.
+    /// All members.
     All,
 }
 
-/// One fault to come.
+/// One scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Quiet time before it, in milliseconds.
+    /// Quiet period before the fault, in milliseconds.
     pub wait_ms: u64,
-    /// What.
+    /// The kind of fault.
     pub kind: Kind,
-    /// To whom.
+    /// The target.
     pub whom: Whom,
-    /// For how long, in milliseconds.
+    /// Duration of the fault, in milliseconds.
     pub hold_ms: u64,
-    /// Decides everything else about it.
+    /// Seed for the fault's remaining parameters.
     pub seed: u64,
 }
 
 impl Kind {
-    /// All of them.
+    /// All fault kinds.
     pub const ALL: [Self; 23] = [
         Self::Kill,
         Self::Rolling,
@@ -132,7 +134,7 @@ impl Kind {
         Self::Flood,
     ];
 
-    /// Its name on the command line and in reports.
+    /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
@@ -161,32 +163,32 @@ impl Kind {
         }
     }
 
-    /// The kind of this name.
+    /// Looks up a kind by name.
     pub fn of(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Whether members must live on chaosfs for it.
+    /// Returns true if the data directories must be on chaosfs.
     pub fn needs_chaosfs(self) -> bool {
         matches!(self, Self::PowerCut | Self::DiskFull | Self::SyncError | Self::SlowSync)
     }
 
-    /// Whether it needs members that speak in the clear, with whoever comes.
+    /// Returns true if the members must accept plaintext, unauthenticated connections.
     pub fn needs_clear_text(self) -> bool {
         self == Self::Stranger || self.is_of_clients()
     }
 
-    /// Whether hostile clients do it, see [`siege`](crate::siege).
+    /// Returns true for faults caused by hostile clients. See [`siege`](crate::siege).
     pub fn is_of_clients(self) -> bool {
         matches!(self, Self::LongWork | Self::Unread | Self::Flood)
     }
 
-    /// Whether it is a reason for a cluster to elect another leader.
+    /// Returns true if this fault can legitimately cause an election.
     pub fn may_cost_the_leader(self) -> bool {
         !matches!(self, Self::Compact | Self::Defrag | Self::Snapshot | Self::Stranger) && !self.is_of_clients()
     }
 
-    /// The lane it runs in.
+    /// Returns the lane that this kind runs in.
     pub fn lane(self) -> LaneOf {
         match self {
             Self::Partition | Self::Isolate | Self::Loss | Self::Slow => LaneOf::Network,
@@ -203,7 +205,7 @@ impl Kind {
             Self::PowerCut => (&[Leader, Follower, Minority, Majority, All, All], (0, 3000)),
             Self::Pause => (&[Leader, Leader, Leader, Follower, Minority], (500, 8000)),
             Self::Rolling => (&[All], (100, 1500)),
-            // A majority of broken disks is no fault that a cluster must live with.
+            // A cluster need not tolerate disk failures on a majority.
             Self::DiskFull | Self::SyncError => (&[Leader, Follower, Minority], (2000, 6000)),
             Self::SlowSync => (&[Leader, Follower, Minority, All], (2000, 6000)),
             Self::Clock => (&[Leader, Follower, Minority, All], (3000, 9000)),
@@ -230,22 +232,22 @@ impl Kind {
 pub type Schedule = Vec<(LaneOf, Vec<Step>)>;
 
 impl LaneOf {
-    /// All of them.
+    /// All lanes.
     pub const ALL: [Self; 3] = [Self::Processes, Self::Network, Self::Operators];
 }
 
-/// The schedule of a run.
+/// Generates the schedule of a run.
 pub fn schedule(kinds: &[Kind], seed: u64, time: Duration) -> Schedule {
     LaneOf::ALL.into_iter().map(|lane| (lane, steps(kinds, lane, seed, time))).collect()
 }
 
-/// A schedule of these steps, each lane's in their order.
+/// Groups `steps` into lanes, preserving their order.
 pub fn in_lanes(steps: &[Step]) -> Schedule {
     let of = |lane| steps.iter().filter(|step| step.kind.lane() == lane).cloned().collect();
     LaneOf::ALL.into_iter().map(|lane| (lane, of(lane))).collect()
 }
 
-/// A random part of these kinds, at least two of them where there are two.
+/// Returns a random subset of `kinds` for swarm testing, with at least two kinds if available.
 pub fn swarm(kinds: &[Kind], seed: u64) -> Vec<Kind> {
     let mut rng = Rng::new(seed).fork(10);
     loop {
@@ -256,7 +258,8 @@ pub fn swarm(kinds: &[Kind], seed: u64) -> Vec<Kind> {
     }
 }
 
-/// The steps of one lane, enough for this time, and each kind at least once. Each comes once before any comes twice.
+/// Generates enough steps to fill one lane for `time`. Every kind occurs at least once, and before
+/// any kind repeats.
 pub fn steps(kinds: &[Kind], lane: LaneOf, seed: u64, time: Duration) -> Vec<Step> {
     let kinds: Vec<Kind> = kinds.iter().copied().filter(|kind| kind.lane() == lane).collect();
     let mut rng = Rng::new(seed).fork(20 + lane as u64);
@@ -279,28 +282,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_schedule_and_each_kind_comes_early() {
+    fn schedule_is_deterministic_and_covers_every_kind_early() {
         let time = Duration::from_secs(600);
         let all = |seed| steps(&Kind::ALL, LaneOf::Processes, seed, time);
         assert_eq!(all(1), all(1));
         assert_ne!(all(1), all(2));
         let first: std::collections::BTreeSet<Kind> = all(1).iter().take(11).map(|step| step.kind).collect();
         assert_eq!(first.len(), 11);
-        // However short the time is, each kind has a step.
+        // Every kind gets a step, however short the run.
         let short: std::collections::BTreeSet<Kind> =
             steps(&Kind::ALL, LaneOf::Processes, 1, Duration::from_secs(5)).iter().map(|step| step.kind).collect();
         assert_eq!(short.len(), 11);
     }
 
     #[test]
-    fn a_swarm_is_a_part_that_depends_on_the_seed() {
+    fn swarm_subset_depends_on_seed() {
         assert!((0..100).all(|seed| swarm(&Kind::ALL, seed).len() >= 2));
         assert_eq!(swarm(&[Kind::Kill], 1), [Kind::Kill]);
         assert_ne!(swarm(&Kind::ALL, 1), swarm(&Kind::ALL, 2));
     }
 
     #[test]
-    fn every_kind_has_a_name_of_its_own() {
+    fn kind_names_are_unique() {
         assert!(Kind::ALL.iter().all(|kind| Kind::of(kind.name()) == Some(*kind)));
     }
 }

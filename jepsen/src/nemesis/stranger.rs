@@ -1,4 +1,5 @@
-//! Strangers on the peers' port, where no certificate is asked for: they know how members speak, and are none.
+//! Rogue-peer nemeses. A non-member sends Raft messages to peer ports that require no certificate,
+//! or an unrelated service takes over a member's peer address.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -16,15 +17,17 @@ use crate::proto::kelson_peer::{
 };
 use crate::target::dies_with_us;
 
-/// A member answers a stranger within this, or not.
+/// Timeout of a rogue peer's request.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Between two rounds of messages.
+/// Delay between rounds of messages.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How far ahead of the cluster's a stranger's terms are; the last one leaves no later term to be elected in.
+/// Offsets of the forged terms from the cluster's term. The last leaves no later term for an
+/// election.
 const TERMS_AHEAD: [u64; 3] = [1, 1000, u64::MAX / 2];
 
 impl Fault<'_> {
-    /// Votes, entries and hand-overs of somebody whom nobody knows, in his own name and in a member's, to every member again and again.
+    /// Repeatedly sends forged votes, entries and leadership transfers to every member, under
+    /// either an unknown ID or a real member's ID.
     pub(super) async fn of_stranger(&mut self) -> anyhow::Result<Outcome> {
         anyhow::ensure!(
             self.cluster.peer_url(0).starts_with("http://"),
@@ -67,7 +70,7 @@ impl Fault<'_> {
         self.cluster.leader().await.map_or(1, |(_, standing)| standing.term)
     }
 
-    /// A member is dead, and something else listens on its port for peers.
+    /// Kills a member and runs an unrelated service on its peer port.
     pub(super) async fn impostor(&mut self) -> anyhow::Result<Outcome> {
         let member = self.whom().await.first().copied().context("no member to impersonate")?;
         self.cluster.kill(member)?;
@@ -95,7 +98,8 @@ impl Fault<'_> {
     }
 }
 
-/// A connection to a member that can be reached, and what that one tells anybody of its cluster.
+/// Connects to a member and fetches the membership, which needs no authentication. Returns `None`
+/// if the member is unreachable.
 async fn meet(url: &str) -> Option<(PeerClient<Channel>, MembersResponse)> {
     let endpoint = Endpoint::from_shared(url.to_owned()).ok()?;
     let mut client = PeerClient::new(endpoint.connect_timeout(DEADLINE).timeout(DEADLINE).connect().await.ok()?);
@@ -103,13 +107,13 @@ async fn meet(url: &str) -> Option<(PeerClient<Channel>, MembersResponse)> {
     Some((client, known))
 }
 
-/// Whether it gets a part of the data by asking as a member does that has lost its own. An impostor's answer has none.
+/// Returns true if a forged resync request yields any data. The response of an impostor has none.
 async fn is_given_data(client: &mut PeerClient<Channel>, envelope: Envelope) -> bool {
     let Ok(mut parts) = client.fetch(FetchRequest { envelope: Some(envelope), index: 0 }).await else { return false };
     matches!(tokio::time::timeout(DEADLINE, parts.get_mut().message()).await, Ok(Ok(Some(_))))
 }
 
-/// It stands for election in this term, and says that it leads in it.
+/// Campaigns in `term` and claims to be its leader.
 async fn claim(client: &mut PeerClient<Channel>, envelope: Envelope, term: u64) -> [Result<(), Status>; 4] {
     let (id, envelope) = (envelope.from, Some(envelope));
     let last = Some(LogId { term, index: 1 << 40 });

@@ -1,7 +1,8 @@
-//! Many stored runs together: who ran, what came of it, and the sums. `jepsen report` and `jepsen suite endurance` print it.
+//! Aggregates stored runs into a campaign summary, for `jepsen report` and
+//! `jepsen suite endurance`.
 //!
-//! It reads only `verdict.json` (and, of a run that left none, `plan.json` or `schedule.json` to know that there was one),
-//! so that campaigns can be added up long after their histories are gone.
+//! Only `verdict.json` is read, so a campaign can be summarized after its histories are deleted. A
+//! run without a verdict is recognized by its `plan.json` or `schedule.json`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,111 +16,112 @@ use super::Verdict;
 use super::tally::{Recovery, Tally};
 use crate::history::files::Forgotten;
 
-/// Directories below a directory that are looked into for runs.
+/// Maximum directory depth of the search for runs.
 const DEPTH_MAX: usize = 3;
-/// Runs that are not valid and are named in the text.
+/// Maximum number of non-valid runs listed in the text report.
 const NAMED_MAX: usize = 40;
 
-/// What a run says, with the two ways to be inconclusive told apart.
+/// The status of a stored run: its verdict, with the inconclusive cases told apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
-    /// Nothing is wrong.
+    /// No anomalies were found.
     Valid,
-    /// A promise was broken.
+    /// The server violated a guarantee.
     Invalid,
     /// A checker could not decide.
     Unknown,
-    /// The run proves nothing: a fault without effect, too few answers, or the harness failed.
+    /// A fault had no effect, too few writes were acknowledged, or the harness failed.
     Inconclusive,
-    /// It left no verdict: interrupted.
+    /// The run was interrupted before it wrote a verdict.
     Unfinished,
 }
 
 /// One stored run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
-    /// Its directory.
+    /// The run's directory.
     pub dir: PathBuf,
-    /// What it says.
+    /// The run's status.
     pub standing: Standing,
-    /// Why it is not valid.
+    /// The reason if the run is not valid.
     pub reason: String,
-    /// Its numbers.
+    /// The run's statistics.
     pub tally: Tally,
 }
 
-/// Sums over runs.
+/// Statistics summed over runs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Totals {
-    /// Runs that left a verdict.
+    /// Runs with a verdict.
     pub runs: u64,
-    /// Of them, by what they say.
+    /// Valid runs.
     pub valid: u64,
-    /// See [`Standing`].
+    /// Invalid runs.
     pub invalid: u64,
-    /// See there.
+    /// Runs in which a checker could not decide.
     pub unknown: u64,
-    /// See there.
+    /// Runs that are inconclusive for another reason. See [`CursorStatus`].
     pub inconclusive: u64,
-    /// Runs that left none.
+    /// Runs without a verdict.
     pub unfinished: u64,
-    /// Runs in which a checker was undecided that does not count, because another one is exact, by checker.
+    /// Per checker, the runs in which its unknown result was ignored because an exact checker
+    /// passed.
     pub excused: BTreeMap<String, u64>,
-    /// Hours of load and of what follows it, checking left out.
+    /// Hours of workload and final phase, excluding analysis.
     pub hours: f64,
-    /// Operations.
+    /// Operations in all histories.
     pub operations: u64,
     /// Operations and changes that `revisions` compared with the state at their revision.
     pub checked: u64,
-    /// Answered ones,
+    /// Operations that completed successfully (`ok`).
     pub answered: u64,
-    /// refused ones,
+    /// Operations that definitely failed (`fail`).
     pub refused: u64,
-    /// and those without an outcome.
+    /// Indeterminate operations (`info`).
     pub unknown_outcomes: u64,
-    /// Changes in the order of all.
+    /// Revisions in the revision log.
     pub changes: u64,
-    /// Watch streams,
+    /// Watch streams.
     pub streams: u64,
-    /// and events on them.
+    /// Events received on watch streams.
     pub watch_events: u64,
-    /// Events that the collectors of all members were sent.
+    /// Events received by the collectors of all members.
     pub collected_events: u64,
-    /// Faults with an effect, by kind,
+    /// Effective faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// altogether,
+    /// Effective faults of all kinds.
     pub faults_with_effect: u64,
-    /// and windows without one.
+    /// Faults that had no effect.
     pub faults_without_effect: u64,
-    /// Power cuts that lost at least a page.
+    /// Power cuts that lost at least one page.
     pub cuts_with_loss: u64,
-    /// What they took, and from how many members.
+    /// Data discarded by power cuts, and the number of members affected.
     pub forgotten: Forgotten,
-    /// Changes of leader.
+    /// Leader changes.
     pub leader_changes: u64,
-    /// Seconds of load,
+    /// Seconds under load.
     pub seconds_loaded: u64,
-    /// and those without an answer.
+    /// Seconds under load in which the cluster was unavailable.
     pub seconds_without_service: u64,
-    /// The longest time without an answer, in milliseconds.
+    /// The longest outage, in milliseconds.
     pub gap_ms_max: u64,
-    /// Time without service after a leader was taken away, by kind of fault, where no other fault overlapped.
+    /// Failover times by fault kind, for leader losses that overlapped no other fault.
     pub recovery: BTreeMap<String, Quantiles>,
-    /// The same, whatever overlapped.
+    /// Failover times by fault kind, for all leader losses.
     pub recovery_overlapped: BTreeMap<String, Quantiles>,
 }
 
-/// A distribution in a few numbers.
+/// Summary of a distribution of durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Quantiles {
-    /// How many.
+    /// Number of samples.
     pub count: u64,
-    /// The median, in milliseconds,
+    /// The median, in milliseconds.
     pub p50: u64,
-    /// what 99 % do not exceed,
+    /// The 99th percentile, in milliseconds.
     pub p99: u64,
-    /// and the longest.
+    /// The maximum, in milliseconds.
     pub max: u64,
 }
 
@@ -134,18 +136,18 @@ impl Quantiles {
     }
 }
 
-/// Faults of one kind beside one workload.
+/// Counts for one combination of workload and fault kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Cell {
-    /// Runs with both.
+    /// Runs with this combination.
     pub runs: u64,
-    /// Faults with an effect.
+    /// Effective faults.
     pub faults: u64,
-    /// Runs of them that are invalid.
+    /// Invalid runs with this combination.
     pub invalid: u64,
 }
 
-/// Workload → kind of fault → counts.
+/// Counts by workload, then by fault kind.
 pub type Matrix = BTreeMap<String, BTreeMap<String, Cell>>;
 
 /// Finds all runs in and below these directories.
@@ -176,7 +178,7 @@ fn find(dir: &Path, depth: usize, runs: &mut Vec<Run>) -> anyhow::Result<()> {
 }
 
 impl Run {
-    /// The run in this directory, if it is one.
+    /// Reads the run in `dir`. Returns `None` if `dir` is not a run directory.
     pub fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = dir.join("verdict.json");
         if path.exists() {
@@ -194,7 +196,7 @@ impl Run {
         Ok(began.then(unfinished))
     }
 
-    /// From the contents of a `verdict.json`: of a workload, or of power cuts and kills.
+    /// Parses the `verdict.json` of a workload run or a crash test.
     fn of(dir: &Path, value: &Value) -> anyhow::Result<Self> {
         let verdict: Verdict =
             serde_json::from_value(value["verdict"].clone()).context("missing or invalid `verdict` field")?;
@@ -219,12 +221,12 @@ impl Run {
         Ok(Self { dir: dir.to_owned(), standing, reason, tally })
     }
 
-    /// Its directory's name.
+    /// Returns the name of the run's directory.
     pub fn name(&self) -> String {
         self.dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
     }
 
-    /// What was tested, shortly: by what the binary says of itself, else by its name.
+    /// Returns a short name for the target, from its version output or else its file name.
     pub fn label(&self) -> String {
         let version = &self.tally.version;
         let file = Path::new(&self.tally.target).file_name().map(|name| name.to_string_lossy().into_owned());
@@ -235,16 +237,17 @@ impl Run {
         }
     }
 
-    /// What makes two runs of different targets comparable.
+    /// Returns the key that must be equal for runs of different targets to be comparable.
     fn plan(&self) -> impl PartialEq {
         let tally = &self.tally;
-        // What was to happen, and what did: a fault may have met nothing, or not been possible.
+        // Compare both planned and effective faults, because a fault may have been ineffective or
+        // unsupported.
         let happened = tally.faults.iter().filter(|(_, count)| count.with_effect > 0).map(|(kind, _)| kind);
         (&tally.workload, tally.members, tally.seed, tally.seconds, &tally.nemeses, happened.collect::<Vec<_>>())
     }
 }
 
-/// The numbers of a run of `power-cut` or `kill`, under the same names.
+/// Converts the summary of a `power-cut` or `kill` run to a [`Tally`].
 fn of_crashes(value: &Value) -> Tally {
     let number = |path: &str| value.pointer(path).and_then(Value::as_u64).unwrap_or(0);
     let cuts = number("/power_cuts");
@@ -283,7 +286,7 @@ fn of_crashes(value: &Value) -> Tally {
     }
 }
 
-/// Adds up.
+/// Sums the statistics of `runs`.
 pub fn totals<'a>(runs: impl IntoIterator<Item = &'a Run>) -> Totals {
     let mut sum = Totals::default();
     let mut recoveries: Vec<&Recovery> = Vec::new();
@@ -347,7 +350,8 @@ pub fn matrix<'a>(runs: impl IntoIterator<Item = &'a Run>) -> Matrix {
     matrix
 }
 
-/// Runs by target, and where there are two or more targets, only those whose plan every one of them ran.
+/// Groups runs by target, keeping only plans that every target ran. The result is empty if there
+/// are fewer than two targets.
 pub fn side_by_side(runs: &[Run]) -> BTreeMap<String, Vec<&Run>> {
     let mut targets: BTreeMap<String, Vec<&Run>> = BTreeMap::new();
     for run in runs.iter().filter(|run| !run.tally.workload.is_empty()) {
@@ -364,7 +368,7 @@ pub fn side_by_side(runs: &[Run]) -> BTreeMap<String, Vec<&Run>> {
         .collect()
 }
 
-/// The worst of all; interrupted runs prove nothing.
+/// Returns the worst verdict. Unfinished runs count as inconclusive.
 pub fn verdict(runs: &[Run]) -> Verdict {
     let of = |run: &Run| match run.standing {
         Standing::Valid => Verdict::Valid,
@@ -377,7 +381,7 @@ pub fn verdict(runs: &[Run]) -> Verdict {
     }
 }
 
-/// Totals as pairs of a name and a value, for text and page.
+/// Formats the totals as label and value pairs, for the text and HTML reports.
 pub fn lines(sum: &Totals) -> Vec<(&'static str, String)> {
     let forgotten = &sum.forgotten;
     let service = match sum.seconds_loaded {
@@ -438,7 +442,8 @@ pub fn lines(sum: &Totals) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Runs with a checker that could not decide; apart from them, those where that does not count.
+/// Formats the number of runs in which a checker could not decide, and separately those in which
+/// that was ignored.
 fn undecided(sum: &Totals) -> String {
     let excused =
         |(checker, runs): (&String, &u64)| format!("; {runs} of `{checker}` ignored, because `revisions` is exact");
@@ -462,7 +467,7 @@ fn recovery(all: &BTreeMap<String, Quantiles>) -> String {
     }
 }
 
-/// All of it for a terminal.
+/// Renders the report as text.
 pub fn text(runs: &[Run]) -> String {
     let mut text = String::new();
     let mut line = |words: String| writeln!(text, "{words}").expect("writing to a String cannot fail");
@@ -497,7 +502,7 @@ pub fn text(runs: &[Run]) -> String {
     text
 }
 
-/// All of it as data.
+/// Renders the report as JSON.
 pub fn json(runs: &[Run]) -> Value {
     let compared: BTreeMap<String, Totals> =
         side_by_side(runs).into_iter().map(|(label, runs)| (label, totals(runs))).collect();
@@ -532,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_add_up_and_nothing_is_hidden() {
+    fn totals_include_runs_of_every_status() {
         let mut runs: Vec<Run> = (1..=4).map(|seed| run("r", Standing::Valid, "", seed)).collect();
         runs.extend([run("u", Standing::Unknown, "", 5), run("i", Standing::Inconclusive, "", 6)]);
         assert_eq!(verdict(&runs), Verdict::Inconclusive);
@@ -558,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_are_compared_under_the_plans_that_both_ran() {
+    fn targets_are_compared_on_common_plans() {
         let version = "etcd Version: 3.7.3, Git SHA: ";
         let ours = format!("{version}kelson-0.1.0");
         let runs = [
@@ -576,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_both_kinds_are_found_in_directories_below() {
+    fn workload_and_crash_runs_are_found_recursively() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, file: &str, text: &str| {
             std::fs::create_dir_all(dir.path().join(name)).unwrap();

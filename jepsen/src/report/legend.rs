@@ -1,14 +1,14 @@
-//! What the pages of runs say of themselves: which colour a fault has, and what each checker holds a run to.
+//! Legend of the HTML report: the colour of each fault and the property that each checker verifies.
 
 use crate::nemesis::schedule::{Kind, LaneOf};
 
-/// Behind a table of checkers and pictures.
+/// Explains the fault bands in the charts.
 pub const FAULTS: &str = "<p>Coloured bands show when each fault was active: <span style=\"background:#ffd8b5\">process and disk \
      faults</span>, <span style=\"background:#c8e1ff\">network faults</span>, <span \
      style=\"background:#d8dee4\">admin and hostile requests</span>, <span style=\"background:#ffb3b8\">unexpected \
      failures</span>. No latency is plotted for seconds without a successful operation.</p>";
 
-/// The colour of a fault's band, by its name.
+/// Returns the band colour for a fault name.
 pub fn color(fault: &str) -> &'static str {
     match Kind::of(fault).map(Kind::lane) {
         Some(LaneOf::Processes) => "#ffd8b5",
@@ -18,7 +18,7 @@ pub fn color(fault: &str) -> &'static str {
     }
 }
 
-/// What a checker holds a run to, in a sentence.
+/// Describes the property that a checker verifies.
 pub fn meaning(checker: &str) -> &'static str {
     match checker {
         "order" => "All members report the same changes in the same order, with no revision missing.",
@@ -68,7 +68,7 @@ mod tests {
     use crate::workload;
 
     #[test]
-    fn every_checker_is_explained() {
+    fn every_checker_has_a_description() {
         for kind in workload::Kind::ALL {
             let (mut history, _) = simulate(Options::new(kind, 1, 100));
             history.plan.healed = 1;

@@ -1,4 +1,5 @@
-//! Many runs as one page that needs nothing else: totals, matrix, service, and every run in a line.
+//! Self-contained HTML report for a campaign: totals, the workload-by-fault matrix, availability,
+//! and one row per run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -6,12 +7,12 @@ use std::fmt::Write as _;
 use super::campaign::{self, Matrix, Run, Standing, Totals};
 use super::page::{STYLE, escape, head, row};
 
-/// Rows in the table of all runs.
+/// Maximum number of rows in the table of runs.
 const ROWS_MAX: usize = 2000;
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 60.0;
 
-/// The page.
+/// Renders the report.
 pub fn render(runs: &[Run]) -> String {
     let sum = campaign::totals(runs);
     let (class, word) = match campaign::verdict(runs) {
@@ -54,7 +55,7 @@ fn totals(sum: &Totals) -> String {
     format!("<h2>Totals</h2><table>{rows}</table>")
 }
 
-/// What was tested: binaries with their hashes.
+/// Renders the table of tested binaries and their hashes.
 fn targets(runs: &[Run]) -> String {
     let mut binaries: BTreeMap<(String, &str, &str), usize> = BTreeMap::new();
     for run in runs.iter().filter(|run| !run.tally.workload.is_empty()) {
@@ -113,7 +114,7 @@ fn compared(runs: &[Run]) -> String {
     format!("<h2>Comparison on the plans that all targets ran</h2><table>{}{rows}</table>", head(&names))
 }
 
-/// A bar for each run: the share of seconds with an answer; its colour is the verdict's.
+/// Draws one availability bar per run, coloured by verdict.
 fn service(runs: &[Run]) -> String {
     const HEIGHT: f64 = 140.0;
     let loaded: Vec<&Run> = runs.iter().filter(|run| run.tally.seconds_loaded > 0).collect();
@@ -150,7 +151,8 @@ fn service(runs: &[Run]) -> String {
     format!("<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\">{inside}</svg>")
 }
 
-/// A dot for each time, a lane for each kind of fault; filled where nothing else was broken.
+/// Draws one dot per failover and one row per fault kind. A dot is filled if no other fault
+/// overlapped.
 fn recoveries(runs: &[Run]) -> String {
     let all: Vec<_> = runs.iter().flat_map(|run| run.tally.recoveries.iter().map(move |one| (run, one))).collect();
     let kinds: BTreeSet<&str> = all.iter().map(|(_, one)| one.fault.as_str()).collect();
@@ -175,7 +177,7 @@ fn recoveries(runs: &[Run]) -> String {
         let y = 17.0 + 34.0 * lane as f64;
         write!(inside, "<text x=\"2\" y=\"{}\">{}</text>", y + 4.0, escape(kind)).expect("a string");
         for (number, (run, one)) in all.iter().filter(|(_, one)| one.fault == **kind).enumerate() {
-            // Spread a little, so that equal times are seen as many.
+            // Add vertical jitter, so that equal times stay distinguishable.
             let spread = (number % 7) as f64 * 3.0 - 9.0;
             let fill = if one.alone { "#0969da" } else { "none" };
             write!(
@@ -202,7 +204,7 @@ fn color(standing: Standing) -> &'static str {
 
 fn all(runs: &[Run]) -> String {
     let mut rows = String::new();
-    // What is not valid comes first.
+    // List the runs that are not valid first.
     let (valid, other): (Vec<&Run>, Vec<&Run>) = runs.iter().partition(|run| run.standing == Standing::Valid);
     for run in other.into_iter().chain(valid).take(ROWS_MAX) {
         let tally = &run.tally;
@@ -234,7 +236,7 @@ mod tests {
     use crate::report::tally::{Count, Recovery, Tally};
 
     #[test]
-    fn a_page_of_runs_shows_all_of_them_and_needs_nothing_else() {
+    fn overview_lists_all_runs_and_is_self_contained() {
         let tally = |seconds_without_service| Tally {
             workload: "wr".into(),
             seconds_loaded: 60,

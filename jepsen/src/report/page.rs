@@ -1,4 +1,5 @@
-//! One run as a page that needs nothing else: HTML with its pictures in it, no script, no network.
+//! Self-contained HTML report for one run, with inline SVG charts and no scripts or external
+//! resources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,12 +12,12 @@ use crate::history::files::History;
 use crate::history::op::{Op, Outcome};
 use crate::history::stream::Stream;
 
-/// Rows of a table of anomalies or faults.
+/// Maximum number of rows in the anomaly and fault tables.
 const ROWS_MAX: usize = 60;
-/// Operations in the table round the first anomaly.
+/// Maximum number of operations listed for the first anomaly.
 const NAMED_MAX: usize = 40;
 
-/// How all pages look.
+/// The style sheet of all reports.
 pub(super) const STYLE: &str = "body{font:14px/1.5 system-ui,sans-serif;margin:2em auto;max-width:1000px;padding:0 1em;color:#1b1f24;background:#fff}\
 h1{font-size:1.4em;padding:.6em .8em;border-radius:6px;color:#fff}h2{font-size:1.1em;margin-top:2em}\
 .valid{background:#1a7f37}.invalid{background:#c0262d}.inconclusive{background:#9a6700}\
@@ -24,7 +25,7 @@ table{border-collapse:collapse;width:100%}td,th{border-bottom:1px solid #d8dee4;
 overflow-wrap:anywhere}th,td:first-child{white-space:nowrap}pre{background:#f3f5f7;padding:.7em;border-radius:6px;white-space:pre-wrap;overflow-wrap:anywhere}\
 svg{display:block;width:100%;height:auto}svg text{font:11px system-ui,sans-serif;fill:#1b1f24}.scroll{overflow-x:auto}";
 
-/// The page.
+/// Renders the report.
 pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> String {
     let plan = &history.plan;
     let (word, class) = match verdict {
@@ -137,7 +138,7 @@ fn first_anomaly(history: &History, anomaly: &Anomaly) -> String {
     )
 }
 
-/// What is left of the streams in which a checker still finds the anomaly.
+/// Renders the minimized watch streams that still show the anomaly.
 fn watched(history: &History, anomaly: &Anomaly) -> String {
     let mut rows = String::new();
     for stream in &anomaly.watched {
@@ -205,12 +206,12 @@ fn faults(history: &History) -> String {
     )
 }
 
-/// A row of headings.
+/// Renders a header row.
 pub(super) fn head(names: &[&str]) -> String {
     format!("<tr>{}</tr>", names.iter().map(|name| format!("<th>{name}</th>")).collect::<String>())
 }
 
-/// A row of cells that are HTML already.
+/// Appends a row. The cells must already be escaped.
 pub(super) fn row(rows: &mut String, cells: &[&str]) {
     let cells: String = cells.iter().map(|cell| format!("<td>{cell}</td>")).collect();
     write!(rows, "<tr>{cells}</tr>").expect("writing to a String cannot fail");
@@ -223,12 +224,12 @@ fn short(text: &str) -> String {
     }
 }
 
-/// Nanoseconds as seconds.
+/// Converts nanoseconds to seconds.
 pub(super) fn seconds(nanoseconds: u64) -> f64 {
     nanoseconds as f64 / 1e9
 }
 
-/// Text that is safe within HTML.
+/// Escapes text for HTML.
 pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -242,7 +243,7 @@ mod tests {
     use crate::workload::Kind;
 
     #[test]
-    fn a_page_of_a_bad_run_names_the_cycle_and_needs_nothing_else() {
+    fn invalid_run_report_shows_cycle_and_is_self_contained() {
         let (mut history, _) = simulate(Options { bug: Some(Bug::StaleRead), ..Options::new(Kind::Append, 1, 600) });
         history.faults.push(Fault { name: "pause <1>".into(), start: 1, end: u64::MAX, ..Fault::default() });
         let page = render(&history, Verdict::Invalid, &explained(&history));
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_a_bad_stream_shows_the_messages_that_are_enough() {
+    fn watch_anomaly_report_shows_minimal_messages() {
         let (mut history, _) = simulate(Options::new(Kind::Watch, 1, 600));
         let mut events =
             history.streams.iter_mut().flat_map(|stream| &mut stream.messages).flat_map(|one| &mut one.events);
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_nothing_is_a_page() {
+    fn empty_history_renders() {
         assert!(render(&History::default(), Verdict::Inconclusive, &[]).ends_with("</html>\n"));
     }
 }

@@ -1,4 +1,5 @@
-//! The pictures of a page: curves per second, timelines, lanes and cycles, as SVG.
+//! SVG charts for the run report: throughput, latency, leadership, operation timelines and
+//! dependency cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,14 +12,14 @@ use crate::history::op::{Op, Request};
 
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 60.0;
-/// Client numbers from here on are samplers and final reads.
+/// Process numbers from this value up belong to status samplers and final reads.
 const CLIENTS_BELOW: u32 = 10_000;
-/// Before and after the first anomaly, at least, in nanoseconds.
+/// Minimum margin around the first anomaly in the timeline, in nanoseconds.
 const AROUND: u64 = 20_000_000;
-/// Operations drawn in a timeline.
+/// Maximum number of operations drawn in a timeline.
 const DRAWN_MAX: usize = 600;
 const SECOND: u64 = 1_000_000_000;
-/// Rows of names of faults, and how wide a letter is in them.
+/// Row height and approximate character width of fault labels.
 const MARK_HEIGHT: f64 = 15.0;
 const LETTER_WIDTH: f64 = 6.2;
 
@@ -34,7 +35,7 @@ fn x_of(time: u64, end: u64) -> f64 {
     LEFT + (WIDTH - LEFT - 10.0) * (time.min(end) as f64 / end as f64)
 }
 
-/// Bands behind a picture for the time that faults were in force, from `top` on.
+/// Draws a background band for each fault window, starting at `top`.
 fn bands(history: &History, end: u64, top: f64, height: f64) -> String {
     let band = |fault: &Fault| {
         let (from, to) = (x_of(fault.start, end), x_of(fault.end, end));
@@ -48,7 +49,8 @@ fn bands(history: &History, end: u64, top: f64, height: f64) -> String {
     history.faults.iter().map(band).collect()
 }
 
-/// Names of faults over their bands, a row for each colour that there is, from `top` on; and where the rows end.
+/// Draws the fault labels from `top` down, with one row per colour. Returns the SVG and its bottom
+/// edge.
 fn marks(history: &History, end: u64, top: f64) -> (String, f64) {
     let mut rows: BTreeMap<&str, Vec<&Fault>> = BTreeMap::new();
     history.faults.iter().for_each(|fault| rows.entry(legend::color(&fault.name)).or_default().push(fault));
@@ -59,7 +61,7 @@ fn marks(history: &History, end: u64, top: f64) -> (String, f64) {
         for (number, fault) in faults.iter().enumerate() {
             let (from, to) = (x_of(fault.start, end), x_of(fault.end, end));
             let next = faults.get(number + 1).map_or(WIDTH, |next| x_of(next.start, end));
-            // A name may go on behind its bar, as far as nothing else begins there.
+            // A label may extend past its bar, up to the start of the next one.
             let fits = fault.name.len() as f64 * LETTER_WIDTH <= next - from;
             write!(
                 inside,
@@ -78,17 +80,17 @@ fn marks(history: &History, end: u64, top: f64) -> (String, f64) {
     (inside, top + MARK_HEIGHT * rows.len() as f64)
 }
 
-/// How high a value is drawn.
+/// The scale of a vertical axis.
 #[derive(Clone, Copy)]
 enum Axis {
-    /// From zero on.
+    /// Linear, starting at zero.
     Linear,
-    /// By powers of ten: short and long ones can be read at once.
+    /// Base-10 logarithmic, so that both short and long latencies are readable.
     Logarithmic,
 }
 
 impl Axis {
-    /// Values with a line across the picture, the lowest first and the highest last, so that all others lie between.
+    /// Returns ascending gridline values that enclose all `values`.
     fn lines(self, values: impl Iterator<Item = f64> + Clone) -> Vec<f64> {
         let highest = values.clone().fold(0.0, f64::max);
         match self {
@@ -107,7 +109,7 @@ impl Axis {
         }
     }
 
-    /// Where a value lies between the first line (0) and the last one (1).
+    /// Maps a value to its position between the first gridline (0) and the last (1).
     fn place(self, value: f64, lines: &[f64]) -> f64 {
         let (Some(from), Some(to)) = (lines.first(), lines.last()) else { return 0.0 };
         match self {
@@ -117,20 +119,20 @@ impl Axis {
     }
 }
 
-/// A number without needless zeros.
+/// Formats a number without trailing zeros.
 fn number(value: f64) -> String {
     let text = format!("{value:.3}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// A value a second, in a colour; `None` where there is none.
+/// A time series with one value per second. `None` is a gap.
 struct Curve {
     name: &'static str,
     color: &'static str,
     values: Vec<Option<f64>>,
 }
 
-/// Curves over seconds, on one scale, below the names of faults.
+/// Plots time series on a shared axis, below the fault labels.
 fn curves(history: &History, unit: &str, axis: Axis, curves: &[Curve]) -> String {
     const PLOT: f64 = 130.0;
     let end = end_of(history);
@@ -162,7 +164,7 @@ fn curves(history: &History, unit: &str, axis: Axis, curves: &[Curve]) -> String
             .collect();
         for piece in points.split(Option::is_none).filter(|piece| !piece.is_empty()) {
             let points: Vec<&str> = piece.iter().flatten().map(String::as_str).collect();
-            // Twice the first one: a single point is a dot.
+            // Repeat the first point, so that an isolated point is drawn as a dot.
             write!(
                 inside,
                 "<polyline points=\"{} {}\" fill=\"none\" stroke=\"{}\" stroke-width=\"1.5\" stroke-linecap=\"round\"/>",
@@ -184,7 +186,7 @@ fn curves(history: &History, unit: &str, axis: Axis, curves: &[Curve]) -> String
     svg(bottom + 20.0, &inside)
 }
 
-/// Round numbers of seconds below a picture.
+/// Draws the labels of the time axis at round numbers of seconds.
 fn times(end: u64, y: f64) -> String {
     let all = seconds(end);
     let step = [1u64, 2, 5, 10, 20, 30, 60, 120, 300, 600].into_iter().find(|step| all / (*step as f64) <= 12.0);
@@ -195,7 +197,7 @@ fn times(end: u64, y: f64) -> String {
     (0..=end / SECOND).step_by(step as usize).map(label).collect()
 }
 
-/// Of each second the operations of clients that ended in it.
+/// Groups client operations by the second in which they completed.
 fn per_second(history: &History) -> Vec<Vec<&Op>> {
     let mut buckets: Vec<Vec<&Op>> = vec![Vec::new(); (end_of(history) / SECOND + 1) as usize];
     for op in history.ops.iter().filter(|op| op.process < CLIENTS_BELOW && !matches!(op.request, Request::Hold(..))) {
@@ -204,7 +206,7 @@ fn per_second(history: &History) -> Vec<Vec<&Op>> {
     buckets
 }
 
-/// How many operations were answered, refused and left without an outcome, per second.
+/// Plots ok, failed and indeterminate operations per second.
 pub fn rate(history: &History) -> String {
     let buckets = per_second(history);
     let curve = |name, color, of: fn(&Op) -> bool| {
@@ -217,7 +219,7 @@ pub fn rate(history: &History) -> String {
     curves(history, "/s", Axis::Linear, &[answered, refused, unknown])
 }
 
-/// Median and 99th percentile of answered operations, per second.
+/// Plots the median and 99th percentile latency of successful operations for each second.
 pub fn latency(history: &History) -> String {
     let buckets = per_second(history);
     let curve = |name, color, part: f64| {
@@ -232,7 +234,7 @@ pub fn latency(history: &History) -> String {
     curves(history, "ms", Axis::Logarithmic, &[curve("median", "#0969da", 0.5), curve("p99", "#8250df", 0.99)])
 }
 
-/// A lane for each member: its term over time, and who led.
+/// Plots the term and role of each member over time.
 pub fn lanes(history: &History) -> String {
     let end = end_of(history);
     let mut samples: BTreeMap<u32, Vec<(u64, u64, bool)>> = BTreeMap::new();
@@ -277,7 +279,7 @@ pub fn lanes(history: &History) -> String {
     )
 }
 
-/// What every client did round the operations of an anomaly.
+/// Draws the operations of every client around the time of an anomaly.
 pub fn timeline(history: &History, involved: &BTreeSet<u64>) -> String {
     let marked: Vec<&Op> = history.ops.iter().filter(|op| involved.contains(&op.id)).collect();
     let (Some(from), Some(to)) = (marked.iter().map(|op| op.start).min(), marked.iter().map(|op| op.end).max()) else {
@@ -328,7 +330,7 @@ pub fn timeline(history: &History, involved: &BTreeSet<u64>) -> String {
     svg(height, &inside)
 }
 
-/// A cycle as a ring of operations with named edges.
+/// Draws a dependency cycle as a ring of operations with labelled edges.
 pub fn cycle(anomaly: &Anomaly) -> String {
     let count = anomaly.cycle.len().max(1) as f64;
     let (radius, middle_x, middle_y) = (110.0, 250.0, 150.0);
@@ -342,7 +344,7 @@ pub fn cycle(anomaly: &Anomaly) -> String {
     );
     for (number, link) in anomaly.cycle.iter().enumerate() {
         let ((x1, y1), (x2, y2)) = (at(number), at((number + 1) % anomaly.cycle.len()));
-        // Bent to the right, so that two edges between the same two operations stay apart.
+        // Curve to the right, so that opposite edges between two operations do not overlap.
         let (bend_x, bend_y) = ((x1 + x2) / 2.0 + (y1 - y2) * 0.2, (y1 + y2) / 2.0 + (x2 - x1) * 0.2);
         let color = match link.kind {
             "ww" => "#8250df",
@@ -381,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_round_numbers_round_all_values() {
+    fn gridlines_are_round_and_enclose_all_values() {
         let lines = |axis: Axis, values: &[f64]| axis.lines(values.iter().copied());
         assert_eq!(lines(Axis::Linear, &[3.0, 431.0]), [0.0, 250.0, 500.0]);
         assert_eq!(lines(Axis::Linear, &[]), [0.0, 0.5, 1.0]);

@@ -1,5 +1,5 @@
-//! What one run came to in numbers, as `verdict.json` keeps them: all that a report over many runs needs when the
-//! history itself is gone.
+//! Statistics of one run, as stored in `verdict.json`. They hold everything that a campaign report
+//! needs after the history is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,103 +12,104 @@ use crate::nemesis::schedule::{Kind, LaneOf};
 use crate::nemesis::{BROKEN, HARNESS, SUSPECT};
 
 const SECOND: u64 = 1_000_000_000;
-/// Numbers of processes from here on are samplers, readers and final reads.
+/// Process numbers from this value up belong to status samplers, watchers and final reads.
 const CLIENTS_BELOW: u32 = 10_000;
-/// Faults that take a leader away without touching its followers, when they hit fewer than half of all members.
+/// Faults that can remove the leader and leave a majority intact, if they hit fewer than half of
+/// the members.
 const TAKES_LEADER: [&str; 5] = ["kill", "power-cut", "pause", "partition", "isolate"];
-/// Faults that take nobody away.
+/// Faults that do not affect availability.
 const HARMLESS: [&str; 3] = ["compact", "defrag", "snapshot"];
 
-/// Faults of one kind.
+/// Counts for one fault kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Count {
-    /// Windows whose evidence shows an effect,
+    /// Faults with evidence of an effect.
     pub with_effect: u64,
-    /// and those without.
+    /// Faults without an effect.
     pub without: u64,
     /// The sum of the effects, in the kind's unit.
     pub effect: u64,
 }
 
-/// How long clients waited for an answer because a leader was taken away.
+/// The outage that clients saw after the loss of a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Recovery {
-    /// By which kind of fault.
+    /// The kind of fault that removed the leader.
     pub fault: String,
-    /// The longest time between two answers round its start, in milliseconds.
+    /// The longest gap between successful operations that overlaps the fault, in milliseconds.
     pub ms: u64,
-    /// No other fault that disturbs answers overlapped.
+    /// True if no other disruptive fault overlapped.
     pub alone: bool,
 }
 
-/// One run in numbers.
+/// Statistics of one run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tally {
     /// The workload.
     pub workload: String,
-    /// How many members.
+    /// The cluster size.
     pub members: u32,
     /// The seed.
     pub seed: u64,
-    /// The binary,
+    /// The binary under test.
     pub target: String,
-    /// the first line of its `--version`,
+    /// The binary's `--version` output.
     pub version: String,
-    /// and its SHA-256.
+    /// The binary's SHA-256.
     pub sha256: String,
-    /// Kinds of faults that were to happen.
+    /// The planned fault kinds.
     pub nemeses: Vec<String>,
-    /// Seconds of load as planned,
+    /// Planned workload duration, in seconds.
     pub seconds: u64,
-    /// and from the first operation to the last, what comes after the load included.
+    /// Seconds from the first operation to the last, including the final phase.
     pub seconds_observed: u64,
-    /// Operations in the history,
+    /// Operations in the history.
     pub operations: u64,
-    /// of those: answered,
+    /// Operations that completed successfully (`ok`).
     pub answered: u64,
-    /// refused,
+    /// Operations that definitely failed (`fail`).
     pub refused: u64,
-    /// and left without an outcome.
+    /// Indeterminate operations (`info`).
     pub unknown: u64,
-    /// What each checker looked at, in its unit.
+    /// Number of items that each checker examined, in that checker's unit.
     pub checked: BTreeMap<String, u64>,
-    /// Changes in the order of all.
+    /// Revisions in the revision log.
     pub changes: u64,
-    /// Watch streams,
+    /// Watch streams.
     pub streams: u64,
-    /// and events on them, each compared with the order of all changes,
+    /// Events received on watch streams. Each is checked against the revision log.
     pub watch_events: u64,
-    /// besides those that the collectors of all members were sent, compared with each other.
+    /// Events received by the collectors of all members. These are compared across members.
     pub collected_events: u64,
     /// Faults by kind.
     pub faults: BTreeMap<String, Count>,
     /// Power cuts in which at least one page was lost.
     pub cuts_with_loss: u64,
-    /// What all power cuts took.
+    /// Data discarded by all power cuts.
     pub forgotten: Forgotten,
-    /// Terms with a leader that were seen, but the first.
+    /// Observed terms that had a leader, not counting the first.
     pub leader_changes: u64,
-    /// Seconds of load, the late part included.
+    /// Seconds under load, including overtime.
     pub seconds_loaded: u64,
-    /// Of those, the ones in which no client got an answer that needs a quorum.
+    /// Seconds under load in which no client operation that needs a quorum succeeded.
     pub seconds_without_service: u64,
-    /// The longest time between two such answers, in milliseconds.
+    /// The longest gap between successful quorum operations, in milliseconds.
     pub gap_ms_max: u64,
-    /// Times without service after a leader was taken away.
+    /// Outages after the loss of a leader.
     pub recoveries: Vec<Recovery>,
-    /// Checkers that found something, with the first of what they found.
+    /// Checkers that found anomalies, with the first anomaly of each.
     pub invalid: BTreeMap<String, String>,
     /// Checkers that could not decide, with the first reason.
     pub undecided: BTreeMap<String, String>,
-    /// The same of those that do not count, because another one is exact.
+    /// Like `undecided`, for checkers whose result is ignored because an exact checker passed.
     pub excused: BTreeMap<String, String>,
 }
 
 impl Tally {
-    /// Counts a history that was judged.
+    /// Computes the statistics of a checked history.
     pub fn of(history: &History, findings: &[Finding]) -> Self {
         let plan = &history.plan;
         let count = |of: fn(&Op) -> bool| history.ops.iter().filter(|op| of(op)).count() as u64;
@@ -167,12 +168,13 @@ impl Tally {
         tally
     }
 
-    /// Faults of all kinds that had an effect.
+    /// Returns the number of effective faults of all kinds.
     pub fn faults_with_effect(&self) -> u64 {
         self.faults.values().map(|count| count.with_effect).sum()
     }
 
-    /// Whether a checker other than `liveness`, which tells of faults without effect, could not decide.
+    /// Returns true if a checker could not decide. `liveness` is excluded, because it reports
+    /// ineffective faults that way.
     pub fn is_unknown(&self) -> bool {
         self.undecided.keys().any(|checker| checker != "liveness")
     }
@@ -203,7 +205,7 @@ impl std::fmt::Display for Tally {
     }
 }
 
-/// When clients got answers that only a quorum can give, in order.
+/// Returns the sorted completion times of successful client operations that need a quorum.
 fn answers(ops: &[Op]) -> Vec<u64> {
     let serves = |op: &&Op| {
         let asks = !op.request.may_be_old() && !matches!(op.request, Request::Status | Request::HashKv(_));
@@ -214,13 +216,14 @@ fn answers(ops: &[Op]) -> Vec<u64> {
     times
 }
 
-/// Whole seconds without an answer.
+/// Counts the whole seconds without a response.
 fn silent_seconds(answers: &[u64], until: u64) -> u64 {
     let served: BTreeSet<u64> = answers.iter().map(|time| time / SECOND).collect();
     (0..until / SECOND).filter(|second| !served.contains(second)).count() as u64
 }
 
-/// The longest time between two answers that overlaps `from..to`; the run's beginning and `end` count as answers.
+/// Returns the longest gap between responses that overlaps `from..to`. The start of the run and
+/// `end` count as responses.
 fn gap_between(answers: &[u64], from: u64, to: u64, end: u64) -> u64 {
     let mut longest = 0;
     let mut before = answers[..answers.partition_point(|time| *time <= from)].last().copied().unwrap_or(0);
@@ -234,7 +237,8 @@ fn gap_between(answers: &[u64], from: u64, to: u64, end: u64) -> u64 {
     longest
 }
 
-/// Terms in which a member said that it leads: since when, and which member.
+/// Maps each term to the time at which a member first reported itself as the leader, and to that
+/// member.
 fn terms(ops: &[Op]) -> BTreeMap<u64, (u64, u32)> {
     let mut terms = BTreeMap::new();
     let mut samples: Vec<&Op> = ops.iter().filter(|op| matches!(op.request, Request::Status)).collect();
@@ -248,14 +252,15 @@ fn terms(ops: &[Op]) -> BTreeMap<u64, (u64, u32)> {
     terms
 }
 
-/// Of each fault that took the leader and left a majority alone: how long nobody was answered.
+/// Measures the outage of each fault that removed the leader and left a majority intact.
 fn recoveries(history: &History, answers: &[u64]) -> Vec<Recovery> {
     let terms = terms(&history.ops);
     let leader_at = |time: u64| terms.values().filter(|(since, _)| *since <= time).max().map(|(_, node)| *node);
     let end = if history.plan.healed > 0 { history.plan.healed } else { u64::MAX };
     let mut all = Vec::new();
     for fault in history.faults.iter().filter(|fault| TAKES_LEADER.contains(&fault.name.as_str()) && fault.effect > 0) {
-        // Cut links are aimed at both their ends, and take away only who is left without a majority.
+        // A partition targets both ends of each link, but only removes the members that it cuts off
+        // from a majority.
         let is_of_links = Kind::of(&fault.name).is_some_and(|kind| kind.lane() == LaneOf::Network);
         let taken = if is_of_links { &fault.cut_off } else { &fault.nodes };
         let few = taken.len() * 2 < history.plan.nodes as usize;
@@ -283,7 +288,7 @@ mod tests {
     use crate::workload;
 
     #[test]
-    fn the_longest_silence_that_overlaps_a_fault_is_found() {
+    fn longest_gap_overlapping_fault_is_found() {
         let answers = [10, 20, 90, 100, 300];
         assert_eq!(gap_between(&answers, 30, 95, 400), 70);
         assert_eq!(gap_between(&answers, 0, 400, 400), 200);
@@ -292,12 +297,12 @@ mod tests {
     }
 
     #[test]
-    fn seconds_without_any_answer_are_counted() {
+    fn unavailable_seconds_are_counted() {
         assert_eq!(silent_seconds(&[SECOND / 2, 3 * SECOND], 4 * SECOND), 2);
     }
 
     #[test]
-    fn a_partition_takes_the_leader_away_that_it_leaves_without_a_majority() {
+    fn partition_counts_as_failover_only_if_leader_loses_majority() {
         let (mut history, _) = simulate(Options::new(workload::Kind::Register, 1, 600));
         history.plan.nodes = 3;
         let (leader, end) = (1, history.ops.iter().map(|op| op.end).max().unwrap());
@@ -320,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tally_adds_up_and_reads_back() {
+    fn tally_is_consistent_and_round_trips() {
         let (mut history, _) = simulate(Options::new(workload::Kind::Watch, 1, 600));
         let forgotten = Forgotten { members: 2, pages_lost: 3, ..Forgotten::default() };
         for (effect, name) in [(2, "power-cut"), (0, "power-cut"), (1, "broken: panic")] {

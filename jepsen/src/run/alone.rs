@@ -1,4 +1,4 @@
-//! One workload on one healthy server of our own.
+//! Runs one workload against a single server that the harness starts, without faults.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,14 @@ use crate::pulse::Pulse;
 use crate::report::{RunDir, Verdict};
 use crate::target::{NotReady, ServerFailed, Template};
 
-/// A started server answers within this.
+/// Server startup timeout.
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// Starts it, runs the workload, judges what clients saw and what became of the process. Of the load's options, those that
-/// say what it runs on are set here.
+/// Starts the server, runs the workload, and checks the history and that the process did not crash.
+/// Overwrites the fields of `load` that describe the target.
 pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result<Verdict> {
     let dir = RunDir::begin(load.out.as_deref(), load.kind.name(), load.seed)?;
-    // Logs grow at their end, and a panic of an earlier run is not this one's.
+    // Logs are appended to, so remove the old one. An earlier run's panic must not count.
     dir.remove(&log_name(0))?;
     let (data, log) = (tempfile::Builder::new().prefix("jepsen-").tempdir()?, dir.join(&log_name(0)));
     let pulse = Pulse::start(Instant::now());
@@ -24,7 +24,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
     if let Err(error) = server.ready(START_MAX).await {
         let words = server.log_tail();
         let text = format!("the server failed to start: {error}: {words}");
-        // On an idle machine it might have answered in time.
+        // On an idle host the server might have responded in time.
         let is_busy = matches!(error, NotReady::Silent(..)) && !pulse.end().is_empty();
         anyhow::ensure!(!is_busy, "the host was overloaded: {text}");
         return Err(ServerFailed::by_log(text, &words));

@@ -1,4 +1,4 @@
-//! One workload on a cluster of our own that is broken meanwhile.
+//! Runs one workload against a cluster that the harness starts, while nemeses inject faults.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,33 +17,33 @@ use crate::report::{RunDir, Verdict};
 use crate::siege;
 use crate::target::{ServerFailed, Template};
 
-/// All members of a new cluster answer within this.
+/// Cluster startup timeout.
 const START_MAX: Duration = Duration::from_secs(60);
-/// The schedule's file in a run's directory.
+/// Name of the schedule file in a run directory.
 pub const SCHEDULE: &str = "schedule.json";
-/// What a server writes when it panics.
+/// Log fragments that indicate a panic or crash.
 const PANICS: [&str; 5] = ["panicked at", "\"msg\":\"panicked\"", "panic: ", "fatal error: ", "SIGSEGV"];
-/// Lines of a log that are shown.
+/// Maximum number of panic lines to report.
 const PANIC_LINES_MAX: usize = 3;
 
-/// What to run.
+/// Options of a cluster run.
 pub struct Options {
-    /// The server.
+    /// The server under test.
     pub template: Template,
-    /// How many members.
+    /// The cluster size.
     pub members: u32,
-    /// What is broken.
+    /// The fault kinds to inject.
     pub kinds: Vec<Kind>,
-    /// When and whom; `None` = as the seed chooses.
+    /// An explicit fault schedule. If `None`, it is generated from the seed.
     pub schedule: Option<Schedule>,
-    /// Directory rules of chaosfs, where it is needed.
+    /// Durability model for directory entries, if chaosfs is used.
     pub directories: Directories,
-    /// The load. Its endpoints, nemeses and directory are set here.
+    /// The workload. [`run`] sets its endpoints, nemeses and output directory.
     pub load: load::Options,
 }
 
 impl Options {
-    /// The arguments that run the same again, given the directory of the run.
+    /// Returns the command-line arguments that reproduce the run stored in `dir`.
     fn arguments(&self, dir: &RunDir) -> Vec<String> {
         let kinds = self.kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(",");
         let (load, time) = (&self.load, format!("{}s", self.load.time.as_secs()));
@@ -86,11 +86,11 @@ impl Options {
     }
 }
 
-/// Starts a cluster, runs the workload, breaks, mends, judges.
+/// Starts a cluster, runs the workload under faults, heals the cluster and checks the history.
 pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let has_users = options.load.kind.has_users();
     if has_users {
-        // Hostile clients are no users, and turned away.
+        // Hostile clients do not authenticate, so the server would just reject them.
         options.kinds.retain(|kind| !kind.is_of_clients());
     }
     let name = format!("{}-{}", options.load.kind.name(), options.members);
@@ -127,7 +127,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let recorded = load::record(load).await;
     let ended = cluster.ended();
     if let (Err(_), Some((member, status, log)), false) = (&recorded, ended.first(), is_on_chaosfs) {
-        // That is why, and on a real disk it is no doing of ours.
+        // The exit explains the error. On a real disk, the harness cannot have caused it.
         return Err(ServerFailed::by_log(format!("member {member} exited unexpectedly ({status}): {log}"), log));
     }
     let mut history = recorded?;
@@ -142,7 +142,8 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     load::store(&history, &dir)
 }
 
-/// A window for something that the server did wrong beside all histories; see [`Windows::broken`](crate::nemesis::Windows).
+/// Builds a window for a server failure that no history shows. See
+/// [`Windows::broken`](crate::nemesis::Windows).
 pub(super) fn broken(what: &str, member: u32, evidence: String, at: u64) -> crate::history::files::Fault {
     let name = format!("{}{what}", crate::nemesis::BROKEN);
     crate::history::files::Fault {
@@ -156,7 +157,7 @@ pub(super) fn broken(what: &str, member: u32, evidence: String, at: u64) -> crat
     }
 }
 
-/// The first lines of a log that tell of a panic.
+/// Returns the first log lines that indicate a panic, if any.
 pub(super) fn panics(log: &Path) -> std::io::Result<Option<String>> {
     let text = String::from_utf8_lossy(&std::fs::read(log)?).into_owned();
     let lines: Vec<&str> =

@@ -1,7 +1,8 @@
-//! Crashes of one member under load: `power-cut` on chaosfs, `kill` on a real directory.
+//! Crash tests of a single member under load: `power-cut` on chaosfs and `kill` on a real file
+//! system.
 //!
-//! Each round: start, read everything and judge it, load, crash. The first violation ends the run; evidence stays in the
-//! run's directory.
+//! Each round starts the server, reads and checks its full state, applies load and crashes it. The
+//! first violation ends the run, and the evidence is saved in the run directory.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -25,49 +26,51 @@ use crate::rng::Rng;
 use crate::target::{NotReady, Server, Template};
 use crate::workload::mix::Mix;
 
-/// A request without an answer after this long has an unknown outcome.
+/// Request timeout. A request that times out is indeterminate.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(3);
-/// An observer waits longer: it reads everything.
+/// Request timeout of the observer, which needs longer because it reads the full state.
 const OBSERVER_DEADLINE: Duration = Duration::from_secs(30);
-/// After an unknown outcome a client waits before it goes on, as its server may be gone.
+/// Backoff after an indeterminate request, because the server may be down.
 const AFTER_UNKNOWN: Duration = Duration::from_millis(20);
-/// Histories of older epochs are removed unless they are to be kept.
+/// Number of epoch histories kept without `--keep-history`. An epoch is the time between two
+/// crashes.
 const EPOCHS_KEPT: usize = 3;
-/// A run with fewer answered writes per crash proves nothing.
+/// A run with fewer acknowledged writes per crash is inconclusive.
 const WRITES_PER_CRASH_MIN: u64 = 5;
-/// Violations printed; the verdict file has more.
+/// Maximum number of violations printed. `verdict.json` has the rest.
 const VIOLATIONS_SHOWN: usize = 12;
-/// Of each, characters printed.
+/// Maximum number of characters printed per violation.
 const SHOWN_CHARS: usize = 300;
 
-/// What to run.
+/// Options of a crash test.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The server.
+    /// The server under test.
     pub template: Template,
-    /// Faults and requests.
+    /// The planned crashes and the seed for requests.
     pub plan: Plan,
-    /// Power cuts with these directory rules; `None` = kill -9 on a real directory.
+    /// Simulates power cuts with this directory durability model. `None` means SIGKILL on a real
+    /// file system.
     pub power: Option<Directories>,
-    /// The disk answers syncs and does nothing: no server can pass, a harness that says otherwise is broken.
+    /// Makes fsync a no-op, as a negative control. If any server passes, the harness is broken.
     pub lying_sync: bool,
-    /// Most values are of some kilobytes.
+    /// Makes most values several kilobytes long.
     pub large_values: bool,
     /// Concurrent clients.
     pub clients: u32,
-    /// Requests per second of all clients together, at most.
+    /// Maximum requests per second across all clients.
     pub rate: u64,
-    /// A server that takes longer to answer after a start is broken.
+    /// Startup timeout. Exceeding it is a violation.
     pub start_limit: Duration,
-    /// Where the run's directory goes.
+    /// The output directory.
     pub out: Option<PathBuf>,
     /// Keep every epoch's history.
     pub keep_history: bool,
 }
 
-/// Where the server's data lies.
+/// The file system that holds the server's data.
 enum Medium {
-    /// The mount, and below it the directory that goes after it.
+    /// The mount and its mount point, which must be dropped in that order.
     Power(ChaosFs, #[expect(dead_code, reason = "held only to be dropped")] tempfile::TempDir),
     Real(tempfile::TempDir),
 }
@@ -79,7 +82,8 @@ impl Medium {
             Some(directories) => Self::Power(ChaosFs::mount(dir.path(), directories).context(chaosfs::MOUNTING)?, dir),
             None => Self::Real(dir),
         };
-        // The data directory is there and durable before the server is: that is the operator's work.
+        // Create the data directory durably before the first start. That is the operator's job, not
+        // the server's.
         std::fs::create_dir(medium.data_dir())?;
         std::fs::File::open(medium.root())?.sync_all()?;
         Ok(medium)
@@ -103,7 +107,7 @@ impl Medium {
         }
     }
 
-    /// Kills the server, and cuts the power where there is one to cut.
+    /// Kills the server and, on chaosfs, simulates a power cut.
     fn crash(&mut self, server: &mut Server, cut: &PlannedCut, seed: u64) -> anyhow::Result<Cut> {
         server.kill(|| {
             if let Some(fs) = self.power() {
@@ -136,14 +140,14 @@ struct Run {
     mixes: Vec<Mix>,
     ids: Arc<AtomicU64>,
     started: Instant,
-    /// The cuts of the first start, summed up.
+    /// Totals of the crashes during the initial bootstrap.
     creation: CutReport,
     reports: Vec<CutReport>,
     violations: Vec<Violation>,
     compacted: i64,
 }
 
-/// Runs a plan to its end or to the first violation. Errors are the harness' own failures.
+/// Runs a plan to completion or to the first violation. An error means that the harness failed.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let name = if options.power.is_some() { "power-cut" } else { "kill" };
     let dir = RunDir::begin(options.out.as_deref(), name, options.plan.seed)?;
@@ -233,7 +237,7 @@ impl Run {
         self.keep_evidence(medium)
     }
 
-    /// Reads everything from the quiet server and judges the epoch before the crash.
+    /// Reads the full state of the quiescent server and checks the epoch before the crash.
     async fn judge(
         &mut self,
         client: &Client,
@@ -256,7 +260,7 @@ impl Run {
                 }
             }
             Err(error) => {
-                // A server that starts and then cannot be read has lost what it held.
+                // A server that starts but cannot be read has effectively lost its data.
                 let kind = if server.ended()?.is_some() { Kind::Died } else { Kind::StateDiffers };
                 let text =
                     format!("cannot read the state after the restart: {error}; server log: {}", server.log_tail());
@@ -274,7 +278,8 @@ impl Run {
         Ok(())
     }
 
-    /// Lets all clients work, then kills the server; returns what they did, and how the server had ended by itself.
+    /// Runs the clients, then kills the server. Returns their operations, and the exit status if
+    /// the server had already exited.
     async fn load(
         &mut self,
         server: &mut Server,
@@ -320,7 +325,8 @@ impl Run {
         Ok((operations, ended))
     }
 
-    /// Cuts the power (the process is dead already), and once more during the next start if the plan says so.
+    /// Cuts the power after the process has been killed, and again during the next startup if the
+    /// plan says so.
     async fn crash(
         &mut self,
         medium: &mut Medium,
@@ -347,7 +353,7 @@ impl Run {
         Ok(())
     }
 
-    /// Starts the server and crashes it on its way up.
+    /// Starts the server and crashes it during startup.
     async fn interrupt_start(&self, medium: &mut Medium, cut: &PlannedCut, seed: u64) -> anyhow::Result<Cut> {
         let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
         tokio::time::sleep(Duration::from_millis(cut.interrupt_start_ms.unwrap_or(0))).await;
@@ -402,8 +408,8 @@ impl Run {
     }
 }
 
-/// Why a run in which nothing is wrong proves nothing, if that is so. `pages_lost`: by power cuts, where there were to be any;
-/// those of the first start alone are worth something.
+/// Returns the reason if a run without violations is inconclusive. `pages_lost` is `None` for
+/// kills. Pages lost only during the initial bootstrap still count.
 fn proves_nothing(pages_lost: Option<u64>, crashes_under_load: u64, writes_answered: u64) -> Option<String> {
     match (pages_lost, crashes_under_load) {
         (Some(0), _) => Some("no power cut discarded an unsynced page".into()),
@@ -415,7 +421,7 @@ fn proves_nothing(pages_lost: Option<u64>, crashes_under_load: u64, writes_answe
     }
 }
 
-/// One client at work.
+/// Drives one client.
 struct Driver {
     client: Client,
     ids: Arc<AtomicU64>,
@@ -523,14 +529,14 @@ fn print_summary(summary: &Summary, dir: &RunDir) {
             String::new()
         }
     );
-    // They quote the server's log.
+    // Violations can be long, because they quote the server's log.
     for violation in summary.violations.iter().take(VIOLATIONS_SHOWN) {
         println!("  {}", shorten(&violation.to_string()));
     }
     println!("{}", dir.join("verdict.json").display());
 }
 
-/// One line for the terminal; the verdict file has all of it.
+/// Truncates text to one line for the terminal. `verdict.json` has the full text.
 fn shorten(text: &str) -> String {
     let line: String = text.chars().map(|c| if c == '\n' { ' ' } else { c }).take(SHOWN_CHARS).collect();
     if line.len() < text.len() { format!("{line} …") } else { line }
@@ -541,7 +547,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_without_crashes_losses_or_writes_proves_nothing() {
+    fn run_without_crashes_page_loss_or_writes_is_inconclusive() {
         let proves = |pages_lost, crashes, writes| proves_nothing(pages_lost, crashes, writes).is_none();
         assert!(!proves(None, 0, 0) && !proves(None, 2, 9) && proves(None, 2, 10));
         assert!(!proves(Some(0), 0, 0) && !proves(Some(0), 2, 10) && proves(Some(1), 2, 10));

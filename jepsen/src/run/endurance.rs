@@ -1,8 +1,9 @@
-//! Run after run until the time is used: all workloads in turn, on clusters of several sizes, each under a part of all
-//! faults that its seed chooses. It adds to what a directory already has, so that campaigns grow over days.
+//! The endurance suite. It rotates through all workloads and cluster sizes until the time is up,
+//! each run with a random subset of the faults. It resumes in an existing directory, so a campaign
+//! can grow over days.
 //!
-//! Disk use stays small: of a valid run only the plan, the schedule, the fault windows and the verdict stay; what is not
-//! valid keeps everything.
+//! To limit disk usage, a valid run keeps only its plan, schedule, fault windows and verdict. Other
+//! runs keep all their files.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,45 +19,47 @@ use crate::rng::Rng;
 use crate::target::Template;
 use crate::workload::Kind;
 
-/// What stays of a valid run.
+/// Files kept for a valid run.
 const KEPT: [&str; 4] = ["plan.json", "schedule.json", "nemesis.jsonl", "verdict.json"];
-/// Runs in a row that the harness did not bring to their end: then the machine, not the server, is at fault.
+/// Consecutive harness failures that abort the campaign. They point to the host rather than the
+/// server.
 const FAILURES_MAX: usize = 5;
-/// Power cuts are added to a swarm without them in this share of runs.
+/// Probability that power cuts are added to a fault subset that lacks them.
 const CUTS_ADDED: f64 = 0.6;
-/// Members that were away are sent snapshots in this share of runs.
+/// Fraction of runs in which lagging members must catch up from a snapshot.
 const INSTALLS: f64 = 0.4;
-/// Requests per second of workloads whose checkers or answers grow faster than the history.
+/// Request rate limits for workloads whose checking cost or response size grows faster than the
+/// history.
 const SLOWER: [(Kind, u64); 3] = [(Kind::Set, 500), (Kind::Watch, 700), (Kind::Kubernetes, 700)];
 
-/// What to run, on what, for how long.
+/// Options of an endurance campaign.
 pub struct Options {
-    /// The server.
+    /// The server under test.
     pub template: Template,
-    /// Fixes workloads, faults and requests of every run by its number.
+    /// Together with a run's number, determines its workload, faults and requests.
     pub seed: u64,
-    /// Until when new runs are begun.
+    /// Time after which no new run starts.
     pub time: Duration,
-    /// How long each loads.
+    /// Workload duration of each run.
     pub each: Duration,
-    /// Sizes of clusters, in turn.
+    /// Cluster sizes to rotate through.
     pub members: Vec<u32>,
-    /// Clients of a run,
+    /// Clients per run.
     pub clients: u32,
-    /// their requests per second, at most,
+    /// Maximum requests per second across all clients.
     pub rate: u64,
-    /// and watches beside them.
+    /// Watchers per run.
     pub readers: usize,
-    /// Directory rules of chaosfs.
+    /// Durability model for directory entries on chaosfs.
     pub directories: Directories,
-    /// Faults that this machine and target can have.
+    /// Fault kinds that this host and target support.
     pub possible: Vec<Nemesis>,
-    /// The directory of all runs; it may have some.
+    /// The output directory. It may already contain runs.
     pub out: Option<PathBuf>,
 }
 
 impl Options {
-    /// The run of this number, from 0.
+    /// Returns the run with this zero-based number.
     fn entry(&self, number: u64) -> Entry {
         let round = number / Kind::ALL.len() as u64;
         let mut order = Kind::ALL;
@@ -64,7 +67,7 @@ impl Options {
         (1..order.len()).rev().for_each(|last| order.swap(last, rng.below(last as u64 + 1) as usize));
         let place = number as usize % order.len();
         let workload = order[place];
-        // Each workload meets each size, as their place in a round changes.
+        // A workload's position changes from round to round, so it eventually runs at every size.
         let members = self.members[(round as usize + place) % self.members.len()];
         let seed = self.seed.wrapping_mul(1_000_003).wrapping_add(number);
         let mut kinds = swarm(&self.possible, seed);
@@ -89,7 +92,7 @@ impl Options {
     }
 }
 
-/// Runs until the time is used; the worst verdict of all that the directory has then.
+/// Runs until the time is up. Returns the worst verdict in the directory, including earlier runs.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     anyhow::ensure!(!options.members.is_empty(), "--members requires at least one cluster size");
     let dir = RunDir::create(options.out.as_deref(), "endurance", options.seed)?;
@@ -106,7 +109,8 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         if run.standing == Standing::Valid {
             compact(&run.dir)?;
         }
-        // A run without a single operation is one that the harness did not even begin, unless its members did not start.
+        // A run without operations is a harness failure, unless it is invalid because its members
+        // failed to start.
         let is_begun = run.tally.operations > 0 || run.standing == Standing::Invalid;
         failures = if is_begun { 0 } else { failures + 1 };
         let (name, standing) = (run.name(), run.standing);
@@ -119,7 +123,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     conclude(&dir)
 }
 
-/// Behind the highest number of a run that is there, whatever came of it.
+/// Returns one more than the highest run number in `dir`, regardless of verdict.
 fn next_number(dir: &Path) -> anyhow::Result<u64> {
     let mut next = 0;
     for entry in std::fs::read_dir(dir)? {
@@ -131,7 +135,7 @@ fn next_number(dir: &Path) -> anyhow::Result<u64> {
     Ok(next)
 }
 
-/// Removes what a report does not need.
+/// Deletes the files that reports do not need.
 fn compact(dir: &Path) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn every_workload_comes_once_a_round_and_meets_every_size() {
+    fn every_workload_runs_once_per_round_and_at_every_size() {
         let options = options();
         let of = |number| options.entry(number);
         let round: BTreeSet<&str> = (14..28).map(|number| of(number).workload.name()).collect();
@@ -199,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_goes_on_behind_its_last_run_and_keeps_what_a_report_needs() {
+    fn campaign_resumes_after_last_run_and_keeps_report_files() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(next_number(dir.path()).unwrap(), 0);
         let run = dir.path().join("0007-watch-3");

@@ -1,7 +1,7 @@
-//! The list of disk situations, one check each, against one member: `jepsen faults`.
+//! `jepsen faults`: scripted fault scenarios, mostly disk faults on a single member.
 //!
-//! Each check writes, does one thing to the disk, and says what was expected and what was seen. What is left afterwards
-//! is judged by the same ledger as after a crash.
+//! A typical scenario writes data, injects one fault, and reports the expected and observed
+//! behaviour. The surviving data goes through the same durability checker as in the crash tests.
 
 mod crowd;
 mod damage;
@@ -22,12 +22,12 @@ use serde::Serialize;
 use crate::report::{RunDir, Verdict};
 use crate::target::Template;
 
-/// What came of one check.
+/// The result of one scenario.
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
-    /// As expected?
+    /// Valid if the server behaved as expected.
     pub verdict: Verdict,
-    /// What happened.
+    /// The observed behaviour.
     pub observed: String,
 }
 
@@ -45,76 +45,77 @@ impl Finding {
     }
 }
 
-/// The situations, in the order they are tried.
+/// The scenarios, in execution order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Situation {
     /// `ENOSPC` while writing.
     FullDisk,
-    /// One sync fails with `EIO`.
+    /// One fsync fails with `EIO`.
     OneFailedSync,
-    /// Every sync fails with `EIO`.
+    /// Every fsync fails with `EIO`.
     AllSyncsFail,
     /// One write fails with `EIO`.
     OneFailedWrite,
-    /// Syncs take 300 ms.
+    /// Every fsync takes 300 ms.
     SlowSync,
-    /// A read-only file system at start.
+    /// The file system is read-only at startup.
     ReadOnly,
     /// The last sector of the last record was never written.
     TornTail,
-    /// A log file ends in the middle of acknowledged records.
+    /// A WAL segment is truncated in the middle of acknowledged records.
     TruncatedSegment,
-    /// One bit of an acknowledged record is wrong.
+    /// One bit of an acknowledged record is flipped.
     FlippedBit,
-    /// One bit wrong anywhere in the data directory, many times.
+    /// Repeated single-bit flips anywhere in the data directory.
     BitRot,
-    /// A second process on the directory of a running one.
+    /// A second process starts on the data directory of a running member.
     SecondProcess,
-    /// No disk's: members are added in the same second, and on the URL of one that was removed.
+    /// Members are added within the same second, and with the URL of a removed member.
     AddedAtOnce,
-    /// SIGTERM for one of three members whose others never come.
+    /// SIGTERM for a member whose two peers never start.
     StoppedAlone,
-    /// `ENOSPC` while writing, and then room again.
+    /// `ENOSPC` while writing, after which space is freed.
     RoomAgain,
-    /// Three members on one disk, of which a sync takes longer than an election timeout.
+    /// Three members share a disk whose fsyncs outlast the election timeout.
     HungDisk,
-    /// No disk's: more connections than the process may have files open.
+    /// Clients open more connections than the file descriptor limit allows.
     Crowded,
-    /// No disk's: connections on which nothing is said, or no more than a preface.
+    /// Clients connect and send nothing, or only the HTTP/2 preface.
     Silent,
-    /// Clients that ask for snapshots and read none.
+    /// Clients request snapshots and never read them.
     SnapshotHogs,
-    /// SIGKILL for a restore, at one moment after the other.
+    /// SIGKILL at successive points of a snapshot restore.
     RestoreKilled,
-    /// No disk's: renewals of leases wait in the sockets of a leader that sleeps, and is succeeded.
+    /// Lease keep-alives queue in the sockets of a paused leader that has been deposed.
     SleptOnLeases,
-    /// No disk's: a lease is asked for with the largest TTL that there is.
+    /// A lease is requested with the largest representable TTL.
     EndlessLease,
-    /// No disk's: a learner answers its leader with the last term that there is.
+    /// A learner responds to the leader with a term near `u64::MAX`.
     LastTerm,
-    /// A snapshot is damaged while its member is down.
+    /// A snapshot is corrupted while its member is down.
     RottenSnapshot,
-    /// A snapshot is damaged before a learner needs it.
+    /// A snapshot is corrupted before a learner needs it.
     RottenForLearner,
-    /// SIGKILL for a first start, at each new file.
+    /// SIGKILL during the initial bootstrap, as new files appear.
     FirstStartKilled,
-    /// A learner needs a part of the log that lies on a disk whose reads take seconds.
+    /// A learner needs WAL entries from a disk whose reads take seconds.
     ColdLog,
-    /// No disk's: one of three members, whose others never come, has a password in its environment.
+    /// A member with a password in its environment waits for two peers that never start.
     WaitsInWords,
-    /// No disk's: puts in gzip, for a server of an odd name, by GET, or for which nobody waits.
+    /// Unusual puts: gzip-encoded, with an odd `:authority`, sent by GET, or with an expired
+    /// deadline.
     OddRequests,
-    /// No disk's: all keys are deleted behind a compaction.
+    /// All keys are deleted after a compaction.
     EmptyHash,
-    /// A start finds files of snapshots that were on their way.
+    /// Startup finds the temporary files of interrupted snapshot transfers.
     Leftovers,
-    /// No disk's: two members are started with different tokens.
+    /// Two members start with different cluster tokens.
     OtherToken,
 }
 
 impl Situation {
-    /// All of them.
+    /// All scenarios.
     pub const ALL: [Self; 31] = [
         Self::FullDisk,
         Self::OneFailedSync,
@@ -149,7 +150,7 @@ impl Situation {
         Self::OtherToken,
     ];
 
-    /// As on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::FullDisk => "full-disk",
@@ -267,7 +268,7 @@ impl Situation {
     }
 }
 
-/// One line of the result.
+/// One entry of `verdict.json`.
 #[derive(Debug, Serialize)]
 struct Row {
     situation: &'static str,
@@ -276,7 +277,7 @@ struct Row {
     finding: Finding,
 }
 
-/// Tries these situations one after the other. Invalid if one is, else inconclusive if one is.
+/// Runs the scenarios in sequence and returns the worst verdict.
 pub async fn run(template: Template, situations: &[Situation], out: Option<PathBuf>) -> anyhow::Result<Verdict> {
     let dir = RunDir::create(out.as_deref(), "faults", 0)?;
     println!("fault scenarios for {}; output in {}", template.binary.display(), dir.path().display());

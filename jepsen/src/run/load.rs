@@ -1,6 +1,8 @@
-//! One workload against running servers: clients, readers, collectors, faults; the history; the judgement.
+//! Runs one workload against running servers. It drives the clients, watchers, change collectors
+//! and nemeses, records the history, and checks it.
 //!
-//! It ends by itself: load for a fixed time, then a bounded wait until everything is read.
+//! A run always terminates: the workload has a fixed duration, and the final reads have time
+//! limits.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,83 +33,85 @@ use crate::tls::Credentials;
 use crate::workload::script::{Script, Step};
 use crate::workload::{Kind, permissions, reader};
 
-/// A request without an answer after this long has an unknown outcome.
+/// Default request timeout. A request that times out is indeterminate.
 pub const DEADLINE: Duration = Duration::from_secs(3);
-/// Final reads wait longer.
+/// Timeout of the final reads.
 const FINAL_DEADLINE: Duration = Duration::from_secs(15);
-/// Without an answer a client waits before it goes on, as its server may be gone.
+/// Backoff after a failed or indeterminate request, because the server may be down.
 const AFTER_UNKNOWN: Duration = Duration::from_millis(20);
-/// Between two questions for a member's status.
+/// Interval between status polls of a member.
 const STATUS_EVERY: Duration = Duration::from_millis(500);
-/// A run in which clients were answered fewer writes proves nothing.
+/// A run with fewer acknowledged client writes is inconclusive.
 const WRITTEN_MIN: usize = 20;
-/// Clients' numbers of those who ask members for their status begin here,
+/// First process number of the status samplers.
 const SAMPLERS_FROM: u32 = 10_000;
-/// and of the final reads.
+/// First process number of the final reads.
 const FINALS_FROM: u32 = 30_000;
-/// After all faults, how long members are asked whether they answer, and whether they agree.
+/// Time to wait, after healing, for the members to respond and to converge.
 const RECOVER_MAX: Duration = Duration::from_secs(40);
-/// After the load, how long keys are waited for whose leases nobody renews: `check::lease` says by then that one never ends.
+/// Time to wait, after the workload, for unrenewed leases to expire. By then `check::lease` reports
+/// any remaining lease as never expiring.
 const LEASES_MAX: Duration = Duration::from_secs(20);
-/// Nanoseconds.
+/// One second in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
-/// Readers are opened one after the other, so that some of them start behind a compaction.
+/// Delay between watcher starts, so that some start after a compaction.
 const READER_STAGGER: Duration = Duration::from_millis(100);
 
-/// What to run.
+/// Options of a workload run.
 pub struct Options {
     /// The workload.
     pub kind: Kind,
     /// Members, as `http://host:port` or `https://host:port`.
     pub endpoints: Vec<String>,
-    /// What clients show and believe, where members speak TLS.
+    /// The clients' TLS identity and trusted CA, if the members use TLS.
     pub credentials: Option<Credentials>,
-    /// What was started, for the report.
+    /// The target's name, for the report.
     pub target: String,
-    /// What it says to `--version`, and the SHA-256 of its file; empty = not known.
+    /// The target's `--version` output. Empty if unknown.
     pub version: String,
-    /// See above.
+    /// The SHA-256 of the target's binary. Empty if unknown.
     pub sha256: String,
-    /// Fixes the requests.
+    /// Seed for the requests.
     pub seed: u64,
-    /// How long clients work.
+    /// Duration of the workload.
     pub time: Duration,
-    /// How many clients.
+    /// Number of clients.
     pub clients: u32,
-    /// Requests per second, all clients together, at most.
+    /// Maximum requests per second across all clients.
     pub rate: u64,
-    /// Watches beside them, where the workload has some.
+    /// Number of watchers, if the workload uses watches.
     pub readers: usize,
-    /// A client's request without an answer after this long has an unknown outcome; see [`DEADLINE`].
+    /// Client request timeout. See [`DEADLINE`].
     pub deadline: Duration,
-    /// Clients send reads as serializable ones, and they are judged as linearizable: nobody can pass.
+    /// Sends serializable reads but checks them as linearizable, as a negative control.
     pub serializable: bool,
-    /// Keys in use at one time, where the workload lets that be chosen; `None` = its own number.
+    /// Number of keys in use at a time, if the workload supports the setting. `None` selects its
+    /// default.
     pub keys: Option<u64>,
-    /// Who breaks things meanwhile.
+    /// The nemeses that run during the workload.
     pub nemeses: Vec<Box<dyn Nemesis>>,
-    /// Kinds of faults that each must have an effect, or the run proves nothing.
+    /// Fault kinds that must each take effect, or the run is inconclusive.
     pub kinds: Vec<String>,
-    /// The command's arguments, to run it again.
+    /// Command-line arguments that reproduce the run.
     pub arguments: Vec<String>,
-    /// The run's directory.
+    /// The output directory.
     pub out: Option<PathBuf>,
 }
 
-/// What all parts of a run share.
+/// State shared by all tasks of a run.
 #[derive(Clone)]
 pub struct RunState {
     started: Instant,
     ids: Arc<AtomicU64>,
-    /// Numbers of streams.
+    /// The next watch stream ID.
     pub streams: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     stopped_at: Arc<AtomicU64>,
-    /// The revision up to which everything must be shown in the end; 0 = not known yet.
+    /// The final revision, which all watches must reach. 0 until it is known.
     settled: Arc<AtomicI64>,
-    /// The newest revision that an answer named.
+    /// The highest revision seen in any response.
     pub head: Arc<AtomicI64>,
-    /// The newest revision up to which a collector has seen everything.
+    /// The highest revision up to which a collector has recorded every change.
     pub collected: Arc<AtomicI64>,
     /// The revision before the run.
     pub base: i64,
@@ -115,22 +119,22 @@ pub struct RunState {
 }
 
 impl RunState {
-    /// Nanoseconds since the run began.
+    /// Returns the nanoseconds since the run began.
     pub fn now(&self) -> u64 {
         self.started.elapsed().as_nanos() as u64
     }
 
-    /// Whether the load is over.
+    /// Returns true once the workload has stopped.
     pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// The revision up to which everything must be shown, once the load is over and it is known.
+    /// Returns the final revision, once the workload has stopped and the revision is known.
     pub fn settled_at(&self) -> Option<i64> {
         Some(self.settled.load(Ordering::Relaxed)).filter(|head| *head > 0)
     }
 
-    /// Whether the load is over for longer than this.
+    /// Returns true if the workload stopped more than `limit` ago.
     pub fn overdue(&self, limit: Duration) -> bool {
         let stopped = self.stopped_at.load(Ordering::Relaxed);
         stopped > 0 && self.now() > stopped + limit.as_nanos() as u64
@@ -155,13 +159,13 @@ impl RunState {
     }
 }
 
-/// Runs a workload, stores and judges its history.
+/// Runs a workload, then stores and checks its history.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let dir = RunDir::begin(options.out.as_deref(), options.kind.name(), options.seed)?;
     store(&record(options).await?, &dir)
 }
 
-/// Writes a history into its directory and judges it.
+/// Writes a history to `dir` and checks it.
 pub(super) fn store(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> {
     history.write(dir.path())?;
     let verdict = conclude(history, dir)?;
@@ -169,11 +173,12 @@ pub(super) fn store(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> 
     Ok(verdict)
 }
 
-/// Judges a history and writes what came of it into its directory.
+/// Checks a history and writes the verdict and the HTML report to `dir`.
 pub fn conclude(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> {
     let mut findings = judge(history);
     explain(&mut findings, history);
-    // Members say how they are whatever becomes of their clients, and one without room still deletes.
+    // Count only puts. Status requests succeed even when clients are not served, and deletes
+    // succeed on a full disk.
     let is_written = |op: &&Op| op.process < SAMPLERS_FROM && op.request.may_put() && op.reply().is_some();
     let written = history.ops.iter().filter(is_written).count();
     let verdict = match worst(&findings) {
@@ -197,7 +202,7 @@ struct Outcomes<'a> {
     findings: &'a [Finding],
 }
 
-/// Runs a workload and returns everything that was seen.
+/// Runs a workload and returns its history.
 pub async fn record(options: Options) -> anyhow::Result<History> {
     let user = |name| options.credentials.clone().unwrap_or_default().of_user(name);
     let users = options.kind.has_users().then(|| (user(ROOT), user(GUEST)));
@@ -295,7 +300,8 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
             return Err(ServerFailed(silent).into());
         }
     };
-    // What was answered beyond what members say in the end is not there: nobody waits for it, and checkers find it.
+    // Take the final revision from the final reads. Any acknowledged write above it is lost:
+    // watches must not wait for it, and the checkers will report it.
     let shown = finals.iter().filter(|op| matches!(op.request, Request::Range(_))).filter_map(Op::reply);
     let head = shown.map(|reply| reply.rev).max().unwrap_or(run_state.head.load(Ordering::Relaxed));
     ops.extend(finals);
@@ -342,8 +348,8 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
         sha256: options.sha256,
         busy: pulse.end(),
     };
-    // Without the whole order nothing can be judged, unless a member left out what is missing or stood still: that is wrong by
-    // itself.
+    // The checkers need the complete revision log. A gap is a harness failure unless a member
+    // skipped the revision or stalled, which is an anomaly in itself.
     if let Some(gap) = first_gap(base, head, &entries) {
         let is_wrong =
             entries.iter().any(|entry| entry.rev == gap) || streams.iter().any(|one| stands_still(one, &plan));
@@ -352,7 +358,7 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     Ok(History { plan, ops, streams, entries, faults: windows.faults() })
 }
 
-/// One client.
+/// Drives one client until the workload stops.
 async fn drive(
     mut script: Box<dyn Script>,
     client: Client,
@@ -396,8 +402,8 @@ async fn sample(client: Client, node: u32, run_state: RunState) -> Vec<Op> {
     ops
 }
 
-/// Once everything is mended: asks all members until each of them has answered a linearizable read and a write. The clients go
-/// on meanwhile.
+/// After healing, probes every member until it has served a linearizable read and a write. The
+/// clients keep running.
 async fn recover(clients: &[Client], run_state: &RunState) -> anyhow::Result<Vec<Op>> {
     let mut asked = JoinSet::new();
     for (node, client) in (0..).zip(clients) {
@@ -415,7 +421,7 @@ async fn recover_one(client: Client, node: u32, run_state: RunState) -> Vec<Op> 
     let started = Instant::now();
     loop {
         let read = run_state.send(&client, FINALS_FROM + node, node, Request::get(RECOVERED)).await;
-        // Values are unique, so that each change has one request that explains it.
+        // Values are unique, so that each change maps to exactly one request.
         let put = Request::put(RECOVERED, format!("{node} {}", ops.len()));
         let written = run_state.send(&client, FINALS_FROM + node, node, put).await;
         let is_well = read.reply().is_some() && written.reply().is_some();
@@ -427,8 +433,8 @@ async fn recover_one(client: Client, node: u32, run_state: RunState) -> Vec<Op> 
     }
 }
 
-/// Nobody renews a lease any more: asks for the keys under leases until none is left. And who leads, for a new leader gives
-/// leases their time again.
+/// After keep-alives have stopped, polls the leased keys until none is left. Also samples the
+/// leader, because a new leader refreshes all leases.
 async fn outlive_leases(clients: &[Client], prefix: &str, run_state: &RunState) -> Vec<Op> {
     let (mut ops, started) = (Vec::new(), Instant::now());
     loop {
@@ -446,8 +452,11 @@ async fn outlive_leases(clients: &[Client], prefix: &str, run_state: &RunState) 
     }
 }
 
-/// Reads everything from every member, linearizably, and asks each for the hash of the newest revision: after faults
-/// again and again, until all are equal. The error is a member that does not answer; after faults `liveness` finds it.
+/// Performs linearizable final reads on every member and requests the hash at the latest revision.
+/// After faults, repeats the hash requests until they agree.
+///
+/// Returns an error if a member does not respond in a fault-free run. After faults, the `liveness`
+/// checker reports that instead.
 async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, healed: u64) -> Result<Vec<Op>, String> {
     let mut ops = Vec::new();
     for (node, client) in (0..).zip(clients) {
@@ -462,7 +471,7 @@ async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, heale
                     Some(why) if healed == 0 && asked.elapsed() > FINAL_DEADLINE => {
                         return Err(format!("node {node} did not respond to the final reads: {why}"));
                     }
-                    // A leader that has just changed is no reason to give up.
+                    // Retry, because the leader may have just changed.
                     Some(_) if healed == 0 => tokio::time::sleep(STATUS_EVERY).await,
                     _ => break,
                 }

@@ -1,4 +1,4 @@
-//! Runs: a plan carried out against a target, judged and reported.
+//! Test runners. Each executes a plan against a target, checks the result and reports it.
 
 pub mod alone;
 pub mod chaos;

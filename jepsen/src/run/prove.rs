@@ -1,9 +1,10 @@
-//! Proof that the harness bites: targets with a known bug must be found, and good ones must be valid under the same plans.
+//! `jepsen prove`: validates the harness. It must detect targets with known bugs, and pass correct
+//! targets under the same plans.
 //!
-//! A case is a target with its environment, a plan, and the checkers that are expected to find it. It is run with one seed
-//! after the other until it is found. What the harness fails at by itself, or a fault without effect, proves nothing: such
-//! a try counts, and says neither *found* nor *missed*. A server that does not come up is *found* only where that is what
-//! the bug does.
+//! A case consists of a target with its environment, a plan, and the checkers that are expected to
+//! detect the bug. It runs with successive seeds until the bug is found. A harness failure or an
+//! ineffective fault uses up an attempt, but counts as neither *found* nor *missed*. A failed
+//! startup only counts as *found* if it is the expected symptom.
 
 pub mod cases;
 mod plans;
@@ -27,20 +28,20 @@ use crate::operator;
 use crate::report::{RunDir, Verdict};
 use crate::target::Template;
 
-/// A good target that proved nothing, as a fault had no effect, is tried so often.
+/// Maximum attempts for a known-good target whose runs are inconclusive.
 const GOOD_TRIES: u64 = 3;
-/// A crashed server answers again within this; the machine may be busy.
+/// Restart timeout after a crash, allowing for a busy host.
 const START_MAX: Duration = Duration::from_secs(30);
 /// Concurrent sequences of the operator nemesis.
 const OPERATOR_JOBS: usize = 8;
-/// What a build with mutants says of itself, see kelson's `mutants`.
+/// Precedes the active mutants in the `--version` output. See kelson's `mutants` module.
 const PLANTED: &str = "; planted: ";
-/// Of what a checker found, characters shown.
+/// Maximum number of characters shown per anomaly.
 const SHOWN_CHARS: usize = 160;
 
-/// What to prove, with what.
+/// The case selection and the binaries to test.
 pub struct Options {
-    /// Only cases whose names begin with one of these; empty = all.
+    /// Name prefixes of the cases to run. Empty selects all cases.
     pub only: Vec<String>,
     /// kelson, built with the feature `mutants`.
     pub binary: PathBuf,
@@ -50,9 +51,9 @@ pub struct Options {
     pub etcd_3_5_0: Option<PathBuf>,
     /// etcd 3.5.1.
     pub etcd_3_5_1: Option<PathBuf>,
-    /// Only good targets, or only bad ones; `None` = both.
+    /// Selects only known-good (`true`) or known-bad (`false`) targets. `None` selects both.
     pub good: Option<bool>,
-    /// Where the runs' directories go.
+    /// The output directory for all runs.
     pub out: Option<PathBuf>,
 }
 
@@ -66,7 +67,7 @@ impl Options {
         }
     }
 
-    /// The cases that can be run and are asked for.
+    /// Returns the selected cases for which a binary is available.
     pub fn cases(&self) -> Vec<Case> {
         let asked = |case: &Case| self.only.is_empty() || self.only.iter().any(|name| case.name.starts_with(name));
         let can = |case: &Case| self.binary_of(case.target).is_some();
@@ -75,44 +76,44 @@ impl Options {
     }
 }
 
-/// What one run said.
+/// The result of one attempt.
 #[derive(Clone, Debug, Serialize)]
 pub struct Seen {
-    /// Its verdict.
+    /// The run's verdict.
     pub verdict: Verdict,
-    /// Checkers that found something, as `checker/anomaly`, with the first words of it.
+    /// The anomalies found, each as `checker/anomaly` with the start of its description.
     pub by: Vec<(String, String)>,
-    /// Why it is inconclusive.
+    /// The reason if the run is inconclusive.
     pub why: String,
 }
 
-/// What came of a case.
+/// The result of a case.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     /// The case's name.
     pub name: String,
-    /// As it had to be.
+    /// True if the case had the expected result.
     pub proven: bool,
-    /// A good target.
+    /// True for a known-good target.
     pub is_good: bool,
-    /// No try said anything: the harness failed, or faults had no effect.
+    /// True if every attempt was inconclusive, because the harness failed or faults had no effect.
     pub is_undecided: bool,
     /// The plan.
     pub plan: &'static str,
-    /// The seed of the last try,
+    /// The seed of the last attempt.
     pub seed: u64,
-    /// how many there were,
+    /// Number of attempts.
     pub tries: u64,
-    /// and how long the last one took.
+    /// Duration of the last attempt.
     pub seconds: u64,
-    /// All tries.
+    /// Duration of all attempts.
     pub seconds_altogether: u64,
-    /// What the last try said.
+    /// The result of the last attempt.
     pub seen: Seen,
 }
 
 impl Row {
-    /// Valid when it is as it had to be.
+    /// Returns `Valid` if the case had the expected result.
     fn verdict(&self) -> Verdict {
         match self.proven {
             true => Verdict::Valid,
@@ -122,7 +123,8 @@ impl Row {
     }
 }
 
-/// Runs all cases; valid when every bad target was found and every good one is valid.
+/// Runs the cases. The result is valid if every known-bad target was detected and every known-good
+/// target is valid.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let cases = options.cases();
     anyhow::ensure!(
@@ -130,7 +132,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         "no case matches the selection, or its binary was not given; see `jepsen prove --list`"
     );
     if space::moved() {
-        // Single members listen on 127.0.0.1 here, too.
+        // Single-member cases listen on 127.0.0.1, also inside the namespace.
         space::tool("ip", &["link", "set", "lo", "up"], "")?;
     }
     let dir = RunDir::create(options.out.as_deref(), "prove", 0)?;
@@ -148,7 +150,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     Ok(rows.iter().map(Row::verdict).fold(Verdict::Valid, Verdict::worse))
 }
 
-/// One case, until it is found or out of tries.
+/// Runs one case until it is decided or out of attempts.
 async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> {
     let is_good = case.found_by.is_empty();
     let tries = if is_good { GOOD_TRIES } else { case.tries };
@@ -161,7 +163,8 @@ async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> 
         println!("-- {} (plan {}, seed {seed})", case.name, case.plan.name);
         let seen = match attempt(case, template.clone(), seed, &out).await {
             Ok(verdict) => read(&out, verdict).context("reading a run's verdict")?,
-            // By nobody whom the case names: a server that does not come up says nothing of its bug.
+            // Credit no checker, because a server that fails to start says nothing about the
+            // planted bug.
             Err(error) => {
                 let verdict = Verdict::of_error(&error);
                 let who = if verdict == Verdict::Invalid { "server" } else { "harness" };
@@ -190,12 +193,13 @@ async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> 
     row.context("a case needs at least one attempt")
 }
 
-/// Whether one of the checkers that were expected to found it.
+/// Returns true if one of the expected checkers found the bug.
 fn is_expected(seen: &Seen, found_by: &[&str]) -> bool {
     seen.by.iter().any(|(checker, _)| found_by.iter().any(|expected| checker.starts_with(expected)))
 }
 
-/// The server of a case. A mutant that the binary does not know would be a good target: the binary has to say it.
+/// Builds the server template for a case. The binary must confirm the mutant, because an unknown
+/// mutant would silently leave a correct server.
 fn template(case: &Case, binary: &Path) -> anyhow::Result<Template> {
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let mut arguments = words(case.plan.arguments);
@@ -227,7 +231,7 @@ fn template(case: &Case, binary: &Path) -> anyhow::Result<Template> {
 async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyhow::Result<Verdict> {
     let is_etcd = !matches!(case.target, Target::Mutant(_) | Target::Kelson);
     let directories = if is_etcd { Directories::Journal } else { Directories::Strict };
-    // Ports are looked for again, as some time has gone.
+    // Pick new ports, because the earlier ones may have been taken since.
     let template = template.on_other_ports()?.with_io_threads(seed);
     let out = Some(out.to_owned());
     match &case.plan.shape {
@@ -287,7 +291,8 @@ async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyh
     }
 }
 
-/// What a run's `verdict.json` says: findings of checkers, violations after a crash, or rows of disk situations.
+/// Parses a run's `verdict.json`, which holds checker findings, crash-test violations or scenario
+/// results.
 fn read(out: &Path, verdict: Verdict) -> anyhow::Result<Seen> {
     let value: serde_json::Value = serde_json::from_slice(&std::fs::read(out.join("verdict.json"))?)?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
@@ -319,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_only_the_harness_failed_at_is_neither_missed_nor_wrong() {
+    fn harness_failure_is_neither_missed_nor_wrong() {
         let row = |is_good, proven, is_undecided| Row {
             name: "one".into(),
             proven,

@@ -1,4 +1,5 @@
-//! Those who watch during a run: a collector of all changes on each member, and the workload's readers.
+//! The watchers of a run: one collector per member, which records every change, and the workload's
+//! readers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,33 +11,34 @@ use crate::history::op::{Kv, Outcome, Range, Request};
 use crate::history::stream::{Ended, Entry, Listing, Message, Stream, Watch};
 use crate::workload::reader::{From, Reader};
 
-/// After the load, how long a stream may take to show everything.
+/// Time limit for a watch to reach the final revision after the workload stops.
 const SETTLE_MAX: Duration = Duration::from_secs(15);
-/// Between two looks at the run's state while a stream is silent.
+/// Polling interval for the run's state while a stream is idle.
 const TICK: Duration = Duration::from_millis(40);
-/// After a stream broke or a list failed.
+/// Backoff after a broken stream or a failed list.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// Objects in a page of a list.
+/// Page size of a list.
 const PAGE: i64 = 11;
-/// Clients' numbers of readers begin here,
+/// First process number of the readers.
 const READERS_FROM: u32 = 20_000;
-/// and those of collectors.
+/// First process number of the collectors.
 const COLLECTORS_FROM: u32 = 25_000;
-/// Revisions that a member left out and that are written down, each time.
+/// Maximum number of skipped revisions recorded per gap.
 const LEFT_OUT_MAX: usize = 100_000;
 
-/// What one member showed of all changes.
+/// The changes collected from one member.
 #[derive(Default)]
 pub struct Collected {
-    /// By revision. One that it left out has an entry without changes.
+    /// Entries in revision order. A revision that the member skipped has an entry without events.
     pub entries: Vec<Entry>,
-    /// Revisions that were compacted before it had shown them. Others may have shown them.
+    /// Revisions that were compacted before this member delivered them. Other members may have
+    /// delivered them.
     pub compacted: Vec<std::ops::Range<i64>>,
-    /// Its last stream, if that had not shown everything in the end.
+    /// The last stream, if it never reached the final revision.
     pub behind: Option<Stream>,
 }
 
-/// Collects all changes that one member shows, from the run's first revision to its last.
+/// Collects every change from one member, from the run's first revision to its last.
 pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collected {
     let mut entries: BTreeMap<i64, Entry> = BTreeMap::new();
     let (mut collected, mut last) = (Collected::default(), run_state.base);
@@ -49,7 +51,7 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
             fragment: true,
             ..Watch::default()
         };
-        // How long it has waited for anything new since the load was over.
+        // Time without progress since the workload stopped.
         let mut still = Duration::ZERO;
         if let Ok(mut watcher) = client.watch(&watch, false).await {
             let mut response = Vec::new();
@@ -77,7 +79,8 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
                         let empty = |rev| Entry { node, rev, t, events: Vec::new() };
                         for event in response.drain(..) {
                             let rev = event.kv.mod_revision;
-                            // It watches everything, and every revision changes something.
+                            // The watch covers all keys and every revision has an event, so any gap
+                            // was skipped.
                             for rev in (last + 1..rev).take(LEFT_OUT_MAX) {
                                 entries.insert(rev, empty(rev));
                             }
@@ -86,7 +89,7 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
                         }
                         run_state.collected.fetch_max(last, Ordering::Relaxed);
                     }
-                    // Cancelled, ended or broken.
+                    // The stream was cancelled, closed or broken.
                     Ok(_) => break,
                 }
             }
@@ -104,8 +107,8 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
     }
 }
 
-/// Runs one reader to the end of the run; returns its streams. What breaks after the load is resumed, too: the last changes
-/// are to be looked at like all others.
+/// Runs one reader until the run ends and returns its streams. A stream that breaks after the
+/// workload has stopped is also resumed, so that the last changes are checked too.
 pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_state: RunState) -> Vec<Stream> {
     let mut streams: Vec<Stream> = Vec::new();
     let mut next: Option<(i64, Option<u64>)> = None;
@@ -140,14 +143,16 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
         let canceled = stream.messages.iter().find(|message| message.canceled);
         let compacted = canceled.map_or(0, |message| message.compact_revision);
         next = match (compacted, reader.from) {
-            // A cache begins again with a list; a plain watch with the oldest revision there is.
+            // After a compaction, a reflector relists and a plain watch resumes at the compaction
+            // revision.
             (1.., From::List) => None,
             (1.., _) => Some((compacted, None)),
-            // It begins again at what is compacted, and then at the oldest revision there is, which may change any time.
+            // Start from a compacted revision again. The retry at the oldest available revision
+            // then races with the next compaction.
             (_, From::Compacted) => None,
             _ => Some((stream.shown().max(begun(&stream) - 1) + 1, Some(stream.id))),
         };
-        // One that was refused would be refused again at once.
+        // Back off, because a rejected watch would be rejected again immediately.
         let pauses = matches!(stream.ended, Ended::Broken(_)) || (canceled.is_some() && compacted == 0);
         let begins_anew = reader.from != From::Compacted || !run_state.stopped();
         streams.push(stream);
@@ -160,7 +165,7 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
     }
 }
 
-/// The revision that a stream starts at, if it is known.
+/// Returns the start revision of a stream, or 0 if it is unknown.
 fn begun(stream: &Stream) -> i64 {
     match (stream.watch.start_revision, stream.messages.first()) {
         (0, Some(message)) if message.created => message.rev + 1,
@@ -178,7 +183,7 @@ fn first(from: From, run_state: &RunState) -> i64 {
     }
 }
 
-/// A list in pages at one revision, as kube-apiserver reads it.
+/// Reads a paginated list at one revision, as kube-apiserver does.
 async fn list(client: &Client, watch: &Watch) -> Option<Listing> {
     let mut listing = Listing::default();
     let mut key = watch.key.clone();
@@ -197,11 +202,12 @@ async fn list(client: &Client, watch: &Watch) -> Option<Listing> {
     }
 }
 
-/// Writes down what a stream sends until it ends, is dropped, or has shown everything. Whether the reader is done then.
+/// Records a stream's messages until it ends, is dropped or reaches the final revision. Returns
+/// true if the reader is finished.
 async fn follow(mut watcher: Watcher, reader: &Reader, stream: &mut Stream, run_state: &RunState) -> bool {
     let opened = tokio::time::Instant::now();
     let mut asked = opened;
-    // Since the load is over: what it had shown when that was last new, and how long the reader has waited since.
+    // After the workload stops: the latest revision delivered, and the time since it last advanced.
     let (mut newest, mut still) = (-1, Duration::ZERO);
     loop {
         if let Some(head) = run_state.settled_at() {
@@ -211,7 +217,7 @@ async fn follow(mut watcher: Watcher, reader: &Reader, stream: &mut Stream, run_
                 return true;
             }
             if begun(stream) > head {
-                // Nothing of this run is for it.
+                // The watch starts after the run's final revision.
                 return true;
             }
             if shown > newest {

@@ -1,5 +1,6 @@
-//! Makes a run that came out invalid smaller, by running parts of its plan again and again: less time, fewer faults, then
-//! fewer clients, keys and requests. Real processes differ from run to run, so each candidate is tried several times.
+//! `jepsen shrink`: minimizes an invalid run by rerunning reduced plans. It reduces the duration
+//! and the faults first, then the clients, keys and request rate. Real processes are not
+//! deterministic, so each candidate gets several attempts.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -15,48 +16,49 @@ use crate::report::{RunDir, Verdict};
 use crate::shrink::{ddmin, lower};
 use crate::target::Template;
 
-/// The shortest load that is tried.
+/// Minimum workload duration.
 const SECONDS_MIN: u64 = 5;
-/// The slowest one, in requests per second.
+/// Minimum request rate, per second.
 const RATE_MIN: u64 = 20;
-/// Load after the last fault.
+/// Workload time after the last fault.
 const TAIL_SECONDS: u64 = 3;
-/// Quiet time before a fault that is tried instead of what was drawn, in milliseconds.
+/// Quiet period before each fault in a compressed schedule, in milliseconds.
 const WAIT_MS: u64 = 1000;
 
-/// What to shrink, and how long.
+/// The run to shrink and the limits of the search.
 pub struct Options {
-    /// The server.
+    /// The server under test.
     pub template: Template,
-    /// Directory rules of chaosfs.
+    /// Durability model for directory entries on chaosfs.
     pub directories: Directories,
-    /// The plan as it ran, with its schedule.
+    /// The original plan, including its schedule.
     pub entry: Entry,
-    /// Checkers that called it invalid; a candidate fails when one of them does.
+    /// The checkers that found the original run invalid. A candidate reproduces the failure if any
+    /// of them fires.
     pub checkers: Vec<String>,
-    /// Tries of each candidate.
+    /// Attempts per candidate.
     pub tries: u32,
-    /// No more candidates are run after this.
+    /// Time after which no new candidate is started.
     pub budget: Duration,
-    /// Where the smallest run goes.
+    /// Output directory for the smallest failing run.
     pub out: PathBuf,
 }
 
-/// A candidate: steps with their lanes, in the order in which they begin.
+/// Fault steps with their lanes, in start order.
 type Steps = Vec<(LaneOf, Step)>;
 
-/// Runs candidates.
+/// The state of the search.
 struct Trial {
     options: Options,
     started: Instant,
     candidates: usize,
     runs: usize,
-    /// The smallest run that failed, with its plan.
+    /// The plan and directory of the smallest failing run.
     best: Option<(Entry, PathBuf)>,
 }
 
-/// Shrinks; valid when a smaller plan that fails was found (or the whole one at least), inconclusive when it never failed
-/// again.
+/// Shrinks a run. Returns `Valid` if the failure was reproduced, even if only with the original
+/// plan, and `Inconclusive` otherwise.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let out = options.out.clone();
     anyhow::ensure!(
@@ -78,13 +80,13 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
 }
 
 impl Trial {
-    /// The smallest plan so far.
+    /// Returns the smallest failing plan so far.
     fn best(&self) -> Entry {
         self.best.as_ref().map_or_else(|| self.options.entry.clone(), |(entry, _)| entry.clone())
     }
 
     async fn shrink(&mut self) -> anyhow::Result<()> {
-        // Less time first: all that follows is faster then.
+        // Reduce the duration first, because that speeds up every later step.
         self.shorten().await?;
         let entry = self.best();
         let steps = in_order(entry.schedule.as_ref().context("the plan has no fault schedule")?);
@@ -114,7 +116,7 @@ impl Trial {
         self.shorten().await
     }
 
-    /// Halves the load's time, without the faults that would come later.
+    /// Repeatedly halves the duration, dropping the faults that no longer fit.
     async fn shorten(&mut self) -> anyhow::Result<()> {
         let entry = self.best();
         lower(entry.time.as_secs(), SECONDS_MIN, async |seconds| {
@@ -125,7 +127,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Whether a candidate fails in one of its tries; then it is the best so far.
+    /// Returns true if any attempt of the candidate fails. The candidate then becomes the best so
+    /// far.
     async fn fails(&mut self, entry: Entry) -> anyhow::Result<bool> {
         if self.best.is_some() && self.started.elapsed() > self.options.budget {
             return Ok(false);
@@ -156,7 +159,7 @@ impl Trial {
         Ok(false)
     }
 
-    /// Brings the best run to its place.
+    /// Moves the smallest failing run to `out`.
     fn keep(self, out: &std::path::Path) -> anyhow::Result<Verdict> {
         let (entry, dir) = self.best.context("no candidate reproduced the failure")?;
         for file in std::fs::read_dir(&dir)? {
@@ -165,7 +168,7 @@ impl Trial {
         }
         std::fs::remove_dir(&dir)?;
         let out = RunDir::open(out)?;
-        // Its command named the schedule where it was.
+        // The stored command still has the old path of the schedule.
         let mut plan: Plan = History::read_plan(out.path())?;
         let (before, after) = (dir.display().to_string(), out.path().display().to_string());
         plan.arguments.iter_mut().for_each(|word| *word = word.replace(&before, &after));
@@ -188,7 +191,7 @@ impl Trial {
     }
 }
 
-/// The plan of a stored run: what it is told to run again, and what called it invalid.
+/// Returns the checkers that found a stored run invalid.
 pub fn checkers(dir: &std::path::Path) -> anyhow::Result<Vec<String>> {
     let run = Run::read(dir)?.with_context(|| format!("{}: not a run directory", dir.display()))?;
     anyhow::ensure!(run.standing == Standing::Invalid, "{}: only invalid runs can be shrunk", dir.display());
@@ -208,7 +211,8 @@ fn describe(entry: &Entry) -> String {
     )
 }
 
-/// All steps with the moments at which they begin, if nothing else takes time, in that order.
+/// Returns all steps with their start times, in order, assuming that injecting and healing take no
+/// time.
 fn timed(schedule: &Schedule) -> Vec<(u64, LaneOf, Step)> {
     let mut all = Vec::new();
     for (lane, steps) in schedule {
@@ -227,7 +231,8 @@ fn in_order(schedule: &Schedule) -> Steps {
     timed(schedule).into_iter().map(|(_, lane, step)| (lane, step)).collect()
 }
 
-/// The plan with a part of its steps. What is left out leaves its time behind, so that the rest comes when it came before.
+/// Returns the plan with only the steps in `part`. Removed steps become waits, so the others keep
+/// their start times.
 fn with_steps(entry: &Entry, all: &Steps, part: &[(LaneOf, Step)]) -> Entry {
     let mut schedule: Schedule = Vec::new();
     for lane in LaneOf::ALL {
@@ -252,7 +257,7 @@ fn with_schedule(entry: &Entry, schedule: Schedule) -> Entry {
     Entry { kinds, schedule: Some(schedule), ..entry.clone() }
 }
 
-/// The plan until this second.
+/// Truncates the plan to `seconds`.
 fn cut_off(entry: &Entry, seconds: u64) -> Entry {
     let schedule = entry.schedule.clone().unwrap_or_default();
     let begins = |lane: LaneOf, step: &Step| {
@@ -264,7 +269,7 @@ fn cut_off(entry: &Entry, seconds: u64) -> Entry {
     Entry { time: Duration::from_secs(seconds), ..with_schedule(entry, lanes.collect()) }
 }
 
-/// The plan with its faults close together, and no more time than they need.
+/// Shortens the waits between faults and trims the duration to fit.
 fn closer(entry: Entry) -> Entry {
     let mut schedule = entry.schedule.clone().unwrap_or_default();
     schedule.iter_mut().flat_map(|(_, steps)| steps).for_each(|step| step.wait_ms = step.wait_ms.min(WAIT_MS));
@@ -297,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_stays_comes_when_it_came_before() {
+    fn remaining_steps_keep_their_start_times() {
         let entry = entry();
         let all = timed(entry.schedule.as_ref().unwrap());
         let steps = in_order(entry.schedule.as_ref().unwrap());
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_run_has_only_the_faults_that_begin_in_it() {
+    fn truncation_drops_later_faults() {
         let shorter = cut_off(&entry(), 10);
         let times = timed(shorter.schedule.as_ref().unwrap());
         assert!(!times.is_empty() && times.iter().all(|(time, ..)| *time < 10_000));
@@ -321,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_move_together_and_the_end_with_them() {
+    fn compressing_a_schedule_never_lengthens_it() {
         let few = cut_off(&entry(), 20);
         let close = closer(few.clone());
         assert!(close.time <= few.time);

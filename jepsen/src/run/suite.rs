@@ -1,5 +1,5 @@
-//! Fixed lists of runs on clusters, one after the other, and their sums: `smoke` takes less than ten minutes, `nightly`
-//! some hours.
+//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes under ten
+//! minutes and `nightly` about two hours.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -17,71 +17,72 @@ use crate::report::{RunDir, Verdict, overview};
 use crate::target::Template;
 use crate::workload::Kind;
 
-/// Clients of a run,
+/// Clients per run.
 const CLIENTS: u32 = 10;
-/// their requests per second,
+/// Requests per second across all clients.
 const RATE: u64 = 500;
-/// and watches beside them.
+/// Watchers per run.
 const READERS: usize = 30;
 
-/// Which list.
+/// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
     /// Twelve runs of 40 s.
     Smoke,
-    /// Every workload with five seeds, on three and five members, with parts of all faults.
+    /// Every workload with five seeds, on three and five members, with random subsets of the
+    /// faults.
     Nightly,
 }
 
-/// One run of a list.
+/// One run of a suite.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// What clients do.
+    /// The client workload.
     pub workload: Kind,
-    /// How many members.
+    /// The cluster size.
     pub members: u32,
-    /// What is broken.
+    /// The fault kinds to inject.
     pub kinds: Vec<Nemesis>,
-    /// For how long.
+    /// Duration of the workload.
     pub time: Duration,
-    /// Fixes the rest.
+    /// Seed for the requests and the fault schedule.
     pub seed: u64,
-    /// How many clients,
+    /// Number of clients.
     pub clients: u32,
-    /// their requests per second, all together, at most,
+    /// Maximum requests per second across all clients.
     pub rate: u64,
-    /// and watches beside them, where the workload has some.
+    /// Number of watchers, if the workload uses watches.
     pub readers: usize,
-    /// Keys in use at one time; `None` = the workload's own number.
+    /// Number of keys in use at a time. `None` selects the workload's default.
     pub keys: Option<u64>,
-    /// When and whom faults hit; `None` = as the seed chooses.
+    /// An explicit fault schedule. If `None`, it is generated from the seed.
     pub schedule: Option<Schedule>,
-    /// Members that were away for seconds are sent snapshots.
+    /// Makes snapshots so frequent that a member that lags by seconds must install one.
     pub installs: bool,
 }
 
-/// What to run, on what.
+/// Options of a suite run.
 pub struct Options {
-    /// The list.
+    /// The suite to run.
     pub suite: Suite,
-    /// Only these of its entries, by number or workload; all if there is none.
+    /// Entries to run, by number or workload. Empty selects all.
     pub only: Vec<String>,
-    /// The server.
+    /// The server under test.
     pub template: Template,
-    /// Added to every seed.
+    /// Offset added to every seed.
     pub seed: u64,
-    /// Directory rules of chaosfs.
+    /// Durability model for directory entries on chaosfs.
     pub directories: Directories,
-    /// Faults that this machine and target can have.
+    /// Fault kinds that this host and target support.
     pub possible: Vec<Nemesis>,
-    /// How long each run loads instead of what the list says.
+    /// Overrides the workload duration of each run.
     pub each: Option<Duration>,
-    /// Where the runs' directories go.
+    /// The output directory for all runs.
     pub out: Option<PathBuf>,
 }
 
 impl Suite {
-    /// Its runs.
+    /// Returns the suite's runs, restricted to the `possible` fault kinds.
     pub fn entries(self, seed: u64, possible: &[Nemesis]) -> Vec<Entry> {
         use Nemesis::{
             Compact, Defrag, Flood, Isolate, Kill, LongWork, Loss, Member, MoveLeader, Partition, Pause, PowerCut,
@@ -111,7 +112,7 @@ impl Suite {
                 entry(Kind::Wr, 5, &[Kill, Partition], 40, 7),
                 entry(Kind::Register, 3, &[Member, MoveLeader], 40, 8),
                 entry(Kind::Lock, 3, &[Pause, Partition], 40, 9),
-                // A stale read that comes once in thousands needs thousands.
+                // A stale read that occurs once in thousands of reads needs a high request rate.
                 Entry { clients: 20, rate: 2500, ..entry(Kind::Reads, 3, &[Isolate, Slow], 40, 10) },
                 Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
@@ -134,18 +135,18 @@ impl Suite {
     }
 }
 
-/// What a list must come to beside valid runs: it proves little when its faults did not reach far enough.
+/// The minimum coverage of a suite. Valid runs show little if the faults and the load fell short.
 #[derive(Clone, Copy, Debug)]
 struct Criteria {
-    /// Of each kind of fault that the list has and the machine can have, with an effect.
+    /// Effective faults of each kind that the suite includes and the host supports.
     each_kind: u64,
     /// Operations.
     operations: u64,
-    /// Events on watches.
+    /// Watch events.
     watch_events: u64,
-    /// Changes of leader.
+    /// Leader changes.
     leader_changes: u64,
-    /// Power cuts that lost pages, where there are power cuts.
+    /// Power cuts that lost pages. Applies only if the suite includes power cuts.
     cuts_with_loss: u64,
 }
 
@@ -157,7 +158,7 @@ impl Suite {
                 operations: 5_000,
                 watch_events: 1_000,
                 leader_changes: 3,
-                // The few cuts of so short a list may all come when nothing is unsynced.
+                // The few power cuts of this short suite may all happen when nothing is unsynced.
                 cuts_with_loss: 0,
             },
             Self::Nightly => Criteria {
@@ -172,7 +173,7 @@ impl Suite {
 }
 
 impl Criteria {
-    /// What is missing.
+    /// Describes each criterion that is not met.
     fn missing(&self, sum: &campaign::Totals, kinds: &BTreeSet<Nemesis>) -> Vec<String> {
         let mut wanted = vec![
             ("operations".to_owned(), sum.operations, self.operations),
@@ -191,7 +192,8 @@ impl Criteria {
     }
 }
 
-/// Runs the whole list; the worst verdict. A run that the harness fails at is inconclusive and does not stop the others.
+/// Runs the suite and returns the worst verdict. A harness failure makes one run inconclusive and
+/// does not stop the others.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let name = format!("suite-{:?}", options.suite).to_lowercase();
     let dir = RunDir::create(options.out.as_deref(), &name, options.seed)?;
@@ -216,7 +218,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     Ok(if missing.is_empty() { verdict } else { verdict.worse(Verdict::Inconclusive) })
 }
 
-/// Entries with their numbers: those that `only` names, or all.
+/// Returns the numbered entries that `only` selects, or all entries if it is empty.
 fn chosen(entries: Vec<Entry>, only: &[String]) -> anyhow::Result<Vec<(usize, Entry)>> {
     let is_meant =
         |word: &str, number: usize, entry: &Entry| word.parse() == Ok(number) || word == entry.workload.name();
@@ -230,7 +232,7 @@ fn chosen(entries: Vec<Entry>, only: &[String]) -> anyhow::Result<Vec<(usize, En
     Ok(all.into_iter().filter(is_chosen).collect())
 }
 
-/// Prints and writes what all runs in a directory come to.
+/// Prints and stores the summary of all runs in `dir`.
 pub(super) fn conclude(dir: &RunDir) -> anyhow::Result<Verdict> {
     let runs = campaign::read(&[dir.path().to_owned()])?;
     println!("\n{}", campaign::text(&runs));
@@ -239,14 +241,14 @@ pub(super) fn conclude(dir: &RunDir) -> anyhow::Result<Verdict> {
     Ok(campaign::verdict(&runs))
 }
 
-/// Writes `totals.json` and `report.html` beside the runs.
+/// Writes `totals.json` and `report.html` to `dir`.
 pub(super) fn store(dir: &RunDir, runs: &[Run]) -> anyhow::Result<()> {
     dir.write_json("totals.json", &campaign::json(runs))?;
     Ok(std::fs::write(dir.join("report.html"), overview::render(runs))?)
 }
 
-/// One run into this directory. When it does not come to its end, that is its verdict, with the reason: inconclusive where the
-/// harness failed, invalid where a server did not start.
+/// Executes one run in `out`. An aborted run still gets a verdict and a reason: inconclusive if the
+/// harness failed, invalid if a server failed to start.
 pub(super) async fn one(
     template: &Template,
     directories: Directories,
@@ -294,7 +296,7 @@ pub(super) async fn one(
     Run::read(&out)?.with_context(|| format!("{}: the run wrote no results", out.display()))
 }
 
-/// The verdict of a run that did not come to its end.
+/// The `verdict.json` of an aborted run.
 #[derive(Serialize)]
 struct Failed {
     verdict: Verdict,
@@ -307,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_leaves_out_what_the_machine_cannot_do_and_asks_only_for_the_rest() {
+    fn unsupported_faults_are_skipped_and_not_required() {
         let without: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| !kind.needs_chaosfs()).collect();
         let kinds = |possible: &[Nemesis]| -> BTreeSet<Nemesis> {
             Suite::Smoke.entries(1, possible).into_iter().flat_map(|entry| entry.kinds).collect()
@@ -327,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_chosen_by_number_or_workload_and_keep_their_numbers() {
+    fn only_selects_by_number_or_workload() {
         let numbers = |only: &[&str]| {
             let only: Vec<String> = only.iter().map(|word| (*word).to_owned()).collect();
             let all = Suite::Smoke.entries(1, &Nemesis::ALL);
@@ -339,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_night_has_every_workload_on_both_sizes_with_every_kind() {
+    fn nightly_covers_all_workloads_sizes_and_faults() {
         let entries = Suite::Nightly.entries(1, &Nemesis::ALL);
         let met: BTreeSet<(&str, u32)> = entries.iter().map(|entry| (entry.workload.name(), entry.members)).collect();
         assert_eq!((entries.len(), met.len()), (70, 28));

@@ -1,4 +1,5 @@
-//! Connections and nothing else: each takes a file descriptor, of which a server needs some for its log.
+//! Idle-connection flood. Each connection takes a file descriptor, and the server must reserve some
+//! for its WAL.
 
 use std::net::SocketAddr;
 
@@ -11,12 +12,12 @@ use crate::client::Client;
 
 const CONNECTIONS: usize = 1_500;
 
-/// Opens them and says no more than HTTP/2's first words. Those that are turned away come again.
+/// Opens the connections and sends only the HTTP/2 preface. Refused connections are retried.
 pub async fn run(victim: &Victim) {
     victim.over(CONNECTIONS, |wire: Wire| wire.linger()).await;
 }
 
-/// The same where other members speak to this one.
+/// Like [`run`], against the peer port.
 pub async fn run_for_peers(victim: &Victim) {
     match peers_port(victim.server()).await {
         Ok(port) => run(&victim.at(port)).await,
@@ -24,7 +25,7 @@ pub async fn run_for_peers(victim: &Victim) {
     }
 }
 
-/// Where a server listens to other members.
+/// Looks up the server's peer address in the member list.
 pub async fn peers_port(server: SocketAddr) -> anyhow::Result<SocketAddr> {
     let client = Client::connect(&format!("http://{server}"), None, DEADLINE).await?;
     let (own, members) = (client.standing().await?.member, client.members().await?);

@@ -1,5 +1,6 @@
-//! Who must not feel an attack: a put and a linearizable get every 20 ms, on a connection and a thread of its own. Beside that it keeps a
-//! lease alive and asks for `/health`, on a new connection each time, as a kubelet does.
+//! The well-behaved client, which an attack must not affect. It sends a put and a linearizable get
+//! every 20 ms, on its own connection and thread. It also keeps a lease alive and, like a kubelet,
+//! probes `/health` on a new connection each time.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -19,37 +20,37 @@ use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 
 const INTERVAL: Duration = Duration::from_millis(20);
-/// Between two renewals, and two looks at the health.
+/// Interval of the keep-alives and health probes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 const LEASE_TTL_SECONDS: i64 = 5;
 const KEY: &str = "innocent";
-/// Its niceness, where this process may have it.
+/// Nice value of the client's thread, if the process may set it.
 const MOST_URGENT: i32 = -20;
 
-/// A client under way.
+/// Handle of a running well-behaved client.
 pub struct Innocent(oneshot::Receiver<anyhow::Result<Felt>>);
 
-/// What it felt.
+/// The client's measurements.
 #[derive(Debug, Default)]
 pub struct Felt {
-    /// How long puts took.
+    /// Put latencies.
     pub puts: Latencies,
-    /// How long gets took.
+    /// Get latencies.
     pub gets: Latencies,
-    /// How long renewals of its lease took.
+    /// Lease keep-alive latencies.
     pub renewals: Latencies,
-    /// How long it took to hear that the server is healthy.
+    /// Health probe latencies.
     pub health: Latencies,
-    /// Calls that failed, or had no answer in time.
+    /// Calls that failed or timed out.
     pub failed: u64,
 }
 
-/// Times, to be asked for percentiles. Shown as p50, p99 and maximum in milliseconds.
+/// Latency samples. Displayed as p50, p99 and maximum, in milliseconds.
 #[derive(Debug, Default)]
 pub struct Latencies(Vec<Duration>);
 
 impl Latencies {
-    /// The smallest that `share` of all do not exceed.
+    /// Returns the nearest-rank percentile. `share` is between 0 and 1.
     pub fn percentile(&self, share: f64) -> Duration {
         let mut sorted = self.0.clone();
         sorted.sort_unstable();
@@ -57,12 +58,12 @@ impl Latencies {
         sorted.get(at.saturating_sub(1)).copied().unwrap_or_default()
     }
 
-    /// The longest.
+    /// Returns the maximum.
     pub fn max(&self) -> Duration {
         self.percentile(1.0)
     }
 
-    /// Notes how long a call takes; 1 if it fails or has no answer in time, else 0.
+    /// Records the latency of a call. Returns 1 if it fails or times out, otherwise 0.
     async fn time<T, E>(&mut self, call: impl Future<Output = Result<T, E>>) -> u64 {
         let started = Instant::now();
         let is_answered = matches!(tokio::time::timeout(DEADLINE, call).await, Ok(Ok(_)));
@@ -79,32 +80,33 @@ impl fmt::Display for Latencies {
 }
 
 impl Felt {
-    /// The worse of puts and gets.
+    /// Returns the higher p99 latency of puts and gets.
     pub fn p99(&self) -> Duration {
         self.puts.percentile(0.99).max(self.gets.percentile(0.99))
     }
 
-    /// The worst call.
+    /// Returns the latency of the slowest call.
     pub fn max(&self) -> Duration {
         self.puts.max().max(self.gets.max()).max(self.renewals.max()).max(self.health.max())
     }
 }
 
 impl Innocent {
-    /// Starts one that ends at `until`.
+    /// Starts a client that runs until `until`.
     pub fn start(server: SocketAddr, until: Instant) -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (done, felt) = oneshot::channel();
         std::thread::Builder::new().name("innocent".into()).spawn(move || {
-            // It stands for somebody on another machine, who does not wait for a processor behind the attackers.
+            // This models a client on another host, so it must not compete with the attackers for
+            // CPU.
             setpriority_process(Some(gettid()), MOST_URGENT).ok();
-            // Whoever does not wait for it any more does not want to know.
+            // A dropped receiver no longer needs the result.
             drop(done.send(runtime.block_on(live(server, until))));
         })?;
         Ok(Self(felt))
     }
 
-    /// What it felt, once its time has come.
+    /// Waits for the client to finish and returns its measurements.
     pub async fn end(self) -> anyhow::Result<Felt> {
         self.0.await?
     }
@@ -115,7 +117,7 @@ async fn live(server: SocketAddr, until: Instant) -> anyhow::Result<Felt> {
     let (mut kv, mut felt) = (KvClient::new(channel.clone()), Felt::default());
     let mut leases = LeaseClient::new(channel);
     let grant = leases.lease_grant(pb::LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: 0 });
-    // Without a lease each renewal fails.
+    // If the grant fails, every keep-alive fails and is counted.
     let lease =
         tokio::time::timeout(DEADLINE, grant).await.ok().and_then(Result::ok).map_or(0, |lease| lease.get_ref().id);
     let keys = every(INTERVAL, until, async || {
@@ -130,7 +132,7 @@ async fn live(server: SocketAddr, until: Instant) -> anyhow::Result<Felt> {
     Ok(felt)
 }
 
-/// Does something again and again; the sum of its failures.
+/// Calls `failures` periodically and returns the sum of its results.
 async fn every(interval: Duration, until: Instant, mut failures: impl AsyncFnMut() -> u64) -> u64 {
     let mut sum = 0;
     while Instant::now() < until {

@@ -1,4 +1,4 @@
-//! Lists: many at once, and large ones that nobody reads.
+//! Range attacks: many concurrent lists, and large lists that are never read.
 
 use super::store::{SMALL_END, all_large, all_small, small};
 use super::victim::Victim;
@@ -7,12 +7,12 @@ use crate::proto::etcdserverpb as pb;
 
 const LISTS: u64 = 400;
 const LIST_KEYS: i64 = 10_000;
-/// Lists that nobody reads: of all large keys,
+/// Number of unread lists of all large keys.
 const LARGE_LISTS: usize = 12;
-/// and of all small ones, which a server has to encode.
+/// Number of unread lists of all small keys, which the server has to encode.
 const SMALL_LISTS: usize = 1000;
 
-/// 400 lists of 10,000 keys at once; when all are there, again.
+/// Requests 400 concurrent lists of 10,000 keys, reads them, and repeats.
 pub async fn run(victim: &Victim) {
     let list = pb::RangeRequest { key: small(0), range_end: SMALL_END.into(), limit: LIST_KEYS, ..Default::default() };
     let asks = move |mut wire: Wire| {
@@ -28,7 +28,7 @@ pub async fn run(victim: &Victim) {
     victim.over(1, asks).await;
 }
 
-/// 12 lists of 150 MB and 1,000 of 11 MB, never read.
+/// Requests 12 lists of 150 MB and 1,000 of 11 MB, and never reads them.
 pub async fn run_unread(victim: &Victim) {
     let asks = |mut wire: Wire| async move {
         (0..LARGE_LISTS).for_each(|_| wire.call("KV/Range", &all_large()));

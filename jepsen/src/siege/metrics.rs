@@ -1,4 +1,4 @@
-//! `/metrics` over HTTP/2 in the clear, many times at once.
+//! Floods `/metrics` with concurrent requests over plaintext HTTP/2.
 
 use super::victim::Victim;
 use super::wire::Wire;
@@ -6,7 +6,7 @@ use super::wire::Wire;
 const PAGES: u64 = 1_500;
 const UNREAD_PAGES: u64 = 4_000;
 
-/// 1,500 at once; when all are there, again.
+/// Sends 1,500 concurrent requests, reads the responses, and repeats.
 pub async fn run(victim: &Victim) {
     let asks = |mut wire: Wire| async move {
         loop {
@@ -18,7 +18,7 @@ pub async fn run(victim: &Victim) {
     victim.over(1, asks).await;
 }
 
-/// 4,000, never read.
+/// Sends 4,000 requests and never reads the responses.
 pub async fn run_unread(victim: &Victim) {
     let asks = |mut wire: Wire| async move {
         (0..UNREAD_PAGES).for_each(|_| wire.get("/metrics"));

@@ -1,8 +1,10 @@
-//! Hostile clients: each attack is one thing that a few clients do to a server, while an innocent one puts and gets on a
-//! connection of its own. What the innocent felt, and whether the term changed, is the result.
+//! Overload tests. In each attack, a few hostile clients stress a server while a well-behaved
+//! client sends puts and gets on its own connection. The result is that client's latency, and
+//! whether the term changed.
 //!
-//! One file is one kind of attack; all speak HTTP/2 by hand (`wire`), for no library would send what they send. People use
-//! `jepsen siege`; the nemeses of hostile clients have [`attack`] in a process of its own.
+//! Each kind of attack has its own file. All write raw HTTP/2 frames through `wire`, because no
+//! client library would send this traffic. `jepsen siege` calls [`run`]. The hostile-client nemeses
+//! run [`attack`] in a child process.
 
 mod connections;
 mod innocent;
@@ -32,55 +34,56 @@ pub use store::{LARGE_KEYS, PREFIX, fill};
 pub use victim::Victim;
 pub(crate) use wire::{Wire, framed};
 
-/// What the innocent may feel at worst, by the 99th percentile and at all.
+/// Limits on the p99 and maximum latency of the well-behaved client.
 const P99_MAX: Duration = Duration::from_millis(250);
 const LATENCY_MAX: Duration = Duration::from_secs(1);
-/// For calls that prepare or ask.
+/// Timeout of all requests that are not part of an attack.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Between two attacks the server settles.
+/// Pause between attacks, to let the server settle.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Between two lines of [`attack`].
+/// Interval between the progress lines of [`attack`].
 const REPORT_EVERY: Duration = Duration::from_millis(200);
-/// A server that does not answer for so long after an attack will not.
+/// Time limit for the server to respond again after an attack.
 const RECOVERY_MAX: Duration = Duration::from_secs(120);
 
-/// One thing that hostile clients do.
+/// A pattern of hostile traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attack {
-    /// Transactions of 128 sorted ranges over 100,000 keys, which only read; four clients.
+    /// Read-only transactions of 128 sorted ranges over 100,000 keys; four clients.
     ReadTxns,
-    /// The same, where it could as well be a put, so that it goes through the log; two clients.
+    /// Like `ReadTxns`, with a put in the unused branch so that they go through the Raft log; two
+    /// clients.
     WriteTxns,
-    /// Transactions of 128 comparisons, each with 100,000 keys; two clients.
+    /// Transactions of 128 comparisons over 100,000 keys each; two clients.
     Compares,
-    /// 400 lists of 10,000 keys, asked for at once on one connection.
+    /// 400 concurrent lists of 10,000 keys on one connection.
     Lists,
-    /// 12 lists of 150 MB and 1,000 of 11 MB whose answers nobody reads.
+    /// 12 lists of 150 MB and 1,000 of 11 MB that are never read.
     UnreadLists,
-    /// 2 connections with 2,000 open streams each, whose windows change all the time.
+    /// 2 connections with 2,000 open streams each, whose flow-control windows change constantly.
     Settings,
-    /// 1,500 times `/metrics` at once.
+    /// 1,500 concurrent requests for `/metrics`.
     Metrics,
-    /// 4,000 times `/metrics` at once, and nobody reads the answers.
+    /// 4,000 concurrent requests for `/metrics` whose responses are never read.
     UnreadMetrics,
-    /// 6 connections with 100 snapshots each that nobody reads.
+    /// 6 connections with 100 unread snapshots each.
     Snapshots,
-    /// 20,000 small calls whose answers nobody reads.
+    /// 20,000 Status calls whose responses are never read.
     UnreadStatuses,
-    /// 1,500 connections on which nothing is asked for.
+    /// 1,500 idle connections to the client port.
     Connections,
-    /// The same where members speak to each other.
+    /// 1,500 idle connections to the peer port.
     PeersPort,
-    /// 64 connections there, with 100 votes each that are asked for in another member's name.
+    /// 64 connections to the peer port, each with 100 vote requests that impersonate a member.
     Strangers,
-    /// 8 connections with 64 puts each that never end.
+    /// 8 connections with 64 incomplete puts each.
     Unfinished,
-    /// 4,000 watches of all that has happened to 100,000 keys, whose events nobody reads.
+    /// 4,000 unread watches over the full history of 100,000 keys.
     UnreadWatches,
 }
 
 impl Attack {
-    /// All there are.
+    /// All attacks.
     pub const ALL: [Self; 15] = [
         Self::ReadTxns,
         Self::WriteTxns,
@@ -99,7 +102,7 @@ impl Attack {
         Self::UnreadWatches,
     ];
 
-    /// As the command line has it.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::ReadTxns => "read-txns",
@@ -120,12 +123,12 @@ impl Attack {
         }
     }
 
-    /// The attack of a name.
+    /// Looks up an attack by name.
     pub fn of(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|attack| attack.name() == name)
     }
 
-    /// Attacks until the victim's time has come, over a store that [`fill`] has filled.
+    /// Runs the attack until the victim's deadline. [`fill`] must have populated the store.
     pub async fn run(self, victim: &Victim) {
         match self {
             Self::ReadTxns => txns::run_reads(victim).await,
@@ -147,9 +150,10 @@ impl Attack {
     }
 }
 
-/// Attacks for so long, and says again and again what came of it; the last line counts: connections, answers.
+/// Runs one attack for `time` and periodically prints the connection and response counts. The
+/// parent process reads the last line.
 pub async fn attack(server: SocketAddr, attack: Attack, time: Duration) -> anyhow::Result<()> {
-    // Whoever takes all of a server's files needs as many.
+    // Exhausting the server's file descriptors takes as many on this side.
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
     let victim = Victim::new(server, Instant::now() + time);
@@ -164,23 +168,23 @@ pub async fn attack(server: SocketAddr, attack: Attack, time: Duration) -> anyho
     }
 }
 
-/// What `jepsen siege` does.
+/// Options of `jepsen siege`.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The server that is attacked, in the clear.
+    /// The plaintext client address of the server.
     pub server: SocketAddr,
-    /// How it is attacked: one after the other, or all at once.
+    /// The attacks to run.
     pub attacks: Vec<Attack>,
-    /// All at once.
+    /// Runs the attacks concurrently instead of in sequence.
     pub together: bool,
-    /// How long each lasts.
+    /// Duration of each attack.
     pub time: Duration,
-    /// The server's process, whose memory is watched.
+    /// The server's process ID, to monitor its memory.
     pub pid: Option<u32>,
 }
 
-/// Attacks, prints a row for each, and judges: the term stays, and the innocent is served. An attack that got no connection
-/// proves nothing.
+/// Runs the attacks and prints a table row for each. The result is valid if the term is unchanged
+/// and the well-behaved client is served in time. An attack that never connects is inconclusive.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let url = format!("http://{}", options.server);
     let client = Client::connect(&url, None, DEADLINE).await.context(url)?;
@@ -226,7 +230,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     Ok(verdict)
 }
 
-/// Raft's term, as soon as the server says it.
+/// Returns the Raft term, retrying until the server responds.
 async fn term(client: &Client) -> anyhow::Result<u64> {
     let started = Instant::now();
     loop {
@@ -240,7 +244,8 @@ async fn term(client: &Client) -> anyhow::Result<u64> {
     }
 }
 
-/// Runs attacks together, and the innocent beside them on a thread of its own; what that felt, and the most memory.
+/// Runs `attacks` concurrently, with the well-behaved client on its own thread. Returns that
+/// client's measurements and the server's peak RSS in MB.
 async fn besiege(
     victim: &Victim,
     server: SocketAddr,
@@ -263,7 +268,7 @@ async fn besiege(
     Ok((innocent.end().await?, memory))
 }
 
-/// What a process has in memory; 0 when it is gone.
+/// Returns the RSS of a process, or 0 if it has exited.
 pub fn resident_megabytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();

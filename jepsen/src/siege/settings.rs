@@ -1,14 +1,15 @@
-//! Windows that change all the time: every change costs an HTTP/2 server a walk over all open streams.
+//! SETTINGS flood. Every change of the initial window size makes an HTTP/2 server iterate over all
+//! open streams.
 
 use super::victim::Victim;
 use super::wire::Wire;
 
 const CONNECTIONS: usize = 2;
 const STREAMS: usize = 2_000;
-/// Changes that are written at once.
+/// Number of SETTINGS frames per write.
 const CHANGES: u64 = 1_000;
 
-/// Opens the streams and changes their windows from 1 to 2^30 and back. Changes count as answers.
+/// Opens the streams and toggles their window between 1 and 2^30. Each change counts as a response.
 pub async fn run(victim: &Victim) {
     let attacked = victim.clone();
     let flips = move |mut wire: Wire| {

@@ -1,4 +1,4 @@
-//! Copies of the data that nobody reads.
+//! Snapshot downloads that are never read.
 
 use super::victim::Victim;
 use super::wire::Wire;
@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb as pb;
 const CONNECTIONS: usize = 6;
 const SNAPSHOTS: usize = 100;
 
-/// Asks for all of them and reads nothing.
+/// Requests the snapshots and never reads them.
 pub async fn run(victim: &Victim) {
     let asks = |mut wire: Wire| async move {
         (0..SNAPSHOTS).for_each(|_| wire.call("Maintenance/Snapshot", &pb::SnapshotRequest {}));

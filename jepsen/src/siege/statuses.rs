@@ -1,4 +1,4 @@
-//! Small calls whose answers nobody reads: each is little, all together are not.
+//! Status calls whose responses are never read. Each response is small, but they add up.
 
 use super::victim::Victim;
 use super::wire::Wire;
@@ -6,7 +6,7 @@ use crate::proto::etcdserverpb as pb;
 
 const CALLS: usize = 20_000;
 
-/// Asks for all of them and reads nothing.
+/// Sends the calls and never reads the responses.
 pub async fn run(victim: &Victim) {
     let asks = |mut wire: Wire| async move {
         (0..CALLS).for_each(|_| wire.call("Maintenance/Status", &pb::StatusRequest {}));

@@ -1,4 +1,4 @@
-//! What attacks find in the store: 100,000 small keys, and some of a megabyte.
+//! The data set for the attacks: 100,000 small keys and some keys with 1 MiB values.
 
 use std::net::SocketAddr;
 
@@ -9,37 +9,37 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 
 const SMALL_KEYS: usize = 100_000;
-/// Large keys for [`fill`] where the store is there for the attacks alone.
+/// Number of large keys for [`fill`] when no workload shares the store.
 pub const LARGE_KEYS: usize = 150;
 const LARGE_BYTES: usize = 1 << 20;
-/// Operations that a server takes in one transaction unless told otherwise.
+/// The default of `--max-txn-ops`.
 const TXN_OPS: usize = 128;
 
-/// Begins all keys that are here for attacks.
+/// Prefix of all keys in the data set.
 pub const PREFIX: &str = "siege/";
-/// The small keys, from this one on.
+/// Prefix of the small keys.
 pub const SMALL: &str = "siege/small/";
-/// The first key behind the small ones.
+/// Exclusive range end of the small keys.
 pub const SMALL_END: &str = "siege/small0";
 const LARGE: &str = "siege/large/";
 const LARGE_END: &str = "siege/large0";
 
-/// Key number `n` of the small ones.
+/// Returns the `n`th small key.
 pub fn small(n: usize) -> Bytes {
     format!("{SMALL}{n:06}").into()
 }
 
-/// All large keys.
+/// Returns a request for all large keys.
 pub fn all_large() -> pb::RangeRequest {
     pb::RangeRequest { key: LARGE.into(), range_end: LARGE_END.into(), serializable: true, ..Default::default() }
 }
 
-/// All small keys.
+/// Returns a request for all small keys.
 pub fn all_small() -> pb::RangeRequest {
     pb::RangeRequest { key: SMALL.into(), range_end: SMALL_END.into(), serializable: true, ..Default::default() }
 }
 
-/// Fills the store with all small and so many large keys, if it was not filled before.
+/// Writes all small keys and `large_keys` large ones, unless they already exist.
 pub async fn fill(server: SocketAddr, large_keys: usize) -> anyhow::Result<()> {
     let channel = Endpoint::from_shared(format!("http://{server}"))?.connect().await?;
     let mut client = KvClient::new(channel);

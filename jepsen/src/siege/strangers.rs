@@ -1,4 +1,5 @@
-//! Strangers who speak in another member's name where members speak to each other. Whoever gets such a message has to ask that member.
+//! Floods the peer port with messages that impersonate a member. The receiver has to verify each
+//! claim with the real member.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use crate::proto::kelson_peer::peer_client::PeerClient;
 use crate::proto::kelson_peer::{Ballot, Envelope, MembersRequest, VoteRequest};
 
 const CONNECTIONS: usize = 64;
-/// Messages under way on each.
+/// Requests in flight per connection.
 const CALLS: u64 = 100;
 
-/// They ask for votes, each time with another secret, which a member shows that was started again.
+/// Sends vote requests, each with a new secret, as if the impersonated member had just restarted.
 pub async fn run(victim: &Victim) {
     match addressed(victim.server()).await {
         Ok((port, envelope)) => speak(&victim.at(port), envelope).await,
@@ -24,7 +25,7 @@ pub async fn run(victim: &Victim) {
     }
 }
 
-/// Where the server listens to others, and how they would address it.
+/// Returns the server's peer address and an envelope as another member would fill it in.
 async fn addressed(server: SocketAddr) -> anyhow::Result<(SocketAddr, Envelope)> {
     let port = peers_port(server).await?;
     let mut client = PeerClient::new(Endpoint::from_shared(format!("http://{port}"))?.connect().await?);

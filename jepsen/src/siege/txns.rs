@@ -1,4 +1,5 @@
-//! Transactions that take long, one after the other. None changes anything: a run's history knows nothing of attacks.
+//! Back-to-back expensive transactions. None modifies the store, because attacks are not recorded
+//! in a run's history.
 
 use super::store::{SMALL, SMALL_END};
 use super::victim::Victim;
@@ -7,12 +8,12 @@ use crate::proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
-/// Comparisons, or operations, that a server takes in one transaction unless told otherwise.
+/// Comparisons or operations per transaction: the default of `--max-txn-ops`.
 const OPS: usize = 128;
-/// A key that nobody ever writes.
+/// A key that is never written.
 const NOBODYS: &str = "siege/txn";
 
-/// Sorted ranges over all small keys.
+/// Returns sorted ranges over all small keys.
 fn ranges() -> Vec<pb::RequestOp> {
     let range = pb::RangeRequest {
         key: SMALL.into(),
@@ -25,7 +26,7 @@ fn ranges() -> Vec<pb::RequestOp> {
     vec![pb::RequestOp { request: Some(Request::RequestRange(range)) }; OPS]
 }
 
-/// Something that goes through the log.
+/// Returns a put, which forces a transaction through the Raft log.
 fn write() -> Vec<pb::RequestOp> {
     let put = pb::PutRequest { key: NOBODYS.into(), ..Default::default() };
     vec![pb::RequestOp { request: Some(Request::RequestPut(put)) }]
@@ -41,17 +42,19 @@ fn is_there(key: &'static str, range_end: &'static str) -> pb::Compare {
     }
 }
 
-/// The ranges and nothing else; 4 clients.
+/// Sends read-only transactions of the ranges, from 4 clients.
 pub async fn run_reads(victim: &Victim) {
     run(victim, 4, pb::TxnRequest { success: ranges(), ..Default::default() }).await;
 }
 
-/// The ranges, where a key that is never there is missing, else a put; 2 clients.
+/// Sends transactions with a put in the success branch and the ranges in the failure branch, from 2
+/// clients. The comparison always fails.
 pub async fn run_writes(victim: &Victim) {
     run(victim, 2, pb::TxnRequest { compare: vec![is_there(NOBODYS, "")], success: write(), failure: ranges() }).await;
 }
 
-/// Comparisons of all small keys, of which the last one fails, before a put; 2 clients.
+/// Sends a put guarded by comparisons over all small keys, from 2 clients. The last comparison
+/// always fails.
 pub async fn run_compares(victim: &Victim) {
     let mut compare = vec![is_there(SMALL, SMALL_END); OPS - 1];
     compare.push(is_there(NOBODYS, ""));

@@ -1,13 +1,13 @@
-//! Requests that never end: a server has to keep what has come of each.
+//! Requests that are never completed. The server has to buffer each partial body.
 
 use super::victim::Victim;
 use super::wire::Wire;
 
 const CONNECTIONS: usize = 8;
-/// On each; of most a megabyte comes.
+/// Incomplete puts per connection. Most of them send about a megabyte.
 const PUTS: u64 = 64;
 
-/// Begins all of them, and others for those that the server gives up.
+/// Starts the requests and replaces each one that the server aborts.
 pub async fn run(victim: &Victim) {
     let asks = |mut wire: Wire| async move {
         let (mut open, mut chunk) = (0, vec![0; 1 << 14]);

@@ -1,4 +1,4 @@
-//! Whom an attack is aimed at, until when, and what came of it.
+//! The shared state of an attack: its target, deadline and counters.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::wire::Wire;
 
-/// Before a connection that the server refused or closed is tried again.
+/// Delay before reconnecting after the server refused or closed a connection.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// A server under attack, in the clear. Clones are the same attack.
+/// A plaintext server under attack. Clones share the counters.
 #[derive(Clone)]
 pub struct Victim {
     server: SocketAddr,
@@ -18,7 +18,7 @@ pub struct Victim {
     count: Arc<Count>,
 }
 
-/// What came of an attack.
+/// The counters of an attack.
 #[derive(Default)]
 struct Count {
     connections: AtomicU64,
@@ -26,42 +26,42 @@ struct Count {
 }
 
 impl Victim {
-    /// Nothing has come of it yet.
+    /// Creates a target with zeroed counters.
     pub fn new(server: SocketAddr, until: Instant) -> Self {
         Self { server, until, count: Arc::default() }
     }
 
-    /// Where it listens to clients.
+    /// Returns the address under attack.
     pub fn server(&self) -> SocketAddr {
         self.server
     }
 
-    /// The same server at another of its ports.
+    /// Returns a clone that targets another port of the same server.
     pub fn at(&self, server: SocketAddr) -> Self {
         Self { server, ..self.clone() }
     }
 
-    /// When the attack ends.
+    /// Returns the time at which the attack ends.
     pub fn until(&self) -> Instant {
         self.until
     }
 
-    /// Connections that it took.
+    /// Returns the number of connections that the server accepted.
     pub fn connections(&self) -> u64 {
         self.count.connections.load(Ordering::Relaxed)
     }
 
-    /// Answers that it gave and somebody read.
+    /// Returns the number of responses that were read.
     pub fn answers(&self) -> u64 {
         self.count.answers.load(Ordering::Relaxed)
     }
 
-    /// Notes that it did so much of what it was asked for.
+    /// Adds to the response count.
     pub fn answered(&self, answers: u64) {
         self.count.answers.fetch_add(answers, Ordering::Relaxed);
     }
 
-    /// Attacks over so many connections at once until the time has come; one that breaks is made again.
+    /// Runs `attack` on concurrent connections until the deadline, reconnecting any that break.
     pub async fn over<F>(&self, connections: usize, attack: impl Fn(Wire) -> F + Clone + Send + Sync + 'static)
     where
         F: Future<Output = std::io::Result<()>> + Send + 'static,
@@ -86,7 +86,7 @@ impl Victim {
             };
             match tokio::time::timeout_at(self.until.into(), attempt).await {
                 Ok(Ok(())) => {}
-                // The server defends itself.
+                // The server is shedding load.
                 Ok(Err(_)) => tokio::time::sleep(RETRY).await,
                 Err(_) => break,
             }

@@ -1,4 +1,4 @@
-//! Watches of all that ever happened, whose events nobody reads.
+//! Watches over the full history whose events are never read.
 
 use super::store::{SMALL_END, small};
 use super::victim::Victim;
@@ -7,10 +7,10 @@ use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
 const CONNECTIONS: usize = 4;
-/// Each on a stream of its own.
+/// Watches per connection, each on its own stream.
 const WATCHES: usize = 1_000;
 
-/// Begins all of them and reads nothing.
+/// Creates the watches and never reads their events.
 pub async fn run(victim: &Victim) {
     let watch = pb::WatchCreateRequest {
         key: small(0),

@@ -1,5 +1,5 @@
-//! HTTP/2 as a hostile client speaks it: frames by hand, requests written without waiting for anything, answers counted
-//! or not read at all.
+//! A minimal HTTP/2 client for the attacks. It encodes frames directly, pipelines requests without
+//! waiting, and either counts the responses or never reads them.
 
 use std::net::SocketAddr;
 
@@ -20,39 +20,40 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const HEAD_BYTES: usize = 9;
-/// Methods, by their places in HPACK's static table.
+/// Indices of the methods in HPACK's static table.
 const GET: u8 = 2;
 const POST: u8 = 3;
 const GRPC: [(&str, &str); 2] = [("content-type", "application/grpc"), ("te", "trailers")];
-/// The largest frame that every server takes.
+/// The largest frame that every server must accept.
 const FRAME_BYTES_MAX: usize = 1 << 14;
-/// The largest window there is: no answer waits for the client.
+/// The maximum flow-control window, so that flow control never holds back a response.
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 const WINDOW_FIRST: u32 = (1 << 16) - 1;
 /// `SETTINGS_INITIAL_WINDOW_SIZE`.
 const INITIAL_WINDOW: u16 = 4;
-/// After this many bytes the connection's window is opened again.
+/// The connection window is replenished after this many bytes.
 const RENEWED_BYTES: u32 = 1 << 30;
-/// What messages that never end promise, which every server would take.
+/// Declared length of an incomplete message. It is within the default request size limit.
 const PROMISED_BYTES: u32 = 1_500_000;
 
-/// One connection. What is asked for is sent with [`Wire::send`].
+/// One connection. Frames are buffered until [`Wire::send`].
 pub struct Wire {
     socket: TcpStream,
     out: Vec<u8>,
     next_stream: u32,
     authority: String,
     victim: Victim,
-    /// Bytes of DATA since the window was last opened.
+    /// DATA bytes received since the last window update.
     taken: u32,
     input: Vec<u8>,
-    /// What the server still takes on this connection, and on each new stream of it.
+    /// The remaining send window of the connection. `stream_room` is the initial send window of a
+    /// stream.
     room: u32,
     stream_room: u32,
 }
 
 impl Wire {
-    /// Connects with windows as large as there are. The victim is told of answers.
+    /// Connects with maximum receive windows. Responses are counted in `victim`.
     pub async fn connect(server: SocketAddr, victim: Victim) -> std::io::Result<Self> {
         let socket = TcpStream::connect(server).await?;
         socket.set_nodelay(true)?;
@@ -73,7 +74,7 @@ impl Wire {
         self.out.extend_from_slice(payload);
     }
 
-    /// Changes the window of every stream.
+    /// Sets the initial window size, which applies to every stream.
     pub fn set_window(&mut self, bytes: u32) {
         let mut payload = INITIAL_WINDOW.to_be_bytes().to_vec();
         payload.extend_from_slice(&bytes.to_be_bytes());
@@ -97,12 +98,12 @@ impl Wire {
         stream
     }
 
-    /// Asks for a page.
+    /// Queues an HTTP GET request.
     pub fn get(&mut self, path: &str) {
         self.head(GET, path, &[], END_STREAM);
     }
 
-    /// Begins a gRPC call and leaves it open.
+    /// Opens a gRPC stream without sending a message.
     pub fn open(&mut self, method: &str) -> u32 {
         let package = if method.starts_with("Peer/") { "kelson_peer" } else { "etcdserverpb" };
         let path = format!("/{package}.{method}");
@@ -114,7 +115,7 @@ impl Wire {
         self.say(method, message, END_STREAM);
     }
 
-    /// The same, and there may be more to say.
+    /// Like [`Wire::call`], but leaves the stream open.
     pub fn begin(&mut self, method: &str, message: &impl Message) {
         self.say(method, message, 0);
     }
@@ -124,18 +125,19 @@ impl Wire {
         self.frame(DATA, flags, stream, &framed(&message.encode_to_vec(), false));
     }
 
-    /// Calls the server by another name from now on.
+    /// Sets the `:authority` of later requests.
     pub fn set_authority(&mut self, authority: &str) {
         authority.clone_into(&mut self.authority);
     }
 
-    /// Sends one message of gRPC by POST or GET, to any path and with further headers.
+    /// Queues one gRPC message, by POST or GET, with an arbitrary path and extra headers.
     pub fn request(&mut self, is_post: bool, path: &str, more: &[(&str, &str)], message: &[u8], is_compressed: bool) {
         let stream = self.head(if is_post { POST } else { GET }, path, &[&GRPC, more].concat(), 0);
         self.frame(DATA, END_STREAM, stream, &framed(message, is_compressed));
     }
 
-    /// Calls a gRPC method with a part of a message, as much as the server takes at once; `false` when it takes too little.
+    /// Starts a gRPC call with an incomplete message, as large as the send window allows. Returns
+    /// false if the window is too small.
     pub fn call_in_part(&mut self, method: &str) -> bool {
         let bytes = self.room.min(self.stream_room).min(PROMISED_BYTES);
         if (bytes as usize) < FRAME_BYTES_MAX {
@@ -149,14 +151,15 @@ impl Wire {
         true
     }
 
-    /// Writes everything that was asked for.
+    /// Flushes the queued frames.
     pub async fn send(&mut self) -> std::io::Result<()> {
         self.socket.write_all(&self.out).await?;
         self.out.clear();
         Ok(())
     }
 
-    /// Reads once, by way of `chunk`, and says how many answers have ended; refusals count, too. Answers what the protocol demands.
+    /// Reads once, using `chunk` as the buffer, and acknowledges SETTINGS and PING frames. Returns
+    /// the number of streams that completed or were reset.
     pub async fn hear(&mut self, chunk: &mut [u8]) -> std::io::Result<u64> {
         let read = self.socket.read(chunk).await?;
         if read == 0 {
@@ -171,7 +174,7 @@ impl Wire {
         Ok(ended)
     }
 
-    /// Reads until so many answers have ended.
+    /// Reads until the given number of responses have completed.
     pub async fn read(&mut self, answers: u64) -> std::io::Result<()> {
         let (mut left, mut chunk) = (answers, vec![0; 256 << 10]);
         while left > 0 {
@@ -180,14 +183,14 @@ impl Wire {
         Ok(())
     }
 
-    /// Reads nothing, and stays.
+    /// Holds the connection open without reading.
     pub async fn linger(self) -> std::io::Result<()> {
         std::future::pending::<()>().await;
         drop(self);
         Ok(())
     }
 
-    /// Reads what is there and forgets it, so that the server can go on writing.
+    /// Discards any available input, so that the server can keep writing.
     pub fn discard(&mut self) {
         let mut chunk = vec![0; 64 << 10];
         while matches!(self.socket.try_read(&mut chunk), Ok(read) if read > 0) {}
@@ -212,7 +215,7 @@ impl Wire {
                     self.take_settings(payload);
                     self.frame(SETTINGS, ACK, 0, &[]);
                 }
-                // Of the connection; no stream has more to say.
+                // Track only the connection window, because no existing stream sends more data.
                 WINDOW_UPDATE if head[5..] == [0; 4] => {
                     self.room = self.room.saturating_add(number(payload));
                 }
@@ -232,12 +235,12 @@ impl Wire {
     }
 }
 
-/// A message with what gRPC puts before it.
+/// Prepends gRPC's compression flag and length prefix.
 pub fn framed(message: &[u8], is_compressed: bool) -> Vec<u8> {
     [&[u8::from(is_compressed)][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
-/// A number of four bytes; 0 where there are others.
+/// Decodes a big-endian `u32`. Returns 0 if the length is not four bytes.
 fn number(bytes: &[u8]) -> u32 {
     bytes.try_into().map_or(0, u32::from_be_bytes)
 }

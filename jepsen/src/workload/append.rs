@@ -1,7 +1,8 @@
-//! Lists: transactions of reads and appends over a few keys, guarded by what was read before.
+//! The list-append workload, as in Elle: transactions of reads and appends over a few keys.
 //!
-//! A list is a value of numbers, the newest last. A transaction is first a read of all its keys (a transaction itself),
-//! then one with a comparison for each key. A put in it appends the last number of its value.
+//! A list is a value of space-separated numbers, newest last. A client first reads all keys in one
+//! transaction. It then sends a second transaction, guarded by the revision of each key. Each put
+//! in it appends the last number of its value.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +11,31 @@ use crate::history::Key;
 use crate::history::op::{Op, Request, Txn};
 use crate::rng::Rng;
 
-/// Keys in use at one time.
+/// Number of keys in use at a time.
 pub const KEYS: u64 = 3;
-/// Transactions of one client until the keys are replaced: lists stay short.
+/// Transactions per client before it moves on to new keys, which keeps the lists short.
 const GENERATION: u64 = 40;
-/// Keys begin so.
+/// The key prefix.
 pub const PREFIX: &str = "list/";
 
-/// One client.
+/// A list-append client.
 pub struct Append {
     rng: Rng,
     keys: u64,
     sent: u64,
-    /// Of the transaction whose read is out: key → does it append.
+    /// The keys of the pending transaction, each with true for an append and false for a read.
     wanted: Vec<(Key, bool)>,
-    /// What that read said.
+    /// The revision and value of each key, from the preliminary read.
     read: Option<BTreeMap<Key, (i64, String)>>,
 }
 
 impl Append {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(rng: Rng) -> Self {
         Self { rng, keys: KEYS, sent: 0, wanted: Vec::new(), read: None }
     }
 
-    /// On so many keys at one time.
+    /// Sets the number of keys in use at a time.
     pub fn on(self, keys: u64) -> Self {
         Self { keys, ..self }
     }

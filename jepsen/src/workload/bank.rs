@@ -1,14 +1,15 @@
-//! A bank, whose accounts always hold the same total, and a counter that is raised under a guard.
+//! The bank workload, whose transfers must preserve the total balance, and the counter workload,
+//! which increments by compare-and-set.
 
 use super::script::{Script, Step, guarded, unchanged};
 use crate::history::op::{Kv, Op, Request};
 use crate::rng::Rng;
 
-/// Accounts begin so.
+/// Key prefix of the accounts.
 pub const ACCOUNTS: &str = "bank/";
-/// How many there are.
+/// Number of accounts.
 pub const ACCOUNT_COUNT: u64 = 6;
-/// What each holds at first.
+/// Initial balance of each account.
 pub const OPENING: i64 = 20;
 /// The counter's key.
 pub const COUNTER: &str = "counter";
@@ -22,7 +23,7 @@ pub struct Bank {
 }
 
 impl Bank {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(rng: Rng) -> Self {
         Self { rng, accounts: Vec::new(), opened: false, next: None }
     }
@@ -72,7 +73,7 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(rng: Rng) -> Self {
         Self { rng, seen: None }
     }

@@ -1,6 +1,7 @@
-//! What kube-apiserver asks: guarded creates, updates and deletes, lists in pages at one revision, compactions.
+//! A workload that imitates kube-apiserver: guarded creates, updates and deletes, paginated lists
+//! at one revision, and compactions.
 //!
-//! The lists and watches of its caches are readers of the run, see [`reader`](super::reader).
+//! The lists and watches of its caches are in [`reader`](super::reader).
 
 use std::collections::BTreeMap;
 
@@ -8,18 +9,18 @@ use super::script::{Script, Step, unchanged};
 use crate::history::op::{Delete, Op, Range, Request, Txn, prefix_end};
 use crate::rng::Rng;
 
-/// Objects begin so.
+/// Key prefix of the objects.
 pub const PREFIX: &str = "/registry/pods/";
-/// Objects that the clients share.
+/// Objects per namespace, shared by all clients.
 const OBJECTS: u64 = 40;
-/// Objects in a page.
+/// Page size of a list.
 const PAGE: i64 = 7;
-/// Requests of the first client between two compactions.
+/// Client 0 compacts once per this many requests.
 const COMPACT_EVERY: u64 = 60;
-/// Revisions that a compaction leaves readable.
+/// Number of revisions that a compaction retains.
 const KEPT: i64 = 150;
 
-/// One client.
+/// A client that acts like kube-apiserver.
 pub struct Kubernetes {
     process: u32,
     rng: Rng,
@@ -27,12 +28,12 @@ pub struct Kubernetes {
     known: BTreeMap<String, i64>,
     head: i64,
     compacted: i64,
-    /// The next page: from this key, at this revision.
+    /// The start key and revision of the next page.
     page: Option<(String, i64)>,
 }
 
 impl Kubernetes {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(process: u32, rng: Rng) -> Self {
         Self { process, rng, sent: 0, known: BTreeMap::new(), head: 0, compacted: 0, page: None }
     }

@@ -1,19 +1,20 @@
-//! Leases with keys: granted, kept alive for a while, then revoked or left to run out, and looked at in between.
+//! The lease workload. A client grants a lease, attaches keys and keeps it alive for a while. It
+//! then revokes the lease or lets it expire, polling the TTL throughout.
 
 use super::script::{MILLISECOND, SECOND, Script, Step, put_leased};
 use crate::history::op::{Op, Request};
 use crate::rng::Rng;
 
-/// TTLs in seconds; etcd gives no less than two.
+/// Range of TTLs, in seconds. etcd's minimum is two.
 const TTL: (u64, u64) = (2, 4);
-/// Keys of one lease, at most.
+/// Maximum number of keys per lease.
 const KEYS_MAX: u64 = 3;
-/// Keep-alives of one lease, at most.
+/// Maximum number of keep-alives per lease.
 const RENEWALS_MAX: u64 = 5;
-/// Keys begin so.
+/// The key prefix.
 pub const PREFIX: &str = "leased/";
 
-/// One client: one lease after the other.
+/// A client that holds one lease at a time.
 pub struct Lease {
     process: u32,
     rng: Rng,
@@ -21,14 +22,15 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(process: u32, rng: Rng) -> Self {
         Self { process, rng, plan: Vec::new() }
     }
 
-    /// One lease's life, the last step first.
+    /// Returns the steps of one lease's lifecycle, in reverse order.
     fn life(&mut self, id: u64) -> Vec<Step> {
-        // The operation's id makes it unique, the factor keeps it apart from small ids that others may choose.
+        // The operation ID makes the lease ID unique. The factor avoids small IDs that other
+        // clients may choose.
         let lease = id as i64 * 1009 + 7;
         let ttl = self.rng.between(TTL.0, TTL.1);
         let mut steps = vec![Step::Send(Request::Grant(lease, ttl as i64))];
@@ -63,7 +65,7 @@ impl Script for Lease {
     }
 
     fn learn(&mut self, op: &Op) {
-        // Without its lease the rest of a life would be refused.
+        // Without the lease, the remaining steps would be rejected.
         if matches!(op.request, Request::Grant(..)) && op.reply().is_none() {
             self.plan.clear();
         }

@@ -1,9 +1,9 @@
-//! Locks and elections by the recipes of etcd's clients, with fencing.
+//! The lock and election workloads, which follow the recipes of etcd's clients and add fencing.
 //!
-//! A candidate puts a key of its own under the lock's name with its lease; the one with the smallest create revision
-//! holds. It learns that by reading the keys again and again: a script has one request at a time, so it does not watch.
-//! Whoever holds adds elements in transactions that compare the create revision of its own key (the fence), so that one
-//! that only believes it holds adds nothing.
+//! Each candidate puts a leased key under the lock's prefix, and the key with the lowest create
+//! revision holds the lock. Candidates poll instead of watching, because a script has only one
+//! request in flight. The holder adds set elements in transactions that compare its key's create
+//! revision, the fencing token. A stale holder therefore adds nothing.
 
 use super::script::{MILLISECOND, Script, Step, put_leased};
 use crate::history::op::{Compare, Expected, Op, Range, Request, SortBy, Txn, prefix_end};
@@ -11,18 +11,18 @@ use crate::rng::Rng;
 
 /// TTL of a candidate's lease in seconds.
 const TTL: i64 = 5;
-/// Guarded adds while it holds, at most.
+/// Maximum number of fenced adds while holding the lock.
 const ADDS_MAX: u64 = 4;
-/// Between two looks at the other candidates.
+/// Polling interval while waiting for the lock.
 const POLL: u64 = 15 * MILLISECOND;
-/// Candidates' keys begin so, for the lock
+/// Key prefix of the lock's candidates.
 pub const LOCK: &str = "lock/";
-/// and for the election.
+/// Key prefix of the election's candidates.
 pub const ELECTION: &str = "election/";
-/// Elements begin so.
+/// Key prefix of the set elements.
 pub const ELEMENTS: &str = "fenced/";
 
-/// Where a candidate is in its recipe.
+/// The state of a candidate.
 enum Stage {
     Grant,
     Announce,
@@ -47,7 +47,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(name: &'static str, rng: Rng) -> Self {
         Self { name, rng, stage: Stage::Grant, lease: 0, key: String::new(), fence: 0, now: 0 }
     }
@@ -123,11 +123,12 @@ impl Script for Lock {
                     Stage::Hold { adds: self.rng.between(1, ADDS_MAX), since: op.end }
                 }
                 Some(first) if first.create_revision < self.fence => Stage::Wait,
-                // Its own key is gone: the lease ran out while it waited.
+                // The candidate's key is gone, because its lease expired while it waited.
                 _ => Stage::Revoke,
             },
             (Request::Range(_), Stage::Look, None) => Stage::Wait,
-            // A fence that fails ends the belief; an unknown outcome does not.
+            // A failed fence check tells the client that it lost the lock. An indeterminate result
+            // does not.
             (Request::Txn(_), Stage::Hold { since, .. }, Some(reply)) if !reply.succeeded => {
                 Stage::Note { since: *since }
             }

@@ -1,7 +1,9 @@
-//! The mix for crashes of one member: unique keys ("set"), shared versions ("register"), compare-and-set, wide
-//! transactions, deletes, leases with keys, requests that must be refused, compactions of what is verified.
+//! The workload of the single-member crash tests. It mixes unique keys ("set"), shared keys
+//! ("register"), compare-and-set, wide transactions, deletes, leased keys, requests that must be
+//! rejected, and compactions of verified revisions.
 //!
-//! Each client has keys of its own for everything whose unknown outcome must be told by key; registers are shared.
+//! Registers are shared. Each client has private keys for the requests whose indeterminate outcome
+//! must be resolved by key.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,23 +14,23 @@ use crate::rng::Rng;
 const REGISTERS: u64 = 16;
 /// Keys that one client puts and deletes.
 const DELETED_KEYS: u64 = 8;
-/// Groups of keys that one client's wide transactions write.
+/// Key groups per client for wide transactions.
 const GROUPS: u64 = 4;
-/// Keys of a wide transaction, fewest and most; etcd's limit is 128.
+/// Range of keys per wide transaction. etcd's limit is 128.
 const WIDE: (u64, u64) = (10, 40);
-/// Set elements of one client beyond which its oldest verified ones are deleted, in one range.
+/// Above this many set elements, a client removes its oldest verified ones with one range delete.
 const SET_KEYS_MAX: u64 = 500;
-/// TTLs in seconds: leases that outlive every run, and ones that run out meanwhile.
+/// TTLs in seconds. Long leases outlive any run, and short ones expire during it.
 const LONG_TTL: i64 = 86_400;
 const SHORT_TTL: (u64, u64) = (2, 6);
 /// Leases that one client keeps before it revokes the oldest.
 const LEASES_MAX: usize = 12;
-/// Most values are small, some are of several pages.
+/// Mostly small values, with a few that span several pages.
 const SMALL: Lengths = Lengths { usual: (30, 400), others: (4_000, 40_000), others_one_in: 60 };
-/// Most are of some kilobytes, which kelson keeps in files of their own.
+/// Mostly values of a few kilobytes, which kelson stores in separate files.
 const LARGE: Lengths = Lengths { usual: (1_200, 6_000), others: (30, 400), others_one_in: 4 };
 
-/// How many bytes values have, fewest and most.
+/// A distribution of value sizes, as ranges in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Lengths {
     usual: (u64, u64),
@@ -36,7 +38,7 @@ struct Lengths {
     others_one_in: u64,
 }
 
-/// What one client does next, and what it remembers for it. It lives through all restarts of a run.
+/// The request generator of one client. Its state persists across all server restarts of a run.
 #[derive(Debug)]
 pub struct Mix {
     process: u32,
@@ -50,25 +52,27 @@ pub struct Mix {
 }
 
 impl Mix {
-    /// The workload of one client; its values are mostly small, or mostly `large`.
+    /// Creates the generator of one client, with mostly small or mostly `large` values.
     pub fn new(process: u32, rng: Rng, large: bool) -> Self {
         let (registers, leases) = (BTreeMap::new(), VecDeque::new());
         let lengths = if large { LARGE } else { SMALL };
         Self { process, rng, lengths, registers, set_next: 0, set_verified: 0, set_swept: 0, leases }
     }
 
-    /// The client.
+    /// Returns the client's process number.
     pub fn process(&self) -> u32 {
         self.process
     }
 
-    /// A new epoch begins: everything sent so far is verified or known not to have happened.
+    /// Starts a new epoch. Every request so far is either verified or known not to have been
+    /// applied.
     pub fn verified(&mut self) {
         self.set_verified = self.set_next;
         self.registers.clear();
     }
 
-    /// The next request. `id` becomes the operation's; `compactable` is the newest revision that may be compacted.
+    /// Returns the next request. `id` is its operation ID, and `compactable` is the highest
+    /// revision that may be compacted.
     pub fn next(&mut self, id: u64, compactable: i64) -> Action {
         let process = self.process;
         match self.rng.below(100) {
@@ -94,7 +98,8 @@ impl Mix {
                 Action::Doomed { how, key: format!("doomed/{process}/{id}"), value: self.value(id, 0) }
             }
             97..100 if process == 0 && compactable > 1 => {
-                // Sometimes everything, mostly half of it: old revisions must stay readable, too.
+                // Usually compact only part of the history, to check that the retained revisions
+                // stay readable.
                 let revision = if self.rng.chance(0.3) { compactable } else { compactable - compactable / 4 };
                 Action::Compact { revision }
             }
@@ -102,7 +107,7 @@ impl Mix {
         }
     }
 
-    /// Learns from an outcome.
+    /// Updates the client's state from a completed operation.
     pub fn learn(&mut self, operation: &Operation) {
         match (&operation.action, &operation.outcome) {
             (Action::Grant { id, .. }, Outcome::Acknowledged(_)) => self.leases.push_back(*id),
@@ -150,7 +155,8 @@ impl Mix {
         Action::Cas { key, expected, value: self.value(id, 0) }
     }
 
-    /// One group written whole; in one of four transactions another group's keys go in the same revision.
+    /// Writes one key group. One transaction in four also deletes keys of another group in the same
+    /// revision.
     fn wide(&mut self, id: u64) -> Action {
         let process = self.process;
         let count = self.rng.between(WIDE.0, WIDE.1);
@@ -182,7 +188,8 @@ impl Mix {
         if self.leases.is_empty() || self.rng.chance(0.3) {
             let short = self.rng.chance(0.3);
             let ttl = if short { self.rng.between(SHORT_TTL.0, SHORT_TTL.1) as i64 } else { LONG_TTL };
-            // The operation's id makes it unique, the factor keeps it apart from small ids that others may choose.
+            // The operation ID makes the lease ID unique. The factor avoids small IDs that other
+            // clients may choose.
             return Action::Grant { id: id as i64 * 1009 + 7, ttl };
         }
         let lease = self.leases[self.rng.below(self.leases.len() as u64) as usize];
@@ -196,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_asks_the_same_and_every_kind_is_asked() {
+    fn mix_is_deterministic_and_covers_request_kinds() {
         let draw = |seed| {
             let mut mix = Mix::new(0, Rng::new(seed), false);
             (0..2000).map(|id| mix.next(id, 100)).collect::<Vec<Action>>()
@@ -212,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_deletes_only_verified_elements() {
+    fn range_delete_covers_only_verified_elements() {
         let mut mix = Mix::new(0, Rng::new(1), false);
         (0..10 * SET_KEYS_MAX).for_each(|id| drop(mix.add(id)));
         assert!(matches!(mix.delete(), Action::Delete { end: None, .. }));

@@ -1,4 +1,5 @@
-//! What clients do. A workload chooses requests from a seed and from what its client was told; it sends nothing itself.
+//! Workloads, the equivalent of Jepsen's generators. Each chooses requests from a seed and from its
+//! client's earlier responses, and performs no I/O itself.
 
 pub mod append;
 pub mod bank;
@@ -23,13 +24,13 @@ use script::Script;
 pub enum Kind {
     /// Single keys: reads, writes, compare-and-set, deletes.
     Register,
-    /// Transactions that read and append lists.
+    /// List-append transactions.
     Append,
     /// Transactions of blind writes and reads.
     Wr,
     /// Elements added to sets.
     Set,
-    /// Transfers between accounts.
+    /// A compare-and-set counter.
     Bank,
     /// A counter.
     Counter,
@@ -43,16 +44,16 @@ pub enum Kind {
     Election,
     /// Lists, watches and guarded updates.
     Kubernetes,
-    /// Transactions of a hundred blind writes.
+    /// Transactions of up to a hundred blind writes.
     Wide,
-    /// Registers, nine requests of ten being reads.
+    /// Registers with 90% reads.
     Reads,
-    /// Guests, and who lets them in and turns them away.
+    /// Unprivileged users whose permissions are concurrently granted and revoked.
     Permissions,
 }
 
 impl Kind {
-    /// All of them.
+    /// All workloads.
     pub const ALL: [Self; 14] = [
         Self::Register,
         Self::Append,
@@ -70,7 +71,7 @@ impl Kind {
         Self::Permissions,
     ];
 
-    /// As on the command line and in `plan.json`.
+    /// Returns the name used on the command line and in `plan.json`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Register => "register",
@@ -90,17 +91,17 @@ impl Kind {
         }
     }
 
-    /// The workload of this name.
+    /// Looks up a workload by name.
     pub fn of(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn script(self, process: u32, rng: Rng) -> Box<dyn Script> {
         self.script_on(process, rng, None)
     }
 
-    /// How many keys a client uses at one time, where that can be chosen.
+    /// Returns the default number of keys in use at a time, if the workload supports that setting.
     pub fn keys(self) -> Option<u64> {
         match self {
             Self::Register | Self::Reads => Some(register::KEYS),
@@ -110,7 +111,7 @@ impl Kind {
         }
     }
 
-    /// The script of one client on at most so many keys at one time.
+    /// Creates the script of one client, limited to `keys` keys at a time.
     pub fn script_on(self, process: u32, rng: Rng, keys: Option<u64>) -> Box<dyn Script> {
         let at_most = |own: u64| keys.map_or(own, |keys| keys.clamp(1, own));
         match self {
@@ -131,12 +132,13 @@ impl Kind {
         }
     }
 
-    /// Whether servers are told of users. Then the harness is root, and some clients are guests.
+    /// Returns true if the workload enables authentication. The harness then acts as root, and some
+    /// clients as guests.
     pub fn has_users(self) -> bool {
         self == Self::Permissions
     }
 
-    /// Where keys under leases begin, for workloads that have some.
+    /// Returns the prefix of the leased keys, if the workload has any.
     pub fn leased(self) -> Option<&'static str> {
         match self {
             Self::Lease => Some(lease::PREFIX),
@@ -146,7 +148,7 @@ impl Kind {
         }
     }
 
-    /// What every member is asked once the load is over: each kind of key as it is in the end.
+    /// Returns the reads that fetch the final state from each member after the workload stops.
     pub fn final_reads(self) -> Vec<Request> {
         match self {
             Self::Register | Self::Reads => vec![Request::list(register::PREFIX)],

@@ -1,24 +1,27 @@
-//! Users and roles: keepers, who are root, let guests read and write behind a door, and take it from them again. Guests try
-//! the doors all the time, by all members.
+//! The RBAC workload. Admin clients, logged in as root, grant and revoke the guests' read and write
+//! permissions on a key prefix, which the code calls a door. Guests continuously access those
+//! prefixes through all members.
 
 use super::script::{MILLISECOND, SECOND, Script, Step};
 use crate::history::op::{Compare, Delete, Expected, Op, Outcome, Request, Rights, Txn};
 use crate::rng::Rng;
 
-/// Keys begin so. A key's door is what it has up to its last slash.
+/// The key prefix. A key's door is its prefix up to the last slash.
 pub const PREFIX: &str = "door/";
-/// Clients of one door: its keeper and his guests.
+/// Clients per door: one admin and its guests.
 const GROUP: u32 = 5;
-/// Numbers of clients end here; whoever asks for the harness is root.
+/// Process numbers from this value up belong to the harness, which acts as root.
 const CLIENTS_BELOW: u32 = 10_000;
-/// A door is left for another one after this long: then nobody cares what a request without an outcome may still do to it.
+/// Time after which clients move to a new door, so that indeterminate requests on the old one no
+/// longer matter.
 const DOOR_LASTS: u64 = 4 * SECOND;
-/// Keys behind a door.
+/// Keys per door.
 const KEYS: u64 = 3;
-/// Milliseconds between two changes. Whoever logs in meanwhile has to do it between two, of whichever keeper.
+/// Range of pauses between permission changes, in milliseconds. A login must complete between two
+/// changes by any admin.
 const PAUSE_MS: (u64, u64) = (20, 150);
 
-/// The script of one client.
+/// Creates the script of one client.
 pub fn script(process: u32, rng: Rng) -> Box<dyn Script> {
     match is_guest(process) {
         true => Box::new(Guest { process, rng }),
@@ -26,12 +29,13 @@ pub fn script(process: u32, rng: Rng) -> Box<dyn Script> {
     }
 }
 
-/// Whether a client is a guest. All others are root.
+/// Returns true if the client is a guest. All other clients are root.
 pub fn is_guest(process: u32) -> bool {
     process < CLIENTS_BELOW && !process.is_multiple_of(GROUP)
 }
 
-/// The door that a request is made behind, and what that takes. Guests' transactions compare, read and write one key.
+/// Returns the door that a request accesses and the permissions it needs. A guest's transaction
+/// compares, reads and writes one key.
 pub fn needs(request: &Request) -> Option<(&str, Rights)> {
     let (key, reads, writes) = match request {
         Request::Range(range) => (&range.key, true, false),
@@ -44,19 +48,19 @@ pub fn needs(request: &Request) -> Option<(&str, Rights)> {
     door.starts_with(PREFIX).then_some((door, Rights { reads, writes }))
 }
 
-/// A client's door at this time.
+/// Returns the door of a client at time `now`.
 fn door_of(process: u32, now: u64) -> String {
     format!("{PREFIX}{}/{}/", now / DOOR_LASTS, process / GROUP)
 }
 
-/// Changes what guests may do behind his door, one thing after the other.
+/// An admin client that changes the permissions on its door, one request at a time.
 struct Keeper {
     process: u32,
     rng: Rng,
     door: String,
-    /// What guests may do there,
+    /// The guests' current permissions.
     rights: Rights,
-    /// unless that is not known.
+    /// True if `rights` is unknown because a change was indeterminate.
     is_lost: bool,
     rests: bool,
 }
@@ -78,7 +82,7 @@ impl Script for Keeper {
             return Step::Wait(self.rng.between(PAUSE_MS.0, PAUSE_MS.1) * MILLISECOND);
         }
         let Rights { reads, writes } = self.rights;
-        // Always something else than now.
+        // Always choose permissions that differ from the current ones.
         let rights = match self.rng.below(3) {
             0 => Rights { reads: !reads, writes },
             1 => Rights { reads, writes: !writes },
@@ -96,7 +100,7 @@ impl Script for Keeper {
     }
 }
 
-/// Tries to read and to write, whatever he may.
+/// A client that attempts reads and writes regardless of its permissions.
 struct Guest {
     process: u32,
     rng: Rng,
@@ -127,7 +131,7 @@ mod tests {
     use super::*;
     use crate::history::op::{Failure, Reply};
 
-    /// The keeper's next request, in this second.
+    /// Returns the admin's next permission change at the given second.
     fn change(keeper: &mut Keeper, second: u64) -> Option<(String, Rights)> {
         (0..2).find_map(|_| match keeper.next(1, second * SECOND) {
             Step::Send(Request::Permit(door, rights)) => Some((door, rights)),
@@ -136,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_who_does_not_know_what_guests_may_leaves_the_door_alone() {
+    fn admin_abandons_prefix_after_indeterminate_change() {
         let mut keeper = Keeper::new(5, Rng::new(1));
         let told = |keeper: &mut Keeper, (door, rights): (String, Rights), outcome| {
             let request = Request::Permit(door, rights);
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn every_request_of_a_guest_says_what_it_takes() {
+    fn every_guest_request_maps_to_required_permissions() {
         let mut guest = Guest { process: 7, rng: Rng::new(1) };
         let mut met = Vec::new();
         for id in 0..200 {

@@ -1,44 +1,44 @@
-//! What watches a run has beside its clients: where they start, what they ask for, and how often they are torn down.
+//! Plans the watchers of a run: their start revisions, their options, and how often they reconnect.
 
 use super::{Kind, kubernetes, watched};
 use crate::history::op::prefix_end;
 use crate::history::stream::Watch;
 use crate::rng::Rng;
 
-/// A reader that begins at what is compacted does so again and again, after so many milliseconds.
+/// Default reconnect interval, in milliseconds, of a reader that starts at a compacted revision.
 const DROPPED_MS: u64 = 700;
 
-/// Where a reader's first stream starts.
+/// The start revision of a reader's first stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
     /// At the next change.
     Now,
-    /// This many revisions before the newest.
+    /// This many revisions before the current one.
     Past(i64),
-    /// This many revisions behind it.
+    /// This many revisions after the current one.
     Future(i64),
-    /// At a revision that is surely compacted, once one is.
+    /// At the run's first revision, which any compaction removes.
     Compacted,
-    /// Behind a list: a reflector.
+    /// After a list, like a Kubernetes reflector.
     List,
 }
 
-/// One reader. It opens its next stream where the last one ended.
+/// A watcher that resumes each stream where the previous one ended.
 #[derive(Clone, Debug)]
 pub struct Reader {
-    /// What it watches; its start is decided when it is opened.
+    /// The watch request. Its start revision is set when a stream opens.
     pub watch: Watch,
-    /// Where it starts.
+    /// The initial start revision.
     pub from: From,
-    /// Milliseconds after which it drops its stream and resumes; 0 = never.
+    /// Milliseconds after which the reader drops its stream and resumes. 0 means never.
     pub drop_after_ms: u64,
-    /// Milliseconds between two questions for progress; 0 = it asks only at the end.
+    /// Milliseconds between progress requests. 0 means only at the end of the run.
     pub ask_every_ms: u64,
-    /// Milliseconds that it sleeps between two messages: a slow reader.
+    /// Milliseconds to sleep between messages, to model a slow consumer.
     pub slow_ms: u64,
 }
 
-/// The readers of a workload.
+/// Generates the readers of a workload.
 pub fn readers(kind: Kind, rng: &mut Rng, count: usize) -> Vec<Reader> {
     match kind {
         Kind::Watch => (0..count).map(|n| any(n, rng)).collect(),

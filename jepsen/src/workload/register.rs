@@ -1,6 +1,7 @@
-//! Registers: reads, writes, compare-and-set by value and deletes of single keys.
+//! The register workload: reads, writes, compare-and-set by value and deletes of single keys.
 //!
-//! Keys are replaced after a while, so that a search for a linearization has pieces of a size that it can do.
+//! Clients periodically move on to new keys, which keeps each key's history short enough for the
+//! linearizability search.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +9,18 @@ use super::script::{Script, Step};
 use crate::history::op::{Compare, Delete, Expected, Op, Range, Request, Txn};
 use crate::rng::Rng;
 
-/// Keys in use at one time.
+/// Number of keys in use at a time.
 pub const KEYS: u64 = 4;
-/// Requests of one client until the keys are replaced.
+/// Requests per client before it moves on to new keys.
 const GENERATION: u64 = 80;
-/// Linearizable reads of a hundred requests,
+/// Percentage of requests that are linearizable reads.
 const READS: u64 = 40;
-/// and of one that hardly does anything else.
+/// Percentage of linearizable reads in the read-heavy variant.
 const READS_MOST: u64 = 90;
-/// Keys begin so.
+/// The key prefix.
 pub const PREFIX: &str = "reg/";
 
-/// One client.
+/// A register client.
 pub struct Register {
     rng: Rng,
     keys: u64,
@@ -29,17 +30,17 @@ pub struct Register {
 }
 
 impl Register {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(rng: Rng) -> Self {
         Self { rng, keys: KEYS, reads: READS, sent: 0, seen: BTreeMap::new() }
     }
 
-    /// The script of one that hardly does anything but read.
+    /// Creates the script of a read-heavy client.
     pub fn reading(rng: Rng) -> Self {
         Self { reads: READS_MOST, ..Self::new(rng) }
     }
 
-    /// On so many keys at one time.
+    /// Sets the number of keys in use at a time.
     pub fn on(self, keys: u64) -> Self {
         Self { keys, ..self }
     }
@@ -53,7 +54,7 @@ impl Script for Register {
         if choice < self.reads {
             return Step::Send(Request::get(key));
         }
-        // However many reads there are, the rest is divided alike.
+        // The other requests keep their relative proportions at any read percentage.
         Step::Send(match READS + (choice - self.reads) * (100 - READS) / (100 - self.reads) {
             40..45 => Request::Range(Range { key, serializable: true, ..Range::default() }),
             45..70 => Request::put(key, id.to_string()),

@@ -1,24 +1,25 @@
-//! Sets: elements as keys of their own, and elements in the list of one key that is guarded by its revision.
+//! The set workload. One set stores each element as a key. The other is a list in a single key,
+//! updated by compare-and-set on its revision.
 
 use super::script::{Script, Step, guarded, unchanged};
 use crate::history::op::{Op, Request};
 use crate::rng::Rng;
 
-/// Elements that are keys begin so; the rest of the key is the element.
+/// Prefix of the elements that are stored as keys. The rest of the key is the element.
 pub const KEYS: &str = "set/";
-/// The key whose value lists elements, with spaces between.
+/// The key that holds a space-separated list of elements.
 pub const LIST: &str = "cas-set";
-/// Elements beyond which nothing is added to the list: its value is written whole each time.
+/// Maximum length of that list, because every add rewrites the whole value.
 const LIST_MAX: usize = 400;
 
-/// One client.
+/// A set client.
 pub struct Set {
     rng: Rng,
     list: Option<(i64, String)>,
 }
 
 impl Set {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(rng: Rng) -> Self {
         Self { rng, list: None }
     }

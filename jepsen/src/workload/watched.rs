@@ -1,37 +1,38 @@
-//! Writers for watches: puts, deletes and transactions of several events over a few prefixes, and compactions.
+//! The writers of the watch workload: puts, deletes and multi-event transactions over a few
+//! prefixes, and compactions.
 
 use super::script::{Script, Step};
 use crate::history::op::{Compare, Delete, Expected, Kv, Op, Put, Range, Relation, Request, SortBy, Txn, prefix_end};
 use crate::rng::Rng;
 
-/// Keys begin so; the next letter is one of [`GROUPS`].
+/// The key prefix. It is followed by one of [`GROUPS`].
 pub const PREFIX: &str = "w/";
-/// Prefixes within that.
+/// Sub-prefixes of [`PREFIX`].
 pub const GROUPS: [&str; 3] = ["a", "b", "c"];
-/// Keys in each.
+/// Keys per group.
 const KEYS: u64 = 12;
-/// Requests of the first client between two compactions.
+/// Client 0 compacts once per this many requests.
 const COMPACT_EVERY: u64 = 50;
-/// Revisions that a compaction leaves readable.
+/// Number of revisions that a compaction retains.
 const KEPT: i64 = 60;
-/// One put in this many is large, so that a response is cut into fragments.
+/// One put in this many is large, so that watch responses are fragmented.
 const LARGE_ONE_IN: u64 = 300;
 /// Bytes of a large value.
 const LARGE: usize = 400_000;
 
-/// One client.
+/// A writer of the watch workload.
 pub struct Watched {
     process: u32,
     rng: Rng,
     sent: u64,
     head: i64,
     compacted: i64,
-    /// A key-value that it has seen, to compare with.
+    /// A recently written key-value pair, used to build comparisons.
     seen: Option<Kv>,
 }
 
 impl Watched {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(process: u32, rng: Rng) -> Self {
         Self { process, rng, sent: 0, head: 0, compacted: 0, seen: None }
     }
@@ -40,7 +41,8 @@ impl Watched {
         format!("{PREFIX}{}/{:02}", *self.rng.pick(&GROUPS), self.rng.below(KEYS))
     }
 
-    /// A comparison of any kind: with exactly what a key had, or one beside it, so that the edges of all relations are met.
+    /// Builds a random comparison against a known value or one that is off by one, to cover the
+    /// boundary of every operator.
     fn compare(&mut self) -> Compare {
         let kv = self.seen.clone().unwrap_or_else(|| Kv { key: self.key(), ..Kv::default() });
         let beside = self.rng.below(3) as i64 - 1;
@@ -67,7 +69,7 @@ impl Watched {
             keys_only: self.rng.chance(0.3),
             serializable: self.rng.chance(0.3),
             revision: if self.rng.chance(0.4) { low.max(0) } else { 0 },
-            // Only orders without equals have one right answer.
+            // Only sort orders without ties have a unique correct result.
             sort: matches!(by, SortBy::Key).then_some((by, self.rng.chance(0.5))),
             bounds: if self.rng.chance(0.3) { [low.max(0), 0, 0, self.head] } else { [0; 4] },
             count_only: false,
@@ -80,8 +82,8 @@ impl Script for Watched {
         self.sent += 1;
         let behind = self.sent % COMPACT_EVERY;
         if self.process == 0 && self.compacted > 0 && behind >= COMPACT_EVERY - 2 {
-            // What nobody may read any more, and then what the last compaction had to leave, now that it had the time to drop the
-            // rest.
+            // The last compaction has had time to finish. Read just below its revision, which must
+            // fail, and then at its revision, which must succeed.
             let end = Some(prefix_end(PREFIX));
             let revision = self.compacted - i64::from(behind == COMPACT_EVERY - 2);
             return Step::Send(Request::Range(Range { key: PREFIX.into(), end, revision, ..Range::default() }));
@@ -118,7 +120,7 @@ impl Script for Watched {
     fn learn(&mut self, op: &Op) {
         let Some(reply) = op.reply() else { return };
         self.head = self.head.max(reply.rev);
-        // Large values are not sent again.
+        // Skip large values, so that comparisons do not resend them.
         let written = match &op.request {
             Request::Put(put) if put.value.len() < LARGE => Some(Kv {
                 key: put.key.clone(),

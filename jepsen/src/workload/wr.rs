@@ -1,4 +1,5 @@
-//! Blind transactions: reads and unique writes of several keys without a guard, some of them of a hundred puts.
+//! The read-write register workload, as in Elle: unguarded transactions of reads and unique writes.
+//! Some have up to a hundred puts.
 
 use super::script::{Script, Step};
 use crate::history::op::Op;
@@ -7,14 +8,14 @@ use crate::rng::Rng;
 
 /// Keys that narrow transactions touch.
 pub const KEYS: u64 = 8;
-/// One transaction in this many is wide,
+/// One transaction in this many is wide.
 const WIDE_ONE_IN: u64 = 25;
-/// with this many puts; etcd's limit is 128.
+/// Range of puts per wide transaction. etcd's limit is 128.
 const WIDE: (u64, u64) = (20, 100);
-/// Keys begin so.
+/// The key prefix.
 pub const PREFIX: &str = "wr/";
 
-/// One client.
+/// A read-write register client.
 pub struct Wr {
     rng: Rng,
     wide_one_in: u64,
@@ -22,17 +23,18 @@ pub struct Wr {
 }
 
 impl Wr {
-    /// The script of one client.
+    /// Creates the script of one client.
     pub fn new(rng: Rng) -> Self {
         Self { rng, wide_one_in: WIDE_ONE_IN, keys: KEYS }
     }
 
-    /// The script of one whose transactions are all wide: a crash finds it in the middle of one.
+    /// Creates a client that sends only wide transactions, so that a crash is likely to interrupt
+    /// one.
     pub fn wide(rng: Rng) -> Self {
         Self { wide_one_in: 1, ..Self::new(rng) }
     }
 
-    /// On so many keys at one time.
+    /// Sets the number of keys in use at a time.
     pub fn on(self, keys: u64) -> Self {
         Self { keys, ..self }
     }

@@ -1,9 +1,10 @@
-//! Planted histories: a small right server, then one thing wrong with it, which the ledger must find.
+//! Tests of the durability checker. Each one builds a history on a correct model server and injects
+//! an anomaly that the ledger must detect.
 
 use super::*;
 use crate::history::Answer;
 
-/// A server that does everything right, and the history of its only client.
+/// A correct model server and the history of its only client.
 #[derive(Clone)]
 struct Server {
     revision: i64,
@@ -126,7 +127,7 @@ impl Server {
         }
     }
 
-    /// The last operation never happened, as far as the server goes.
+    /// Rolls back the last revision on the server, leaving the client's history unchanged.
     fn forget_last_revision(&mut self) {
         let gone = self.revision;
         self.revision -= 1;
@@ -175,7 +176,7 @@ fn kinds(violations: Vec<Violation>) -> Vec<Kind> {
 }
 
 #[test]
-fn a_right_server_passes_over_several_crashes() {
+fn correct_server_is_valid_across_crashes() {
     let mut server = Server::busy();
     let mut ledger = Ledger::new();
     assert_eq!(ledger.judge(&server.operations, &server.observe()), []);
@@ -191,7 +192,7 @@ fn a_right_server_passes_over_several_crashes() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn detects_lost_write() {
     let mut server = Server::busy();
     server.put("last");
     server.forget_last_revision();
@@ -202,7 +203,7 @@ fn a_lost_write_is_found() {
 }
 
 #[test]
-fn a_lost_write_whose_revision_was_used_again_is_found() {
+fn detects_lost_write_with_reused_revision() {
     let mut server = Server::busy();
     server.put("last");
     server.forget_last_revision();
@@ -211,7 +212,7 @@ fn a_lost_write_whose_revision_was_used_again_is_found() {
 }
 
 #[test]
-fn an_unknown_write_may_be_there_or_not() {
+fn indeterminate_write_may_or_may_not_apply() {
     let mut server = Server::busy();
     server.put("last");
     server.make_last_unknown();
@@ -221,7 +222,7 @@ fn an_unknown_write_may_be_there_or_not() {
 }
 
 #[test]
-fn an_unknown_delete_and_an_unknown_revocation_are_recognized_by_their_keys() {
+fn indeterminate_delete_and_revoke_are_matched_by_keys() {
     let mut server = Server::busy();
     server.delete("a");
     server.make_last_unknown();
@@ -231,7 +232,7 @@ fn an_unknown_delete_and_an_unknown_revocation_are_recognized_by_their_keys() {
 }
 
 #[test]
-fn half_a_transaction_is_found_whether_it_was_answered_or_not() {
+fn detects_partial_transaction() {
     for unknown in [false, true] {
         let mut server = Server::new();
         server.many(12);
@@ -245,7 +246,7 @@ fn half_a_transaction_is_found_whether_it_was_answered_or_not() {
 }
 
 #[test]
-fn half_a_revocation_is_found() {
+fn detects_partial_revoke() {
     let mut server = Server::new();
     server.grant(5, 3600);
     server.put_leased("x", 5);
@@ -261,7 +262,7 @@ fn half_a_revocation_is_found() {
 }
 
 #[test]
-fn keys_that_stay_when_their_lease_has_run_out_are_found() {
+fn detects_keys_outliving_their_lease() {
     let mut server = Server::new();
     server.grant(5, 2);
     server.put_leased("x", 5);
@@ -273,7 +274,7 @@ fn keys_that_stay_when_their_lease_has_run_out_are_found() {
 }
 
 #[test]
-fn a_deleted_key_that_is_back_is_found() {
+fn detects_resurrected_key() {
     let mut server = Server::busy();
     let kept = server.state["a"].clone();
     server.delete("a");
@@ -283,7 +284,7 @@ fn a_deleted_key_that_is_back_is_found() {
 }
 
 #[test]
-fn a_lost_delete_is_found() {
+fn detects_lost_delete() {
     let mut server = Server::busy();
     server.delete("a");
     server.forget_last_revision();
@@ -291,7 +292,7 @@ fn a_lost_delete_is_found() {
 }
 
 #[test]
-fn a_write_decided_not_to_have_happened_may_not_appear_later() {
+fn detects_write_appearing_after_it_was_observed_absent() {
     let mut server = Server::busy();
     server.put("late");
     server.make_last_unknown();
@@ -303,7 +304,7 @@ fn a_write_decided_not_to_have_happened_may_not_appear_later() {
 }
 
 #[test]
-fn history_that_changes_after_it_was_verified_is_found() {
+fn detects_change_to_verified_history() {
     let server = Server::busy();
     let mut ledger = Ledger::new();
     assert_eq!(ledger.judge(&server.operations, &server.observe()), []);
@@ -314,7 +315,7 @@ fn history_that_changes_after_it_was_verified_is_found() {
 }
 
 #[test]
-fn a_refused_write_that_is_there_is_found() {
+fn detects_rejected_write_that_was_applied() {
     let mut server = Server::busy();
     server.put("refused");
     server.operations.last_mut().unwrap().outcome = Outcome::Refused("InvalidArgument".into());
@@ -322,7 +323,7 @@ fn a_refused_write_that_is_there_is_found() {
 }
 
 #[test]
-fn an_acknowledged_impossible_request_is_found() {
+fn detects_acknowledged_invalid_request() {
     let mut server = Server::busy();
     let (how, key, value) = (crate::history::Doom::UnknownLease, "doomed".to_owned(), server.value(0));
     server.acknowledge(Action::Doomed { how, key, value }, Answer::default());
@@ -330,7 +331,7 @@ fn an_acknowledged_impossible_request_is_found() {
 }
 
 #[test]
-fn a_write_at_another_revision_than_answered_is_found() {
+fn detects_write_at_wrong_revision() {
     let mut server = Server::busy();
     server.put("late");
     let Outcome::Acknowledged(answer) = &mut server.operations.last_mut().unwrap().outcome else { panic!() };
@@ -339,7 +340,7 @@ fn a_write_at_another_revision_than_answered_is_found() {
 }
 
 #[test]
-fn a_hole_in_the_revisions_is_found() {
+fn detects_revision_gap() {
     let mut server = Server::busy();
     server.revision += 1;
     server.put("after");
@@ -347,7 +348,7 @@ fn a_hole_in_the_revisions_is_found() {
 }
 
 #[test]
-fn a_wrong_version_is_found() {
+fn detects_wrong_version() {
     let mut server = Server::busy();
     server.events[1].kv.version = 1;
     server.state.get_mut("a").unwrap().version = 1;
@@ -356,7 +357,7 @@ fn a_wrong_version_is_found() {
 }
 
 #[test]
-fn a_stale_read_is_found() {
+fn detects_stale_read() {
     let mut server = Server::new();
     server.put("a");
     let old = server.state["a"].clone();
@@ -366,14 +367,14 @@ fn a_stale_read_is_found() {
         Answer { read: Some(old.clone()), ..Answer::default() },
     );
     assert_eq!(server.judge(), [Kind::WrongRead]);
-    // The old value with the old revision is right in itself, but out of order.
+    // The old value is correct for the old revision, but the read violates real-time order.
     let Outcome::Acknowledged(answer) = &mut server.operations.last_mut().unwrap().outcome else { panic!() };
     answer.revision -= 1;
     assert_eq!(server.judge(), [Kind::WrongOrder]);
 }
 
 #[test]
-fn a_cas_that_should_not_have_held_is_found() {
+fn detects_cas_that_should_have_failed() {
     let mut server = Server::busy();
     let (key, value) = ("a".to_owned(), server.value(0));
     server.change(BTreeMap::from([(key.clone(), Some(value))]), 0);
@@ -382,7 +383,7 @@ fn a_cas_that_should_not_have_held_is_found() {
 }
 
 #[test]
-fn a_lost_lease_and_a_lease_that_came_back_are_found() {
+fn detects_lost_and_resurrected_leases() {
     let server = Server::busy();
     let mut seen = server.observe();
     seen.leases.clear();
@@ -396,7 +397,7 @@ fn a_lost_lease_and_a_lease_that_came_back_are_found() {
 }
 
 #[test]
-fn a_lease_may_run_out_but_not_early() {
+fn lease_may_expire_only_after_its_ttl() {
     let mut server = Server::new();
     server.grant(5, 2);
     server.put_leased("x", 5);
@@ -411,7 +412,7 @@ fn a_lease_may_run_out_but_not_early() {
 }
 
 #[test]
-fn an_early_expiry_is_found_although_the_ttl_has_passed_at_the_observation() {
+fn detects_early_expiry_observed_after_ttl() {
     let mut server = Server::new();
     server.grant(5, 2);
     server.put_leased("x", 5);
@@ -431,7 +432,7 @@ fn an_early_expiry_is_found_although_the_ttl_has_passed_at_the_observation() {
 }
 
 #[test]
-fn a_lease_may_have_run_out_before_a_revocation_without_an_answer() {
+fn lease_may_expire_before_indeterminate_revoke() {
     let mut server = Server::new();
     server.grant(5, 2);
     server.put_leased("x", 5);
@@ -454,7 +455,7 @@ fn a_lease_may_have_run_out_before_a_revocation_without_an_answer() {
 }
 
 #[test]
-fn a_forgotten_compaction_and_one_nobody_asked_for_are_found() {
+fn detects_lost_and_unrequested_compactions() {
     let mut server = Server::busy();
     let mut ledger = Ledger::new();
     assert_eq!(ledger.judge(&server.operations, &server.observe()), []);
@@ -468,7 +469,7 @@ fn a_forgotten_compaction_and_one_nobody_asked_for_are_found() {
 }
 
 #[test]
-fn a_changed_hash_is_found() {
+fn detects_changed_hash() {
     let server = Server::busy();
     let mut ledger = Ledger::new();
     assert_eq!(ledger.judge(&server.operations, &server.observe()), []);
@@ -478,7 +479,7 @@ fn a_changed_hash_is_found() {
 }
 
 #[test]
-fn a_watch_out_of_order_is_found() {
+fn detects_reordered_watch_events() {
     let server = Server::busy();
     let mut seen = server.observe();
     seen.events.reverse();

@@ -1,4 +1,5 @@
-//! More connections than a process may have files open: its log needs new ones all the same. And connections on which nothing is said.
+//! Connection scenarios. When connections exceed the file descriptor limit, the server must still
+//! be able to open WAL segments. It must also close connections that never send a request.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,23 +12,25 @@ use super::stage::{START_MAX, Stage};
 use crate::history::{Action, Outcome, Value};
 use crate::target::{Launch, Template};
 
-/// Files that the member may have open,
+/// The member's file descriptor limit, as an argument to `prlimit`.
 const FILES_MAX: &str = "--nofile=256:256";
-/// and connections that each want one.
+/// Number of connections to open, well above that limit.
 const CONNECTIONS: usize = 600;
-/// One that comes to nothing within this waits for a server that takes none any more.
+/// Connect timeout. Reaching it means that the server has stopped accepting.
 const CONNECT_MAX: Duration = Duration::from_millis(200);
-/// Puts meanwhile, and their size: more than two segments of any log that prepares one ahead.
+/// Number and size of the puts. They fill more than two segments, so even a WAL that preallocates
+/// one must open a new file.
 const PUTS: u64 = 48;
 const PUT_BYTES: u32 = 1_000_000;
 const PUT_DEADLINE: Duration = Duration::from_secs(10);
-/// Lines of the log that may speak of connections, where one for each that is turned away would fill a disk.
+/// Maximum number of log lines about connections. One line per rejected connection could fill a
+/// disk.
 const LINES_MAX: usize = 20;
-/// How a connection by HTTP/2 begins.
+/// The HTTP/2 client preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Between two bytes of it from who is slow,
+/// Delay between the bytes that a slow client sends.
 const BYTE_INTERVAL: Duration = Duration::from_secs(5);
-/// and how long anybody may stay who says no more than that.
+/// Time limit for the server to close a connection that sends no more than the preface.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 
 pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -71,14 +74,15 @@ pub async fn silent(template: &Template, log: PathBuf) -> anyhow::Result<Finding
     Ok(if nothing && preface && slow { Finding::valid(how) } else { Finding::invalid(how) })
 }
 
-/// Whether the server ends a connection in time on which no more is sent than this.
+/// Sends `at_once`, then trickles `slowly`. Returns true if the server closes the connection in
+/// time.
 async fn is_closed(port: u16, at_once: &[u8], slowly: &[u8]) -> std::io::Result<bool> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
     socket.write_all(at_once).await?;
     let (mut reading, mut writing) = socket.split();
     let trickle = async {
         for byte in slowly.chunks(1) {
-            // Who reads finds out that it has ended.
+            // The read half detects a closed connection.
             writing.write_all(byte).await.ok();
             tokio::time::sleep(BYTE_INTERVAL).await;
         }

@@ -1,4 +1,5 @@
-//! Situations of the files: torn, truncated, flipped, used twice. On a real directory.
+//! File scenarios on a real file system: torn writes, truncation, bit flips, and two processes on
+//! one data directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,19 +11,20 @@ use crate::history::{Action, Outcome};
 use crate::rng::Rng;
 use crate::target::{NotReady, Template};
 
-/// Writes before the damage.
+/// Number of writes before the corruption.
 const PUTS: usize = 300;
 const PUT_BYTES: u32 = 300;
-/// The last write spans several sectors, so that a part of it can be missing.
+/// The last write spans several sectors, so that it can be torn.
 const TORN_BYTES: u32 = 3000;
-/// Flips of single bits, each on the undamaged directory.
+/// Number of single-bit flips, each applied to a pristine directory.
 const ROT_TRIALS: usize = 40;
-/// Background writes get this long before the process is killed.
+/// Time for background writes to finish before the process is killed.
 const SETTLE: Duration = Duration::from_millis(1500);
-/// An offset in a message is right when it is that of the record or block around the damage.
+/// Tolerance for the offset in an error message, which may point to the enclosing record or block.
 const OFFSET_WITHIN: usize = 64 << 10;
 
-/// A stage with [`PUTS`] answered writes whose server was killed, and its log.
+/// Performs [`PUTS`] acknowledged writes and kills the server. Returns the fixture and its WAL
+/// files.
 async fn written(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Vec<LogFile>)> {
     let mut stage = Stage::new(template, log, false)?;
     let client = stage.start_well().await?;
@@ -40,12 +42,13 @@ pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Find
     stage.kill()?;
     let mut files = stage.log_files()?;
     let last = files.last_mut().expect("log_files returns at least one");
-    // The disk wrote all sectors of the last write but its last one.
+    // Simulate a disk that persisted all but the final sector of the last write.
     let (end, from) = (last.used, (last.used - 1) / SECTOR * SECTOR);
     last.bytes[from..end].fill(0);
     last.write()?;
     let damage = format!("{} torn at {from}..{end}", last.name());
-    // Such a tail is an unfinished write, so the last write was never answered, as far as the judge goes.
+    // A torn tail is an incomplete write, so the checker must treat the last write as
+    // indeterminate.
     if let Some(operation) = stage.operations.last_mut() {
         operation.outcome = Outcome::Unknown("torn".into());
     }
@@ -73,7 +76,8 @@ pub async fn flipped_bit(template: &Template, log: PathBuf) -> anyhow::Result<Fi
         Action::Put { value, .. } => value.encode(),
         _ => Vec::new(),
     };
-    // In a value if the log has it in plain, else in the middle of what is used.
+    // Flip a bit in a value if the WAL stores it verbatim, otherwise in the middle of the used
+    // bytes.
     let found = files.iter().enumerate().find_map(|(index, file)| {
         file.bytes.windows(value.len()).position(|window| window == value).map(|at| (index, at + value.len() / 2))
     });
@@ -87,7 +91,7 @@ pub async fn flipped_bit(template: &Template, log: PathBuf) -> anyhow::Result<Fi
 
 pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let (mut stage, _) = written(template, log).await?;
-    // Once more, so that whatever is written at a start or a stop is there as well.
+    // Restart once, so that files written at startup or shutdown also exist.
     if let Some(wrong) = stage.restart_and_judge().await? {
         return Ok(Finding::invalid(format!("before any corruption: {wrong}")));
     }
@@ -97,7 +101,7 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
     let mut rng = Rng::new(1);
     let (mut refused, mut unnamed, mut unnoticed) = (0, 0, 0);
     for trial in 0..ROT_TRIALS {
-        // File by file in turn, so that small ones are hit, too.
+        // Rotate through the files, so that small ones are also hit.
         let (path, bytes) = &files[trial % files.len()];
         let used: Vec<usize> = (0..bytes.len()).filter(|&at| bytes[at] != 0).collect();
         let (at, bit) = (*rng.pick(&used), rng.below(8));
@@ -133,7 +137,7 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
     )))
 }
 
-/// Every file that has content, with it.
+/// Returns the path and contents of every file that has a non-zero byte.
 fn all_files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files = Vec::new();
     for path in paths_below(dir).into_iter().filter(|path| !path.is_dir()) {
@@ -146,7 +150,7 @@ fn all_files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, Vec<u8>)>> {
     Ok(files)
 }
 
-/// The directory as it was: what a start added goes, what it changed comes back.
+/// Restores `dir` to `files`, removing any files that a startup added.
 fn restore(dir: &Path, files: &[(PathBuf, Vec<u8>)]) -> anyhow::Result<()> {
     for (path, _) in all_files(dir)? {
         if files.binary_search_by(|(known, _)| known.cmp(&path)).is_err() {
@@ -162,7 +166,7 @@ fn restore(dir: &Path, files: &[(PathBuf, Vec<u8>)]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// It must not start, and must say which file (and where).
+/// Checks that the server refuses to start and names the file and, if given, the offset.
 async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &str) -> anyhow::Result<Finding> {
     let started = stage.start().await?;
     let ended = stage.server()?.ended()?;

@@ -1,4 +1,4 @@
-//! Situations of the device: full, failing, slow, read-only. On chaosfs.
+//! Device scenarios on chaosfs: full, failing, slow and read-only disks.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -7,14 +7,14 @@ use super::Finding;
 use super::stage::{LOOK_EVERY, Stage, paths_below};
 use crate::target::Template;
 
-/// Room left on the full disk, in bytes.
+/// Free space at the start of the full-disk scenario, in bytes.
 const ROOM: u64 = 4 << 20;
-/// Puts until the disk must be full, and their size; more than any log preallocates.
+/// Maximum number and size of the puts that fill the disk. The total exceeds any WAL preallocation.
 const FULL_PUTS: usize = 6_000;
 const FULL_BYTES: u32 = 40_000;
-/// How long a process may take to end after a failed sync.
+/// Time limit for the process to exit after a failed fsync.
 const END_MAX: Duration = Duration::from_secs(10);
-/// The delay of a slow sync.
+/// Latency of a slow fsync.
 const SLOW: Duration = Duration::from_millis(300);
 
 pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -31,7 +31,7 @@ pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
     if hit == 0 {
         return Ok(Finding::inconclusive(format!("the disk is not full after {puts} puts")));
     }
-    // A few more: whatever is answered now must be there, too.
+    // Writes that are acknowledged on the full disk must also survive.
     for _ in 0..20 {
         stage.put(&client, 200).await;
     }
@@ -49,9 +49,9 @@ pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
     })
 }
 
-/// How long a disk stays full, so that whatever writes beside the log meets it, too,
+/// Time for which the disk stays full, long enough for writers other than the WAL to hit it.
 const FULL: Duration = Duration::from_secs(8);
-/// and how long a member may take to notice that it has room again.
+/// Time limit for the member to recover after space is freed.
 const WELL_AGAIN_MAX: Duration = Duration::from_secs(60);
 
 pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -60,7 +60,7 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
     stage.put_well(&client, 50, 200).await?;
     let used = stage.fs()?.bytes_used();
     stage.fs()?.faults(|faults| faults.capacity_bytes = Some(used));
-    // Until the server says no, or needs more than it has prepared.
+    // Write until the server rejects a put or runs out of preallocated space.
     let mut puts = 0;
     while puts < FULL_PUTS && stage.put(&client, FULL_BYTES).await {
         puts += 1;
@@ -124,7 +124,7 @@ pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyh
     while ended.is_none() && started.elapsed() < END_MAX {
         let hit = stage.fs()?.counters().faults_hit > 0;
         let answered = stage.put(&client, 200).await;
-        // Sent after the failure and answered all the same.
+        // Count writes that were sent after the failure and still acknowledged.
         after += u32::from(hit && answered);
         ended = stage.server()?.ended()?;
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -184,7 +184,7 @@ pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Find
     let client = stage.start_well().await?;
     stage.put_well(&client, 20, 200).await?;
     stage.fs()?.faults(|faults| faults.slow_sync = Some(SLOW));
-    // The first may share a sync that is under way.
+    // The first put may share an fsync that is already in flight.
     stage.put(&client, 200).await;
     let mut fastest = Duration::MAX;
     for _ in 0..5 {
@@ -206,9 +206,9 @@ pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Find
     })
 }
 
-/// Puts of a megabyte: more than a member keeps of its log in memory, less than a snapshot is due for.
+/// Number of 1 MB puts: more than a member caches of its WAL, but too few to trigger a snapshot.
 const COLD_PUTS: usize = 24;
-/// How long a read from the cold disk takes, and for how long it is so.
+/// Latency of each read from the slow disk. `COLD` is the duration of the fault.
 const COLD_READ: Duration = Duration::from_millis(2500);
 const COLD: Duration = Duration::from_secs(8);
 
@@ -217,7 +217,7 @@ pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Findi
     let client = stage.start_well().await?;
     stage.put_well(&client, COLD_PUTS, 1_000_000).await?;
     for path in paths_below(&stage.data_dir().join("member/log")) {
-        // One that was being prepared has another name by now.
+        // A segment that was being preallocated may have been renamed since the listing.
         let Ok(file) = std::fs::File::open(path) else { continue };
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
     }

@@ -1,4 +1,5 @@
-//! A hash that members would agree on however wrong it is: only etcd's own number tells.
+//! Checks the KV hash of an emptied store against etcd's value. Comparing members cannot catch a
+//! wrong hash here, because they would all agree on it.
 
 use std::path::PathBuf;
 
@@ -10,7 +11,7 @@ use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use crate::target::Template;
 
-/// What `etcdctl endpoint hashkv` says of etcd 3.7.3 after these requests.
+/// The output of `etcdctl endpoint hashkv` for etcd 3.7.3 after the same requests.
 const ETCD_HASH: u32 = 3_044_120_765;
 
 pub async fn of_empty(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {

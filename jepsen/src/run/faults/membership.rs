@@ -1,4 +1,5 @@
-//! Members that come and go faster than a clock's second, for ids are made of the time, too; and one that waits for others.
+//! Membership scenarios. One adds and removes members within a second, because member IDs are
+//! partly derived from the time. The other stops a member that is waiting for its peers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,11 +10,11 @@ use super::stage::Stage;
 use crate::client::Client;
 use crate::target::{Launch, Template};
 
-/// Pairs of members: the clock may turn between two of one.
+/// Number of member pairs to add. Several are needed, because a pair may straddle a clock tick.
 const PAIRS: u32 = 5;
-/// How long a member waits for others before it is told to end,
+/// Time for which the member waits for its peers before it gets SIGTERM.
 const WAITS: Duration = Duration::from_secs(3);
-/// and how long it may take then, on a busy machine.
+/// Time limit to exit after SIGTERM, allowing for a busy host.
 const END_MAX: Duration = Duration::from_secs(8);
 
 pub async fn added_at_once(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -23,7 +24,7 @@ pub async fn added_at_once(template: &Template, log: PathBuf) -> anyhow::Result<
     let client = stage.start_well().await?;
     let mut gone: BTreeSet<u64> = BTreeSet::new();
     for pair in 0..PAIRS {
-        // Learners that nobody starts: the member goes on alone.
+        // The learners are never started. They do not vote, so the member keeps its quorum.
         let url = |one: u32| format!("http://127.0.0.1:{}", 1 + 2 * pair + one);
         let ids = match (client.add_member(&url(0), true).await, client.add_member(&url(1), true).await) {
             (Ok(first), Ok(second)) => [first, second],
@@ -33,7 +34,7 @@ pub async fn added_at_once(template: &Template, log: PathBuf) -> anyhow::Result<
             return Ok(Finding::invalid(format!("duplicate or reused member IDs {ids:x?}; removed IDs: {gone:x?}")));
         }
         gone.extend(remove(&client, &ids).await?);
-        // To refuse it until the second is over is right, too.
+        // Rejecting the URL until the next second is also correct.
         if let Ok(again) = client.add_member(&url(0), true).await {
             if gone.contains(&again) {
                 return Ok(Finding::invalid(format!("a new member reuses the ID {again:x} of a removed member")));
@@ -51,10 +52,10 @@ async fn remove(client: &Client, ids: &[u64]) -> anyhow::Result<Vec<u64>> {
     Ok(ids.to_vec())
 }
 
-/// Names and ports of members that never come: nobody is there.
+/// Names and ports of members that never start. Nothing listens on these ports.
 pub const MISSING: [(&str, u16); 2] = [("bertha", 1), ("conrad", 3)];
 
-/// The only one of three members.
+/// Returns the launch options for the only running member of a three-member cluster.
 pub fn one_of_three(template: &Template) -> Launch {
     let alone = template.alone();
     let others = MISSING.map(|(name, port)| format!("{name}=http://127.0.0.1:{port}")).join(",");

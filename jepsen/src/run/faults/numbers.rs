@@ -1,4 +1,5 @@
-//! The largest numbers there are, where a member counts on from them. What it has written down of one, it meets again at each start.
+//! Overflow scenarios: extreme TTLs and terms. A member that persists such a value hits it again at
+//! every start, so each scenario includes a restart.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,9 +12,10 @@ use crate::nemesis::impostor::Parrot;
 use crate::proto::kelson_peer::{AppendResponse, Ballot};
 use crate::target::Template;
 
-/// etcd grants no lease for longer, in seconds.
+/// etcd's maximum lease TTL, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
-/// For how long writes must go on: clocks of leases and elections have been looked at by then.
+/// Time for which writes must keep succeeding, long enough for the lease and election timers to
+/// tick.
 const GOES_ON: Duration = Duration::from_secs(3);
 
 pub async fn endless_lease(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -35,7 +37,7 @@ pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Find
     let client = stage.start_well().await?;
     let higher = Some(Ballot { term: u64::MAX - 1, member_id: 1, committed: true });
     let learner = Parrot::start(&AppendResponse { higher, ..AppendResponse::default() }).await?;
-    // A member that takes the answer ill may not get to its own.
+    // A member that crashes on the learner's response may never respond to this request.
     let added = client.add_member(&format!("http://{}", learner.address), true).await;
     let outcome = goes_on(&mut stage, client).await?;
     let how = format!("learner responses with the extreme term: {}", learner.answers());
@@ -51,7 +53,8 @@ pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Find
     })
 }
 
-/// Writes for a while, kills the member, and writes again. The inner error says what went wrong with that.
+/// Writes for a while, kills and restarts the member, and writes again. The inner error describes a
+/// server failure.
 async fn goes_on(stage: &mut Stage, client: Client) -> anyhow::Result<Result<Client, String>> {
     if !writes(stage, &client).await {
         return Ok(Err(format!("a put failed: {}", stage.last_words())));

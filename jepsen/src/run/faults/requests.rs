@@ -1,4 +1,5 @@
-//! Puts whose heads few clients would send, by hand. Whether one was done, the store's revision tells.
+//! Sends puts with unusual headers as raw HTTP/2 frames. The store's revision shows whether each
+//! was applied.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -17,18 +18,18 @@ use crate::target::Template;
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
-/// What clients have called their servers.
+/// Unusual `:authority` values that clients send.
 const AUTHORITIES: [&str; 8] =
     ["#initially=[http://h:2379]", "http://h:2379", "", "unix:/x", "%2Frun%2Fetcd.sock", "a:1,b:2", "a b", "gr\u{fc}n"];
 
-/// One put.
+/// One test request.
 #[derive(Clone, Copy, Debug)]
 struct Odd {
     authority: &'static str,
     is_post: bool,
     path: &'static str,
     header: Option<(&'static str, &'static str)>,
-    /// By etcd.
+    /// True if etcd applies the put.
     is_done: bool,
 }
 
@@ -64,7 +65,7 @@ pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     Ok(Finding::valid(format!("all {} puts were handled as in etcd", HEADS.len() + AUTHORITIES.len())))
 }
 
-/// On a connection of its own, until the answer has ended.
+/// Sends `put` on a new connection and waits for the end of the response.
 async fn send(put: Odd, port: u16) -> std::io::Result<()> {
     let mut message = PutRequest { key: "odd".into(), ..PutRequest::default() }.encode_to_vec();
     let is_compressed = put.header == Some(GZIP);

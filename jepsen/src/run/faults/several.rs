@@ -1,4 +1,5 @@
-//! Situations of three members: a disk that hangs below all of them, as in somebody's virtual machine, and a leader that sleeps.
+//! Three-member scenarios: a shared disk that stalls, as on a single virtual machine, and a paused
+//! leader.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,21 +19,23 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::target::{Launch, Server, Template};
 
-/// How long each sync hangs: longer than an election timeout. A put waits for up to four, one behind the other, and a member gives it 7 s.
+/// Latency of each fsync, longer than the election timeout. A put waits for up to four sequential
+/// fsyncs, within the server's request timeout of 7 s.
 const HANG: Duration = Duration::from_millis(1500);
-/// For how long syncs hang, and how often somebody writes meanwhile.
+/// Duration of the fault. One put is sent every `PUT_INTERVAL` during it.
 const HANGS: Duration = Duration::from_secs(10);
 const PUT_INTERVAL: Duration = Duration::from_millis(100);
 const PUT_DEADLINE: Duration = Duration::from_secs(15);
-/// Leases of a leader that sleeps, each renewed on a connection of its own.
+/// Number of leases. Each is renewed on its own connection to the paused leader.
 const LEASES: i64 = 50;
 const TTL: Duration = Duration::from_secs(10);
-/// For so long it sleeps: its successor has given them their time seconds before, and by its own clock none has run out.
+/// Duration of the pause. By its end, the new leader refreshed the leases seconds ago, and none has
+/// expired on the old leader's clock.
 const SLEEP: Duration = Duration::from_secs(6);
-/// So long before a lease may end it is looked for.
+/// The leases are checked this long before they may expire.
 const MARGIN: Duration = Duration::from_millis(1500);
 
-/// Three members with their data below `dir`.
+/// Starts three members with their data under `dir`.
 fn start_three(template: &Template, dir: &Path, log: &Path) -> anyhow::Result<Vec<Server>> {
     let names = ["a", "b", "c"];
     let templates = [template.clone(), template.on_other_ports()?, template.on_other_ports()?];
@@ -132,7 +135,7 @@ pub async fn slept_on_leases(template: &Template, log: PathBuf) -> anyhow::Resul
     for (id, renew, _) in &streams {
         renew.send(pb::LeaseKeepAliveRequest { id: *id }).await?;
     }
-    // Until they lie in its sockets.
+    // Wait for the keep-alives to reach the leader's socket buffers.
     tokio::time::sleep(PUT_INTERVAL).await;
     leader.signal(Signal::CONT)?;
     let mut renewed = Vec::new();

@@ -1,4 +1,5 @@
-//! Situations of snapshots: clients that ask for them and read none, files that rot, and a restore that is killed.
+//! Snapshot scenarios: unread downloads, corrupt files, leftover temporary files and an interrupted
+//! restore.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -15,21 +16,21 @@ use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::target::Template;
 
-/// What is in the store: more than sockets and windows hold.
+/// Number and size of the puts. The total exceeds the socket buffers and flow-control windows.
 const PUTS: usize = 24;
 const PUT_BYTES: u32 = 1_000_000;
-/// Clients that ask, one after the other,
+/// Number of clients that request a snapshot, one after another.
 const HOGS: usize = 30;
 const HOG_INTERVAL: Duration = Duration::from_millis(100);
-/// and copies that they may cost.
+/// Maximum number of temporary snapshot copies that those clients may cause.
 const COPIES_MAX: usize = 3;
-/// Restores that are killed, each a little later than the one before.
+/// Number of restores to kill, each slightly later than the last.
 const KILLS: u32 = 25;
-/// Writes behind which a snapshot is due, and the log is purged, where snapshots are frequent;
+/// Enough writes to trigger a snapshot and a log purge when snapshots are frequent.
 const SMALL_PUTS: usize = 200;
-/// and for how long the files stay the same when none is due any more.
+/// If the snapshot files are unchanged for this long, no further snapshot is pending.
 const SETTLED: Duration = Duration::from_secs(4);
-/// What kelson says of a file that it cannot take.
+/// Fragment of the line that kelson logs when it rejects a received snapshot.
 const REFUSED: &str = "rejecting a peer's snapshot";
 
 pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -50,7 +51,8 @@ pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding
     Ok(if most <= COPIES_MAX && is_served { Finding::valid(how) } else { Finding::invalid(how) })
 }
 
-/// Files that a process has open, and that take room though no directory shows them.
+/// Counts the deleted files that a process holds open. They use disk space but appear in no
+/// directory.
 fn nameless_files(pid: u32) -> anyhow::Result<usize> {
     let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.filter_map(|entry| entry.ok()?.path().read_link().ok());
     Ok(open.filter(|file| file.to_string_lossy().ends_with("(deleted)")).count())
@@ -99,7 +101,8 @@ pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Find
     })
 }
 
-/// A member that has written a snapshot and is not about to write another one; and that file.
+/// Starts a member and waits until it has written a snapshot and has no other pending. Also returns
+/// the snapshot's path.
 async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Client, PathBuf)> {
     let mut stage = Stage::new(&template.clone().with_installs(), log, false)?;
     let client = stage.start_well().await?;
@@ -117,7 +120,7 @@ async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Sta
     anyhow::bail!("timed out waiting for a stable snapshot in member/state/snapshot")
 }
 
-/// Flips a bit in each sector of a file, so that whoever reads any of it meets one.
+/// Flips a bit in every sector of a file, so that any read hits corruption.
 fn rot(path: &Path) -> anyhow::Result<String> {
     let mut bytes = std::fs::read(path)?;
     bytes.iter_mut().skip(SECTOR / 2).step_by(SECTOR).for_each(|byte| *byte ^= 1);
@@ -170,7 +173,7 @@ pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result
     Ok(if refused > 0 { Finding::valid(how) } else { Finding::inconclusive(how) })
 }
 
-/// The target's `etcdutl snapshot restore`, for its only member.
+/// Builds the target's `etcdutl snapshot restore` command for a single member.
 fn restore(template: &Template, file: &Path, data_dir: &Path) -> Command {
     let mut command = Command::new(match template.is_etcd() {
         true => template.binary.with_file_name("etcdutl"),

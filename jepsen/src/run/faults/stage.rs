@@ -1,4 +1,4 @@
-//! What every check needs: a data directory, a server on it, one client that writes one thing after the other.
+//! The fixture shared by the fault scenarios: a data directory, a server and a sequential client.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,18 +14,18 @@ use crate::history::{Action, Operation, Value};
 use crate::observe::observe;
 use crate::target::{Launch, NotReady, Server, Template};
 
-/// A started server answers within this, or does not start.
+/// Server startup timeout.
 pub const START_MAX: Duration = Duration::from_secs(20);
 const REQUEST_DEADLINE: Duration = Duration::from_secs(3);
 const OBSERVER_DEADLINE: Duration = Duration::from_secs(20);
-/// A learner has a few megabytes within this.
+/// Time limit for a learner to replicate a few megabytes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
-/// Between two looks at something that takes its time.
+/// Polling interval.
 pub const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// One check's place: files, histories, and the server that lives on them.
+/// The fixture of one scenario: its files, its history and its server.
 pub struct Stage {
-    // Dropped in this order: the server before the mount, the mount before the directory below it.
+    // Field order is drop order: the server, then the mount, then the mount point.
     pub server: Option<Server>,
     pub fs: Option<ChaosFs>,
     dir: tempfile::TempDir,
@@ -36,7 +36,8 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// On chaosfs (with a journal's directory rules), or on a real directory.
+    /// Creates a fixture on chaosfs with journalled directories if `chaos` is set, otherwise on a
+    /// real file system.
     pub fn new(template: &Template, log: PathBuf, chaos: bool) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
         let fs = if chaos { Some(ChaosFs::mount(dir.path(), Directories::Journal)?) } else { None };
@@ -54,7 +55,7 @@ impl Stage {
         self.dir.path().join("data")
     }
 
-    /// Starts the server; an inner error says that it is not ready.
+    /// Starts the server. The inner error means that it did not become ready.
     pub async fn start(&mut self) -> anyhow::Result<Result<Client, NotReady>> {
         let mut server = self.template.start(&self.data_dir(), &self.log)?;
         let ready = server.ready(START_MAX).await;
@@ -62,13 +63,13 @@ impl Stage {
         Ok(ready.map(|client| client.with_deadline(REQUEST_DEADLINE)))
     }
 
-    /// Starts it where nothing is wrong yet.
+    /// Starts the server before any fault is injected, so a failed start is an error.
     pub async fn start_well(&mut self) -> anyhow::Result<Client> {
         let ready = self.start().await?;
         ready.map_err(|error| anyhow::anyhow!("the server failed to start on a healthy disk: {error}"))
     }
 
-    /// A server of its own ports on the same directory.
+    /// Starts a second server on the same data directory, with different ports.
     pub fn second(&self) -> anyhow::Result<Server> {
         Ok(self.template.on_other_ports()?.start(&self.data_dir(), &self.log.with_extension("second.log"))?)
     }
@@ -89,7 +90,8 @@ impl Stage {
         self.server.as_mut().context("no server was started")
     }
 
-    /// What the member says that is wrong with it, an alarm for want of room aside; empty when all is well.
+    /// Returns the `reason` from `/health`, ignoring the NOSPACE alarm. It is empty if the member
+    /// is healthy.
     pub async fn health(&self) -> anyhow::Result<String> {
         let mut socket = TcpStream::connect(("127.0.0.1", self.template.port)).await?;
         let request = b"GET /health?exclude=NOSPACE HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
@@ -101,7 +103,7 @@ impl Stage {
         Ok(body["reason"].as_str().context("the /health response has no `reason` field")?.to_owned())
     }
 
-    /// SIGKILL.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         let fs = self.fs.as_ref();
         if let Some(server) = &mut self.server {
@@ -114,7 +116,7 @@ impl Stage {
         Ok(())
     }
 
-    /// SIGKILL, then the power goes and every unsynced page with it.
+    /// Kills the server and discards every unsynced page.
     pub fn power_cut(&mut self) -> anyhow::Result<()> {
         self.kill()?;
         if let Some(fs) = &mut self.fs {
@@ -123,7 +125,7 @@ impl Stage {
         Ok(())
     }
 
-    /// One put of a key of its own; returns whether it was answered.
+    /// Puts a new key. Returns true if the write was acknowledged.
     pub async fn put(&mut self, client: &Client, length: u32) -> bool {
         let id = self.operations.len() as u64 + 1;
         let value = Value { operation: id, part: 0, length };
@@ -136,7 +138,7 @@ impl Stage {
         answered
     }
 
-    /// This many puts on a good disk; all must be answered.
+    /// Performs `count` puts on a healthy disk. All must be acknowledged.
     pub async fn put_well(&mut self, client: &Client, count: usize, length: u32) -> anyhow::Result<()> {
         for _ in 0..count {
             anyhow::ensure!(
@@ -152,12 +154,12 @@ impl Stage {
         self.started.elapsed().as_nanos() as u64
     }
 
-    /// Answered requests so far.
+    /// Returns the number of acknowledged requests.
     pub fn answered(&self) -> usize {
         self.operations.iter().filter(|operation| operation.answer().is_some()).count()
     }
 
-    /// Judges everything that the running server shows: a line about what is wrong, or `None`.
+    /// Checks the state of the running server. Returns a one-line description of any violations.
     pub async fn judge(&self, client: &Client) -> anyhow::Result<Option<String>> {
         let mut ledger = Ledger::new();
         let client = client.clone().with_deadline(OBSERVER_DEADLINE);
@@ -176,7 +178,8 @@ impl Stage {
         })
     }
 
-    /// Starts it again on what is left and judges; the line says what is wrong.
+    /// Restarts the server on the surviving data and checks it. Returns a description of any
+    /// failure.
     pub async fn restart_and_judge(&mut self) -> anyhow::Result<Option<String>> {
         self.kill()?;
         match self.start().await? {
@@ -185,14 +188,15 @@ impl Stage {
         }
     }
 
-    /// The last lines of the server's log, in one.
+    /// Returns the last two lines of the server's log, joined into one.
     pub fn last_words(&self) -> String {
         let tail = self.server.as_ref().map(Server::log_tail).unwrap_or_default();
         let lines: Vec<&str> = tail.lines().collect();
         lines[lines.len().saturating_sub(2)..].join(" | ")
     }
 
-    /// The log's files that have content, oldest first, with the length up to the last byte that is not zero.
+    /// Returns the non-empty WAL files, oldest first, each with its length up to the last non-zero
+    /// byte.
     pub fn log_files(&self) -> anyhow::Result<Vec<LogFile>> {
         let member = self.data_dir().join("member");
         let dir = ["log", "wal"].map(|name| member.join(name)).into_iter().find(|dir| dir.is_dir());
@@ -213,14 +217,14 @@ impl Stage {
     }
 }
 
-/// A second member, without a vote.
+/// A second, non-voting member.
 pub struct Learner {
     pub server: Server,
     _dir: tempfile::TempDir,
 }
 
 impl Learner {
-    /// Whether it comes to this revision in time.
+    /// Returns true if the learner reaches `revision` in time.
     pub async fn reaches(&self, revision: i64) -> anyhow::Result<bool> {
         let client = Client::connect_later(self.server.url(), None, REQUEST_DEADLINE)?;
         let started = Instant::now();
@@ -234,7 +238,7 @@ impl Learner {
     }
 }
 
-/// One file of the server's log.
+/// One WAL file of the server.
 pub struct LogFile {
     pub path: PathBuf,
     pub bytes: Vec<u8>,
@@ -242,31 +246,31 @@ pub struct LogFile {
 }
 
 impl LogFile {
-    /// Its name, as a message should have it.
+    /// Returns the file name, as it should appear in error messages.
     pub fn name(&self) -> String {
         self.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
     }
 
-    /// Writes its bytes back.
+    /// Writes `bytes` back to the file.
     pub fn write(&self) -> anyhow::Result<()> {
         Ok(std::fs::write(&self.path, &self.bytes)?)
     }
 }
 
-/// Every file and directory below one, while somebody may be writing there.
+/// Lists `dir` recursively, tolerating concurrent changes.
 pub fn paths_below(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.flat_map(|path| [paths_below(&path), vec![path]].concat()).collect()
 }
 
-/// Whether a text has a number close to this one: a message that names an offset.
+/// Returns true if `text` contains a number that is at most `within` away from `offset`.
 pub fn names_offset(text: &str, offset: usize, within: usize) -> bool {
     text.split(|c: char| !c.is_ascii_digit())
         .filter_map(|digits| digits.parse::<usize>().ok())
         .any(|number| number.abs_diff(offset) <= within)
 }
 
-/// The lines of a log that mention a file.
+/// Returns the log lines that mention a file.
 pub fn lines_about(log: &str, name: &str) -> String {
     log.lines().filter(|line| line.contains(name)).collect::<Vec<_>>().join(" | ")
 }

@@ -1,4 +1,5 @@
-//! Situations of a first start: one that is killed, and what one says that has to wait.
+//! Bootstrap scenarios: a first start that is killed, and the diagnostics of a member that cannot
+//! form a cluster.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -10,22 +11,23 @@ use crate::client::Client;
 use crate::history::{Action, Value};
 use crate::target::{Launch, Template};
 
-/// In the names of what a member sets aside as damaged.
+/// Marker in the names of files that a member quarantines as corrupt.
 const SET_ASIDE: &str = ".bad";
-/// A member that is written to has made all its first files within this time, those of its checkpoint too.
+/// Time for a member under writes to create all its initial files, including a checkpoint.
 const FIRST_FILES: Duration = Duration::from_secs(4);
-/// Between two looks at its directory.
+/// Polling interval for the data directory.
 const GLANCE: Duration = Duration::from_millis(1);
-/// As container images have it.
+/// A password variable, as container images set it.
 const PASSWORD: (&str, &str) = ("ETCD_ROOT_PASSWORD", "correct-horse");
-/// The flag that goes into a cluster's id.
+/// The flag from which the cluster ID is derived.
 const TOKEN: &str = "--initial-cluster-token";
 
 pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log.clone(), false)?;
     let (dir, mut kills) = (stage.data_dir(), 0);
     let all = write_until(template, &dir, &log, usize::MAX).await?;
-    // Closely at first, where few files are far apart; later they come by the dozen.
+    // The first files appear one at a time, so kill at each. Later files appear in bursts, so kill
+    // at every tenth.
     for files in (1..all).filter(|files| *files <= 20 || files % 10 == 0) {
         stage.kill()?;
         std::fs::remove_dir_all(&dir)?;
@@ -51,7 +53,8 @@ pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding
     Ok(Finding::valid(format!("killed {kills} times while creating {all} files; every restart accepted writes")))
 }
 
-/// Starts a member and writes to it; kills it when it has so many files, or [`FIRST_FILES`] is over. Says how many it has.
+/// Starts a member, writes to it, and kills it once it has `files` files or [`FIRST_FILES`] has
+/// elapsed. Returns the number of files.
 async fn write_until(template: &Template, dir: &Path, log: &Path, files: usize) -> anyhow::Result<usize> {
     let (mut server, started) = (template.start(dir, log)?, Instant::now());
     let client = Client::connect_later(&template.url(), None, FIRST_FILES)?;

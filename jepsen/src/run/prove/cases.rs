@@ -1,18 +1,19 @@
-//! The cases: which target, under which plan, found by whom.
+//! The cases of `jepsen prove`. Each pairs a target with a plan and the checkers that must detect
+//! its bug.
 
 use std::fmt;
 
 use super::plans::{self, Plan};
 
-/// Tries of a bad target unless it needs others.
+/// Default number of attempts for a known-bad target.
 const TRIES: u64 = 5;
 
-/// What runs.
+/// The server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// kelson with this bug planted.
+    /// kelson with this mutant enabled.
     Mutant(&'static str),
-    /// The same binary with none.
+    /// The mutants build of kelson, with no mutant enabled.
     Kelson,
     /// etcd 3.7.3.
     Etcd,
@@ -25,19 +26,20 @@ pub enum Target {
 /// One case.
 #[derive(Clone)]
 pub struct Case {
-    /// Its name; of a mutant, the mutant's.
+    /// The case's name. A mutant's case is named after the mutant.
     pub name: String,
-    /// What runs,
+    /// The server under test.
     pub target: Target,
-    /// with these arguments besides the plan's,
+    /// Server arguments, in addition to the plan's.
     pub arguments: &'static [&'static str],
-    /// under this plan.
+    /// The plan to run.
     pub plan: &'static Plan,
-    /// The first seed; each further try has the next one.
+    /// The first seed. Each further attempt increments it.
     pub seed: u64,
-    /// How many tries.
+    /// Maximum number of attempts.
     pub tries: u64,
-    /// Checkers, or `checker/anomaly`s, one of which must find it; none = a good target, in which nothing may be found.
+    /// Checkers or `checker/anomaly` names, one of which must fire. Empty for a known-good target,
+    /// which must have no anomalies.
     pub found_by: &'static [&'static str],
 }
 
@@ -51,7 +53,7 @@ impl fmt::Display for Case {
     }
 }
 
-/// The variable that plants a mutant, as kelson's `mutants` has it.
+/// Returns the environment variable that enables a mutant, as defined in kelson's `mutants` module.
 pub fn variable(name: &str) -> String {
     format!("KELSON_MUTANT_{}", name.to_uppercase().replace('-', "_"))
 }
@@ -73,11 +75,11 @@ const LOST: &[&str] = &[
 ];
 const KV: &[&str] = &["revisions", "search", "order", "members/hash-differs", "set-full"];
 
-/// Raft notices by itself what this breaks, and ends the member: that is found, too.
+/// For bugs that Raft may notice itself and exit on. That also counts as detection.
 const KV_OR_BROKEN: &[&str] =
     &["revisions", "search", "order", "members/hash-differs", "liveness/broken", "liveness/no-progress"];
 
-/// All cases: mutants, other bad targets, good targets.
+/// Returns all cases: mutants, other known-bad targets, then known-good targets.
 pub fn all() -> Vec<Case> {
     let mut all = mutants();
     all.extend(others());
@@ -91,12 +93,14 @@ fn mutants() -> Vec<Case> {
     vec![
         mutant("no-log-sync", &plans::POWER, LOST),
         mutant("ack-before-sync", &plans::POWER, LOST),
-        // What is gone was acknowledged: where a later record says so, the member refuses its log.
+        // The lost records were acknowledged. If a later record reveals that, the member rejects
+        // its WAL.
         mutant("stub-in-place", &plans::POWER_OFTEN, &["durability/lost_write", "durability/unbootable"]),
         mutant("torn-tail-fatal", &plans::TORN_TAIL, &["faults/torn-tail"]),
         mutant("sync-error-ignored", &plans::FAILED_SYNC, &["faults/one-failed-sync", "faults/all-syncs-fail"]),
         mutant("crc-unchecked", &plans::FLIPPED_BIT, &["faults/flipped-bit"]),
-        // Not any finding after a kill: one of a member that does not start would say nothing of this bug.
+        // Accept only specific violations. A member that fails to start would say nothing about
+        // this bug.
         mutant(
             "applied-state-apart",
             &plans::KILL,
@@ -177,7 +181,8 @@ fn mutants() -> Vec<Case> {
         mutant("moved-member-reimported", &plans::MOVED_MEMBER, &["operator/wrong-data"]),
         mutant("etcd-rerun-ignored", &plans::RETURN_TO_ETCD, &["operator/wrong-data"]),
         mutant("lost-wal-tail-accepted", &plans::LOST_FILE, &["operator/wrong-data"]),
-        // The member never catches up. In a debug build, an assertion of openraft ends the leader first.
+        // The member never catches up. In a debug build, an openraft assertion crashes the leader
+        // first.
         mutant(
             "rollback-undetected",
             &plans::ROLLED_BACK,
@@ -191,7 +196,8 @@ fn mutants() -> Vec<Case> {
 
 fn others() -> Vec<Case> {
     let no_sync = &["--unsafe-no-fsync"];
-    // It commits what it has applied in the middle of a transaction; without this it does so more seldom.
+    // These etcd versions can commit the backend in the middle of applying a transaction. A short
+    // batch interval makes that more likely.
     let often = &["--backend-batch-interval=1ms"];
     vec![
         other("kelson-serializable", Target::Kelson, &plans::SERIALIZABLE, &["revisions", "search"]),
@@ -209,7 +215,8 @@ mod tests {
 
     use super::*;
 
-    /// The table of kelson's mutants, as text: the two are not built together.
+    /// The source of kelson's mutant table. It is parsed as text, because the two crates are built
+    /// separately.
     const MUTANTS: &str = include_str!("../../../../src/base/mutants.rs");
 
     fn planted() -> BTreeSet<&'static str> {
@@ -218,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mutant_has_a_case_and_every_case_a_mutant() {
+    fn mutants_and_cases_match() {
         let of = |case: &Case| match case.target {
             Target::Mutant(name) => Some(name),
             _ => None,
@@ -230,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_unique_and_every_bad_target_has_somebody_to_find_it() {
+    fn names_are_unique_and_bad_targets_name_a_checker() {
         let all = all();
         let names: BTreeSet<&str> = all.iter().map(|case| case.name.as_str()).collect();
         assert_eq!(names.len(), all.len());
@@ -239,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn every_plan_of_a_mutant_is_one_that_good_targets_pass() {
+    fn every_mutant_plan_also_runs_on_good_targets() {
         for case in mutants() {
             assert!(plans::SOUND.iter().any(|plan| plan.name == case.plan.name), "{}", case.name);
         }
@@ -256,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_those_that_kelson_reads() {
+    fn mutant_variable_names_match_kelson() {
         assert_eq!(variable("no-log-sync"), "KELSON_MUTANT_NO_LOG_SYNC");
         assert!(MUTANTS.contains("\"KELSON_MUTANT_{}\""));
     }

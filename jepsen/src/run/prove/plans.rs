@@ -1,4 +1,4 @@
-//! The fixed plans of the proof, each as short as it reliably finds what it is for.
+//! The fixed plans of `jepsen prove`. Each is just long enough to detect its bugs reliably.
 
 use crate::nemesis::schedule::{Kind as Nemesis, Step, Whom};
 use crate::operator::Action;
@@ -6,32 +6,32 @@ use crate::rng::Rng;
 use crate::run::faults::Situation;
 use crate::workload::Kind;
 
-/// What is done to a target.
+/// A test to run against a target.
 pub struct Plan {
-    /// Its name.
+    /// The plan's name.
     pub name: &'static str,
-    /// What runs.
+    /// The kind of test and its parameters.
     pub shape: Shape,
-    /// Arguments for the server, of kelson alone,
+    /// Extra server arguments.
     pub arguments: &'static [&'static str],
-    /// and variables.
+    /// Extra environment variables for the server.
     pub environment: &'static [(&'static str, &'static str)],
-    /// It makes sense for etcd, too.
+    /// True if the plan also applies to etcd.
     pub for_etcd: bool,
 }
 
-/// What runs.
+/// The kind of test that a plan runs.
 pub enum Shape {
     /// Crashes of one member: power cuts, or kills.
     Crash {
-        /// Power cuts.
+        /// True for power cuts, false for kills.
         power: bool,
-        /// How many.
+        /// Number of crashes.
         cuts: usize,
-        /// Milliseconds of load before each, at most.
+        /// Maximum load time before each crash, in milliseconds.
         load_ms_max: u64,
     },
-    /// Disk situations of one member.
+    /// Scripted fault scenarios.
     Faults(&'static [Situation]),
     /// Sequences of the operator nemesis.
     Operator {
@@ -39,36 +39,35 @@ pub enum Shape {
         actions: &'static [Action],
         /// The cluster size.
         members: usize,
-        /// The number of sequences in one try.
+        /// The number of sequences per attempt.
         sequences: u64,
     },
     /// A workload on a cluster.
     Load(Load),
 }
 
-/// A workload and the faults beside it.
+/// A workload and its faults.
 pub struct Load {
-    /// What clients do.
+    /// The client workload.
     pub workload: Kind,
-    /// How many members.
+    /// The cluster size.
     pub members: u32,
-    /// For how long.
+    /// Duration of the workload.
     pub seconds: u64,
-    /// Faults one after the other, from the first again until the time is over: quiet milliseconds, what, to whom, for
-    /// how many milliseconds.
+    /// Faults to cycle through until the time is up, as `(wait_ms, kind, target, hold_ms)`.
     pub faults: &'static [(u64, Nemesis, Whom, u64)],
-    /// Clients.
+    /// Number of clients.
     pub clients: u32,
-    /// Requests a second.
+    /// Requests per second.
     pub rate: u64,
-    /// A request without an answer after this long has an unknown outcome.
+    /// Request timeout. A request that times out is indeterminate.
     pub deadline_ms: u64,
-    /// Reads are sent as serializable ones and judged as linearizable.
+    /// Sends serializable reads but checks them as linearizable.
     pub serializable: bool,
 }
 
 impl Load {
-    /// The steps for a seed.
+    /// Generates the fault steps for `seed`.
     pub fn steps(&self, seed: u64) -> Vec<Step> {
         let mut rng = Rng::new(seed).fork(30);
         let (mut steps, mut sum) = (Vec::new(), 0);
@@ -77,7 +76,7 @@ impl Load {
             if sum > self.seconds * 1000 {
                 break;
             }
-            // A little of chance, so that another seed meets other moments.
+            // Add jitter, so that each seed has different timing.
             let wait_ms = rng.between(wait_ms / 2, *wait_ms);
             let hold_ms = rng.between(hold_ms * 3 / 4, *hold_ms);
             steps.push(Step { wait_ms, kind: *kind, whom: *whom, hold_ms, seed: rng.bits() });
@@ -85,7 +84,7 @@ impl Load {
         steps
     }
 
-    /// Which kinds come.
+    /// Returns the distinct fault kinds.
     pub fn kinds(&self) -> Vec<Nemesis> {
         let mut kinds: Vec<Nemesis> = self.faults.iter().map(|(_, kind, ..)| *kind).collect();
         kinds.sort_unstable();
@@ -111,20 +110,21 @@ const fn on_kelson_and_etcd(name: &'static str, shape: Shape) -> Plan {
 
 /// Power cuts of one member.
 pub static POWER: Plan = on_kelson_and_etcd("power", Shape::Crash { power: true, cuts: 14, load_ms_max: 1200 });
-/// Many of them, soon after each other: one in thirty leaves garbage of the page that the log was writing.
+/// Many power cuts in quick succession. About one in thirty garbles the WAL page that was being
+/// written.
 pub static POWER_OFTEN: Plan =
     on_kelson_and_etcd("power-often", Shape::Crash { power: true, cuts: 60, load_ms_max: 300 });
 /// Kills of one member.
 pub static KILL: Plan = on_kelson_and_etcd("kill", Shape::Crash { power: false, cuts: 8, load_ms_max: 3000 });
-/// A sync that fails.
+/// Failed fsyncs.
 pub static FAILED_SYNC: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd("failed-sync", Shape::Faults(&[Situation::OneFailedSync, Situation::AllSyncsFail]))
 };
-/// A bit that flips.
+/// A bit flip in the WAL.
 pub static FLIPPED_BIT: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("flipped-bit", Shape::Faults(&[Situation::FlippedBit])) };
-/// A torn tail.
+/// A torn write at the tail of the WAL.
 pub static TORN_TAIL: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("torn-tail", Shape::Faults(&[Situation::TornTail])) };
 
@@ -149,13 +149,13 @@ pub static ROLLED_BACK: Plan = operator("rolled-back", &[Action::SwapMember], 3,
 
 /// Registers without faults.
 pub static REGISTER: Plan = on_kelson_and_etcd("register", Shape::Load(LOAD));
-/// Lists without faults.
+/// List-append transactions without faults.
 pub static APPEND: Plan = on_kelson_and_etcd("append", Shape::Load(Load { workload: Kind::Append, ..LOAD }));
 /// Watches without faults.
 pub static WATCH: Plan = on_kelson_and_etcd("watch", Shape::Load(Load { workload: Kind::Watch, seconds: 15, ..LOAD }));
 /// Leases without faults.
 pub static LEASE: Plan = on_kelson_and_etcd("lease", Shape::Load(Load { workload: Kind::Lease, seconds: 15, ..LOAD }));
-/// Leases while wall clocks jump; etcd is linked statically.
+/// Leases under clock jumps. Not for etcd, which is statically linked and cannot load libfaketime.
 pub static LEASE_CLOCK: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
@@ -168,7 +168,7 @@ pub static LEASE_CLOCK: Plan = Plan {
         }),
     )
 };
-/// Leases whose leader comes and goes.
+/// Leases while the leader is repeatedly isolated.
 pub static LEASE_LEADER: Plan = on_kelson_and_etcd(
     "lease-leader",
     Shape::Load(Load {
@@ -179,7 +179,7 @@ pub static LEASE_LEADER: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// A leader that misses an election, asleep or alone, and clients that give up sooner than it is back.
+/// A paused or isolated leader misses an election, and clients time out before it returns.
 pub static SLEEPING_LEADER: Plan = on_kelson_and_etcd(
     "sleeping-leader",
     Shape::Load(Load {
@@ -190,12 +190,12 @@ pub static SLEEPING_LEADER: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Everybody killed at once, again and again.
+/// All members are repeatedly killed at once.
 pub static KILL_ALL: Plan = on_kelson_and_etcd(
     "kill-all",
     Shape::Load(Load { seconds: 25, faults: &[(3000, Nemesis::Kill, Whom::All, 0)], ..LOAD }),
 );
-/// A leader that writes on alone, is overruled, and killed.
+/// An isolated leader keeps appending, has its log overwritten, and is killed.
 pub static OVERRULED: Plan = on_kelson_and_etcd(
     "overruled",
     Shape::Load(Load {
@@ -218,7 +218,7 @@ pub static POWER_CLUSTER: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// A leader that goes in the middle of forwarded writes.
+/// The leader is lost while forwarded writes are in flight.
 pub static LOST_LEADER: Plan = on_kelson_and_etcd(
     "lost-leader",
     Shape::Load(Load {
@@ -233,7 +233,7 @@ pub static LOST_LEADER: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// The same while everybody's syncs take long: then many writes are on their way.
+/// The leader is lost while fsyncs are slow on all members, so that many writes are in flight.
 pub static SLOW_LOST_LEADER: Plan = on_kelson_and_etcd(
     "slow-lost-leader",
     Shape::Load(Load {
@@ -244,7 +244,7 @@ pub static SLOW_LOST_LEADER: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Reads, and hardly anything else, from members that lag behind.
+/// A read-heavy workload on lagging members.
 pub static READS: Plan = on_kelson_and_etcd(
     "reads",
     Shape::Load(Load {
@@ -256,7 +256,8 @@ pub static READS: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Very many reads from a member that is cut off, by clients who soon give up and ask again: the one in thousands that asks nobody is old.
+/// Many reads from an isolated member, by clients that time out quickly and retry. If one read in
+/// thousands skips ReadIndex, it is stale.
 pub static LAGGING_READS: Plan = on_kelson_and_etcd(
     "lagging-reads",
     Shape::Load(Load {
@@ -269,7 +270,7 @@ pub static LAGGING_READS: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// A disk that is full for as long as large values take to fill what was prepared, and then has room again.
+/// A disk stays full until large values have used up the preallocated space. Space is then freed.
 pub static FULL_DISK: Plan = on_kelson_and_etcd(
     "full-disk",
     Shape::Load(Load {
@@ -281,52 +282,53 @@ pub static FULL_DISK: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Syncs that take longer than an election timeout, on the disk of all members.
+/// On all members, fsyncs outlast the election timeout.
 pub static HUNG_DISK: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("hung-disk", Shape::Faults(&[Situation::HungDisk])) };
-/// More connections than a member may have files open. etcd does not look at how many it has.
+/// More connections than the file descriptor limit allows. Not for etcd, which does not track its
+/// descriptor usage.
 pub static CROWDED: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("crowded", Shape::Faults(&[Situation::Crowded])) };
-/// Connections on which nothing is said.
+/// Connections that never send a request.
 pub static SILENT: Plan = Plan { for_etcd: false, ..on_kelson_and_etcd("silent", Shape::Faults(&[Situation::Silent])) };
-/// Snapshots that nobody reads.
+/// Snapshot downloads that are never read.
 pub static SNAPSHOT_HOGS: Plan = on_kelson_and_etcd("snapshot-hogs", Shape::Faults(&[Situation::SnapshotHogs]));
 /// A restore that is killed.
 pub static RESTORE_KILLED: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("restore-killed", Shape::Faults(&[Situation::RestoreKilled])) };
-/// A lease without end.
+/// A lease with an extreme TTL.
 pub static ENDLESS_LEASE: Plan = on_kelson_and_etcd("endless-lease", Shape::Faults(&[Situation::EndlessLease]));
-/// A learner gone mad.
+/// A learner that responds with an extreme term.
 pub static LAST_TERM: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("last-term", Shape::Faults(&[Situation::LastTerm])) };
-/// A damaged snapshot at a start. etcd has no other copy.
+/// A corrupt snapshot at startup. Not for etcd, which has no other copy.
 pub static ROTTEN_SNAPSHOT: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-snapshot", Shape::Faults(&[Situation::RottenSnapshot])) };
-/// A damaged snapshot that a learner needs.
+/// A corrupt snapshot that a learner needs.
 pub static ROTTEN_FOR_LEARNER: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-for-learner", Shape::Faults(&[Situation::RottenForLearner])) };
 /// A first start that is killed.
 pub static FIRST_START_KILLED: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("first-start-killed", Shape::Faults(&[Situation::FirstStartKilled])) };
-/// A log that is read from a slow disk. etcd keeps it in memory.
+/// WAL reads from a slow disk. Not for etcd, which keeps the Raft log in memory.
 pub static COLD_LOG: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("cold-log", Shape::Faults(&[Situation::ColdLog])) };
-/// What a member says that waits for others. etcd tells the password.
+/// The log output of a member that waits for its peers. Not for etcd, which logs the password.
 pub static WAITS_IN_WORDS: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("waits-in-words", Shape::Faults(&[Situation::WaitsInWords])) };
-/// Requests that few clients send.
+/// Requests with unusual headers.
 pub static ODD_REQUESTS: Plan = on_kelson_and_etcd("odd-requests", Shape::Faults(&[Situation::OddRequests]));
 /// The hash of a store without keys.
 pub static EMPTY_HASH: Plan = on_kelson_and_etcd("empty-hash", Shape::Faults(&[Situation::EmptyHash]));
-/// Files of snapshots that were on their way. etcd has other ones.
+/// Temporary files of interrupted snapshot transfers. Not for etcd, whose files differ.
 pub static LEFTOVERS: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("leftovers", Shape::Faults(&[Situation::Leftovers])) };
-/// Two members with different tokens. etcd names no flag.
+/// Two members with different cluster tokens. Not for etcd, which does not name the flag.
 pub static OTHER_TOKEN: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("other-token", Shape::Faults(&[Situation::OtherToken])) };
-/// A member that is told to end while it waits for others.
+/// SIGTERM for a member that waits for its peers.
 pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[Situation::StoppedAlone]));
-/// Strangers on the peers' ports, and nothing else that could cost a leader.
+/// Rogue peers, with no other fault that could explain an election.
 pub static STRANGERS: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
@@ -334,12 +336,13 @@ pub static STRANGERS: Plan = Plan {
         Shape::Load(Load { seconds: 25, faults: &[(1500, Nemesis::Stranger, Whom::All, 2000)], ..LOAD }),
     )
 };
-/// Something else at the address of a leader that is gone.
+/// An unrelated service at the address of a dead leader.
 pub static IMPOSTOR: Plan = on_kelson_and_etcd(
     "impostor",
     Shape::Load(Load { seconds: 35, faults: &[(2000, Nemesis::Impostor, Whom::Leader, 8000)], ..LOAD }),
 );
-/// Hostile clients of all kinds, and nothing else that could cost a leader or make others wait.
+/// All kinds of hostile clients, with no other fault that could explain an election or added
+/// latency.
 pub static HOSTILE: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
@@ -355,7 +358,7 @@ pub static HOSTILE: Plan = Plan {
         }),
     )
 };
-/// Clients that ask for what takes long.
+/// Clients that send expensive requests.
 pub static LONG_WORK: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
@@ -363,7 +366,7 @@ pub static LONG_WORK: Plan = Plan {
         Shape::Load(Load { seconds: 40, faults: &[(3000, Nemesis::LongWork, Whom::Leader, 5000)], ..LOAD }),
     )
 };
-/// Clients that send much, and ask for little.
+/// Clients that flood the server with cheap traffic.
 pub static FLOOD: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
@@ -371,7 +374,8 @@ pub static FLOOD: Plan = Plan {
         Shape::Load(Load { seconds: 56, faults: &[(3000, Nemesis::Flood, Whom::Leader, 4000)], ..LOAD }),
     )
 };
-/// Clients that ask for much and read nothing, for as long as a member takes to make more of it than it should hold.
+/// Clients that never read their large responses, for long enough to exceed the member's response
+/// budget.
 pub static UNREAD: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
@@ -389,13 +393,14 @@ pub static FULL_DISK_SNAPSHOTS: Plan = Plan {
         Shape::Load(Load { seconds: 30, faults: &[(3000, Nemesis::DiskFull, Whom::Minority, 8000)], ..LOAD }),
     )
 };
-/// A disk that was full and has room again.
+/// A disk fills up, and space is then freed.
 pub static ROOM_AGAIN: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("room-again", Shape::Faults(&[Situation::RoomAgain])) };
-/// A leader that sleeps while keep-alives wait in its sockets. etcd answers them with what it cannot keep.
+/// Keep-alives queue in the sockets of a paused leader. Not for etcd, which responds with TTLs that
+/// it cannot honour.
 pub static LATE_KEEP_ALIVES: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("late-keep-alives", Shape::Faults(&[Situation::SleptOnLeases])) };
-/// Guests whose permissions come and go, while one member after the other is a little behind.
+/// Permissions are granted and revoked while followers lag in turn.
 pub static PERMISSIONS: Plan = on_kelson_and_etcd(
     "permissions",
     Shape::Load(Load {
@@ -407,9 +412,9 @@ pub static PERMISSIONS: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Members that are added in one second.
+/// Members that are added within one second.
 pub static ADDED_AT_ONCE: Plan = on_kelson_and_etcd("added-at-once", Shape::Faults(&[Situation::AddedAtOnce]));
-/// A member that sleeps until only a snapshot can wake it, under watches.
+/// Watches while a follower is paused for so long that it needs a snapshot to catch up.
 pub static INSTALL_WATCH: Plan = Plan {
     arguments: INSTALLS,
     environment: &[("KELSON_SNAPSHOT_LOG_BYTES", "1")],
@@ -424,7 +429,7 @@ pub static INSTALL_WATCH: Plan = Plan {
         }),
     )
 };
-/// The same with leases.
+/// Like [`INSTALL_WATCH`], with the lease workload.
 pub static INSTALL_LEASE: Plan = Plan {
     arguments: INSTALLS,
     environment: &[("KELSON_SNAPSHOT_LOG_BYTES", "1")],
@@ -439,14 +444,14 @@ pub static INSTALL_LEASE: Plan = Plan {
         }),
     )
 };
-/// A snapshot every few entries, and none of the older ones kept.
+/// Flags that trigger a snapshot every few entries and retain almost none of the log.
 const INSTALLS: &[&str] = &["--snapshot-count=50", "--snapshot-catchup-entries=10"];
-/// A removed member that is started again on what it had.
+/// A removed member that restarts on its old data.
 pub static GHOST: Plan = on_kelson_and_etcd(
     "ghost",
     Shape::Load(Load { seconds: 30, faults: &[(2000, Nemesis::Ghost, Whom::Follower, 500)], ..LOAD }),
 );
-/// Serializable reads taken for linearizable ones: no cluster can pass.
+/// Serializable reads checked as linearizable. No cluster can pass.
 pub static SERIALIZABLE: Plan = on_kelson_and_etcd(
     "serializable",
     Shape::Load(Load {
@@ -456,7 +461,7 @@ pub static SERIALIZABLE: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Wide transactions, and a member killed again and again.
+/// Wide transactions while members are repeatedly killed.
 pub static WIDE: Plan = on_kelson_and_etcd(
     "wide",
     Shape::Load(Load {
@@ -469,7 +474,7 @@ pub static WIDE: Plan = on_kelson_and_etcd(
     }),
 );
 
-/// The plans under which good targets must be valid.
+/// The plans that known-good targets must pass.
 pub static SOUND: &[&Plan] = &[
     &POWER,
     &POWER_OFTEN,

@@ -1,9 +1,9 @@
-//! How the proof is told: a line for each case, totals, and a table for FOUND.md.
+//! Formats the results of `jepsen prove`: one line per case, the totals and a Markdown table.
 
 use super::Row;
 use crate::report::Verdict;
 
-/// One line.
+/// Formats the result of one case.
 pub fn line(row: &Row) -> String {
     let word = match (row.verdict(), row.is_good) {
         (Verdict::Valid, true) => "valid",
@@ -23,7 +23,7 @@ pub fn line(row: &Row) -> String {
     )
 }
 
-/// What the last try said, in a few words.
+/// Summarizes the last attempt.
 fn said(row: &Row) -> String {
     match (row.seen.by.first(), row.seen.verdict) {
         (Some((checker, text)), _) => format!("{}: {text}", by(row).unwrap_or_else(|| checker.clone())),
@@ -32,7 +32,7 @@ fn said(row: &Row) -> String {
     }
 }
 
-/// All that found it, each once.
+/// Lists the distinct `checker/anomaly` names that fired.
 fn by(row: &Row) -> Option<String> {
     let mut names: Vec<&str> = row.seen.by.iter().map(|(checker, _)| checker.as_str()).collect();
     names.dedup();
@@ -41,7 +41,7 @@ fn by(row: &Row) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// The sums.
+/// Formats the totals.
 pub fn totals(rows: &[Row]) -> String {
     let count = |is_good: bool, proven: bool| {
         rows.iter().filter(|row| row.is_good == is_good && (row.proven || !proven)).count()
@@ -58,7 +58,7 @@ pub fn totals(rows: &[Row]) -> String {
     )
 }
 
-/// A table for FOUND.md.
+/// Formats the results as a Markdown table.
 pub fn markdown(rows: &[Row]) -> String {
     let mut text = String::from(
         "| target | command | plan | seed | attempts | detected by | seconds |\n|---|---|---|---|---|---|---|\n",
