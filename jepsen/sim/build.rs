@@ -1,4 +1,5 @@
-//! Exports the symbols of `determinism` so that libraries which look them up while the program runs find them, too.
+//! Exports the libc overrides in `determinism`, so that libraries which resolve those symbols at
+//! run time find them too.
 
 fn main() {
     for symbol in ["getrandom", "clock_gettime", "getpid"] {

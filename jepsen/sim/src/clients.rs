@@ -1,5 +1,5 @@
-//! What clients do. They sit beside their member and call the services on its client port directly; every request is
-//! sent once and recorded, as is everything that a watch shows.
+//! The simulation's client workload. Clients run on their member's host and call its services
+//! directly. They never retry, and they record every request and watch response in the history.
 
 use std::time::Duration;
 
@@ -19,42 +19,42 @@ use crate::member::{Live, World};
 use crate::plan::Plan;
 use crate::witness::gave_up;
 
-/// How long a client waits for an answer.
+/// Client request timeout.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// The number of the operators' client.
+/// The client number used for liveness probes and the nemesis's compactions.
 pub const PROBE: usize = usize::MAX;
-/// A key behind all others.
+/// A key that sorts after every key in the workload.
 const LAST_KEY: &str = "\u{7f}";
-/// The revision of the first change.
+/// The revision of the first write.
 const FIRST_REVISION: i64 = 2;
-/// Leases that one client holds.
+/// Maximum number of leases per client.
 const LEASES_MAX: usize = 3;
 
-/// What clients remember while their member is gone.
+/// Client state that survives member restarts.
 pub struct Clients(Mutex<Memory>);
 
 struct Memory {
-    /// By slot and number.
+    /// Per-client state, indexed by slot and client number.
     minds: Vec<Vec<Mind>>,
     processes: u32,
     values: u64,
     stopped: bool,
-    /// By slot: what the next watch must show first, and the stream that it continues.
+    /// For each slot, the start revision of its next watch and the stream which that watch resumes.
     watched: Vec<(i64, Option<u64>)>,
 }
 
 struct Mind {
     rng: Rng,
     process: u32,
-    /// Granted and perhaps still there.
+    /// Granted leases that may still exist.
     leases: Vec<i64>,
     granted: i64,
-    /// The last thing read of each key that was.
+    /// Key-value pairs from earlier reads, used as the expected values of compare-and-set.
     known: Vec<Kv>,
 }
 
 impl Clients {
-    /// Clients that know nothing yet.
+    /// Creates the initial state of every client in `plan`.
     pub fn new(plan: &Plan) -> Self {
         let rng = Rng::new(plan.seed).fork(2);
         let mut processes = 0;
@@ -73,12 +73,12 @@ impl Clients {
         Self(Mutex::new(Memory { minds, processes, values: 0, stopped: false, watched }))
     }
 
-    /// No more requests.
+    /// Stops all clients from sending further requests.
     pub fn stop(&self) {
         self.0.lock().stopped = true;
     }
 
-    /// A slot's next member is another one: its watch begins anew.
+    /// Records that `slot` has a new member, whose watch does not resume the previous stream.
     pub fn reseat(&self, slot: usize) {
         self.0.lock().watched[slot].1 = None;
     }
@@ -88,7 +88,7 @@ impl Clients {
     }
 }
 
-/// One client of one member, until the member ends.
+/// Runs one client until its member exits or the workload stops.
 pub async fn run(world: World, slot: usize, number: usize, live: Live) {
     loop {
         let pause = {
@@ -105,7 +105,7 @@ pub async fn run(world: World, slot: usize, number: usize, live: Live) {
     }
 }
 
-/// Sends a request to a member, once, and records what came of it.
+/// Sends a request to a member, without retries, and records the outcome.
 pub async fn perform(world: &World, slot: usize, number: usize, live: &Live, request: Request) -> Outcome {
     let process = {
         let mut memory = world.clients.0.lock();
@@ -126,7 +126,7 @@ pub async fn perform(world: &World, slot: usize, number: usize, live: &Live, req
     outcome
 }
 
-/// The same message in the other crate's type.
+/// Converts a protobuf message between the harness's and the server's generated types.
 fn recode<A: Message, B: Message + Default>(message: &A) -> B {
     B::decode(&message.encode_to_vec()[..]).expect("both types are generated from the same .proto file")
 }
@@ -245,7 +245,7 @@ impl Memory {
                     mind.leases.retain(|known| known != lease);
                 }
             }
-            // A client that does not know goes on as another one.
+            // As in Jepsen, a client continues as a new process after an indeterminate operation.
             Outcome::Info { .. } => {
                 self.processes += 1;
                 mind.process = self.processes;
@@ -254,7 +254,7 @@ impl Memory {
     }
 }
 
-/// Watches everything from where the slot's last watch ended, until the member ends.
+/// Watches all keys until the member exits, resuming where the slot's previous watch stopped.
 pub async fn watch(world: World, slot: usize, live: Live) {
     loop {
         let (start, resumes) = world.clients.0.lock().watched[slot];
@@ -266,7 +266,7 @@ pub async fn watch(world: World, slot: usize, live: Live) {
             ..Watch::default()
         };
         let create: pb::WatchRequest = recode(&create_of(&watch));
-        // The client keeps its side open for as long as it reads.
+        // Keep the request stream open while reading responses.
         let requests = futures_util::stream::once(async { Ok(create) }).chain(futures_util::stream::pending());
         let mut answers = live.hub.stream(Box::pin(requests), StreamOptions::default());
         let stream = Stream { process: 10_000 + slot as u32, node: slot as u32, watch, resumes, ..Stream::default() };
@@ -291,7 +291,7 @@ pub async fn watch(world: World, slot: usize, live: Live) {
             let mut memory = world.clients.0.lock();
             memory.watched[slot] = (next, Some(id));
             if canceled {
-                // What is lost is lost; a new watch, of what is left.
+                // Compacted events cannot be recovered. Start a new watch at the compact revision.
                 memory.watched[slot] = (next.max(compacted), None);
                 drop(memory);
                 world.witness.stream(id, |stream| stream.ended = Ended::Canceled);

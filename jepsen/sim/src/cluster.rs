@@ -1,4 +1,5 @@
-//! The world of one run: turmoil's hosts, the members in them, and what can be done to both from outside.
+//! The simulated cluster: turmoil hosts, the members that run on them, and the fault injection
+//! primitives that the nemesis calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,51 +17,53 @@ use crate::plan::{DRIFT_PERMILLE_MAX, Mutant, Plan};
 use crate::trace::Trace;
 use crate::witness::Witness;
 
-/// How far the world goes in one step, during which no message arrives.
+/// Simulated time per step. Messages are delivered only between steps.
 pub const TICK: Duration = Duration::from_millis(1);
-/// Steps between two looks at who leads.
+/// Number of steps between checks of leadership, alarms and WAL failures.
 const LOOK_STEPS: u64 = 4;
-/// A member whose log could not be written or synced must have ended after this.
+/// A member must exit within this time of a failed WAL write or sync.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(1);
-/// Below what the fastest clock explains, in thousandths: clocks go in steps.
+/// Lease expiry tolerance on top of the maximum drift, in thousandths. Needed because clocks
+/// advance in ticks.
 const CLOCK_SLACK_PERMILLE: u64 = 10;
 
-/// See the module.
+/// A cluster running inside one turmoil simulation.
 pub struct Cluster {
-    /// What members share.
+    /// State shared by all members.
     pub world: World,
-    /// The places for members.
+    /// The simulated machines, each of which holds at most one member.
     pub slots: Vec<Arc<Slot>>,
     sim: turmoil::Sim<'static>,
     steps: u64,
-    /// By slot, milliseconds that its wall clock is off.
+    /// Wall clock offset of each slot.
     wall_offset_ms: Vec<i64>,
-    /// One-way links that lose everything.
+    /// Directed links that drop all messages.
     cut: BTreeSet<(usize, usize)>,
-    /// Links that hold everything back.
+    /// Links that buffer all messages until released.
     held: BTreeSet<(usize, usize)>,
-    /// Slots whose process runs.
+    /// Slots with a running process.
     running: BTreeSet<usize>,
-    /// By slot: failures of its disk when the process began, and when a write or sync of its log has failed.
+    /// For each slot, the disk's failure count at process start, and the time at which a WAL write
+    /// or sync failed.
     failures: Vec<(u64, Option<Duration>)>,
-    /// Ids that have had a disk; one that lost it is never started again.
+    /// IDs of members that have had a disk. A member that has lost its disk is never restarted.
     used: BTreeSet<u64>,
     cluster_id: u64,
 }
 
-/// Why a process is not running any more.
+/// A process exit that was not caused by a kill or power cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ended {
-    /// Which.
+    /// The slot of the process.
     pub slot: usize,
-    /// In its own words.
+    /// The exit reason that the member reported.
     pub reason: String,
-    /// Its disk had failed, or was full where it could not wait for room.
+    /// True if the disk failed, or was full at a point where the member cannot wait for space.
     pub disk_failed: bool,
 }
 
 impl Cluster {
-    /// The members of the plan, started.
+    /// Creates the cluster and starts the plan's initial members.
     pub fn new(plan: Plan, prints: bool) -> Self {
         let trace = Arc::new(Trace::new(prints));
         let second_permille = 1_000_000 / (1000 + DRIFT_PERMILLE_MAX) - CLOCK_SLACK_PERMILLE;
@@ -94,7 +97,7 @@ impl Cluster {
                     }
                     let reason = member::run(world, slot.clone()).await;
                     *slot.ended.lock() = Some(reason);
-                    // Whoever looks after the processes ends this one.
+                    // Wait for `Cluster::reap` to crash this host.
                     std::future::pending().await
                 }
             });
@@ -121,17 +124,17 @@ impl Cluster {
         cluster
     }
 
-    /// Time since the beginning.
+    /// Returns the simulated time since the start of the run.
     pub fn elapsed(&self) -> Duration {
         self.sim.elapsed()
     }
 
-    /// Steps so far.
+    /// Returns the number of steps taken.
     pub fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// Goes one step on. Gives the processes that ended by themselves, and ends them.
+    /// Advances the simulation by one tick. Reaps and returns the processes that exited.
     pub fn step(&mut self) -> Vec<Ended> {
         let now = self.sim.elapsed();
         determinism::set_elapsed(now);
@@ -187,7 +190,8 @@ impl Cluster {
         for (slot, reason) in ended {
             let disk_failed = {
                 let disk = self.slots[slot].disk.lock();
-                // A full disk ends nothing but a start, and a log that waits for room where others have threads to make some.
+                // A full disk is fatal in only two places: at startup, and in the WAL, whose wait
+                // for space needs other threads that the simulation does not have.
                 let shortages = if reason.starts_with(NOT_STARTED) { disk.shortages() } else { disk.log_shortages() };
                 disk.failures() > self.failures[slot].0 || shortages > 0
             };
@@ -198,7 +202,7 @@ impl Cluster {
         all
     }
 
-    /// Ends a process as kill -9 does.
+    /// Kills a process, like SIGKILL.
     pub fn kill(&mut self, slot: usize) {
         self.world.witness.trace.note(format_args!("{slot} is killed"));
         self.end(slot);
@@ -218,7 +222,8 @@ impl Cluster {
         }
     }
 
-    /// Cuts the power of a machine: the process is gone, nobody is told, and of what was not synced chance keeps a part.
+    /// Cuts a machine's power. The process dies without its peers seeing connections close, and
+    /// unsynced data survives with probability `keep`.
     pub fn cut_power(&mut self, slot: usize, keep: f64, seed: u64) {
         self.world.witness.trace.note(format_args!("{slot} loses power (keep={keep})"));
         let others: Vec<usize> = (0..self.slots.len()).filter(|&other| other != slot).collect();
@@ -239,7 +244,7 @@ impl Cluster {
         }
     }
 
-    /// Starts the process of whoever sits in a slot. Nothing to do if it runs.
+    /// Starts the member in `slot`. Does nothing if the slot is empty or already running.
     pub fn start(&mut self, slot: usize) {
         if self.slots[slot].seat.lock().is_none() || !self.running.insert(slot) {
             return;
@@ -250,7 +255,7 @@ impl Cluster {
         self.sim.bounce(host(slot));
     }
 
-    /// Empties a slot: its member is none any more.
+    /// Stops the member in `slot`, wipes its disk and frees the slot.
     pub fn vacate(&mut self, slot: usize) {
         self.end(slot);
         *self.slots[slot].seat.lock() = None;
@@ -260,15 +265,15 @@ impl Cluster {
         self.world.clients.reseat(slot);
     }
 
-    /// Seats every member that the cluster knows of and that has no process yet, and frees the places of those that were
-    /// removed.
+    /// Starts each newly added member in its slot, replacing any removed member that is still
+    /// there.
     pub fn follow_membership(&mut self) {
         let Some(members) = self.members() else { return };
         let by_url: BTreeMap<String, u64> =
             members.iter().filter_map(|member| Some((member.peer_ur_ls.first()?.clone(), member.id))).collect();
         for slot in 0..self.slots.len() {
             let Some(&id) = by_url.get(&crate::network::peer_url(slot)) else { continue };
-            // One seen before was started before, and has or had its disk.
+            // A known ID has been started before and must not get a fresh disk.
             if !self.used.insert(id) {
                 continue;
             }
@@ -280,33 +285,33 @@ impl Cluster {
         }
     }
 
-    /// The members as the one knows them that has applied most.
+    /// Returns the membership according to the node with the highest applied index.
     pub fn members(&self) -> Option<Vec<pb::Member>> {
         self.nodes().into_iter().max_by_key(|(_, node)| node.status().applied_index).map(|(_, node)| node.members())
     }
 
-    /// Running nodes by slot, ready or not.
+    /// Returns the running nodes and their slots, including nodes that are not ready.
     pub fn nodes(&self) -> Vec<(usize, Arc<Node>)> {
         self.running.iter().filter_map(|&slot| Some((slot, self.slots[slot].node.lock().clone()?))).collect()
     }
 
-    /// Slots whose member serves.
+    /// Returns the slots whose member is serving clients.
     pub fn live(&self) -> Vec<usize> {
         self.running.iter().copied().filter(|&slot| self.slots[slot].live.lock().is_some()).collect()
     }
 
-    /// Slots whose process runs.
+    /// Returns the slots with a running process.
     pub fn running(&self) -> Vec<usize> {
         self.running.iter().copied().collect()
     }
 
-    /// Slots that have a member whose process does not run.
+    /// Returns the slots whose member is down.
     pub fn down(&self) -> Vec<usize> {
         let sits = |slot: &usize| self.slots[*slot].seat.lock().is_some();
         (0..self.slots.len()).filter(|slot| !self.running.contains(slot)).filter(sits).collect()
     }
 
-    /// What goes wrong on a disk from now on.
+    /// Replaces the active disk faults of `slot`.
     pub fn set_faults(&self, slot: usize, faults: kelson::internal::storage::fs::Faults) {
         let lying_sync = self.world.plan.mutant == Some(Mutant::LyingSync);
         self.slots[slot]
@@ -316,7 +321,7 @@ impl Cluster {
             .set_faults(kelson::internal::storage::fs::Faults { fake_sync: lying_sync, ..faults });
     }
 
-    /// Moves a wall clock.
+    /// Sets the wall clock offset of `slot`.
     pub fn set_wall_offset(&mut self, slot: usize, milliseconds: i64) {
         self.wall_offset_ms[slot] = milliseconds;
     }
@@ -325,21 +330,22 @@ impl Cluster {
         self.held.contains(&(a.min(b), a.max(b)))
     }
 
-    /// Lets everything of one member to another get lost.
+    /// Starts dropping all messages from `from` to `to`.
     pub fn lose(&mut self, from: usize, to: usize) {
         if !self.is_held(from, to) && self.cut.insert((from, to)) {
             self.sim.partition_oneway(host(from), host(to));
         }
     }
 
-    /// Lets it through again. What was lost stays lost, and its connections stay stuck until somebody notices.
+    /// Stops dropping messages from `from` to `to`. Dropped data is not retransmitted, so affected
+    /// connections hang until one end times out.
     pub fn pass(&mut self, from: usize, to: usize) {
         if self.cut.remove(&(from, to)) {
             self.sim.repair_oneway(host(from), host(to));
         }
     }
 
-    /// Holds back everything between two members.
+    /// Starts buffering all messages between two members.
     pub fn hold(&mut self, a: usize, b: usize) {
         let is_cut = self.cut.contains(&(a, b)) || self.cut.contains(&(b, a));
         if a != b && !is_cut && self.held.insert((a.min(b), a.max(b))) {
@@ -347,19 +353,19 @@ impl Cluster {
         }
     }
 
-    /// Delivers what was held back.
+    /// Stops buffering and delivers the messages held between two members.
     pub fn release(&mut self, a: usize, b: usize) {
         if self.held.remove(&(a.min(b), a.max(b))) {
             self.sim.release(host(a), host(b));
         }
     }
 
-    /// Sets how long messages take at most between two members.
+    /// Sets the maximum message latency between two members.
     pub fn set_latency(&self, a: usize, b: usize, most_ms: u64) {
         self.sim.set_link_max_message_latency(host(a), host(b), Duration::from_millis(most_ms));
     }
 
-    /// Ends all faults of the network.
+    /// Heals all network faults.
     pub fn heal(&mut self) {
         for (from, to) in self.cut.clone() {
             self.pass(from, to);

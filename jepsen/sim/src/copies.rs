@@ -1,13 +1,15 @@
-//! Requests between members that are handled a second time, later: what TCP never does, and what Raft and kelson's own
-//! protocol must stand all the same.
+//! The `duplicate` fault: redelivers peer requests after a delay. TCP never duplicates messages,
+//! but Raft and kelson's peer protocol must tolerate it.
 //!
-//! It lies between a member's listener and its peer service, and so deals in messages, not in bytes. While a window is open,
-//! chance picks some of the unary requests that a slot receives. The copy of one waits in the slot, also when the process
-//! ends meanwhile, and comes to whoever serves there when it is due: behind younger messages, the request's own answer,
-//! elections, restarts and changes of the membership. Its answer is thrown away.
+//! This layer sits between a member's listener and its peer service, so it sees messages instead of
+//! bytes. During a fault window it copies a random fraction of incoming unary requests. A duplicate
+//! is queued in the slot, survives process exits, and goes to the process that is running there
+//! when it is due. It can therefore arrive after newer messages, the original response, elections,
+//! restarts and membership changes. Its response is discarded.
 //!
-//! Streams are left alone: answers on that of entries belong to requests by their order alone, so that one more would be
-//! taken for the next one's; entries come twice when a stream breaks and is sent again.
+//! Streams are not duplicated. The AppendEntries stream matches responses to requests by order, so
+//! an extra response would be attributed to the next request. Entries still arrive twice when a
+//! stream breaks and the leader resends them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,33 +32,33 @@ use tonic::codegen::http::{Method, Request, Uri, header::HeaderMap};
 use crate::plan::{Mutant, Plan};
 use crate::trace::Trace;
 
-/// How much later a copy is handled, at most.
+/// Maximum delay of a duplicate.
 const LATER_MS_MAX: u64 = 3_000;
-/// Copies that may wait in a slot; no more are made then.
+/// Maximum number of queued duplicates per slot. No requests are copied while the queue is full.
 const WAITING_MAX: usize = 1 << 12;
-/// Calls whose requests are streams.
+/// Client-streaming RPCs, which are never duplicated.
 const STREAMS: [&str; 3] = ["/kelson_peer.Peer/Append", "/kelson_peer.Peer/Snapshot", "/kelson_peer.Peer/Talk"];
 const PROPOSE: &str = "/kelson_peer.Peer/Propose";
-/// What gRPC puts before a message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 
-/// The copies of one slot.
+/// Duplicates the requests that one slot receives.
 pub struct Copies {
     slot: usize,
     trace: Arc<Trace>,
     mutant: Option<Mutant>,
-    // Guards all of it; taken once a request.
+    // Guards all mutable state. Locked for each request.
     inner: Mutex<Inner>,
     changed: Notify,
 }
 
 struct Inner {
     rng: Rng,
-    /// The part of all requests that is copied; `None` while no window is open.
+    /// Fraction of requests to duplicate, or `None` outside a fault window.
     share: Option<f64>,
-    /// By window, the copies that were acted upon.
+    /// Number of successfully handled duplicates in each fault window.
     handled: Vec<u64>,
-    /// By the time when they are due and their number.
+    /// Queued duplicates, keyed by due time and sequence number.
     waiting: BTreeMap<(Duration, u64), Waiting>,
     made: u64,
 }
@@ -69,37 +71,38 @@ struct Waiting {
 }
 
 impl Copies {
-    /// None yet.
+    /// Creates an empty queue with no fault window open.
     pub fn new(slot: usize, plan: &Plan, trace: Arc<Trace>) -> Arc<Self> {
         let rng = Rng::new(plan.seed).fork(2000 + slot as u64);
         let inner = Inner { rng, share: None, handled: Vec::new(), waiting: BTreeMap::new(), made: 0 };
         Arc::new(Self { slot, trace, mutant: plan.mutant, inner: Mutex::new(inner), changed: Notify::new() })
     }
 
-    /// From now on this part of the requests is copied.
+    /// Opens a fault window in which the fraction `share` of requests is duplicated.
     pub fn open(&self, share: f64) {
         let mut inner = self.inner.lock();
         inner.share = Some(share);
         inner.handled.push(0);
     }
 
-    /// No more copies are made. Those that wait are still handled.
+    /// Closes the fault window. Queued duplicates are still delivered.
     pub fn close(&self) {
         self.inner.lock().share = None;
     }
 
-    /// Windows of which at least one copy was acted upon, and all such copies.
+    /// Returns the number of windows with a successfully handled duplicate, and the total number of
+    /// such duplicates.
     pub fn handled(&self) -> (u64, u64) {
         let inner = self.inner.lock();
         (inner.handled.iter().filter(|&&copies| copies > 0).count() as u64, inner.handled.iter().sum())
     }
 
-    /// Lets a request through, and may keep a copy of it.
+    /// Passes a request through, possibly queueing a duplicate.
     pub async fn pass(&self, request: Request<Body>) -> Request<Body> {
         let Some((window, later)) = self.draw(request.uri().path()) else { return request };
         let (head, body) = request.into_parts();
         let Ok(body) = body.collect().await else {
-            // Whoever sent it is gone, and the service finds that there is no message.
+            // The sender disconnected. The service will reject the empty body.
             return Request::from_parts(head, Body::empty());
         };
         let body = body.to_bytes();
@@ -115,7 +118,7 @@ impl Copies {
         Request::from_parts(head, Body::new(Full::new(body)))
     }
 
-    /// Whether there is to be a copy: of which window, and how much later.
+    /// Decides whether to duplicate a request. If so, returns the fault window and the delay.
     fn draw(&self, path: &str) -> Option<(usize, Duration)> {
         let mut inner = self.inner.lock();
         let share = inner.share.filter(|_| !STREAMS.contains(&path) && inner.waiting.len() < WAITING_MAX)?;
@@ -123,7 +126,7 @@ impl Copies {
         inner.rng.chance(share).then(|| (inner.handled.len() - 1, later))
     }
 
-    /// Gives the service what is due, for as long as the process runs.
+    /// Delivers duplicates to `service` as they become due, until the process exits.
     pub async fn run(self: Arc<Self>, service: PeerServer<PeerService>) -> Infallible {
         loop {
             let now = self.trace.now();
@@ -152,10 +155,10 @@ impl Copies {
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
         let copies = self.clone();
-        // Handlers wait, for a quorum for example, and other copies do not wait for them.
+        // A handler may block, for example on a quorum, and must not delay other duplicates.
         tokio::spawn(async move {
             let Ok(answer) = service.call(request).await;
-            // An error's status is in the head of the answer, a success' behind the message.
+            // gRPC sends an error status in the headers, and a success status in the trailers.
             let refusal = answer.headers().get("grpc-status");
             copies.trace.note(format_args!("{} handled duplicate {number}: {refusal:?}", copies.slot));
             if refusal.is_none() {
@@ -165,7 +168,8 @@ impl Copies {
     }
 }
 
-/// A forwarded batch that apply cannot know again: its origin, with which a proposal begins, is another one.
+/// Changes the proposer session at the start of a forwarded batch, so that the state machine cannot
+/// deduplicate the batch.
 fn of_another_process(body: &Bytes) -> Bytes {
     let mut request = ProposeRequest::decode(&body[PREFIX_BYTES..]).expect("members send valid requests");
     let mut proposal = BytesMut::from(&request.proposal[..]);

@@ -1,35 +1,35 @@
-//! Takes chance and time away from the process: everything that asks the kernel for random bytes or for a clock gets
-//! what follows from the seed.
+//! Makes the process deterministic by overriding libc's sources of randomness and time.
 //!
-//! Hash maps, election timeouts and tokio's choices all end in `getrandom`, HTTP's date header in `clock_gettime`, and the
-//! lock on a data directory holds what `getpid` says; so these are replaced here, for the whole program, by symbols of the
-//! same names. Until [`begin`] they ask the kernel as ever.
+//! Hash maps, election timeouts and tokio's scheduling depend on `getrandom`, the HTTP `Date`
+//! header on `clock_gettime`, and the data directory's lock file on `getpid`. This module defines
+//! symbols with those names for the whole binary. They forward to the kernel until [`begin`] is
+//! called.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use libc::{c_int, c_long, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
 
-/// When every simulation begins, seconds since 1970; some Monday.
+/// Unix time at which every simulation starts. The value is arbitrary.
 pub const EPOCH_SECONDS: u64 = 1_800_000_000;
 
 static BEGUN: AtomicBool = AtomicBool::new(false);
 static STATE: AtomicU64 = AtomicU64::new(0);
 static NANOS: AtomicU64 = AtomicU64::new(0);
 
-/// From now on everything follows from the seed. What threads have drawn before, such as the keys of their hash maps, stays:
-/// the simulation must run on a thread made afterwards.
+/// Switches to seeded randomness and simulated time. Existing threads keep their random state, such
+/// as hash map keys, so the simulation must run on a thread spawned after this call.
 pub fn begin(seed: u64) {
     STATE.store(seed, Ordering::SeqCst);
     BEGUN.store(true, Ordering::SeqCst);
 }
 
-/// Moves the clocks that the kernel would show.
+/// Sets the simulated time that `clock_gettime` reports.
 pub fn set_elapsed(elapsed: Duration) {
     NANOS.store(elapsed.as_nanos() as u64, Ordering::SeqCst);
 }
 
-/// splitmix64.
+/// Returns the next SplitMix64 output.
 fn next() -> u64 {
     let mut mixed = STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst).wrapping_add(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -37,17 +37,17 @@ fn next() -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The kernel's call of the same name.
+/// Overrides `getrandom(2)`.
 ///
 /// # Safety
-/// As of the original: `buffer` has room for `len` bytes.
+/// `buffer` must be valid for writes of `len` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
     if !BEGUN.load(Ordering::SeqCst) {
-        // SAFETY: the arguments are the caller's, for the same call.
+        // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) as ssize_t };
     }
-    // SAFETY: the caller gave a buffer of this length.
+    // SAFETY: the caller guarantees that `buffer` is valid for `len` bytes.
     let bytes = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), len) };
     for chunk in bytes.chunks_mut(8) {
         chunk.copy_from_slice(&next().to_le_bytes()[..chunk.len()]);
@@ -55,14 +55,14 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) 
     len as ssize_t
 }
 
-/// The kernel's call of the same name.
+/// Overrides `clock_gettime(2)`.
 ///
 /// # Safety
-/// As of the original: `time` points to a timespec.
+/// `time` must point to a writable `timespec`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     if !BEGUN.load(Ordering::SeqCst) {
-        // SAFETY: the arguments are the caller's, for the same call.
+        // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock as c_long, time) as c_int };
     }
     let nanos = NANOS.load(Ordering::SeqCst);
@@ -70,12 +70,12 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
         tv_sec: (EPOCH_SECONDS + nanos / 1_000_000_000) as libc::time_t,
         tv_nsec: (nanos % 1_000_000_000) as c_long,
     };
-    // SAFETY: the caller gave a place for it.
+    // SAFETY: the caller guarantees that `time` is valid for writes.
     unsafe { time.write(now) };
     0
 }
 
-/// The kernel's call of the same name; the lock on a data directory names the process.
+/// Overrides `getpid(2)`, because the PID is written to the data directory's lock file.
 #[unsafe(no_mangle)]
 extern "C" fn getpid() -> libc::pid_t {
     if BEGUN.load(Ordering::SeqCst) {

@@ -1,4 +1,5 @@
-//! A member's disk: kelson's own disk in memory, every operation of which is an event, and the store of its checkpoint.
+//! A simulated member's storage: kelson's in-memory disk with tracing, and an in-memory backend for
+//! checkpoints.
 
 use std::io;
 use std::path::Path;
@@ -12,25 +13,25 @@ use parking_lot::Mutex;
 
 use crate::trace::Trace;
 
-/// See the module.
+/// A [`SimDisk`] that records its operations in the trace and counts failures.
 #[derive(Clone)]
 pub struct TracedDisk {
-    /// The disk itself, for faults and power cuts.
+    /// The underlying disk, exposed for fault injection and power cuts.
     pub inner: SimDisk,
     node: u32,
     trace: Arc<Trace>,
-    /// Writes and syncs that failed, but for want of room.
+    /// Failed writes and syncs, excluding `ENOSPC`.
     failed: Arc<AtomicU64>,
-    /// Of those in its files, the log's since the process began.
+    /// Failed writes and syncs of WAL files since process start, excluding `ENOSPC`.
     log_failures: Arc<AtomicU64>,
-    /// What had no room since the process began,
+    /// `ENOSPC` errors since process start.
     shortages: Arc<AtomicU64>,
-    /// and the log's part of that.
+    /// `ENOSPC` errors in the WAL since process start.
     log_shortages: Arc<AtomicU64>,
 }
 
 impl TracedDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(node: u32, trace: Arc<Trace>) -> Self {
         Self {
             inner: SimDisk::new(),
@@ -43,35 +44,36 @@ impl TracedDisk {
         }
     }
 
-    /// Writes and syncs that failed so far, but for want of room.
+    /// Returns the total number of failed writes and syncs, excluding `ENOSPC`.
     pub fn failures(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Writes and syncs of the log that failed since [`TracedDisk::begin_life`].
+    /// Returns the number of failed WAL writes and syncs since [`TracedDisk::begin_life`].
     pub fn log_failures(&self) -> u64 {
         self.log_failures.load(Ordering::Relaxed)
     }
 
-    /// How often there was no room since [`TracedDisk::begin_life`],
+    /// Returns the number of `ENOSPC` errors since [`TracedDisk::begin_life`].
     pub fn shortages(&self) -> u64 {
         self.shortages.load(Ordering::Relaxed)
     }
 
-    /// and how often for the log: it waits for room, which nobody can make while it has the only thread of a simulation, and so
-    /// it fails.
+    /// Returns the number of `ENOSPC` errors in the WAL since process start. These are fatal in a
+    /// simulation: the WAL waits for space on the only thread, so nothing can free any.
     pub fn log_shortages(&self) -> u64 {
         self.log_shortages.load(Ordering::Relaxed)
     }
 
-    /// A process begins.
+    /// Resets the per-process counters. Called at process start.
     pub fn begin_life(&self) {
         for count in [&self.log_failures, &self.shortages, &self.log_shortages] {
             count.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Counts a failure, and want of room apart from all others. Whether it was another one.
+    /// Counts an error, keeping `ENOSPC` separate. Returns true for errors other than `ENOSPC` and
+    /// `ENOENT`.
     fn count_failure<T>(&self, is_log: bool, result: &io::Result<T>) -> bool {
         self.count_shortage(is_log, result);
         let others = |error: &io::Error| !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StorageFull);
@@ -213,13 +215,14 @@ impl File for TracedFile {
     }
 }
 
-/// The checkpoint's store, which outlives the member; clones are the same. sled has threads and files of its own and
-/// cannot be simulated; what it must do is this engine's contract.
+/// An in-memory backend that outlives the member's process. Clones share their data. It replaces
+/// sled, which uses its own threads and files and cannot be simulated, and it implements the same
+/// contract.
 #[derive(Clone, Default)]
 pub struct SharedEngine(Arc<Mutex<MemoryBackend>>);
 
 impl SharedEngine {
-    /// Forgets what was not flushed.
+    /// Discards unflushed writes.
     pub fn crash(&self) {
         self.0.lock().crash();
     }
@@ -254,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn want_of_room_is_no_failure_and_the_logs_is_told_apart() {
+    fn enospc_is_counted_separately_from_failures() {
         let disk = TracedDisk::new(0, Arc::new(Trace::new(false)));
         disk.create_dir(Path::new("log")).unwrap();
         disk.inner.set_faults(Faults { capacity_bytes: Some(0), ..Faults::default() });

@@ -1,5 +1,5 @@
-//! Whole clusters of kelson in one process, under a simulated network, simulated disks and simulated time, all of which a
-//! seed drives. See the section of jepsen's README.
+//! Deterministic simulation testing. Runs a kelson cluster in one process, with a simulated
+//! network, disks and clocks driven by one seed. See `jepsen/README.md` for usage.
 
 pub mod clients;
 pub mod cluster;

@@ -1,4 +1,4 @@
-//! The command line: one seed, or many, each in a process of its own.
+//! The `sim` command: runs one seed, or a range of seeds with one process each.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -10,43 +10,44 @@ use sim::plan::{Kind, Mutant, Plan};
 use sim::run::{Outcome, note_panics, run};
 use sim::{determinism, many};
 
-/// A cluster of kelson in one process, with simulated network, disks and time.
+/// Deterministic simulation of a kelson cluster, including its network, disks and clocks.
 #[derive(Parser)]
 struct Args {
-    /// Run this seed.
+    /// Run a single seed.
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// Run all of these, such as 1..300 (without the last), each in a process of its own.
+    /// Run a range of seeds, such as 1..300 (end excluded), with one process per seed.
     #[arg(long, value_parser = range, required_unless_present = "seed")]
     seeds: Option<Range<u64>>,
-    /// So many processes at a time.
+    /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Run each seed twice and compare the traces.
+    /// With --seeds, run each seed twice and check that the traces are identical.
     #[arg(long)]
     twice: bool,
-    /// Write a summary as JSON to this file.
+    /// With --seeds, write a JSON summary to this file.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Print every event.
+    /// Print every trace event.
     #[arg(long)]
     trace: bool,
-    /// Print what members log, as RUST_LOG says, with this default.
+    /// Print member logs at this level. RUST_LOG takes precedence.
     #[arg(long, num_args = 0..=1, default_missing_value = "info")]
     log: Option<String>,
-    /// Leave these kinds of faults out.
+    /// Fault kinds to exclude, separated by commas.
     #[arg(long, value_delimiter = ',')]
     without: Vec<String>,
-    /// Only these kinds of faults.
+    /// Inject only these fault kinds, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Put a bug in: no-sync, lying-sync, batch-twice.
+    /// Inject a known bug: no-sync, lying-sync or batch-twice.
     #[arg(long)]
     mutant: Option<String>,
-    /// No record fits the memory: all that fills a file leaves the heap, and is read as if a disk had to bring it.
+    /// Simulate a data set larger than memory: flush records to blob files and treat reads of them
+    /// as cache misses.
     #[arg(long)]
     cold: bool,
-    /// Print the outcome as JSON and nothing else.
+    /// Print only the result, as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -93,7 +94,7 @@ fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
     let prints = args.trace;
     note_panics();
     determinism::begin(seed);
-    // What a thread draws at random it draws when it is new.
+    // Thread-local random state is seeded once per thread, so the run needs a new thread.
     let running =
         std::thread::Builder::new().name("world".into()).stack_size(16 << 20).spawn(move || run(plan, prints))?;
     let (outcome, list) = running.join().map_err(|_| anyhow::anyhow!("the run panicked"))?;
@@ -147,7 +148,7 @@ fn range(text: &str) -> Result<Range<u64>, String> {
     Ok(number(from)?..number(to)?)
 }
 
-/// What each run is given besides its seed.
+/// Returns the arguments to pass to each child process in addition to its seed.
 fn passed_on(args: &Args) -> Vec<String> {
     let mut passed = Vec::new();
     for (flag, values) in [("--without", &args.without), ("--only", &args.only)] {

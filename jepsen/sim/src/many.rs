@@ -1,4 +1,5 @@
-//! Many seeds, each in a process of its own: what a process has drawn at random once moves on and is never the same again.
+//! Runs a range of seeds and aggregates the results. Each seed gets its own process, because
+//! process-wide random state cannot be reset between runs.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -12,19 +13,19 @@ use serde::Serialize;
 
 use crate::run::Outcome;
 
-/// How often a line tells how far it is.
+/// Interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What to run.
+/// Options for [`run`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seeds.
+    /// The seeds to run.
     pub seeds: Range<u64>,
-    /// Processes at a time.
+    /// Number of concurrent processes.
     pub jobs: usize,
-    /// Each seed twice, to compare.
+    /// True to run each seed twice and compare the trace hashes.
     pub twice: bool,
-    /// What each process is given besides its seed.
+    /// Arguments for each process, in addition to its seed.
     pub arguments: Vec<String>,
 }
 
@@ -33,54 +34,54 @@ pub struct Options {
 pub struct Failed {
     /// The seed.
     pub seed: u64,
-    /// What is wrong.
+    /// The violations found.
     pub failures: Vec<String>,
-    /// How to see it again.
+    /// The command that reproduces the failure.
     pub command: String,
 }
 
-/// What all of them came to.
+/// Totals over all runs.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Summary {
-    /// The first seed and the one behind the last.
+    /// The seed range, with an exclusive end.
     pub seeds: (u64, u64),
-    /// Runs that came to an end.
+    /// Completed runs.
     pub runs: u64,
-    /// Runs that were made twice and had the same trace.
+    /// Runs that were repeated and produced the same trace.
     pub repeated: u64,
     /// Simulated time.
     pub simulated_seconds: f64,
     /// CPU time of all runs.
     pub cpu_seconds: f64,
-    /// Real time.
+    /// Elapsed wall-clock time.
     pub wall_seconds: f64,
     /// Events traced.
     pub events: u64,
-    /// Operations of clients.
+    /// Client operations.
     pub operations: u64,
-    /// Those that were answered.
+    /// Operations that succeeded.
     pub answered: u64,
-    /// Those without an outcome.
+    /// Indeterminate operations.
     pub unknown: u64,
     /// Log entries applied.
     pub entries: u64,
     /// Terms with a leader.
     pub terms: u64,
-    /// Snapshots installed by laggards.
+    /// Snapshots installed by lagging followers.
     pub installs: u64,
-    /// Messages on watches.
+    /// Watch responses.
     pub messages: u64,
-    /// Processes that ended in the middle.
+    /// Processes that were killed or exited during a run.
     pub crashes: u64,
-    /// Requests between members that were handled a second time.
+    /// Duplicated peer requests that were handled.
     pub copies: u64,
-    /// The longest time from the mending until everything worked.
+    /// The longest time from healing all faults to full recovery.
     pub recovery_seconds_max: f64,
     /// Faults by kind.
     pub faults: BTreeMap<String, u64>,
     /// Seeds that failed.
     pub failed: Vec<Failed>,
-    /// Seeds that prove nothing.
+    /// Seeds whose run was inconclusive.
     pub inconclusive: Vec<u64>,
 }
 
@@ -109,7 +110,7 @@ impl Summary {
         }
     }
 
-    /// All of it in a line.
+    /// Formats the summary as one line.
     pub fn line(&self) -> String {
         let faults: Vec<String> = self.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
         format!(
@@ -130,7 +131,7 @@ impl Summary {
         )
     }
 
-    /// 0 valid, 1 something failed, 2 some prove nothing.
+    /// Returns 1 if any run failed, 2 if more than 5% were inconclusive, and 0 otherwise.
     pub fn exit_code(&self) -> u8 {
         match (self.failed.is_empty(), self.inconclusive.len() as u64 * 20 > self.runs) {
             (false, _) => 1,
@@ -140,10 +141,10 @@ impl Summary {
     }
 }
 
-/// Runs them all.
+/// Runs every seed in the range.
 ///
 /// # Errors
-/// A process cannot be started or says what no run says.
+/// Fails if a child process cannot be started.
 pub fn run(options: &Options) -> anyhow::Result<Summary> {
     let began = Instant::now();
     let seeds = (options.seeds.start, options.seeds.end);
@@ -164,7 +165,7 @@ pub fn run(options: &Options) -> anyhow::Result<Summary> {
                     if told.elapsed() >= PROGRESS_INTERVAL {
                         *told = Instant::now();
                         let summary = summary.lock();
-                        // Nobody need read it.
+                        // Progress output is best effort.
                         drop(writeln!(
                             std::io::stderr(),
                             "{} of {} runs, {} failed",
@@ -222,10 +223,10 @@ fn once(options: &Options, seed: u64) -> anyhow::Result<Outcome> {
     }
 }
 
-/// CPU time of all processes that were waited for, seconds.
+/// Returns the CPU time of all reaped child processes, in seconds.
 fn cpu_of_children() -> f64 {
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::uninit();
-    // SAFETY: the call fills the place it is given, or fails and it is not read.
+    // SAFETY: `getrusage` initializes `usage` on success, and `usage` is not read on failure.
     let usage = unsafe {
         if libc::getrusage(libc::RUSAGE_CHILDREN, usage.as_mut_ptr()) != 0 {
             return 0.0;

@@ -1,4 +1,5 @@
-//! One member: the product's node on a simulated disk, network and clock, from its start to its end.
+//! Runs one member: kelson's production Raft node and services on a simulated disk, network and
+//! clock.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,81 +37,81 @@ use crate::network::{SimDial, Wires, host, peer_url, serve};
 use crate::plan::{Mutant, Plan};
 use crate::witness::{Eye, Witness};
 
-/// Segments small enough that runs fill several.
+/// WAL segment size, small enough that a run fills several segments.
 const SEGMENT_BYTES: u64 = 32 << 10;
-/// How often members compare their hashes, as the product does when it is told to.
+/// Interval of the periodic corruption check, in which members compare hashes.
 const CORRUPT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a watch stream tells its progress.
+/// Interval between watch progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Why a process ended that was asked to.
+/// The exit reason after a requested shutdown.
 pub const STOPPED: &str = "graceful shutdown";
-/// How the reason of one begins that ended while it started.
+/// Prefix of the exit reason after a failed startup.
 pub const NOT_STARTED: &str = "failed to start";
 
-/// Who sits in a slot.
+/// The identity of the member that occupies a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seat {
-    /// The member.
+    /// The member ID.
     pub member_id: u64,
-    /// Its cluster.
+    /// The cluster ID.
     pub cluster_id: u64,
-    /// The members of a new cluster; empty for one that joins.
+    /// The initial membership. Empty for a member that joins an existing cluster.
     pub initial_members: BTreeMap<u64, MemberInfo>,
 }
 
-/// A running member, for whoever asks it something.
+/// Handles to the services of a ready member.
 #[derive(Clone)]
 pub struct Live {
-    /// Its node.
+    /// The Raft node.
     pub node: Arc<Node>,
-    /// The services on its client port.
+    /// The KV service.
     pub kv: Arc<Kv>,
-    /// The same for leases.
+    /// The Lease service.
     pub lease: Arc<Lease>,
-    /// Its watches.
+    /// The watch hub.
     pub hub: Arc<Hub>,
 }
 
-/// Something that an operator asks of a member.
+/// An administrative request to a member.
 #[derive(Clone, Debug)]
 pub enum Ask {
-    /// Another membership.
+    /// Changes the membership or transfers leadership.
     Change(Change),
-    /// A snapshot.
+    /// Takes a snapshot.
     Snapshot,
-    /// A write, to see that it works.
+    /// Writes this value to check liveness.
     Probe(String),
-    /// A compaction behind this many revisions.
+    /// Compacts the history, retaining this many revisions.
     Compact(i64),
 }
 
-/// What came of a nemesis' request: the id of a member that was added.
+/// The result of an [`Ask`]. Holds the new member's ID if one was added.
 type Answer = Result<Option<u64>, String>;
 
-/// A place for a member: what stays when the process ends.
+/// A simulated machine: the state that outlives a member's process.
 pub struct Slot {
-    /// Its number.
+    /// The slot's index.
     pub number: usize,
-    /// Its disk.
+    /// The machine's disk.
     pub disk: Mutex<TracedDisk>,
-    /// The store of its checkpoint.
+    /// The backend that stores checkpoints.
     pub engine: Mutex<SharedEngine>,
-    /// Its clock.
+    /// The machine's clock.
     pub clock: Clock,
-    /// Who is in it.
+    /// The member assigned to this slot.
     pub seat: Mutex<Option<Seat>>,
-    /// Set while the process runs and is ready.
+    /// The member's services, set while it is running and ready.
     pub live: Mutex<Option<Live>>,
-    /// Its node, ready or not.
+    /// The running node, which may not be ready yet.
     pub node: Mutex<Option<Arc<Node>>>,
-    /// Why the process ended by itself.
+    /// The exit reason, set when the process exits without being killed.
     pub ended: Mutex<Option<String>>,
-    /// Microseconds that a sync takes, at least and at most.
+    /// Minimum and maximum sync latency.
     pub sync_micros: Mutex<(u64, u64)>,
-    /// Requests that its process handles twice.
+    /// Duplicates incoming peer requests.
     pub copies: Arc<Copies>,
-    /// Whether the process is to end in good order.
+    /// True if a graceful shutdown has been requested.
     is_to_stop: Mutex<bool>,
     told: Notify,
     asks: Mutex<Vec<(u64, Ask)>>,
@@ -120,7 +121,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// An empty place.
+    /// Creates an empty slot.
     pub fn new(number: usize, plan: &Plan, witness: &Arc<Witness>) -> Arc<Self> {
         Arc::new(Self {
             number,
@@ -142,54 +143,54 @@ impl Slot {
         })
     }
 
-    /// Asks the member for something; `id` comes back with the answer, if any comes.
+    /// Queues a request for the member. The result, if there is one, is tagged with `id`.
     pub fn ask(&self, id: u64, ask: Ask) {
         self.asks.lock().push((id, ask));
         self.asked.notify_one();
     }
 
-    /// Asks the process to end in good order.
+    /// Requests a graceful shutdown.
     pub fn stop(&self) {
         *self.is_to_stop.lock() = true;
         self.told.notify_one();
     }
 
-    /// Returns once this process was asked to end, and not the one before it.
+    /// Waits for a shutdown request, ignoring notifications meant for a previous process.
     async fn is_told_to_stop(&self) {
         while !*self.is_to_stop.lock() {
             self.told.notified().await;
         }
     }
 
-    /// The answers that have come: the id of a member added, or why not.
+    /// Takes the results of completed requests: an error, or the ID of the added member, if any.
     pub fn answers(&self) -> Vec<(u64, Result<Option<u64>, String>)> {
         std::mem::take(&mut self.answers.lock())
     }
 
-    /// Lets go of the member, before its process is ended.
+    /// Drops the slot's references to the member. Called before its process is killed.
     pub fn forget(&self) {
         self.live.lock().take();
         self.node.lock().take();
         self.asks.lock().clear();
     }
 
-    /// How long the next sync takes.
+    /// Draws the latency of the next sync.
     fn sync_latency(&self) -> Duration {
         let (least, most) = *self.sync_micros.lock();
         Duration::from_micros(self.chance.lock().between(least, most.max(least)))
     }
 }
 
-/// What all members share.
+/// State shared by all members.
 #[derive(Clone)]
 pub struct World {
-    /// The plan.
+    /// The run's plan.
     pub plan: Arc<Plan>,
-    /// Who sees everything.
+    /// Records events and checks invariants.
     pub witness: Arc<Witness>,
-    /// All connections.
+    /// The open peer connections.
     pub wires: Arc<Wires>,
-    /// What clients go on with when their member is back.
+    /// Client state that survives member restarts.
     pub clients: Arc<clients::Clients>,
 }
 
@@ -216,7 +217,7 @@ fn options(plan: &Plan, seat: &Seat) -> Options {
     }
 }
 
-/// Runs the member of a slot until it fails by itself; the reason.
+/// Runs the member in `slot` until it exits, and returns the exit reason.
 pub async fn run(world: World, slot: Arc<Slot>) -> String {
     match run_until_failure(world, &slot).await {
         Ok(reason) => reason,
@@ -236,7 +237,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         segment_bytes: SEGMENT_BYTES,
         cache_bytes_max: SEGMENT_BYTES as usize,
         spares_max: 1,
-        // Every other member starts by the outlines of its segments.
+        // Even-numbered members recover the WAL from its segment indexes.
         indexed_scan_min_bytes: node_number.is_multiple_of(2).then_some(0),
         unsafe_no_fsync: plan.mutant == Some(Mutant::NoSync),
         sync_latency: Some(Arc::new(move || latency.sync_latency())),
@@ -300,7 +301,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
     Ok(reason)
 }
 
-/// Serves clients and operators once the member is ready; for ever.
+/// Waits for the member to become ready, then serves clients and administrative requests forever.
 async fn work(
     world: World,
     slot: Arc<Slot>,
@@ -366,7 +367,7 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
     }
 }
 
-/// The first members of a cluster, by slot.
+/// Returns the cluster's initial members, indexed by slot.
 pub fn founders(members: usize) -> Vec<Seat> {
     let url = |slot: usize| kelson::config::Url::parse(&peer_url(slot)).expect("generated peer URLs are valid");
     let ids: Vec<u64> = (0..members).map(|slot| kelson::config::ids::member_id(&[url(slot)], "sim", None)).collect();

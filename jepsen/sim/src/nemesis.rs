@@ -1,4 +1,5 @@
-//! What goes wrong, when, and how it is mended. Driven by the seed; kinds mix and overlap.
+//! The simulation's nemesis: injects and heals faults on a schedule derived from the seed. Faults
+//! of different kinds can overlap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,23 +13,23 @@ use crate::member::{Ask, STOPPED};
 use crate::network::peer_url;
 use crate::plan::Kind;
 
-/// How long after its end a process is started again, at most.
+/// Maximum downtime before a process is restarted.
 const DOWN_MS_MAX: u64 = 2_500;
-/// How long a fault of network or disk lasts, at least and at most.
+/// Minimum and maximum duration of a network or disk fault.
 const FAULT_MS: (u64, u64) = (100, 3_000);
-/// A slow disk's syncs, microseconds.
+/// Range of sync latencies on a slow disk.
 const SLOW_SYNC_MICROS: (u64, u64) = (20_000, 400_000);
-/// A slow link's messages, milliseconds.
+/// Range of maximum message latencies on a slow link.
 const SLOW_MESSAGE_MS: (u64, u64) = (100, 800);
-/// Bytes left on a disk that is about to be full.
+/// Upper bound on the free space that a `disk-full` fault leaves.
 const ROOM_BYTES: u64 = 40 << 10;
-/// Part of the unsynced that a power cut keeps.
+/// Choices for the fraction of unsynced data that survives a power cut.
 const KEEPS: [f64; 4] = [0.0, 0.3, 0.6, 0.95];
 
-/// Part of the requests that are handled again.
+/// Choices for the fraction of requests to duplicate.
 const COPIED: [f64; 3] = [0.1, 0.4, 1.0];
 
-/// How to end a fault.
+/// The action that heals a fault.
 #[derive(Clone, Debug)]
 enum Undo {
     Pass(Vec<(usize, usize)>, bool),
@@ -40,7 +41,7 @@ enum Undo {
     Copies(usize),
 }
 
-/// See the module.
+/// Schedules the faults of one run.
 pub struct Nemesis {
     rng: Rng,
     next_at: Duration,
@@ -48,14 +49,14 @@ pub struct Nemesis {
     asks: u64,
     /// Faults by kind.
     pub counts: BTreeMap<Kind, u64>,
-    /// Processes that were ended, or ended themselves.
+    /// Number of processes that were killed or exited.
     pub crashes: u64,
-    /// What was done, in order.
+    /// A chronological log of the nemesis's actions.
     pub list: Vec<(Duration, String)>,
 }
 
 impl Nemesis {
-    /// The nemesis of a seed.
+    /// Creates the nemesis for `seed`.
     pub fn new(seed: u64) -> Self {
         Self {
             rng: Rng::new(seed).fork(3),
@@ -68,7 +69,7 @@ impl Nemesis {
         }
     }
 
-    /// What is due.
+    /// Handles process exits, heals expired faults and injects the next fault if it is due.
     pub fn step(&mut self, cluster: &mut Cluster, ended: Vec<Ended>) {
         let now = cluster.elapsed();
         for Ended { slot, reason, disk_failed } in ended {
@@ -98,7 +99,8 @@ impl Nemesis {
             self.next_at = now + Duration::from_millis(self.rng.between(1, 2 * calm));
             let kind = *self.rng.pick(&cluster.world.plan.kinds);
             if let Some(what) = self.begin(cluster, kind) {
-                // Whether requests were handled twice, only the end tells.
+                // A `duplicate` fault counts only if it took effect, which `count_copies`
+                // determines after the run.
                 if kind != Kind::Duplicate {
                     *self.counts.entry(kind).or_default() += 1;
                 }
@@ -147,7 +149,8 @@ impl Nemesis {
         (!others.is_empty()).then(|| (a, *self.rng.pick(&others)))
     }
 
-    /// Begins a fault and says what it is; `None` where it is not possible now.
+    /// Injects a fault and returns its description, or `None` if the fault is not currently
+    /// possible.
     fn begin(&mut self, cluster: &mut Cluster, kind: Kind) -> Option<String> {
         let running = cluster.running();
         if running.is_empty() {
@@ -282,7 +285,7 @@ impl Nemesis {
         }
     }
 
-    /// Asks a member that serves for something.
+    /// Sends an administrative request to a random ready member.
     fn ask(&mut self, cluster: &mut Cluster, kind: Kind) -> Option<String> {
         let live = cluster.live();
         if live.is_empty() {
@@ -315,7 +318,8 @@ impl Nemesis {
         Some(format!("{ask:?} sent to node {by}"))
     }
 
-    /// Counts, at the end, the windows in which requests were handled twice, and gives the number of these.
+    /// Adds the effective `duplicate` windows to the fault counts, and returns the number of
+    /// duplicates handled. Called after the run.
     pub fn count_copies(&mut self, cluster: &Cluster) -> u64 {
         let mut copies = 0;
         for (windows, handled) in cluster.slots.iter().map(|slot| slot.copies.handled()) {
@@ -327,7 +331,7 @@ impl Nemesis {
         copies
     }
 
-    /// Mends everything that is broken. Copies that wait are still to come: nobody could call them back.
+    /// Heals all faults. Queued duplicates are still delivered, like any message in flight.
     pub fn heal(&mut self, cluster: &mut Cluster) {
         self.undo.clear();
         cluster.heal();

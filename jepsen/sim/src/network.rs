@@ -1,4 +1,5 @@
-//! How members reach each other: kelson's own gRPC over turmoil's TCP, whose connections can be reset.
+//! The simulated peer network: kelson's gRPC transport over turmoil's TCP, with connection resets
+//! added.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,19 +30,19 @@ use turmoil::net::{TcpListener, TcpStream};
 use crate::copies::Copies;
 use crate::trace::Trace;
 
-/// The port of every member.
+/// The peer port of every member.
 pub const PORT: u16 = 2380;
-/// As the product's server has them.
+/// The HTTP/2 settings match the production server's.
 const WINDOW_BYTES: u32 = 4 << 20;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A slot's name in the network.
+/// Returns the host name of `slot`.
 pub fn host(slot: usize) -> String {
     format!("n{slot}")
 }
 
-/// Where its peers reach it.
+/// Returns the peer URL of `slot`.
 pub fn peer_url(slot: usize) -> String {
     format!("http://{}:{PORT}", host(slot))
 }
@@ -50,7 +51,7 @@ fn slot_of(host: &str) -> usize {
     host.trim_start_matches('n').parse().unwrap_or(usize::MAX)
 }
 
-/// All open connections, so that they can be reset.
+/// Tracks open connections so that the nemesis can reset them.
 #[derive(Default)]
 pub struct Wires(Mutex<BTreeMap<u64, Open>>);
 
@@ -66,7 +67,7 @@ struct Cut {
 }
 
 impl Wires {
-    /// Resets every connection between two members; how many there were.
+    /// Resets all connections between two members and returns their number.
     pub fn reset(&self, a: usize, b: usize) -> u64 {
         let mut open = self.0.lock();
         let mut reset = 0;
@@ -92,13 +93,13 @@ impl Wires {
     }
 }
 
-/// Dials as one member.
+/// Opens one member's outgoing peer connections.
 pub struct SimDial {
-    /// Who dials.
+    /// The slot of the dialing member.
     pub slot: usize,
-    /// All connections.
+    /// The registry of open connections.
     pub wires: Arc<Wires>,
-    /// Where bytes are noted.
+    /// The trace that records the traffic.
     pub trace: Arc<Trace>,
 }
 
@@ -115,7 +116,7 @@ impl Dial for SimDial {
     }
 }
 
-/// One connection, at the end that dialled.
+/// The dialing end of a connection.
 struct Wire {
     io: TcpStream,
     cut: Arc<Cut>,
@@ -168,10 +169,10 @@ impl AsyncWrite for Wire {
     }
 }
 
-/// Takes connections for a member's peer service, until the member ends, and has it handle copies of requests.
+/// Serves a member's peer service, including duplicated requests, until the member exits.
 ///
 /// # Errors
-/// The port is taken.
+/// Fails if the port is in use.
 pub async fn serve(peer: PeerService, copies: Arc<Copies>) -> io::Result<Infallible> {
     let service =
         PeerServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);

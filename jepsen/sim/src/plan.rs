@@ -1,58 +1,59 @@
-//! What a seed means: the cluster, its surroundings and which kinds of faults there will be.
+//! Derives a run's parameters from its seed: cluster size, timing, workload and fault kinds.
 
 use std::fmt;
 use std::time::Duration;
 
 use jepsen::rng::Rng;
 
-/// Kinds of faults. Each run has a random part of them.
+/// A kind of fault. Each run enables a random subset (swarm testing).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Members are split in two; messages between the halves get lost.
+    /// Splits the members into two groups and drops messages between them.
     Partition,
-    /// The same one way only.
+    /// Drops messages in one direction only.
     OneWay,
-    /// A member's messages are held back and come all at once.
+    /// Buffers a member's messages, then delivers them in a burst.
     Hold,
-    /// A link becomes slow.
+    /// Increases a link's latency.
     Delay,
-    /// A link loses everything for a moment, again and again.
+    /// Briefly drops all messages on a link.
     Loss,
-    /// Connections break.
+    /// Resets the connections between two members.
     Reset,
-    /// A process ends; what it wrote is still there.
+    /// Kills a process. Unsynced writes survive.
     Kill,
-    /// A machine loses its power, and of what was not synced, anything.
+    /// Cuts one machine's power. Any unsynced write may be lost.
     PowerCut,
-    /// All machines at once.
+    /// Cuts the power of all machines at once.
     Blackout,
-    /// A disk is full.
+    /// Fills a disk.
     DiskFull,
-    /// A sync fails, and its pages count as clean.
+    /// Fails a sync and marks its pages clean.
     FailedSync,
-    /// A disk is slow.
+    /// Increases a disk's sync latency.
     SlowDisk,
-    /// A wall clock jumps.
+    /// Moves a wall clock forward or backward.
     ClockJump,
-    /// Another member is to lead.
+    /// Transfers leadership.
     Transfer,
-    /// A member writes a snapshot and purges its log.
+    /// Makes a member take a snapshot and purge its Raft log.
     Snapshot,
-    /// The history is compacted.
+    /// Compacts the MVCC history.
     Compact,
-    /// Members are added, promoted, removed, replaced.
+    /// Adds, promotes or removes a member.
     Member,
-    /// Requests between members are handled again, later.
+    /// Redelivers peer requests after a delay.
     Duplicate,
-    /// A member is asked to end, which it does in good order.
+    /// Shuts a member down gracefully.
     Stop,
 }
 
-/// Kinds that there were first. Later ones are drawn apart, so that seeds without them mean what they did.
+/// Number of kinds drawn from the plan's main RNG. The rest use a separate stream, so adding a kind
+/// does not change the plans of seeds that do not select it.
 const FIRST_KINDS: usize = 17;
 
 impl Kind {
-    /// All of them, in the order in which they came.
+    /// All kinds. Append new ones, because plans depend on the order.
     pub const ALL: [Self; 19] = [
         Self::Partition,
         Self::OneWay,
@@ -75,7 +76,7 @@ impl Kind {
         Self::Stop,
     ];
 
-    /// As on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Partition => "partition",
@@ -100,25 +101,25 @@ impl Kind {
         }
     }
 
-    /// The kind of this name.
+    /// Parses a kind from its name.
     pub fn of(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 }
 
-/// A bug put in on purpose, to see that it is found.
+/// A deliberately injected bug, used to verify that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// The log is not synced.
+    /// The WAL is not synced.
     NoSync,
-    /// Disks say that they have synced, and have not.
+    /// Disks acknowledge syncs without persisting the data.
     LyingSync,
-    /// A copy of a forwarded batch is not known again.
+    /// A duplicate of a forwarded batch is applied again.
     BatchTwice,
 }
 
 impl Mutant {
-    /// The mutant of this name.
+    /// Parses a mutant from its name.
     pub fn of(name: &str) -> Option<Self> {
         match name {
             "no-sync" => Some(Self::NoSync),
@@ -129,46 +130,46 @@ impl Mutant {
     }
 }
 
-/// Everything that the seed decides before the run begins.
+/// The parameters of a run, derived from its seed.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The seed.
     pub seed: u64,
-    /// Members at the beginning.
+    /// Initial cluster size.
     pub members: usize,
-    /// Places for members, the first included.
+    /// Number of machines, including those of the initial members.
     pub slots: usize,
-    /// How long there are clients and faults.
+    /// Duration of the phase with client load and faults.
     pub load: Duration,
-    /// `--heartbeat-interval` and `--election-timeout`, milliseconds.
+    /// `--heartbeat-interval` and `--election-timeout`.
     pub timing_ms: (u64, u64),
-    /// A message takes at least and at most so many milliseconds.
+    /// Minimum and maximum message latency.
     pub latency_ms: (u64, u64),
-    /// A sync takes at least and at most so many microseconds.
+    /// Minimum and maximum sync latency.
     pub sync_micros: (u64, u64),
     /// `--snapshot-catchup-entries`.
     pub catchup_entries: u64,
-    /// Clients of each member.
+    /// Clients per member.
     pub clients: usize,
-    /// The mean pause between a client's requests, milliseconds.
+    /// Mean delay between a client's requests.
     pub pause_ms: u64,
-    /// Keys that they write.
+    /// Number of keys in the workload.
     pub keys: u64,
-    /// How much faster each slot's clock runs, in thousandths.
+    /// Clock drift of each slot, in thousandths. Positive means fast.
     pub drift_permille: Vec<i64>,
-    /// The mean pause between two faults, milliseconds.
+    /// Mean delay between faults.
     pub calm_ms: u64,
-    /// Which faults there are.
+    /// The enabled fault kinds.
     pub kinds: Vec<Kind>,
-    /// The bug put in.
+    /// The injected bug, if any.
     pub mutant: Option<Mutant>,
 }
 
-/// The fastest clock, in thousandths above the right one.
+/// Maximum clock drift, in thousandths.
 pub const DRIFT_PERMILLE_MAX: u64 = 50;
 
 impl Plan {
-    /// The plan of a seed.
+    /// Derives the plan for `seed`.
     pub fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let members = *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 5]);
@@ -239,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_has_one_plan_and_seeds_have_different_ones() {
+    fn plans_are_deterministic_and_cover_all_fault_kinds() {
         assert_eq!(Plan::new(7).to_string(), Plan::new(7).to_string());
         assert_ne!(Plan::new(7).to_string(), Plan::new(8).to_string());
         for kind in Kind::ALL {

@@ -1,5 +1,5 @@
-//! One seed from its beginning to the verdict: load with faults, then everything is mended and must work again, then the
-//! history is judged.
+//! Runs one seed in three phases: apply load and faults, heal and wait for recovery, then check the
+//! history.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,65 +16,66 @@ use crate::member::{Ask, STOPPED};
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
 
-/// Once everything is mended, members must serve, take writes and agree within this.
+/// Time allowed after healing for all members to serve, accept a write and converge.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(20);
-/// How often the membership is looked at.
+/// Interval between polls for membership changes.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
-/// How often, at the end, each member is asked for a write until it has done one.
+/// Retry interval of each member's probe write during recovery.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// A run with fewer answered operations proves nothing.
+/// A run with fewer successful operations is inconclusive.
 const ANSWERED_MIN: u64 = 10;
 
-/// What panicked; a task's panic ends the task alone and would go unseen.
+/// Recorded panic messages. A panic terminates only its own task and would otherwise go unnoticed.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Lets every panic of the process be a failure of its run.
+/// Installs a panic hook that makes any panic fail the run.
 pub fn note_panics() {
     std::panic::set_hook(Box::new(|panic| PANICS.lock().push(panic.to_string().replace('\n', " "))));
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// Broken promises; none = valid.
+    /// The violations found. Empty if the run is valid.
     pub failures: Vec<String>,
-    /// Why the run proves nothing, if it does not.
+    /// Reasons why the run is inconclusive, if any.
     pub inconclusive: Vec<String>,
-    /// The hash of all events.
+    /// Hash of all trace events.
     pub trace_hash: String,
-    /// How many there were.
+    /// Number of trace events.
     pub events: u64,
-    /// Simulated time, seconds.
+    /// Simulated time.
     pub simulated_seconds: f64,
-    /// Steps of the world.
+    /// Simulation steps.
     pub steps: u64,
-    /// Seconds from the mending until everything worked.
+    /// Time from healing all faults to full recovery.
     pub recovery_seconds: f64,
-    /// Operations of clients.
+    /// Client operations.
     pub operations: u64,
-    /// Those that were answered.
+    /// Operations that succeeded.
     pub answered: u64,
-    /// Those without an outcome.
+    /// Indeterminate operations.
     pub unknown: u64,
     /// Log entries that were applied.
     pub entries: u64,
     /// Terms with a leader.
     pub terms: u64,
-    /// Snapshots installed by laggards.
+    /// Snapshots installed by lagging followers.
     pub installs: u64,
-    /// Messages on watches.
+    /// Watch responses.
     pub messages: u64,
-    /// Processes that ended in the middle.
+    /// Processes that were killed or exited during the run.
     pub crashes: u64,
-    /// Requests between members that were handled a second time.
+    /// Duplicated peer requests that were handled.
     pub copies: u64,
     /// Faults by kind.
     pub faults: BTreeMap<String, u64>,
 }
 
-/// Runs a plan. Of a process it must be the only run: see `determinism`.
+/// Runs a plan and returns its outcome and the nemesis log. Call at most once per process; see
+/// `determinism`.
 pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     let (seed, load) = (plan.seed, plan.load);
     let mut cluster = Cluster::new(plan, prints);
@@ -137,7 +138,7 @@ fn describe(broken: &Broken) -> String {
     format!("{}: {}", broken.invariant, broken.text)
 }
 
-/// Waits until all members serve, have taken a write each and agree.
+/// Waits until every member is serving, has accepted a write and has converged.
 fn recover(cluster: &mut Cluster) -> Result<(), String> {
     let healed = cluster.elapsed();
     let deadline = healed + LIVENESS_DEADLINE;
@@ -146,12 +147,13 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
     let mut clients_stopped = false;
     loop {
         for ended in cluster.step() {
-            // Who was removed hears of it now.
+            // A removed member may learn of its removal only after healing.
             if ended.reason.contains("removed from the cluster") {
                 cluster.vacate(ended.slot);
                 probes.remove(&ended.slot);
             } else if ended.reason == STOPPED || ended.disk_failed && cluster.elapsed() <= healed + STOP_DEADLINE {
-                // It was asked to end, or its disk failed, before all was mended; a new process finds nothing wrong.
+                // The shutdown request or disk failure predates the healing, so a restart must
+                // succeed.
                 probes.remove(&ended.slot);
                 cluster.start(ended.slot);
             } else {
@@ -193,7 +195,7 @@ struct Probe {
     is_done: bool,
 }
 
-/// The slots of the cluster's members.
+/// Returns the slots of the current members.
 fn seats(cluster: &Cluster) -> Vec<usize> {
     let ids: Vec<u64> = cluster.members().unwrap_or_default().iter().map(|member| member.id).collect();
     let sits =
@@ -208,8 +210,8 @@ fn state(cluster: &Cluster, slot: usize) -> String {
     format!("node {slot} serving: {live}, revision {}, {status:?}", node.store().revision())
 }
 
-/// Whether all have applied everything that is committed, and hold the same. That equal entries gave equal states the
-/// invariants say.
+/// Returns true if no proposals are pending and all members have the same applied index, revision
+/// and hash. The invariants check the intermediate states.
 fn agree(cluster: &Cluster, seats: &[usize]) -> bool {
     let all: Option<Vec<_>> =
         seats.iter().map(|&slot| Some(cluster.slots[slot].live.lock().as_ref()?.node.clone())).collect();
@@ -221,12 +223,12 @@ fn agree(cluster: &Cluster, seats: &[usize]) -> bool {
     nodes.iter().all(|node| node.proposals_pending() == 0 && place(node) == first)
 }
 
-/// The checkers of the harness for real processes, over what clients saw.
+/// Checks the client history with the checkers that the harness uses for real clusters.
 fn judge(cluster: &Cluster, healed: Duration) -> Vec<Finding> {
     let (ops, streams, log) = cluster.world.witness.history();
     let mut findings = vec![revisions::check(&ops, &log), watch::check(&streams, &ops, &log)];
     if cluster.world.plan.drift_permille.iter().all(|drift| *drift == 0) {
-        // There are faults all the time, so that nothing is late.
+        // Declare one fault window over the whole run, so that no expiry counts as late.
         let nodes = (0..cluster.slots.len() as u32).collect();
         let (start, end) = (0, healed.as_nanos() as u64 * 100);
         let faults = [Fault { name: "all".into(), nodes, start, end, ..Fault::default() }];

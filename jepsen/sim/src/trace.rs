@@ -1,11 +1,11 @@
-//! Everything that happens, as one hash: two runs of a seed are the same when their hashes are.
+//! Hashes every event of a simulation. Equal hashes show that two runs of a seed were identical.
 
 use std::fmt::{self, Write};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The hash of all events so far, and where they are shown.
+/// A running hash of all events, which can also print them.
 #[derive(Debug)]
 pub struct Trace(Mutex<Inner>);
 
@@ -17,7 +17,7 @@ struct Inner {
     prints: bool,
 }
 
-/// FNV-1a, 64 bits: the same everywhere and always.
+/// 64-bit FNV-1a, which is stable across platforms and releases.
 #[derive(Clone, Copy, Debug)]
 pub struct Hash(u64);
 
@@ -28,14 +28,14 @@ impl Default for Hash {
 }
 
 impl Hash {
-    /// Adds bytes.
+    /// Feeds `bytes` into the hash.
     pub fn add(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.0 = (self.0 ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
 
-    /// What it has come to.
+    /// Returns the current hash value.
     pub fn value(self) -> u64 {
         self.0
     }
@@ -49,22 +49,22 @@ impl Write for Hash {
 }
 
 impl Trace {
-    /// Nothing yet; `prints` shows every event on standard output.
+    /// Creates an empty trace. If `prints` is set, events are also printed to stdout.
     pub fn new(prints: bool) -> Self {
         Self(Mutex::new(Inner { hash: Hash::default(), events: 0, now: Duration::ZERO, prints }))
     }
 
-    /// Moves the time between steps of the world.
+    /// Sets the time used for events between simulation steps.
     pub fn set_elapsed(&self, now: Duration) {
         self.0.lock().now = now;
     }
 
-    /// Time since the world began: exact where a member runs, else as of the last step.
+    /// Returns the simulated time: exact inside a host, and as of the last step elsewhere.
     pub fn now(&self) -> Duration {
         turmoil::sim_elapsed().unwrap_or_else(|| self.0.lock().now)
     }
 
-    /// Adds an event, with its time.
+    /// Records an event with the current time.
     pub fn note(&self, event: fmt::Arguments<'_>) {
         let now = self.now();
         let mut inner = self.0.lock();
@@ -76,7 +76,7 @@ impl Trace {
         }
     }
 
-    /// Events and their hash.
+    /// Returns the number of events and their hash.
     pub fn sum(&self) -> (u64, u64) {
         let inner = self.0.lock();
         (inner.events, inner.hash.value())
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_tells_order_content_and_time() {
+    fn hash_depends_on_order_content_and_time() {
         let sum = |events: &[(u64, &str)]| {
             let trace = Trace::new(false);
             for (nanos, event) in events {

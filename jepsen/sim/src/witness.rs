@@ -1,4 +1,5 @@
-//! Sees everything: keeps the trace, the invariants' books and the history that the checkers judge at the end.
+//! The simulation's global observer. Members and clients report events here. It traces them, checks
+//! the invariants, and records the history for the checkers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,18 +22,18 @@ use crate::invariant::watch::Watches;
 use crate::invariant::{Broken, Held};
 use crate::trace::{Hash, Trace};
 
-/// What a log entry of commands is called by the log store.
+/// The WAL's entry kind for a batch of commands.
 const KIND_PROPOSAL: u8 = 1;
-/// The whole state is hashed after one entry in so many: it is the dearest of all checks.
+/// Number of entries between hashes of the full state, which is the most expensive check.
 const HASHED_ONE_IN: u64 = 8;
-/// Revisions looked at after one entry; a batch has fewer.
+/// Maximum number of revisions per history read. Larger than any batch.
 const REVISIONS_MAX: usize = 1 << 16;
-/// Broken promises that are kept; more tell nothing new.
+/// Maximum number of violations kept. Further ones add no information.
 const BROKEN_MAX: usize = 20;
 
-/// See the module.
+/// Records the events of a run and checks invariants as they arrive.
 pub struct Witness {
-    /// The events.
+    /// The event trace.
     pub trace: Arc<Trace>,
     seen: Mutex<Seen>,
 }
@@ -45,7 +46,7 @@ struct Seen {
     states: States,
     leases: Leases,
     watches: Watches,
-    /// By member: the revision up to which its changes were looked at.
+    /// The last revision checked on each member.
     looked: BTreeMap<u32, i64>,
     ops: Vec<Op>,
     open: BTreeMap<u64, Op>,
@@ -65,27 +66,27 @@ impl Seen {
     }
 }
 
-/// What a run came to, in numbers.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Operations of clients.
+    /// Client operations.
     pub operations: u64,
-    /// Those that were answered.
+    /// Operations that succeeded.
     pub answered: u64,
-    /// Those without an outcome.
+    /// Indeterminate operations.
     pub unknown: u64,
-    /// Entries applied by anybody.
+    /// Entries applied by at least one member.
     pub entries: u64,
     /// Terms with a leader.
     pub terms: u64,
-    /// Snapshots installed by laggards.
+    /// Snapshots installed by lagging followers.
     pub installs: u64,
-    /// Messages on watches.
+    /// Watch responses.
     pub messages: u64,
 }
 
 impl Witness {
-    /// Has seen nothing. `second_permille`: see [`Leases::new`].
+    /// Creates an observer with an empty history. See [`Leases::new`] for `second_permille`.
     pub fn new(trace: Arc<Trace>, second_permille: u64) -> Arc<Self> {
         let seen = Seen {
             broken: Vec::new(),
@@ -109,24 +110,24 @@ impl Witness {
         self.trace.now().as_nanos() as u64
     }
 
-    /// Broken promises so far.
+    /// Returns the violations found so far.
     pub fn broken(&self) -> Vec<Broken> {
         self.seen.lock().broken.clone()
     }
 
-    /// Something else that must not be.
+    /// Records a violation that the caller detected.
     pub fn breaks(&self, invariant: &'static str, text: String) {
         self.seen.lock().check(&self.trace, Err(Broken { invariant, text }));
     }
 
-    /// A member leads.
+    /// Records that `member` is the leader in `term`.
     pub fn leads(&self, term: u64, member: u64) {
         let mut seen = self.seen.lock();
         let held = seen.leaders.leads(term, member);
         seen.check(&self.trace, held);
     }
 
-    /// A member starts with what its disk held.
+    /// Checks the state that a member recovered from disk.
     pub fn starts(&self, node: u32, index: u64, store: &Store) {
         let mut seen = self.seen.lock();
         let place = Place { index, revision: store.revision() };
@@ -141,12 +142,13 @@ impl Witness {
         }
     }
 
-    /// What clients know by now.
+    /// Returns the highest revision that any client has observed.
     pub fn acknowledged(&self) -> i64 {
         self.seen.lock().progress.acknowledged()
     }
 
-    /// A member is ready to serve, having been asked when clients knew `acknowledged`.
+    /// Checks that a newly ready member has reached `acknowledged`, the highest revision that
+    /// clients had observed when it started.
     pub fn is_ready(&self, node: u32, revision: i64, acknowledged: i64) {
         let mut seen = self.seen.lock();
         self.trace.note(format_args!("{node} ready at {revision}"));
@@ -154,7 +156,7 @@ impl Witness {
         seen.check(&self.trace, held);
     }
 
-    /// A client sends a request.
+    /// Records an invocation and returns the operation's ID.
     pub fn sends(&self, process: u32, node: u32, request: &Request) -> u64 {
         let mut seen = self.seen.lock();
         let (id, start) = (seen.next_op, self.now());
@@ -168,7 +170,7 @@ impl Witness {
         id
     }
 
-    /// The request has its outcome.
+    /// Records the completion of an operation.
     pub fn ends(&self, id: u64, outcome: Outcome) {
         let mut seen = self.seen.lock();
         let Some(mut op) = seen.open.remove(&id) else { return };
@@ -186,7 +188,7 @@ impl Witness {
         seen.ops.push(op);
     }
 
-    /// A member ended: nobody will hear of what it was asked.
+    /// Completes an exited member's in-flight operations as indeterminate.
     pub fn member_ended(&self, node: u32) {
         let mut seen = self.seen.lock();
         let now = self.now();
@@ -197,7 +199,7 @@ impl Witness {
         }
     }
 
-    /// A watch is opened; its number.
+    /// Records a new watch stream and returns its ID.
     pub fn opens(&self, stream: Stream) -> u64 {
         let mut seen = self.seen.lock();
         let id = seen.streams.len() as u64;
@@ -207,7 +209,7 @@ impl Witness {
         id
     }
 
-    /// A watch shows something.
+    /// Records and checks a watch response.
     pub fn shows(&self, stream: u64, message: Message) {
         let mut seen = self.seen.lock();
         let message = Message { t: self.now(), ..message };
@@ -217,22 +219,22 @@ impl Witness {
         seen.streams[stream as usize].messages.push(message);
     }
 
-    /// A watch ended, or the reader waited for this revision at the end.
+    /// Updates the record of a stream, for example when it closes.
     pub fn stream(&self, stream: u64, change: impl FnOnce(&mut Stream)) {
         change(&mut self.seen.lock().streams[stream as usize]);
     }
 
-    /// The operations and watches, and the order of changes.
+    /// Returns the operations, the watch streams and the revision log.
     pub fn history(&self) -> (Vec<Op>, Vec<Stream>, Log) {
         let seen = self.seen.lock();
         let mut ops = seen.ops.clone();
-        // Still under way when the run ended, and perhaps done: nobody knows.
+        // Operations still in flight are indeterminate.
         ops.extend(seen.open.values().map(|op| Op { end: self.now(), ..op.clone() }));
         ops.sort_by_key(|op| (op.end, op.id));
         (ops, seen.streams.clone(), Log { entries: seen.watches.order().clone(), base: 1 })
     }
 
-    /// The run in numbers.
+    /// Returns the run's statistics.
     pub fn counts(&self) -> Counts {
         let seen = self.seen.lock();
         Counts {
@@ -246,11 +248,11 @@ impl Witness {
         }
     }
 
-    /// Takes over what a member's state has that was not looked at.
+    /// Passes a member's unchecked revisions to the watch invariant.
     fn look(&self, seen: &mut Seen, node: u32, store: &Store) {
         let (after, head) = (seen.looked.insert(node, store.revision()).unwrap_or(1), store.revision());
         let mut after = after;
-        // What a snapshot brought may be compacted already; then others have shown it.
+        // Revisions from a snapshot may already be compacted. Other members have reported those.
         while let Ok(batches) = store.history(after, head, REVISIONS_MAX, usize::MAX) {
             let Some(last) = batches.last() else { return };
             after = last.revision;
@@ -264,7 +266,7 @@ impl Witness {
     }
 }
 
-/// An operation that nobody will hear of again.
+/// Returns an indeterminate outcome with the reason `why`.
 pub fn gave_up(why: &str) -> Outcome {
     Outcome::Info { err: Failure { code: "deadline".into(), msg: why.into(), definite: false } }
 }
@@ -291,7 +293,7 @@ fn event(kind: ChangeKind, record: &Record, revision: i64) -> Event {
     }
 }
 
-/// Everything that members must hold alike.
+/// Hashes the state that must be identical on all members.
 fn hash_of(store: &Store) -> u64 {
     let mut hash = Hash::default();
     hash.add(&store.meta().encode());
@@ -305,7 +307,7 @@ fn entry_of(entry: &LogEntry) -> Entry {
     Entry { index: entry.index, term: entry.term, sum }
 }
 
-/// Leases that an entry ends.
+/// Returns the leases that `entry` revokes.
 fn revoked(entry: &LogEntry) -> Vec<i64> {
     let proposal = (entry.kind == KIND_PROPOSAL).then(|| Proposal::from_bytes(entry.payload.clone())).flatten();
     let commands = proposal.and_then(|proposal| Command::decode_batch(proposal.parts().2).ok()).unwrap_or_default();
@@ -313,11 +315,11 @@ fn revoked(entry: &LogEntry) -> Vec<i64> {
     commands.iter().filter_map(id).collect()
 }
 
-/// One member's observer.
+/// Forwards one member's Raft events to the [`Witness`].
 pub struct Eye {
-    /// Whose.
+    /// The member's slot.
     pub node: u32,
-    /// Who is told.
+    /// The receiver of the events.
     pub witness: Arc<Witness>,
 }
 

@@ -1,5 +1,5 @@
-//! Runs a handful of seeds, as whoever uses the program does: they are valid, the same seed is the same run, and a bug that
-//! is put in is found.
+//! End-to-end tests of the `sim` binary: sample seeds are valid, runs are deterministic, and
+//! mutants are detected.
 
 use std::process::{Command, Output};
 
@@ -12,20 +12,20 @@ fn shown(output: &Output) -> String {
 }
 
 #[test]
-fn a_handful_of_seeds_is_valid() {
+fn sample_seeds_are_valid() {
     let output = sim(&["--seeds", "1..21"]);
     assert!(output.status.success(), "{}", shown(&output));
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run_in_another_process() {
+fn runs_are_deterministic_across_processes() {
     let output = sim(&["--seeds", "100..104", "--twice"]);
     assert!(output.status.success(), "{}", shown(&output));
     assert!(shown(&output).contains("4 repeated identically"), "{}", shown(&output));
 }
 
 #[test]
-fn members_that_lose_what_they_acknowledged_are_found() {
+fn detects_lost_acknowledged_writes() {
     for mutant in ["--mutant=no-sync", "--mutant=lying-sync"] {
         let output = sim(&["--seeds", "1..13", "--only=power-cut,blackout", mutant]);
         assert_eq!(output.status.code(), Some(1), "{mutant}: {}", shown(&output));
@@ -33,7 +33,7 @@ fn members_that_lose_what_they_acknowledged_are_found() {
 }
 
 #[test]
-fn a_batch_that_is_done_again_when_it_comes_again_is_found() {
+fn detects_batch_applied_twice() {
     let output = sim(&["--seeds", "1..13", "--only=duplicate", "--mutant=batch-twice"]);
     assert_eq!(output.status.code(), Some(1), "{}", shown(&output));
 }

@@ -1,20 +1,20 @@
-//! What a member has applied never goes back: entry by entry while it runs, and over a restart nothing is lost that
-//! anybody was told of.
+//! Invariant: applied state is monotonic. A running member applies entries consecutively, and a
+//! restart loses no acknowledged write.
 
 use std::collections::BTreeMap;
 
 use super::{Broken, Held};
 
-/// How far a member is.
+/// A member's apply position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// The last entry applied.
+    /// The applied index.
     pub index: u64,
-    /// The revision of its state.
+    /// The store revision.
     pub revision: i64,
 }
 
-/// How far each member is, and what clients were told.
+/// Tracks each member's apply position and the highest acknowledged revision.
 #[derive(Debug, Default)]
 pub struct Progress {
     members: BTreeMap<u32, Place>,
@@ -26,10 +26,10 @@ fn broken(text: String) -> Broken {
 }
 
 impl Progress {
-    /// A member starts with what it found on its disk.
+    /// Records the position that a member recovered from disk.
     ///
     /// # Errors
-    /// It has what nobody has committed.
+    /// Fails if the position is past the commit index.
     pub fn starts(&mut self, node: u32, place: Place, committed: u64) -> Held {
         self.members.insert(node, place);
         if place.index <= committed {
@@ -38,10 +38,10 @@ impl Progress {
         Err(broken(format!("node {node} started at {place:?}, past commit index {committed}")))
     }
 
-    /// A member applies the next entry.
+    /// Records that a member applied an entry.
     ///
     /// # Errors
-    /// It is not the next one, or the revision falls.
+    /// Fails if the index is not consecutive or the revision decreased.
     pub fn applies(&mut self, node: u32, to: Place) -> Held {
         let from = self.members.insert(node, to).unwrap_or_default();
         let first = from.index == 0 && to.index <= 1;
@@ -51,10 +51,10 @@ impl Progress {
         Err(broken(format!("node {node} applied out of order: {from:?}, then {to:?}")))
     }
 
-    /// A member's state is replaced by a snapshot's.
+    /// Records that a member installed a snapshot.
     ///
     /// # Errors
-    /// It is older.
+    /// Fails if the snapshot is older than the member's state.
     pub fn installs(&mut self, node: u32, to: Place) -> Held {
         let from = self.members.insert(node, to).unwrap_or_default();
         if to.index >= from.index && to.revision >= from.revision {
@@ -63,20 +63,21 @@ impl Progress {
         Err(broken(format!("a snapshot rolled node {node} back from {from:?} to {to:?}")))
     }
 
-    /// A client was answered at a revision.
+    /// Records that a client received a response at `revision`.
     pub fn acknowledges(&mut self, revision: i64) {
         self.acknowledged = self.acknowledged.max(revision);
     }
 
-    /// The newest revision that a client was told of.
+    /// Returns the highest revision that any client has observed.
     pub fn acknowledged(&self) -> i64 {
         self.acknowledged
     }
 
-    /// A member says that it is ready; `acknowledged` is what clients had been told when it was asked.
+    /// Checks a member that has become ready. `acknowledged` is the highest revision that clients
+    /// had observed when the member started.
     ///
     /// # Errors
-    /// It lacks some of that.
+    /// Fails if the member's revision is below `acknowledged`.
     pub fn is_ready(&self, node: u32, revision: i64, acknowledged: i64) -> Held {
         if revision >= acknowledged {
             return Ok(());
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_back_gaps_and_losses_are_found() {
+    fn detects_regressions_gaps_and_lost_writes() {
         let mut progress = Progress::default();
         assert_eq!(progress.starts(0, place(0, 1), 0), Ok(()));
         assert_eq!(progress.applies(0, place(0, 1)), Ok(()));

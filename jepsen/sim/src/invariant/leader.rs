@@ -1,18 +1,18 @@
-//! At most one member leads in a term.
+//! Invariant: each term has at most one leader (Raft's Election Safety).
 
 use std::collections::BTreeMap;
 
 use super::{Broken, Held};
 
-/// Who led in which term.
+/// The leader of each term.
 #[derive(Debug, Default)]
 pub struct Leaders(BTreeMap<u64, u64>);
 
 impl Leaders {
-    /// A member leads in a term.
+    /// Records that `member` is the leader in `term`.
     ///
     /// # Errors
-    /// Another one did.
+    /// Fails if the term already has a different leader.
     pub fn leads(&mut self, term: u64, member: u64) -> Held {
         let leader = *self.0.entry(term).or_insert(member);
         if leader == member {
@@ -21,7 +21,7 @@ impl Leaders {
         Err(Broken { invariant: "leader", text: format!("term {term} has two leaders: {leader:x} and {member:x}") })
     }
 
-    /// Terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn terms(&self) -> usize {
         self.0.len()
     }
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_leaders_of_one_term_are_found_and_those_of_two_terms_are_not() {
+    fn detects_two_leaders_in_one_term() {
         let mut leaders = Leaders::default();
         assert_eq!(leaders.leads(1, 7), Ok(()));
         assert_eq!(leaders.leads(2, 8), Ok(()));

@@ -1,5 +1,5 @@
-//! No lease ends by itself before its time: at least its TTL after the last renewal that was answered had been sent, as
-//! far as the members' clocks run right.
+//! Invariant: no lease expires early. A lease lasts at least its TTL from the time its last
+//! acknowledged keep-alive was sent, allowing for clock drift.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,10 @@ use super::{Broken, Held};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// What clients know of leases. Times are in nanoseconds.
+/// Tracks leases as clients observe them. Times are in nanoseconds.
 #[derive(Debug)]
 pub struct Leases {
-    /// The shortest second of any member's clock, in thousandths of a second.
+    /// Length of one second on the fastest member clock, in milliseconds.
     second_permille: u64,
     lives: BTreeMap<i64, Life>,
     revoked: BTreeSet<i64>,
@@ -23,32 +23,33 @@ struct Life {
 }
 
 impl Leases {
-    /// None yet; no clock runs faster than a second in so many milliseconds.
+    /// Creates an empty tracker. `second_permille` is the length of one second on the fastest
+    /// member clock, in milliseconds.
     pub fn new(second_permille: u64) -> Self {
         Self { second_permille, lives: BTreeMap::new(), revoked: BTreeSet::new() }
     }
 
-    /// A grant, sent at `sent`, was answered.
+    /// Records an acknowledged grant that was invoked at `sent`.
     pub fn granted(&mut self, id: i64, ttl: i64, sent: u64) {
         self.lives.insert(id, Life { ttl, renewed: sent });
     }
 
-    /// A renewal, sent at `sent`, was answered.
+    /// Records an acknowledged keep-alive that was invoked at `sent`.
     pub fn renewed(&mut self, id: i64, sent: u64) {
         if let Some(life) = self.lives.get_mut(&id) {
             life.renewed = life.renewed.max(sent);
         }
     }
 
-    /// A client asks for its end.
+    /// Records that a client invoked a revoke.
     pub fn asked_to_end(&mut self, id: i64) {
         self.revoked.insert(id);
     }
 
-    /// It was revoked for the first time.
+    /// Records the first time that any member applies the lease's revocation.
     ///
     /// # Errors
-    /// Nobody asked, and its time is not over.
+    /// Fails if no client revoked the lease and its TTL has not elapsed.
     pub fn ends(&mut self, id: i64, now: u64) -> Held {
         let Some(life) = self.lives.remove(&id).filter(|_| !self.revoked.contains(&id)) else { return Ok(()) };
         let lasted = now.saturating_sub(life.renewed);
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_early_end_is_found_unless_somebody_asked_for_it() {
+    fn detects_early_expiry_of_unrevoked_lease() {
         let mut leases = Leases::new(900);
         leases.granted(1, 2, SECOND);
         leases.renewed(1, 2 * SECOND);

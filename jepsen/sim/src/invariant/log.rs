@@ -1,21 +1,22 @@
-//! Logs agree: an index and a term name the same bytes on all members, and what was committed at an index stays.
+//! Invariant: entries with the same index and term are identical on all members, and a committed
+//! entry never changes (Raft's Log Matching and State Machine Safety).
 
 use std::collections::BTreeMap;
 
 use super::{Broken, Held};
 
-/// An entry by its place and its content.
+/// The ID and checksum of a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place.
+    /// The log index.
     pub index: u64,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// A sum over its kind and its bytes.
+    /// Checksum of the entry's kind and payload.
     pub sum: u32,
 }
 
-/// All entries that any member ever had, and those that any has applied.
+/// Every entry that any member has appended or applied.
 #[derive(Debug, Default)]
 pub struct Logs {
     appended: BTreeMap<(u64, u64), (u32, u32)>,
@@ -23,10 +24,10 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// A member takes an entry into its log.
+    /// Records that a member appended an entry to its log.
     ///
     /// # Errors
-    /// Another one has other bytes there.
+    /// Fails if an entry with the same index and term had a different checksum.
     pub fn appended(&mut self, node: u32, entry: Entry) -> Held {
         let (sum, by) = *self.appended.entry((entry.index, entry.term)).or_insert((entry.sum, node));
         if sum == entry.sum {
@@ -36,10 +37,10 @@ impl Logs {
         Err(Broken { invariant: "log", text })
     }
 
-    /// A member applies an entry, which is committed therefore.
+    /// Records that a member applied an entry, which implies that the entry is committed.
     ///
     /// # Errors
-    /// Another entry was committed there.
+    /// Fails if a different entry was committed at that index.
     pub fn applied(&mut self, node: u32, entry: Entry) -> Held {
         self.appended(node, entry)?;
         let (committed, by) = *self.committed.entry(entry.index).or_insert((entry, node));
@@ -50,12 +51,12 @@ impl Logs {
         Err(Broken { invariant: "log", text })
     }
 
-    /// Whether nobody has applied this index yet.
+    /// Returns true if no member has applied `index` yet.
     pub fn is_news(&self, index: u64) -> bool {
         !self.committed.contains_key(&index)
     }
 
-    /// The last index that any member has applied.
+    /// Returns the highest index that any member has applied.
     pub fn last_committed(&self) -> u64 {
         self.committed.last_key_value().map_or(0, |(index, _)| *index)
     }
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_under_one_id_are_found() {
+    fn detects_different_entries_with_same_index_and_term() {
         let mut logs = Logs::default();
         assert_eq!(logs.appended(0, entry(5, 1, 9)), Ok(()));
         assert_eq!(logs.appended(1, entry(5, 2, 8)), Ok(()), "uncommitted entries of different terms may conflict");
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_committed_entry_that_changes_is_found() {
+    fn detects_changed_committed_entry() {
         let mut logs = Logs::default();
         assert_eq!(logs.applied(0, entry(5, 1, 9)), Ok(()));
         assert_eq!(logs.applied(1, entry(5, 1, 9)), Ok(()));

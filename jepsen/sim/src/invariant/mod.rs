@@ -1,5 +1,6 @@
-//! What must hold at every moment. Each is a plain book that is told of events and says what contradicts it; none knows
-//! where the events come from, so that each can be shown a trace that breaks it.
+//! Safety invariants, checked throughout a simulation. Each checker is a state machine that
+//! consumes events and reports violations. The checkers do not depend on the simulator, so unit
+//! tests can feed them invalid traces.
 
 pub mod applied;
 pub mod leader;
@@ -8,14 +9,14 @@ pub mod log;
 pub mod state;
 pub mod watch;
 
-/// A broken promise, in words.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// Which invariant.
+    /// The name of the invariant.
     pub invariant: &'static str,
-    /// What was expected and what was seen.
+    /// A description of the expected and observed behaviour.
     pub text: String,
 }
 
-/// Whether an event is as it must be.
+/// The result of checking one event.
 pub type Held = Result<(), Broken>;

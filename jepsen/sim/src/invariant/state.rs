@@ -1,4 +1,4 @@
-//! Members that have applied the same entries hold the same state.
+//! Invariant: members that have applied the same entries have the same state.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use super::{Broken, Held};
 pub struct States(BTreeMap<u64, (u64, u32)>);
 
 impl States {
-    /// A member's state after an entry.
+    /// Records a member's state hash after it applied `index`.
     ///
     /// # Errors
-    /// Another member's differs.
+    /// Fails if a different hash was recorded for that index.
     pub fn is(&mut self, node: u32, index: u64, hash: u64) -> Held {
         let (known, by) = *self.0.entry(index).or_insert((hash, node));
         if known == hash {
@@ -22,12 +22,12 @@ impl States {
         Err(Broken { invariant: "state", text })
     }
 
-    /// Entries behind which a state is known.
+    /// Returns the number of indexes with a recorded hash.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether none is.
+    /// Returns true if no hash has been recorded.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_that_differs_is_found() {
+    fn detects_diverged_state() {
         let mut states = States::default();
         assert_eq!(states.is(0, 3, 1), Ok(()));
         assert_eq!(states.is(1, 3, 1), Ok(()));

@@ -1,4 +1,5 @@
-//! A watch of everything shows every revision once, whole, in order, as it was applied.
+//! Invariant: a watch on all keys delivers each applied revision exactly once, atomically and in
+//! order.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +7,11 @@ use jepsen::history::stream::{Entry, Event, Message};
 
 use super::{Broken, Held};
 
-/// The order of all changes, and how far each watcher is.
+/// Tracks the applied revisions and the position of each watcher.
 #[derive(Debug, Default)]
 pub struct Watches {
     order: BTreeMap<i64, Entry>,
-    /// By stream: the next revision that it must show.
+    /// The next revision that each stream must deliver.
     next: BTreeMap<u64, i64>,
 }
 
@@ -19,10 +20,10 @@ fn broken(text: String) -> Broken {
 }
 
 impl Watches {
-    /// A member applied these changes as one revision.
+    /// Records the events that a member applied in one revision.
     ///
     /// # Errors
-    /// Another one applied others.
+    /// Fails if another member applied different events in that revision.
     pub fn applied(&mut self, entry: Entry) -> Held {
         let (node, rev) = (entry.node, entry.rev);
         match self.order.get(&rev) {
@@ -35,20 +36,20 @@ impl Watches {
         }
     }
 
-    /// The order as far as it is known.
+    /// Returns the revisions applied so far.
     pub fn order(&self) -> &BTreeMap<i64, Entry> {
         &self.order
     }
 
-    /// A watch of all keys begins at a revision.
+    /// Records a new watch on all keys, starting at revision `start`.
     pub fn opened(&mut self, stream: u64, start: i64) {
         self.next.insert(stream, start);
     }
 
-    /// It shows something.
+    /// Checks a watch response.
     ///
     /// # Errors
-    /// That is not what comes next.
+    /// Fails if the events are not the next ones applied, or a progress notification skips events.
     pub fn shows(&mut self, stream: u64, message: &Message) -> Held {
         let next = self.next.entry(stream).or_insert(1);
         let mut rest = &message.events[..];
@@ -78,7 +79,7 @@ impl Watches {
     }
 }
 
-/// What was there before is shown only on request.
+/// Compares events, ignoring `prev_kv`, which watchers receive only on request.
 fn same(applied: &[Event], shown: &[Event]) -> bool {
     applied.len() == shown.len() && applied.iter().zip(shown).all(|(a, b)| a.kv == b.kv && a.deleted == b.deleted)
 }
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_shows_everything_is_as_it_must_be() {
+    fn complete_watch_is_valid() {
         let mut watches = watches();
         let events = vec![event("a", 2), event("b", 2), event("a", 3), event("b", 3)];
         assert_eq!(watches.shows(1, &message(events)), Ok(()));
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_duplicates_halves_and_false_progress_are_found() {
+    fn detects_gaps_duplicates_partial_revisions_and_false_progress() {
         assert!(watches().shows(1, &message(vec![event("a", 3), event("b", 3)])).is_err(), "a gap");
         assert!(watches().shows(1, &message(vec![event("a", 2)])).is_err(), "partial revision");
         assert!(watches().shows(1, &message(vec![event("b", 2), event("a", 2)])).is_err(), "reordered events");
