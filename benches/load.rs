@@ -1,8 +1,9 @@
-//! A load generator for any server of etcd's v3 API: `cargo bench --bench load -- --help`.
+//! Load generator for any etcd v3 server: `cargo bench --bench load -- --help`.
 //!
-//! It measures what the server spends on an operation, so it must not be what is measured: one thread, HTTP/2 without
-//! a gRPC library, requests encoded by hand, answers looked at only as far as needed to know that they are right.
-//! `benches/compare.py` runs it against kelson and etcd side by side.
+//! The goal is to measure the server's cost per operation, so the client is kept as cheap as
+//! possible. It runs on one thread, speaks HTTP/2 without a gRPC library, encodes requests
+//! directly, and decodes only enough of each response to validate it. `benches/compare.py` runs it
+//! against kelson and etcd side by side.
 
 #[path = "load/client.rs"]
 mod client;
@@ -41,7 +42,7 @@ use watchers::Watchers;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A run that is bounded by `--requests` alone still ends after this.
+/// Time limit for a run that is otherwise bounded only by `--requests`.
 const TIME_MAX: Duration = Duration::from_secs(600);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,7 +63,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// One whole run: connect, prepare, warm up, measure, report. Returns whether anything failed.
+/// Connects, prepares the clients, warms up, measures and reports. Returns true if anything failed.
 async fn run_member(options: Arc<Options>) -> Result<bool, Error> {
     let clock = Clock::system();
     let counter = Counter::new();
@@ -133,7 +134,7 @@ async fn run_member(options: Arc<Options>) -> Result<bool, Error> {
     Ok(report.is_failed())
 }
 
-/// The watchers have connections of their own.
+/// Creates the watchers on dedicated connections.
 async fn watch(
     options: &Arc<Options>,
     clock: &Clock,
@@ -146,7 +147,8 @@ async fn watch(
     Ok(Watchers::create(options, clock, &channels, counter).await?)
 }
 
-/// The warm-up, if the workload can be repeated, and the measured stage.
+/// Returns the bounds of the warm-up stage (if the workload is repeatable) and of the measured
+/// stage.
 fn bounds(options: &Options) -> (Option<Bounds>, Bounds) {
     if options.workload == Workload::Fill {
         let operations = options.keys.div_ceil(options.batch);
@@ -177,7 +179,7 @@ async fn stage(
     Ok(done)
 }
 
-/// Shows the counts on a terminal until it is aborted.
+/// Prints running totals to the terminal until the task is aborted.
 async fn progress(name: String, counter: Counter) {
     let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
     loop {

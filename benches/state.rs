@@ -1,5 +1,8 @@
-//! What the state costs with a million keys: `cargo bench --bench state [keys]`. Prints, asserts nothing about time.
-//! On Linux the figures are CPU time, so that neighbours on the machine do not show; elsewhere time on the clock.
+//! Microbenchmarks of the MVCC store, with a million keys by default:
+//! `cargo bench --bench state [keys]`.
+//!
+//! Timings are printed, not asserted. On Linux they are thread CPU time, which excludes other load
+//! on the machine. Elsewhere they are wall-clock time.
 
 use std::convert::Infallible;
 
@@ -11,7 +14,7 @@ use kelson::proto::etcdserverpb as pb;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Commands made before a round is timed.
+/// Commands per timed round. They are built before timing starts.
 const ROUND: usize = 50_000;
 
 fn main() {
@@ -43,7 +46,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Nanoseconds of CPU that this thread has used, else of the clock.
+    /// Returns this thread's CPU time in nanoseconds, falling back to wall-clock time.
     fn nanos(&self) -> usize {
         let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let used = schedstat.split(' ').next().and_then(|nanos| nanos.parse().ok());
@@ -57,7 +60,7 @@ impl Bench {
         println!("{what:>32}: {} ns", nanos / operations.max(1));
     }
 
-    /// What the index takes by its own account.
+    /// Prints the key index's self-reported size per key.
     fn index(&self) {
         println!("{:>32}: {} B a key", "index", self.store.memory_usage().index_bytes as usize / self.keys);
     }
@@ -76,7 +79,7 @@ impl Bench {
         println!("{what:>32}: {} ns", nanos / range.len().max(1));
     }
 
-    /// A view taken before every put and kept until the next: every put copies its path.
+    /// Holds a fresh view across every put, which forces each put to copy its path in the index.
     fn puts_under_views(&self) {
         let commands: Vec<Command> = (0..ROUND).map(|i| put(scatter(i * 7 + 3, self.keys))).collect();
         self.report("put, known key, a view each", ROUND, || {
@@ -172,7 +175,7 @@ impl Bench {
     }
 }
 
-/// `/registry/<kind>/<namespace>/<name>` as Kubernetes writes them.
+/// Returns a Kubernetes-style key: `/registry/<kind>/<namespace>/<name>`.
 fn key(i: usize) -> Vec<u8> {
     const KINDS: [&str; 6] = ["pods", "events", "configmaps", "secrets", "leases", "replicasets"];
     let kind = KINDS[i % KINDS.len()];
@@ -182,12 +185,12 @@ fn key(i: usize) -> Vec<u8> {
     format!("/registry/{kind}/namespace-{namespace:03}/deployment-{:02}-{name:08x}-{i:07}", hash >> 40 & 31).into()
 }
 
-/// A permutation of `0..keys`, so that neighbours in time are none in key order.
+/// Permutes `0..keys` so that consecutive operations do not touch adjacent keys.
 fn scatter(i: usize, keys: usize) -> usize {
     (i * 7_368_787 + 12_345) % keys
 }
 
-/// A key beside an old one, not used before `at`.
+/// Returns a key that sorts next to key `i` and does not exist before revision `at`.
 fn new_key(i: usize, at: i64) -> Vec<u8> {
     let mut key = key(i);
     key.extend_from_slice(format!("-{at}").as_bytes());
@@ -206,7 +209,7 @@ fn range(key: Vec<u8>, range_end: Vec<u8>) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() }
 }
 
-/// Resident memory of this process, as Linux tells it.
+/// Returns this process's RSS as reported by `/proc`.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok()).unwrap_or(0) * 4096

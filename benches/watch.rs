@@ -1,6 +1,7 @@
-//! What an event costs the server: from `Hub::publish` to encoded responses, and the same over gRPC on loopback.
+//! Measures the server's cost per watch event, from `Hub::publish` to the encoded response, both in
+//! memory and over loopback gRPC.
 //!
-//! `cargo bench --bench watch`. Prints nanoseconds of CPU per delivery.
+//! Run with `cargo bench --bench watch`. Prints CPU nanoseconds per delivery.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use kelson::proto::{Put, Record};
 use prost::Message;
 use tonic::Status;
 
-/// A state whose history nobody needs.
+/// A `History` stub that tracks only the current revision.
 #[derive(Default)]
 struct Tip(AtomicI64);
 
@@ -74,7 +75,7 @@ fn create(key: impl Into<Bytes>, range_end: &'static str) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) }
 }
 
-/// Polls a stream dry as tonic's encoder does; gives back how many responses there were.
+/// Polls and encodes all ready responses, as tonic's encoder does. Returns the number of responses.
 fn drain(stream: &mut (impl Stream<Item = Result<pb::WatchResponse, Status>> + Unpin), out: &mut BytesMut) -> usize {
     let mut context = Context::from_waker(Waker::noop());
     let mut responses = 0;
@@ -139,13 +140,14 @@ fn publish_with_watched_keys(keys: usize, ranges: bool) {
     println!("write beside {keys:6} watched {what}: {:5} ns", nanos / WRITES as u64);
 }
 
-/// CPU time of the calling thread, nanoseconds.
+/// Returns the calling thread's CPU time in nanoseconds.
 fn thread_cpu() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux");
     stat.split(' ').next().and_then(|nanos| nanos.parse().ok()).expect("a number")
 }
 
-/// One server thread, as an io thread of the member, which also writes; clients on another.
+/// Measures delivery over gRPC. One thread both writes and serves, like a member's I/O thread. The
+/// clients run on a second thread.
 fn over_grpc(connections: usize, streams: usize, watchers: usize, value_bytes: usize) {
     const WRITES: usize = 300;
     let writer = Writer::new(value_bytes);
@@ -213,7 +215,7 @@ fn serve(
             writer.write(b"/registry/pods/default/web-0");
             tokio::time::sleep(std::time::Duration::from_millis(2)).await;
         }
-        // The clients hang up when they have all.
+        // The clients close this channel once they have received every event.
         while go.recv().await.is_some() {}
         thread_cpu() - before
     })

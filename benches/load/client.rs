@@ -1,4 +1,4 @@
-//! The clients: each has a share of a connection and does one operation after another.
+//! Load clients. Clients share connections, and each has at most one operation in flight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,24 +12,24 @@ use super::options::{Options, Workload};
 use super::watchers::Watchers;
 use super::wire::{Fields, Message, Value, prefix_end, put};
 
-/// Time to live of a lease that is only granted to be revoked, or kept alive: longer than any run.
+/// TTL for the lease workloads. It exceeds any run, so leases never expire.
 const LEASE_TTL_SECONDS: i64 = 3_600;
-/// A put's value starts with the time it was sent at, in nanoseconds.
+/// Length of the send timestamp (in nanoseconds) at the start of each put's value.
 pub const TIMESTAMP_BYTES: usize = 8;
 
 /// The mod revision of each key.
 pub type ModRevisions = BTreeMap<Vec<u8>, i64>;
 
-/// Small, fast random numbers (splitmix64); good enough to choose keys.
+/// A small, fast PRNG (splitmix64), good enough for choosing keys.
 pub struct Random(u64);
 
 impl Random {
-    /// The same seed gives the same numbers.
+    /// Creates a deterministic generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -38,33 +38,33 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `end`.
+    /// Returns a number in `0..end`.
     pub fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
 }
 
-/// One client.
+/// A client that runs the workload's operations sequentially.
 pub struct Client {
     options: Arc<Options>,
     clock: Clock,
     channel: Channel,
     random: Random,
-    /// Position among the clients.
+    /// Index of this client.
     id: u64,
     value: Vec<u8>,
-    /// `txn-cas` and `kubernetes`: the mod revision that this client believes each of its own keys to have.
+    /// For `txn-cas` and `kubernetes`: the last known mod revision of each key this client owns.
     mod_revisions: Vec<i64>,
-    /// `keep-alive` and `lease-life`: a lease, and the stream for renewals.
+    /// For `keep-alive` and `lease-life`: the client's lease and its keep-alive stream.
     lease: Option<(i64, Sender, Receiver)>,
     watchers: Option<Watchers>,
 }
 
 impl Client {
-    /// Client number `id` on a channel; does what has to be done once before its first operation.
+    /// Creates client `id` on `channel` and performs the workload's one-time setup.
     ///
     /// # Errors
-    /// When the server refuses that.
+    /// Fails if the server rejects a setup request.
     pub async fn prepare(
         options: &Arc<Options>,
         clock: &Clock,
@@ -75,7 +75,7 @@ impl Client {
     ) -> Result<Self, Error> {
         let mut random = Random::new(options.seed.wrapping_mul(0x1_0000).wrapping_add(id));
         let value = (0..options.value_bytes.max(TIMESTAMP_BYTES)).map(|_| random.next() as u8).collect();
-        // Counts and pages want no keys but those of `fill`.
+        // Count and page requests expect exactly the keys that `fill` wrote.
         let own_keys = match options.workload {
             Workload::TxnCas => options.keys.div_ceil(options.clients as u64),
             Workload::Kubernetes => (options.keys / options.clients as u64).max(1),
@@ -103,8 +103,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Takes turns until the stage ends. A refused operation is counted and the client goes on; a broken connection
-    /// ends it.
+    /// Runs operations until the stage ends. A gRPC error status is counted and the client
+    /// continues; any other error stops the client.
     pub async fn run(mut self, stage: Arc<Stage>, counter: Counter) -> Self {
         while let Some(turn) = stage.turn().await {
             match self.operate(turn).await {
@@ -125,10 +125,10 @@ impl Client {
         self
     }
 
-    /// Gives back what `prepare` took.
+    /// Revokes the lease that `prepare` granted, if any.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// Fails if the server rejects the revocation.
     pub async fn close(mut self) -> Result<(), Error> {
         if let Some((lease, _, _)) = self.lease.take() {
             self.revoke(lease).await?;
@@ -136,7 +136,7 @@ impl Client {
         Ok(())
     }
 
-    /// One operation; returns how many it counts as.
+    /// Runs one step of the workload and returns the number of operations it counts as.
     async fn operate(&mut self, turn: Turn) -> Result<u64, Error> {
         match self.options.workload {
             Workload::Put | Workload::PutWatched | Workload::WatchPrefixes | Workload::WatchFanOut => {
@@ -206,14 +206,15 @@ impl Client {
         }
     }
 
-    /// `If mod_revision(key) == known Then put Else get`, again with what the get says when it did not hold.
+    /// Runs `If mod_revision(key) == known Then put Else get`. If the compare fails, retries with
+    /// the revision that the get returned.
     async fn compare_and_swap(&mut self) -> Result<(), Error> {
         self.renew_value();
         let own = self.random.below(self.mod_revisions.len() as u64);
         let key = self.key(own * self.options.clients as u64 + self.id);
         loop {
             let known = self.mod_revisions[own as usize];
-            // Compare {result EQUAL, target MOD, key, mod_revision}; the union's field is sent even when zero, as Go does.
+            // Compare {result EQUAL, target MOD, key, mod_revision}.
             let compare = Message::with_capacity(64).int(2, 2).bytes(3, &key).int(6, known);
             let then = Message::with_capacity(self.value.len() + 64).message(2, &put(&key, &self.value));
             let otherwise = Message::with_capacity(64).message(1, &Message::with_capacity(64).bytes(1, &key));
@@ -268,7 +269,7 @@ impl Client {
         }
     }
 
-    /// Returns the number of pages.
+    /// Lists the prefix page by page at a single revision. Returns the number of pages.
     async fn list(&mut self) -> Result<u64, Error> {
         let options = Arc::clone(&self.options);
         let end = prefix_end(options.prefix.as_bytes());
@@ -312,7 +313,7 @@ impl Client {
         Ok(())
     }
 
-    /// Renews a lease, or else the client's own.
+    /// Renews `lease`, or the client's own lease if it is `None`.
     async fn keep_alive(&mut self, lease: Option<i64>) -> Result<(), Error> {
         let (own, sender, receiver) = self.lease.as_mut().expect("prepare opened the stream");
         sender.send(Message::with_capacity(16).int(1, lease.unwrap_or(*own)).frame())?;
@@ -320,7 +321,7 @@ impl Client {
         if Fields::int(&answer, 3) > 0 { Ok(()) } else { Err(Error::Malformed("the lease is gone")) }
     }
 
-    /// Puts the keys `index * batch ..` of the turn, those below `--keys`.
+    /// Writes one batch of keys, starting at `turn.index * batch` and stopping at `--keys`.
     async fn fill(&mut self, turn: Turn) -> Result<u64, Error> {
         let first = turn.index * self.options.batch;
         let last = self.options.keys.min(first + self.options.batch);
@@ -351,8 +352,10 @@ impl Client {
     }
 }
 
-/// What guarded updates start from. Without it each key's first update would take two calls, and a slower server, which
-/// gets to fewer second ones, would seem dearer than it is.
+/// Fetches the initial mod revisions for compare-and-swap workloads.
+///
+/// Without them, the first update of each key would take two calls. That would overstate the cost
+/// of a slower server, where first updates make up more of the run.
 pub async fn mod_revisions(channel: &mut Channel, options: &Options) -> Result<ModRevisions, Error> {
     let mut found = ModRevisions::new();
     if !matches!(options.workload, Workload::TxnCas | Workload::Kubernetes) {
@@ -369,7 +372,7 @@ pub async fn mod_revisions(channel: &mut Channel, options: &Options) -> Result<M
     Ok(found)
 }
 
-/// A token for whom the options name.
+/// Authenticates as `--user` and returns the token.
 pub async fn log_in(channel: &mut Channel, options: &Options) -> Result<String, Error> {
     let (name, password) = options.user.as_ref().ok_or(Error::Malformed("nobody logs in without --user"))?;
     let request = Message::with_capacity(64).bytes(1, name.as_bytes()).bytes(2, password.as_bytes());
@@ -378,7 +381,7 @@ pub async fn log_in(channel: &mut Channel, options: &Options) -> Result<String, 
     Ok(String::from_utf8_lossy(token).into_owned())
 }
 
-/// Key number `index`.
+/// Returns the key with the given index.
 pub fn key(options: &Options, index: u64) -> Vec<u8> {
     format!("{}{index:016}", options.prefix).into_bytes()
 }

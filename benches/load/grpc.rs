@@ -1,8 +1,8 @@
-//! gRPC on the `h2` crate alone: a connection, unary calls, and streams of messages.
+//! Minimal gRPC client on top of the `h2` crate, with unary calls and bidirectional streams.
 //!
-//! Not a general client: plaintext only, no deadlines, no retries. What it saves against a full client is CPU time on
-//! the machine that also runs the server. `Gather` collects everything that one turn of the event loop produced on a
-//! connection into one write.
+//! It has no TLS, deadlines or retries. In exchange it uses less CPU than a full client, which
+//! matters because it shares a machine with the server. `Gather` coalesces a connection's output
+//! from one event-loop iteration into a single write.
 
 use std::future::poll_fn;
 use std::io;
@@ -20,42 +20,43 @@ use tokio::net::TcpStream;
 
 use super::wire::FRAME_HEADER_BYTES;
 
-/// Flow-control windows, so large that the client never holds up a server that sends a whole range at once.
+/// Flow-control windows are large enough that the client never stalls a server sending an entire
+/// range in one response.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// When this much waits to be written, the connection is told to wait.
+/// Write buffer size at which the connection gets backpressure.
 const GATHER_BYTES_MAX: usize = 1 << 20;
 
-/// Why a call or a stream failed.
+/// Error from a call or a stream.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The connection could not be made.
+    /// The connection could not be established.
     #[error("cannot connect: {0}")]
     Connect(#[from] io::Error),
-    /// The connection or the stream broke.
+    /// The connection or stream failed.
     #[error("http/2: {0}")]
     Http2(#[from] h2::Error),
-    /// The server answered with an error.
+    /// The server returned an error status.
     #[error("grpc status {code}: {message}")]
     Status {
-        /// gRPC's code as it was sent.
+        /// The raw `grpc-status` value.
         code: String,
-        /// Its text, still percent-encoded.
+        /// The `grpc-message` value, still percent-encoded.
         message: String,
     },
-    /// The answer was not gRPC.
+    /// The response was not valid gRPC or had unexpected content.
     #[error("malformed answer: {0}")]
     Malformed(&'static str),
 }
 
 impl Error {
-    /// Whether later calls on the same connection may still work.
+    /// Returns true for a gRPC error status, after which the connection is still usable.
     pub fn is_status(&self) -> bool {
         matches!(self, Self::Status { .. })
     }
 }
 
-/// The methods used here.
+/// The RPCs that the workloads call.
 #[derive(Clone, Copy, Debug)]
 pub enum Method {
     /// `KV/Range`
@@ -91,15 +92,15 @@ const METHODS: [&str; 8] = [
 #[derive(Clone)]
 pub struct Channel {
     send: SendRequest<Bytes>,
-    /// The request head of each method, ready to be cloned.
+    /// Prebuilt request headers for each method.
     heads: Arc<[Request<()>]>,
 }
 
 impl Channel {
-    /// Connects, and spawns the task that drives the connection until all its users are gone.
+    /// Connects and spawns a task that drives the connection until all handles are dropped.
     ///
     /// # Errors
-    /// When the server does not accept the connection or does not speak HTTP/2.
+    /// Fails if the server refuses the connection or does not speak HTTP/2.
     pub async fn connect(server: SocketAddr) -> Result<Self, Error> {
         let tcp = TcpStream::connect(server).await?;
         tcp.set_nodelay(true)?;
@@ -112,12 +113,12 @@ impl Channel {
             .await?;
         tokio::spawn(poll_fn(move |context| {
             let driven = Pin::new(&mut connection).poll(context);
-            // Nothing can be stranded: whatever was gathered is written before this task sleeps, or its waker is
-            // with the socket.
+            // Buffered bytes cannot get stuck: either they are written before this task sleeps, or
+            // the task's waker is registered with the socket.
             let written = gather.lock().poll_drain(context);
             match (driven, written) {
                 (Poll::Pending, Poll::Pending | Poll::Ready(Ok(()))) => Poll::Pending,
-                // Callers learn of a broken connection from their own futures.
+                // Callers see a connection failure through their own futures.
                 _ => Poll::Ready(()),
             }
         }));
@@ -125,7 +126,7 @@ impl Channel {
         Ok(Self { send, heads })
     }
 
-    /// Shows a token with every call from now on.
+    /// Attaches an auth token to all subsequent calls.
     pub fn show(&mut self, token: &str) {
         let with_token = |head: &Request<()>| {
             let mut head = head.clone();
@@ -135,10 +136,10 @@ impl Channel {
         self.heads = self.heads.iter().map(with_token).collect();
     }
 
-    /// One unary call; `frame` is a whole gRPC frame. Returns the answer's message.
+    /// Makes a unary call and returns the response message. `frame` is a complete gRPC frame.
     ///
     /// # Errors
-    /// A broken connection, or the server's status.
+    /// Fails if the connection breaks or the server returns an error status.
     pub async fn unary(&mut self, method: Method, frame: Bytes) -> Result<Bytes, Error> {
         let (response, mut send) = self.start(method).await?;
         send.send_data(frame, true)?;
@@ -171,10 +172,10 @@ impl Channel {
         Ok(whole)
     }
 
-    /// Opens a stream of messages in both directions.
+    /// Opens a bidirectional stream.
     ///
     /// # Errors
-    /// A broken connection.
+    /// Fails if the connection is broken.
     pub async fn stream(&mut self, method: Method) -> Result<(Sender, Receiver), Error> {
         let (response, send) = self.start(method).await?;
         Ok((Sender(send), Receiver { body: Body::Waiting(response), buffer: BytesMut::new() }))
@@ -186,23 +187,23 @@ impl Channel {
     }
 }
 
-/// The client's half of a stream.
+/// The sending half of a stream.
 pub struct Sender(SendStream<Bytes>);
 
 impl Sender {
     /// Sends one gRPC frame.
     ///
     /// # Errors
-    /// When the stream is closed.
+    /// Fails if the stream is closed.
     pub fn send(&mut self, frame: Bytes) -> Result<(), Error> {
         Ok(self.0.send_data(frame, false)?)
     }
 }
 
-/// The server's half of a stream.
+/// The receiving half of a stream.
 pub struct Receiver {
     body: Body,
-    /// Bytes of messages that are not complete yet.
+    /// Received bytes that have not been returned as a message yet.
     buffer: BytesMut,
 }
 
@@ -213,10 +214,10 @@ enum Body {
 }
 
 impl Receiver {
-    /// The next message, without its frame. Dropping this future loses nothing.
+    /// Returns the next message, without its frame header. This method is cancel safe.
     ///
     /// # Errors
-    /// When the stream has ended.
+    /// Fails if the stream has ended.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
         loop {
             if let Some(len) = frame_len(&self.buffer)
@@ -261,7 +262,8 @@ fn head(server: SocketAddr, method: &str) -> Request<()> {
         .expect("these parts are valid")
 }
 
-/// Length of the first gRPC frame with its header, once that header is there.
+/// Returns the length of the first gRPC frame including its header, or `None` if the header is
+/// incomplete.
 fn frame_len(bytes: &[u8]) -> Option<usize> {
     let len = bytes.get(1..FRAME_HEADER_BYTES)?;
     Some(FRAME_HEADER_BYTES + u32::from_be_bytes(len.try_into().ok()?) as usize)
@@ -279,7 +281,7 @@ fn check_status(headers: &HeaderMap) -> Result<(), Error> {
     })
 }
 
-/// A socket that keeps what is written until its connection's task asks for it to be sent.
+/// A socket that buffers writes until the connection task drains them.
 #[derive(Clone)]
 struct Gather(Arc<Mutex<GatherState>>);
 

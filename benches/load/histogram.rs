@@ -1,15 +1,17 @@
-//! A histogram of latencies with a bounded relative error: each power of two is split into [`SUB_BUCKETS`] equal
-//! parts, so that any reported value is at most 1/64 above the true one. Fixed memory, no allocation per sample.
+//! Latency histogram with bounded relative error.
+//!
+//! Each power of two is split into [`SUB_BUCKETS`] equal buckets, so a reported value is at most
+//! 1/64 above the true value. Memory use is fixed and recording does not allocate.
 
 use std::time::Duration;
 
-/// Parts per power of two; also the number of exact buckets at the low end.
+/// Buckets per power of two, and also the number of exact buckets at the low end.
 const SUB_BUCKETS: u64 = 64;
 const SUB_BITS: u32 = SUB_BUCKETS.trailing_zeros();
-/// Enough powers of two for any `u64` of nanoseconds.
+/// Enough buckets to cover any `u64` number of nanoseconds.
 const BUCKETS: usize = (64 - SUB_BITS as usize + 1) * SUB_BUCKETS as usize;
 
-/// Counts of latencies by size.
+/// A log-linear latency histogram.
 #[derive(Clone)]
 pub struct Histogram {
     counts: Vec<u64>,
@@ -19,12 +21,12 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// An empty one.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self { counts: vec![0; BUCKETS], total: 0, sum_nanos: 0, max_nanos: 0 }
     }
 
-    /// Adds one latency.
+    /// Records one sample.
     pub fn record(&mut self, latency: Duration) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.counts[bucket(nanos)] += 1;
@@ -38,7 +40,7 @@ impl Histogram {
         self.total
     }
 
-    /// The latency, in µs, that the given share of all latencies does not exceed; 0 when nothing was recorded.
+    /// Returns the latency in µs at quantile `share` (0 to 1), or 0 if the histogram is empty.
     pub fn quantile_micros(&self, share: f64) -> f64 {
         let rank = ((self.total as f64 * share).ceil() as u64).max(1);
         let mut seen = 0;
@@ -56,7 +58,7 @@ impl Histogram {
         if self.total == 0 { 0.0 } else { self.sum_nanos as f64 / self.total as f64 / 1e3 }
     }
 
-    /// The largest latency in µs, exact.
+    /// Returns the exact maximum latency in µs.
     pub fn max_micros(&self) -> f64 {
         self.max_nanos as f64 / 1e3
     }
@@ -66,7 +68,8 @@ fn bucket(nanos: u64) -> usize {
     if nanos < SUB_BUCKETS {
         return nanos as usize;
     }
-    // The top SUB_BITS + 1 bits name the bucket: the position of the highest one, then the bits behind it.
+    // The bucket is determined by the position of the highest set bit and the SUB_BITS bits below
+    // it.
     let shift = nanos.ilog2() - SUB_BITS;
     (u64::from(shift) * SUB_BUCKETS + (nanos >> shift)) as usize
 }

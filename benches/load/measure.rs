@@ -1,4 +1,4 @@
-//! When operations start, and what is counted about them.
+//! Schedules operations (open or closed loop) and accumulates their results.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,43 +10,44 @@ use tokio::sync::mpsc;
 
 use super::histogram::Histogram;
 
-/// How many operations may be due and not yet taken by a client; beyond it the pacer waits, and latencies still count
-/// from the time each one should have started.
+/// Maximum number of due operations waiting for a client. Beyond this the pacer blocks, but latency
+/// is still measured from each operation's scheduled start.
 const BACKLOG_MAX: usize = 1 << 16;
 
-/// The bounds of one stage; it ends at whichever comes first.
+/// Limits of a stage. The stage ends as soon as one is reached.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// No operation starts after this time.
     pub time: Duration,
-    /// No more operations than this.
+    /// Maximum number of operations.
     pub operations: u64,
-    /// Operations started per second, whatever the server does; without it each client starts one after another.
+    /// Open loop: operations started per second, regardless of the server's speed. `None` selects a
+    /// closed loop.
     pub rate: Option<f64>,
 }
 
-/// One operation's turn.
+/// A scheduled operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
-    /// Position within the stage, from 0.
+    /// Zero-based index within the stage.
     pub index: u64,
-    /// When it should start: latency counts from here.
+    /// Scheduled start time, from which latency is measured.
     pub due: Duration,
 }
 
-/// One bounded stretch of load, shared by its clients.
+/// A bounded period of load, shared by all clients.
 pub struct Stage {
     clock: Clock,
     started: Duration,
     bounds: Bounds,
     next: AtomicU64,
-    /// Set in an open loop: the turns as they fall due.
+    /// Queue of due operations. Present only in an open loop.
     schedule: Option<tokio::sync::Mutex<mpsc::Receiver<Turn>>>,
 }
 
 impl Stage {
-    /// Starts now. An open loop gets a thread that sleeps from turn to turn, because the runtime's timers are a whole
-    /// millisecond coarse; it ends with the stage.
+    /// Starts the stage. An open loop is paced by a dedicated thread because tokio's timers have
+    /// only millisecond resolution. The thread exits when the stage ends.
     pub fn start(clock: &Clock, bounds: Bounds) -> Arc<Self> {
         let started = clock.now();
         let schedule = bounds.rate.map(|rate| {
@@ -58,7 +59,7 @@ impl Stage {
         Arc::new(Self { clock: clock.clone(), started, bounds, next: AtomicU64::new(0), schedule })
     }
 
-    /// Waits for the caller's next turn; `None` when the stage is over.
+    /// Waits until the next operation is due. Returns `None` once the stage has ended.
     pub async fn turn(&self) -> Option<Turn> {
         if let Some(schedule) = &self.schedule {
             return schedule.lock().await.recv().await;
@@ -86,38 +87,38 @@ fn pace(clock: &Clock, started: Duration, bounds: Bounds, rate: f64, turns: &mps
     }
 }
 
-/// What one stage counted.
+/// Results accumulated during one stage.
 pub struct Totals {
     /// Operations that succeeded.
     pub operations: u64,
-    /// Latency of each call that succeeded; one call may be several operations.
+    /// Latency of each successful call. One call may count as several operations.
     pub latency: Histogram,
     /// Operations that failed.
     pub errors: u64,
-    /// The first failure's text.
+    /// Message of the first error.
     pub first_error: Option<String>,
     /// Time from a put's start to each delivery of its event.
     pub deliveries: Histogram,
 }
 
 impl Totals {
-    /// All zero.
+    /// Creates zeroed totals.
     pub fn new() -> Self {
         Self { operations: 0, latency: Histogram::new(), errors: 0, first_error: None, deliveries: Histogram::new() }
     }
 }
 
-/// The totals, shared by all tasks of the one thread; the lock is never contended.
+/// Totals shared by all tasks. The tasks run on one thread, so the lock is never contended.
 #[derive(Clone)]
 pub struct Counter(Arc<Mutex<Totals>>);
 
 impl Counter {
-    /// With all counts zero.
+    /// Creates a counter with zeroed totals.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(Totals::new())))
     }
 
-    /// Access to the counts; must not be held across an await.
+    /// Locks the totals. The guard must not be held across an await.
     pub fn lock(&self) -> MutexGuard<'_, Totals> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -129,7 +130,7 @@ impl Counter {
         totals.first_error.get_or_insert_with(|| error.to_string());
     }
 
-    /// Hands out the counts and starts again from zero.
+    /// Returns the totals and resets them to zero.
     pub fn take(&self) -> Totals {
         std::mem::replace(&mut *self.lock(), Totals::new())
     }

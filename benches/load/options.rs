@@ -1,44 +1,47 @@
-//! The command line.
+//! Command-line options of the load generator.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-/// What to do to the server.
+/// The request pattern to run against the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
     /// Puts of random keys.
     Put,
     /// Gets of random keys.
     Get,
-    /// Compare the mod revision, then put, else get: what Kubernetes does to change an object.
+    /// Compare-and-swap on the mod revision, with a get on failure. Kubernetes updates objects this
+    /// way.
     TxnCas,
     /// The first page of a prefix.
     Page,
-    /// A page from a random key to the end of a prefix, as a client that follows continue tokens asks for.
+    /// A page starting at a random key of a prefix, as requested by a client following continue
+    /// tokens.
     PageNext,
-    /// A whole prefix in pages, all at the first one's revision; each page counts as an operation.
+    /// A paginated list of a prefix at the first page's revision. Each page counts as an operation.
     List,
-    /// A count of a prefix.
+    /// A count-only range over a prefix.
     Count,
-    /// A whole prefix with its values.
+    /// An unpaginated range over a prefix, including values.
     RangeFull,
-    /// One prefix, many watchers, one writer that waits until all have its event.
+    /// Many watchers on one prefix. A single writer waits until all of them have received each
+    /// event.
     WatchFanOut,
-    /// Every watcher has a prefix of its own; each put reaches one of them.
+    /// One prefix per watcher. Each put matches exactly one watcher.
     WatchPrefixes,
-    /// Every watcher has a key of its own; each put reaches one of them.
+    /// One key per watcher. Each put matches exactly one watcher.
     PutWatched,
     /// Grant a lease and revoke it.
     LeaseCycle,
     /// Grant a lease, put a key with it, keep it alive and revoke it.
     LeaseLife,
-    /// Keep-alives, one stream a client.
+    /// Keep-alives, with one stream per client.
     KeepAlive,
-    /// Logs in, as `--user` again and again.
+    /// Repeated authentication as `--user`.
     LogIn,
-    /// Of a hundred operations: 75 guarded updates, 15 gets, 5 first pages, 5 counts.
+    /// A mix of 75% compare-and-swap, 15% gets, 5% first pages and 5% counts.
     Kubernetes,
     /// Puts every key once, in large transactions.
     Fill,
@@ -65,61 +68,63 @@ const WORKLOADS: [(&str, Workload, &str); 18] = [
     ("fill", Workload::Fill, "puts every key once, --batch to a txn"),
 ];
 
-/// Everything that can be set.
+/// Parsed command-line options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its name on the command line.
+    /// The workload's name as given on the command line.
     pub name: String,
-    /// What to do.
+    /// The workload to run.
     pub workload: Workload,
-    /// Where the server listens.
+    /// The server's client address.
     pub endpoint: SocketAddr,
-    /// The server's processes, to be measured.
+    /// Server processes whose CPU time and memory are measured.
     pub pids: Vec<u32>,
-    /// Operations in flight at most.
+    /// Maximum number of operations in flight.
     pub clients: usize,
     /// Connections that the clients share.
     pub conns: usize,
     /// Number of keys.
     pub keys: u64,
-    /// What every key starts with.
+    /// Prefix shared by all keys.
     pub prefix: String,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub value_bytes: usize,
-    /// Every value is new; else a client repeats his own, which whoever compresses them gains by.
+    /// Generate a new random value for every put. Otherwise each client reuses one value, which
+    /// favours servers that compress.
     pub incompressible: bool,
-    /// Length of the measured stage.
+    /// Duration of the measured stage.
     pub time: Duration,
-    /// Length of the stage before it.
+    /// Duration of the warm-up stage.
     pub warm_up: Duration,
-    /// Ends the measured stage after so many operations.
+    /// Number of operations after which the measured stage ends.
     pub requests: Option<u64>,
     /// Open loop: operations started per second.
     pub rate: Option<f64>,
     /// Gets, pages and counts are serializable.
     pub serializable: bool,
-    /// Keys in a page.
+    /// Keys per page.
     pub limit: i64,
-    /// Puts in a transaction of `fill`.
+    /// Puts per transaction in the `fill` workload.
     pub batch: u64,
     /// Number of watchers.
     pub watchers: u64,
     /// Watch streams that the watchers share.
     pub streams: usize,
-    /// Connections that the watch streams share; the puts have their own.
+    /// Connections shared by the watch streams. Puts use separate connections.
     pub watch_conns: usize,
-    /// Watchers ask for the previous value.
+    /// Create watchers with `prev_kv`.
     pub prev_kv: bool,
-    /// Start of the random numbers.
+    /// PRNG seed.
     pub seed: u64,
-    /// Name and password of who asks, if somebody does.
+    /// User name and password to authenticate with, if any.
     pub user: Option<(String, String)>,
     /// Report as one line of JSON.
     pub json: bool,
 }
 
 impl Options {
-    /// Reads the process's arguments; `None` without a workload, as when all benches run: then there is nothing to do.
+    /// Parses the process's arguments. Prints help and returns `None` if no workload is given, as
+    /// under a plain `cargo bench`.
     pub fn from_args() -> Option<Self> {
         let mut command = command();
         let matches = command.get_matches_mut();

@@ -1,23 +1,23 @@
-//! What Linux says about a process under load: the CPU time it has used and the memory it holds.
+//! Reads the CPU time and memory usage of processes from `/proc`.
 
 use std::fs;
 use std::io;
 use std::time::Duration;
 
-/// CPU time of one or several processes since each started, threads that have ended included.
+/// Cumulative CPU time of one or more processes, including threads that have exited.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CpuTime {
-    /// In user mode.
+    /// Time in user mode.
     pub user: Duration,
-    /// In the kernel.
+    /// Time in kernel mode.
     pub system: Duration,
 }
 
 impl CpuTime {
-    /// Sum over `pids`.
+    /// Returns the total CPU time of `pids`.
     ///
     /// # Errors
-    /// When a process is gone or `/proc` cannot be read.
+    /// Fails if a process has exited or `/proc` cannot be read.
     pub fn of(pids: &[u32]) -> io::Result<Self> {
         let mut sum = Self::default();
         for pid in pids {
@@ -29,21 +29,21 @@ impl CpuTime {
         Ok(sum)
     }
 
-    /// Used since `earlier`.
+    /// Returns the CPU time used since `earlier`.
     pub fn since(self, earlier: Self) -> Self {
         Self { user: self.user.saturating_sub(earlier.user), system: self.system.saturating_sub(earlier.system) }
     }
 
-    /// User and kernel together.
+    /// Returns the sum of user and system time.
     pub fn total(self) -> Duration {
         self.user + self.system
     }
 }
 
-/// Resident memory in bytes, now and at its highest, summed over `pids`.
+/// Returns current and peak RSS in bytes, summed over `pids`.
 ///
 /// # Errors
-/// When a process is gone or `/proc` cannot be read.
+/// Fails if a process has exited or `/proc` cannot be read.
 pub fn memory_bytes(pids: &[u32]) -> io::Result<(u64, u64)> {
     let (mut now, mut peak) = (0, 0);
     for pid in pids {
@@ -54,7 +54,8 @@ pub fn memory_bytes(pids: &[u32]) -> io::Result<(u64, u64)> {
     Ok((now, peak))
 }
 
-/// `utime` and `stime`: the 14th and 15th fields. The second is a name in brackets that may hold blanks.
+/// Parses `utime` and `stime`, fields 14 and 15. Field 2 is a parenthesised name that may contain
+/// spaces.
 fn ticks(stat: &str) -> Option<(u64, u64)> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))

@@ -1,4 +1,4 @@
-//! What a run found out, for people and as JSON.
+//! Formats the results of a run as text or JSON.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::measure::Totals;
 use super::options::Options;
 use super::process::CpuTime;
 
-/// The result of one run. All times in µs unless named otherwise.
+/// The result of one run. Times are in µs unless the field name says otherwise.
 #[derive(Serialize)]
 pub struct Report {
     workload: String,
@@ -32,7 +32,7 @@ pub struct Report {
     client_cpu_per_operation: f64,
 }
 
-/// A histogram's usual figures.
+/// Summary statistics of a latency histogram.
 #[derive(Serialize)]
 struct Latency {
     p50: f64,
@@ -51,7 +51,7 @@ struct Deliveries {
     server_cpu_per_delivery: Option<f64>,
 }
 
-/// The processes given by `--pid`.
+/// Resource usage of the processes given by `--pid`.
 #[derive(Serialize)]
 struct Server {
     cpu_per_operation: f64,
@@ -61,18 +61,18 @@ struct Server {
     memory_peak_bytes: u64,
 }
 
-/// What was measured around the stage.
+/// Elapsed time and resource usage of the measured stage.
 pub struct Measured {
-    /// Length of the stage, from its first operation to the last answer.
+    /// Time from the first request to the last response.
     pub time: Duration,
-    /// CPU time of the server's processes in it, and their memory (now, highest) after it.
+    /// The server's CPU time during the stage, and its (current, peak) RSS afterwards.
     pub server: Option<(CpuTime, (u64, u64))>,
-    /// CPU time of this process in it.
+    /// The load generator's CPU time during the stage.
     pub client: CpuTime,
 }
 
 impl Report {
-    /// Puts the counts and the measurements together.
+    /// Builds a report from a stage's totals and resource usage.
     pub fn new(options: &Options, totals: Totals, measured: &Measured) -> Self {
         let per = |time: Duration, count: u64| time.as_secs_f64() * 1e6 / count.max(1) as f64;
         let operations = totals.operations;
@@ -106,7 +106,7 @@ impl Report {
         }
     }
 
-    /// Whether anything failed, or nothing happened.
+    /// Returns true if any operation failed or none completed.
     pub fn is_failed(&self) -> bool {
         self.errors > 0 || self.operations == 0
     }

@@ -1,4 +1,4 @@
-//! The watchers of the watch workloads: their streams, and what they have received.
+//! Creates the watchers for the watch workloads and tracks event delivery.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use super::measure::Counter;
 use super::options::{Options, Workload};
 use super::wire::{Fields, Message, Value, prefix_end};
 
-/// After this long without one delivery the missing ones are given up and counted as errors.
+/// If no event arrives for this long, the outstanding deliveries are abandoned and an error is
+/// recorded.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Watchers created on a stream before the answers are read.
+/// Maximum number of create requests sent on a stream before reading the responses.
 const CREATES_IN_FLIGHT_MAX: u64 = 1_000;
 
 /// A handle to all watchers; clones share them.
@@ -28,30 +29,31 @@ struct Shared {
     workload: Workload,
     watchers: u64,
     keys: u64,
-    /// Deliveries that the puts so far will cause.
+    /// Deliveries expected from the puts sent so far.
     expected: AtomicU64,
     /// Deliveries so far.
     delivered: AtomicU64,
-    /// Told after every message that arrives.
+    /// Notified after each received message.
     arrived: Notify,
     counter: Counter,
 }
 
-/// The tasks that read the streams; dropping it does not end them, [`Readers::stop`] does.
+/// The tasks that read the watch streams. They keep running if this is dropped; call
+/// [`Readers::stop`].
 pub struct Readers(Vec<(Sender, JoinHandle<()>)>);
 
 impl Readers {
-    /// Ends the streams.
+    /// Aborts the tasks and closes the streams.
     pub fn stop(self) {
         self.0.into_iter().for_each(|(_, reader)| reader.abort());
     }
 }
 
 impl Watchers {
-    /// Opens `--streams` streams over the channels and creates `--watchers` watchers on them.
+    /// Opens `--streams` streams over `channels` and creates `--watchers` watchers on them.
     ///
     /// # Errors
-    /// When a stream breaks or a watcher is refused.
+    /// Fails if a stream breaks or the server rejects a watcher.
     pub async fn create(
         options: &Arc<Options>,
         clock: &Clock,
@@ -95,12 +97,13 @@ impl Watchers {
         self.0.keys
     }
 
-    /// Says that a put is about to be sent; returns the number of deliveries after which all its events have arrived.
+    /// Registers a put that is about to be sent. Returns the delivery count at which all of its
+    /// events have arrived.
     pub fn expect_event(&self) -> u64 {
         self.0.expected.fetch_add(self.per_put(), Ordering::Relaxed) + self.per_put()
     }
 
-    /// Takes [`Watchers::expect_event`] back: the put failed.
+    /// Undoes [`Watchers::expect_event`] after a failed put.
     pub fn expect_no_event(&self) {
         self.0.expected.fetch_sub(self.per_put(), Ordering::Relaxed);
     }
@@ -121,7 +124,7 @@ impl Watchers {
         }
     }
 
-    /// Waits for everything that the puts so far cause.
+    /// Waits for the events of all puts sent so far.
     pub async fn all_delivered(&self) {
         self.delivered(self.0.expected.load(Ordering::Relaxed)).await;
     }
@@ -174,7 +177,7 @@ fn create_request(options: &Options, watcher: u64) -> Message {
     Message::with_capacity(160).message(1, &create)
 }
 
-/// The time in an event's value.
+/// Extracts the send timestamp from an event's value.
 fn sent_at(event: &[u8]) -> Option<Duration> {
     let value = Fields::bytes(Fields::bytes(event, 2)?, 5)?;
     let nanos = u64::from_le_bytes(value.get(..TIMESTAMP_BYTES)?.try_into().ok()?);

@@ -1,26 +1,27 @@
-//! Protobuf by hand: requests written straight into their gRPC frame, and the few answer fields that a load needs.
+//! Minimal protobuf codec. Encodes requests directly into their gRPC frame and decodes only the
+//! response fields that the workloads need.
 //!
-//! The generated types would do the same work with more copies; here the client must stay out of the way of what it
-//! measures. Field numbers are those of `proto/etcd/rpc.proto`.
+//! The generated types would copy more, and client overhead distorts the measurement. Field numbers
+//! come from `proto/etcd/rpc.proto`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-/// gRPC's own five bytes before each message: a flag and the length.
+/// Size of the gRPC message prefix: a compression flag and a 32-bit length.
 pub const FRAME_HEADER_BYTES: usize = 5;
 
-/// A message being written.
+/// A protobuf message builder.
 pub struct Message(BytesMut);
 
 impl Message {
-    /// An empty one with room for `capacity` bytes.
+    /// Creates an empty message with `capacity` bytes reserved.
     pub fn with_capacity(capacity: usize) -> Self {
         let mut bytes = BytesMut::with_capacity(FRAME_HEADER_BYTES + capacity);
         bytes.put_bytes(0, FRAME_HEADER_BYTES);
         Self(bytes)
     }
 
-    /// Adds an integer, boolean or enum; zero is left out, as proto3 does.
+    /// Appends an integer, boolean or enum field. Zero is omitted, as in proto3.
     #[must_use]
     pub fn int(mut self, field: u32, value: i64) -> Self {
         if value != 0 {
@@ -30,7 +31,7 @@ impl Message {
         self
     }
 
-    /// Adds bytes, even empty ones.
+    /// Appends a bytes field, even if it is empty.
     #[must_use]
     pub fn bytes(mut self, field: u32, value: &[u8]) -> Self {
         encode_varint(u64::from(field << 3 | 2), &mut self.0);
@@ -39,13 +40,13 @@ impl Message {
         self
     }
 
-    /// Adds another message.
+    /// Appends a nested message.
     #[must_use]
     pub fn message(self, field: u32, inner: &Self) -> Self {
         self.bytes(field, &inner.0[FRAME_HEADER_BYTES..])
     }
 
-    /// The finished gRPC frame.
+    /// Finishes the message and returns it as a gRPC frame.
     pub fn frame(mut self) -> Bytes {
         let len = u32::try_from(self.0.len() - FRAME_HEADER_BYTES).expect("a request is far below 4 GiB");
         self.0[1..FRAME_HEADER_BYTES].copy_from_slice(&len.to_be_bytes());
@@ -53,14 +54,14 @@ impl Message {
     }
 }
 
-/// `PutRequest` without its frame.
+/// Builds a `PutRequest`.
 pub fn put(key: &[u8], value: &[u8]) -> Message {
     Message::with_capacity(key.len() + value.len() + 2 * (1 + encoded_len_varint(u64::MAX)))
         .bytes(1, key)
         .bytes(2, value)
 }
 
-/// The key after every key that starts with `prefix`; all keys when there is none.
+/// Returns the `range_end` for `prefix`, or `\0` (no upper bound) if the prefix has no successor.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -72,7 +73,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-/// One field of a message being read.
+/// A decoded field value.
 pub enum Value<'a> {
     /// Integer, boolean or enum.
     Int(u64),
@@ -80,16 +81,16 @@ pub enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Reads a message field by field; ends early at what it does not understand.
+/// Iterator over a message's fields. Stops at a malformed field or an unsupported wire type.
 pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// Over the bytes of one message.
+    /// Iterates over the fields of `message`.
     pub fn of(message: &'a [u8]) -> Self {
         Self(message)
     }
 
-    /// The first field of this number that holds an integer, else 0.
+    /// Returns the first integer value of `field`, or 0 if it is absent.
     pub fn int(message: &'a [u8], field: u32) -> i64 {
         let found = Self::of(message).find_map(|(number, value)| match value {
             Value::Int(int) if number == field => Some(int as i64),
@@ -98,7 +99,7 @@ impl<'a> Fields<'a> {
         found.unwrap_or(0)
     }
 
-    /// The first field of this number that holds bytes, else none.
+    /// Returns the first length-delimited value of `field`, if any.
     pub fn bytes(message: &'a [u8], field: u32) -> Option<&'a [u8]> {
         Self::of(message).find_map(|(number, value)| match value {
             Value::Bytes(bytes) if number == field => Some(bytes),
@@ -106,7 +107,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// How often a field of this number occurs.
+    /// Returns the number of occurrences of `field`.
     pub fn count(message: &'a [u8], field: u32) -> usize {
         Self::of(message).filter(|(number, _)| *number == field).count()
     }

@@ -1,6 +1,7 @@
-//! The search checker against porcupine, on a few hundred simulated histories with and without planted bugs.
+//! Cross-checks the `search` linearizability checker against Porcupine, on a few hundred simulated
+//! histories with and without planted bugs.
 //!
-//! Needs `go` and its module; where one of them is missing the test says that it was skipped.
+//! Requires `go` and the Porcupine module. Without them, the test prints that it was skipped.
 
 use std::io::Write;
 use std::path::Path;
@@ -12,28 +13,28 @@ use jepsen::export::porcupine;
 use jepsen::simulate::{Bug, Options, simulate};
 use jepsen::workload::Kind;
 
-/// Histories of each sort.
+/// Number of histories per planted bug, and without a bug.
 const HISTORIES: u64 = 60;
 
-/// Builds the program; `None` = it cannot be had here.
+/// Builds the Porcupine checker. Returns `None` if it cannot be built on this host.
 fn build(to: &Path) -> Option<()> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("porcupine");
     let built = Command::new("go").args(["build", "-o"]).arg(to).arg(".").current_dir(source).output();
     match built {
         Ok(output) if output.status.success() => Some(()),
         Ok(output) => {
-            println!("SKIPPED: porcupine cannot be built: {}", String::from_utf8_lossy(&output.stderr));
+            println!("SKIPPED: cannot build the Porcupine checker: {}", String::from_utf8_lossy(&output.stderr));
             None
         }
         Err(error) => {
-            println!("SKIPPED: no go: {error}");
+            println!("SKIPPED: cannot run go: {error}");
             None
         }
     }
 }
 
 #[test]
-fn the_search_agrees_with_porcupine() {
+fn search_checker_agrees_with_porcupine() {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("porcupine");
     if build(&program).is_none() {
@@ -65,6 +66,6 @@ fn the_search_agrees_with_porcupine() {
     let theirs: Vec<String> = String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
     let illegal = ours.iter().filter(|line| line.ends_with("Illegal")).count();
     println!("{} histories, {illegal} of them not linearizable", ours.len());
-    assert!(illegal > ours.len() / 3, "only {illegal} are bad");
+    assert!(illegal > ours.len() / 3, "only {illegal} histories are not linearizable");
     assert_eq!(ours, theirs);
 }

@@ -1,5 +1,5 @@
-//! Members with TLS, as `run --tls` starts them and as `run --endpoints` meets them: kelson as the product's tests have
-//! built it, or as `KELSON_BINARY` says; where there is none the tests say that they were skipped.
+//! Tests of `run --tls`, and of `run --endpoints` against a TLS server. They use `KELSON_BINARY` or
+//! kelson's debug build. If that binary is missing, they print that they were skipped.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use jepsen::history::files::History;
 use jepsen::target::{Launch, Template};
 use jepsen::tls::{self, Credentials};
 
-/// Longer than a start takes on a busy machine.
+/// Startup timeout, allowing for a busy host.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn kelson() -> Option<PathBuf> {
@@ -19,12 +19,12 @@ fn kelson() -> Option<PathBuf> {
     let binary = std::env::var_os("KELSON_BINARY").map_or(built, PathBuf::from);
     let there = binary.exists();
     if !there {
-        println!("SKIPPED: no {}", binary.display());
+        println!("SKIPPED: {} not found", binary.display());
     }
     there.then_some(binary)
 }
 
-/// `jepsen run` on 127.0.0.0/8, so that no test needs more than any machine has.
+/// Runs `jepsen run` on 127.0.0.0/8, so that the tests need no network namespaces.
 fn run(arguments: &[&str], out: &Path) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
     command
@@ -35,16 +35,17 @@ fn run(arguments: &[&str], out: &Path) -> Output {
 }
 
 #[test]
-fn a_cluster_with_tls_is_broken_and_judged_as_one_without() {
+fn tls_cluster_runs_under_faults() {
     let Some(binary) = kelson() else { return };
     let out = tempfile::tempdir().unwrap();
     let binary = binary.display().to_string();
     let faults = ["--members", "3", "--tls", "--nemesis", "kill,partition", "--time", "8s", "--binary", &binary];
     let output = run(&faults, out.path());
-    // 2: a machine that is too slow for the faults to prove anything.
+    // Exit code 2 (inconclusive) is possible on a host that is too slow for the faults to take
+    // effect.
     assert!(matches!(output.status.code(), Some(0 | 2)), "{output:?}");
     let Ok(history) = History::read(out.path()) else {
-        // The harness gave up before there was one.
+        // The harness aborted before it wrote a history.
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         eprintln!("SKIPPED: this machine is too slow: {output:?}");
         return;
@@ -55,7 +56,7 @@ fn a_cluster_with_tls_is_broken_and_judged_as_one_without() {
 }
 
 #[tokio::test]
-async fn endpoints_with_tls_are_reached_with_a_certificate_and_not_without() {
+async fn tls_endpoints_require_a_client_certificate() {
     let Some(binary) = kelson() else { return };
     let dir = tempfile::tempdir().unwrap();
     let template = Template::new(&binary.display().to_string(), Vec::new()).unwrap();
@@ -79,14 +80,14 @@ async fn endpoints_with_tls_are_reached_with_a_certificate_and_not_without() {
     let nobody = Credentials::read(&files[0].ca, None).unwrap();
     for credentials in [Some(&nobody), None] {
         let client = Client::connect_later(&url, credentials, Duration::from_secs(2)).unwrap();
-        assert!(client.head().await.is_err(), "nobody is let in without a certificate");
+        assert!(client.head().await.is_err(), "a client without a certificate must be rejected");
     }
     let path = |name: &str| dir.path().join("tls").join(name).display().to_string();
     let (ca, cert, key, out) = (path("ca.crt"), path("client.crt"), path("client.key"), dir.path().join("run"));
     let endpoint = url.strip_prefix("https://").unwrap();
     let known = ["--time", "2s", "--endpoints", endpoint, "--cacert", &ca, "--cert", &cert, "--key", &key];
     let output = run(&known, &out);
-    // 2: too few answers to prove anything; here one is enough.
+    // Exit code 2 means too few acknowledged writes. This test needs only one response.
     assert!(matches!(output.status.code(), Some(0 | 2)), "{output:?}");
     let history = History::read(&out).unwrap();
     assert!(history.ops.iter().any(|op| op.reply().is_some()), "{output:?}");
