@@ -1,7 +1,8 @@
-//! Compiles `../proto/` into clients, without protoc: protox parses, tonic-prost-build generates.
+//! Generates gRPC clients from `../proto/` with protox and tonic-prost-build, so protoc is not
+//! needed.
 //!
-//! The server's own crate keeps key-values encoded; here they are plain messages, so that harness and server share no
-//! decoding code.
+//! The server keeps key-value pairs in encoded form. The harness uses plain generated messages, so
+//! the two share no decoding code.
 
 const PROTOS: [&str; 4] = ["etcd/kv.proto", "etcd/lease.proto", "etcd/rpc.proto", "kelson/peer.proto"];
 

@@ -29,20 +29,12 @@ KELSON_COMMIT=$(git -C "$root" rev-parse --short=10 HEAD)
 export KELSON_COMMIT
 # The same bytes wherever it is built: no paths of this machine.
 export RUSTFLAGS="--remap-path-prefix=$root=kelson --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo"
-# Of zstd, with which checkpoints are compressed, only the fast levels are used, and no format from before 2016.
-CFLAGS="${CFLAGS:-} -UZSTD_LEGACY_SUPPORT -DZSTD_LEGACY_SUPPORT=0"
-for strategy in GREEDY LAZY LAZY2 BTLAZY2 BTOPT BTULTRA; do CFLAGS+=" -DZSTD_EXCLUDE_${strategy}_BLOCK_COMPRESSOR"; done
-export CFLAGS
 # Compile the locked AWS-LC sources. By default, aws-lc-sys links an installed copy if it finds one.
 export AWS_LC_SYS_USE_SYSTEM=0
-rustup component add llvm-tools
 programs=()
 for architecture in $architectures; do
   target=$architecture-unknown-linux-musl
   rustup target add "$target"
-  KELSON_PROFILE=$root/target/profile/$target.profdata
-  export KELSON_PROFILE
-  "$root/benches/profile/translate.py" "$target" "$KELSON_PROFILE"
   (cd "$root" && cargo zigbuild --locked --bin kelson --target "$target" --profile "$profile" --config "profile.$profile.strip='symbols'")
   programs+=("$root/target/$target/$profile/kelson")
 done

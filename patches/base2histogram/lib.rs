@@ -1,7 +1,9 @@
-//! Stands in for the crate of this name, by `[patch]` in kelson's `Cargo.toml`. openraft keeps statistics of itself with it,
-//! which it shows only with its feature `runtime-stats`; kelson has metrics of its own. The real crate makes tables for
-//! sixteen scales when the first histogram is made, of which openraft uses one: 27 MB in every process. This one counts
-//! nothing. A program that embeds kelson has the real one, for cargo heeds `[patch]` in the topmost workspace only.
+//! A no-op replacement for the `base2histogram` crate, applied by `[patch]` in `Cargo.toml`.
+//!
+//! openraft records internal statistics in these histograms, and exposes them only with its
+//! `runtime-stats` feature, which kelson does not use. The real crate (up to 0.2.4) builds lookup
+//! tables for 16 scales with the first histogram, which takes 27 MB per process. Cargo applies
+//! `[patch]` only in the root workspace, so a crate that depends on kelson pays that cost.
 
 #![forbid(unsafe_code)]
 
