@@ -76,17 +76,17 @@ mod tests {
 
     /// Each budget with its row label in the manual.
     const DOCUMENTED: [(&str, MemoryBudget); 11] = [
-        ("kept free: with less, writes are refused", RESERVE),
-        ("changes that have not left memory yet", HISTORY),
-        ("answers that clients leave unread", UNREAD_RESPONSES),
-        ("writes that wait for the log", PENDING_COMMANDS),
-        ("entries that wait for the disk", WAL_QUEUE),
-        ("the log's newest entries", WAL_TAIL),
-        ("entries under way, to each follower", IN_FLIGHT_ENTRIES),
-        ("the checkpoint", CHECKPOINT),
-        ("a checkpoint of millions of entries", LARGE_CHECKPOINT),
-        ("sorting at a start", RESTORE_SORT),
-        ("calls that wait for the audit log", AUDIT),
+        ("Reserve (writes are rejected below it)", RESERVE),
+        ("Unflushed history", HISTORY),
+        ("Unread responses", UNREAD_RESPONSES),
+        ("Pending writes", PENDING_COMMANDS),
+        ("WAL write queue", WAL_QUEUE),
+        ("WAL tail cache", WAL_TAIL),
+        ("In-flight entries per follower", IN_FLIGHT_ENTRIES),
+        ("Backend cache", CHECKPOINT),
+        ("Backend cache with millions of entries", LARGE_CHECKPOINT),
+        ("Startup sort buffer", RESTORE_SORT),
+        ("Audit log queue", AUDIT),
     ];
 
     #[test]
