@@ -1,6 +1,8 @@
 //! Connects the HTTP endpoints to a running member: the listeners' request handlers, the [`Probe`]
 //! for health checks, and the gauges that are refreshed on each scrape.
 
+use crate::maintenance::disk_usage::db_file_bytes;
+use crate::maintenance::prefix_stats::prefix_usage;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -183,7 +185,7 @@ impl Probe for NodeProbe {
     fn warnings(&self) -> Vec<String> {
         let now = self.node.meter().clock.unix_millis();
         let problem = self.backups.as_ref().and_then(|backups| backups.problem(now));
-        self.node.warnings().into_iter().chain(problem.map(|problem| format!("backup: {problem}"))).collect()
+        self.node.storage().warnings().into_iter().chain(problem.map(|problem| format!("backup: {problem}"))).collect()
     }
 
     fn backup_status(&self) -> Result<String, String> {
@@ -235,7 +237,7 @@ impl Probe for NodeProbe {
 
     fn hash_kv(&self, revision: i64) -> HashFuture<'_> {
         Box::pin(async move {
-            if let Some(hash) = self.node.compaction_hash(revision).await {
+            if let Some(hash) = self.node.storage().state.compactions.hash(revision).await {
                 return Ok(self.hash_response(hash));
             }
             let store = self.node.store().clone();
@@ -292,16 +294,16 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     mvcc.compact_revision.set(store.compact_revision());
     mvcc.total_put_bytes.set(saturating_i64(sizes.put_bytes));
     mvcc.db_in_use_bytes.set(db_bytes);
-    mvcc.db_total_bytes.set(saturating_i64(node.db_file_bytes()).max(db_bytes));
+    mvcc.db_total_bytes.set(saturating_i64(db_file_bytes(node)).max(db_bytes));
     mvcc.db_logical_bytes.set(saturating_i64(sizes.live_bytes));
     metrics.lease.count.set(saturating_i64(store.lease_count() as u64));
-    metrics.disk.wal_write_bytes.set(saturating_i64(node.wal().sizes().written_bytes));
-    metrics.disk.checkpoint_failures.set(saturating_i64(node.checkpoint().failures()));
+    metrics.disk.wal_write_bytes.set(saturating_i64(node.storage().wal.sizes().written_bytes));
+    metrics.disk.checkpoint_failures.set(saturating_i64(node.storage().checkpoint.failures()));
 }
 
 fn refresh_prefix_gauges(metrics: &Metrics, node: &Node) {
     // Scrapes are unauthenticated, so key names are hidden when authentication is enabled.
-    let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { node.prefix_usage() };
+    let usages = if node.store().auth().load().is_enabled() { Vec::new() } else { prefix_usage(node) };
     metrics.prefixes.set(usages.iter().take(PREFIXES_MAX).map(|usage| {
         let counts = [usage.keys, usage.bytes, usage.writes, usage.watchers];
         (&usage.name, counts)

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush_policy::blob_sink;
 use crate::persist::snapshot::{self, StateView};
-use crate::raft::Node;
-use crate::raft::log_store::is_proposal;
+use crate::persist::Storage;
+use crate::persist::wal_entry::is_proposal;
 use crate::state::{Command, ResponseMode, Store};
 use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
@@ -29,22 +29,33 @@ pub struct TimeMark {
     pub unix_millis: u64,
 }
 
-impl Node {
+/// Reads a running member's storage for the uploader.
+#[derive(Clone)]
+pub struct BackupSource {
+    storage: Arc<Storage>,
+}
+
+impl BackupSource {
+    /// Creates a source over `storage`.
+    pub fn new(storage: Arc<Storage>) -> Self {
+        Self { storage }
+    }
+
     /// Returns the current time mark. Blocks while an entry is being applied, so it must not be
     /// called on a runtime thread.
     pub fn time_mark(&self) -> TimeMark {
-        let applied_state = self.applier.applied_state.lock();
-        self.time_mark_of(&applied_state, self.store().revision())
+        let applied_state = self.storage.state.applied_state.lock();
+        self.time_mark_of(&applied_state, self.storage.state.store.revision())
     }
 
     fn time_mark_of(&self, applied_state: &AppliedState, revision: i64) -> TimeMark {
         let index = applied_state.batches.values().map(|batch| batch.index).max().unwrap_or(0);
-        TimeMark { index, revision, unix_millis: self.meter().clock.unix_millis() }
+        TimeMark { index, revision, unix_millis: self.storage.state.clock.unix_millis() }
     }
 
     /// Returns the index of the last applied entry of any kind. Never blocks.
     pub fn applied_index(&self) -> u64 {
-        self.applier.applied_index()
+        self.storage.state.applied_index()
     }
 
     /// Writes the state to a snapshot file at `path`, throttled so that WAL writes are not starved.
@@ -54,12 +65,11 @@ impl Node {
     /// Fails on I/O errors, with [`io::ErrorKind::StorageFull`] before writing if space is short,
     /// and with [`io::ErrorKind::Interrupted`] if the member shuts down.
     pub fn write_base_backup(&self, disk: &Arc<dyn Disk>, path: &Path) -> io::Result<(u64, TimeMark)> {
-        let state = StateView::capture(&self.applier);
+        let state = StateView::capture(&self.storage.state);
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
         let mark = self.time_mark_of(&state.applied_state, state.view.revision());
-        let sizes = self.store().sizes();
-        let bytes = sizes.live_bytes + sizes.history_bytes;
-        self.snapshots.export_throttled(&state, disk, path, bytes, &self.meter().clock)?;
+        let bytes = self.storage.state.record_bytes();
+        self.storage.snapshots.export_throttled(&state, disk, path, bytes, &self.storage.state.clock)?;
         Ok((index, mark))
     }
 
@@ -70,7 +80,7 @@ impl Node {
     /// Fails if `start` has been purged, and on I/O errors.
     pub fn applied_entries(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, wal::Error> {
         let end = end.min(self.applied_index());
-        if start > end { Ok(Vec::new()) } else { self.wal.read(start, end + 1, bytes_max) }
+        if start > end { Ok(Vec::new()) } else { self.storage.wal.read(start, end + 1, bytes_max) }
     }
 }
 
@@ -87,7 +97,7 @@ pub struct ReplayState {
 }
 
 impl ReplayState {
-    /// Loads a file written by [`Node::write_base_backup`] and verifies its hash. Blocks.
+    /// Loads a file written by [`BackupSource::write_base_backup`] and verifies its hash. Blocks.
     ///
     /// # Errors
     /// Fails on I/O errors, or if the file is corrupt (usually [`io::ErrorKind::InvalidData`]).

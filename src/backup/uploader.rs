@@ -6,6 +6,7 @@
 //! and a new timeline starts. Two members that both believe they are the leader do no harm, because
 //! applied entries are identical on all members.
 
+use super::source::BackupSource;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ const CORRUPT_SEGMENTS_MAX: usize = 16;
 
 /// State shared with the jobs on the blocking pool.
 struct UploadContext {
+    source: BackupSource,
     node: Arc<Node>,
     store: Arc<dyn BackupStore>,
     options: Backup,
@@ -95,8 +97,7 @@ pub async fn run(
     options: Backup,
     status: Arc<BackupStatus>,
 ) -> Infallible {
-    node.retain_wal_for_backups();
-    let context = Arc::new(UploadContext { node, store, options });
+    let context = Arc::new(UploadContext { source: BackupSource::new(node.storage().clone()), node, store, options });
     let interval = context.tick_interval();
     let mut uploader = Uploader::new(context.clone(), status.clone());
     loop {
@@ -172,11 +173,11 @@ impl Uploader {
     async fn record_time_mark(&mut self) {
         let Some(progress) = &self.progress else { return };
         let marked_index = self.marks.last().map_or(progress.next_index.saturating_sub(1), |mark| mark.index);
-        if self.context.node.applied_index() <= marked_index {
+        if self.context.source.applied_index() <= marked_index {
             return;
         }
-        let node = self.context.node.clone();
-        let Ok(mark) = blocking::spawn(move || node.time_mark()).await else { return };
+        let source = self.context.source.clone();
+        let Ok(mark) = blocking::spawn(move || source.time_mark()).await else { return };
         if mark.index <= marked_index {
             return;
         }
@@ -310,7 +311,7 @@ impl UploadContext {
     /// Resumes the cluster's newest timeline or starts a new one. Returns `None` while there is
     /// nothing to back up.
     fn open_timeline(&self) -> io::Result<Option<Progress>> {
-        let now = self.node.time_mark();
+        let now = self.source.time_mark();
         if now.index == 0 {
             return Ok(None);
         }
@@ -358,7 +359,7 @@ impl UploadContext {
         let timeline = catalog.next_timeline_name(cluster_id, now.unix_millis);
         tracing::info!(timeline, revision = now.revision, "backup: starting a new timeline");
         // Start at the last entry with commands, by which the next leader recognizes the timeline.
-        let next_index = now.index.max(self.node.wal().first_index());
+        let next_index = now.index.max(self.node.storage().wal.first_index());
         Ok(Some(Progress {
             timeline,
             next_index,
@@ -376,14 +377,14 @@ impl UploadContext {
             Record::Entry(_) | Record::TimeMark(_) => None,
         });
         // A purged or unreadable entry counts as a mismatch.
-        let read_local = |last: &LogEntry| self.node.applied_entries(last.index, last.index, 1).unwrap_or_default();
+        let read_local = |last: &LogEntry| self.source.applied_entries(last.index, last.index, 1).unwrap_or_default();
         last.is_some_and(|last| read_local(last).first() == Some(last))
     }
 
     /// Like [`Self::log_matches_records`], for a segment that cannot be decrypted. Index and term
     /// identify an entry, and a restored cluster uses different terms.
     fn log_matches_name(&self, segment: &Segment) -> bool {
-        let own = self.node.applied_entries(segment.last, segment.last, 1).unwrap_or_default();
+        let own = self.source.applied_entries(segment.last, segment.last, 1).unwrap_or_default();
         own.first().is_some_and(|own| Some(own.term) == segment.term())
     }
 
@@ -427,7 +428,7 @@ impl UploadContext {
         let mut entries: Vec<LogEntry> = Vec::new();
         let (mut next, mut bytes) = (first, 0);
         while next <= last && bytes < SEGMENT_BYTES {
-            let more = match self.node.applied_entries(next, last, READ_CHUNK_BYTES) {
+            let more = match self.source.applied_entries(next, last, READ_CHUNK_BYTES) {
                 // The entries read so far are still valid.
                 Err(wal::Error::Purged { .. }) if !entries.is_empty() => break,
                 more => more?,
@@ -453,7 +454,7 @@ impl UploadContext {
         let staging_name = format!("{timeline}/base-{:x}-{start_millis}", self.node.status().member_id);
         let file = self.store.stage(&staging_name, sizes.live_bytes + sizes.history_bytes)?;
         let disk = self.store.disk();
-        let (index, mark) = self.node.write_base_backup(&disk, &file.path)?;
+        let (index, mark) = self.source.write_base_backup(&disk, &file.path)?;
         SnapshotReader::open_on(&*disk, &file.path)?.verify_hash()?;
         let bytes = std::fs::metadata(&file.path)?.len();
         let TimeMark { revision, unix_millis, .. } = mark;

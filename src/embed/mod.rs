@@ -5,9 +5,12 @@
 //! embedding programs can run any number of independent members.
 
 mod lifecycle_log;
+mod error;
 mod listeners;
 mod memory_report;
 mod pause;
+mod storage_guard;
+mod tasks;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +24,9 @@ use std::time::Duration;
 use crate::api::grpc::authn::jwt;
 use crate::api::grpc::authn::token::Tokens;
 use crate::api::services::Services;
-use crate::backup;
+use crate::{backup, bootstrap, maintenance};
+use tasks::Tasks;
+use storage_guard::StorageGuard;
 use crate::base::clock::Clock;
 use crate::base::memory_budget;
 use crate::base::mmap;
@@ -56,6 +61,7 @@ use crate::storage::wal::Wal;
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
 use listeners::Listeners;
+pub use error::Error;
 pub(crate) use pause::PauseGuard;
 
 /// Time allowed for leadership transfer at shutdown. After that the member stays in Raft while
@@ -65,8 +71,6 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for connections to deliver those rejections before they are closed.
 const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time that dropping a member waits for its background writers.
-const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Dependencies of a member that only tests and restore drills replace.
 pub(crate) struct Overrides {
@@ -113,97 +117,7 @@ impl Dial for PeerDial {
     }
 }
 
-/// An error that prevents a member from starting.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// A thread, socket or runtime could not be created.
-    #[error("{0}")]
-    Io(#[from] io::Error),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    DataDir(#[from] crate::storage::data_dir::Error),
-    /// The WAL cannot be used.
-    #[error(transparent)]
-    Log(#[from] crate::storage::wal::Error),
-    /// The checkpoint cannot be used.
-    #[error("checkpoint: {0}")]
-    Checkpoint(#[from] crate::storage::backend::Error),
-    /// The stored data is inconsistent.
-    #[error("{0}")]
-    Recovery(String),
-    /// Neither the checkpoint nor a snapshot reaches the start of the WAL.
-    #[error("{reason}")]
-    StateLost {
-        /// The index up to which the state is needed.
-        index: u64,
-        /// The cause and the next step.
-        reason: String,
-    },
-    /// The data of an etcd member cannot be imported.
-    #[error(
-        "cannot import the etcd data in {}, which is unchanged: {reason}. Start etcd on it again and stop it with \
-         SIGTERM, or take a snapshot of the cluster (`etcdctl snapshot save FILE`) and run `kelson snapshot \
-         restore FILE --data-dir NEW_DIRECTORY` on each member",
-        .dir.display()
-    )]
-    Migration {
-        /// The data directory.
-        dir: std::path::PathBuf,
-        /// The cause.
-        reason: String,
-    },
-    /// The backup location is invalid.
-    #[error("--backup-url {0}")]
-    Backup(String),
-    /// Discovery of a new cluster's members failed.
-    #[error("{0}")]
-    Discovery(String),
-    /// The member has no data, and the `--initial-*` flags do not describe a valid cluster.
-    #[error("{0}")]
-    Initial(String),
-    /// The member was permanently removed from the cluster.
-    #[error("{0}")]
-    Removed(String),
-    /// Raft failed to start.
-    #[error("raft: {0}")]
-    Raft(#[from] raft::Error),
-    /// The member's data differs from its peers' data, or could not be compared.
-    #[error("corruption check: {0}")]
-    Corrupt(#[from] corrupt::Error),
-    /// Auth tokens cannot be signed or verified.
-    #[error(transparent)]
-    Tokens(#[from] jwt::Error),
-    /// A certificate, key or CA cannot be used.
-    #[error(transparent)]
-    Tls(#[from] tls::Error),
-    /// A listen address cannot be resolved.
-    #[error("listen on {url}: {reason}")]
-    Listen {
-        /// The configured URL.
-        url: String,
-        /// The cause.
-        reason: String,
-    },
-}
 
-impl Error {
-    /// Returns true if the member has permanently lost data. Files that are only missing or
-    /// unreachable do not count, because they may come back.
-    pub(crate) fn is_corruption(&self) -> bool {
-        use crate::storage::encryption;
-        use crate::storage::{data_dir, wal};
-        matches!(
-            self,
-            Self::Log(wal::Error::Damaged { .. })
-                | Self::DataDir(
-                    data_dir::Error::Refetching(_)
-                        | data_dir::Error::Unpaired(_)
-                        | data_dir::Error::Encryption { source: encryption::Error::Damaged, .. }
-                )
-                | Self::Recovery(_)
-        )
-    }
-}
 
 /// A running member.
 pub struct Server {
@@ -216,60 +130,13 @@ pub struct Server {
     client_listeners: Listeners,
     peer_listeners: Listeners,
     services: Arc<Services>,
+    tasks: Tasks,
     // Drop order matters: the serving threads stop before Raft and the storage.
     io_threads: Arc<IoThreads>,
     peer_io_threads: Option<Arc<IoThreads>>,
     pub(crate) conn_limits: ConnLimits,
     raft: RuntimeThread,
     files: StorageGuard,
-}
-
-/// Owns the member's files. On drop, releases the directory lock once all writers have stopped.
-struct StorageGuard {
-    writers: BackgroundWriters,
-    data_dir: Option<DataDir>,
-}
-
-/// Components that write files from their own threads or the blocking pool, and so outlive the
-/// member's runtimes.
-#[derive(Clone)]
-struct BackgroundWriters {
-    checkpoint: Checkpoint,
-    snapshots: Snapshots,
-    wal: Arc<Wal>,
-}
-
-impl BackgroundWriters {
-    fn stop(&self) {
-        self.checkpoint.abandon();
-        self.snapshots.close();
-        self.wal.close();
-    }
-}
-
-impl Drop for StorageGuard {
-    fn drop(&mut self) {
-        self.writers.snapshots.stop();
-        let (writers, (dir_sender, dir_receiver)) = (self.writers.clone(), sync_channel::<Option<DataDir>>(1));
-        let (done, done_receiver) = sync_channel::<()>(1);
-        // A separate thread holds the lock until the writers stop, even if the wait below times
-        // out.
-        let stop_writers = move || {
-            let data_dir = dir_receiver.recv();
-            writers.stop();
-            // Drop `done` last, so that the waiter finds the files released (also for an in-memory
-            // member) and the directory unlocked.
-            drop((writers, data_dir, done));
-        };
-        if let Err(error) = std::thread::Builder::new().name("end".to_owned()).spawn(stop_writers) {
-            tracing::debug!(%error, "cannot spawn the shutdown thread; stopping the writers inline");
-            return self.writers.stop();
-        }
-        dir_sender.send(self.data_dir.take()).expect("the shutdown thread holds the receiver");
-        if done_receiver.recv_timeout(WRITERS_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            tracing::warn!("the data directory stays locked until pending writes finish");
-        }
-    }
 }
 
 impl Server {
@@ -332,7 +199,7 @@ impl Server {
         // certificates.
         let needs_import = match etcd_import::needs_import(&config) {
             Err(error) if config.resync_from_peers && error.is_corruption() => false,
-            is_due => is_due?,
+            result => result?,
         };
         if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
             listeners::check_available(&config)?;
@@ -374,7 +241,7 @@ impl Server {
             false => None,
         };
         let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
-            (Err(Error::StateLost { index, reason }), Some(dir)) => {
+            (Err(bootstrap::Error::StateLost { index, reason }), Some(dir)) => {
                 resync::resync_state(&config, dir, index, reason, &dial, &transports).await?;
                 open().await.map_err(io::Error::other)??
             }
@@ -432,20 +299,23 @@ impl Server {
             #[cfg(feature = "simulation")]
             observer: None,
         };
-        let writers = BackgroundWriters {
-            checkpoint: parts.checkpoint.clone(),
-            snapshots: parts.snapshots.clone(),
-            wal: parts.wal.clone(),
-        };
-        let files = StorageGuard { writers, data_dir: storage.data_dir };
+let files = StorageGuard::new(&parts, storage.data_dir);
         let raft = RuntimeThread::start("raft")?;
         let node = {
             let (options, session_id) =
                 (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_session_id()?);
-            raft.run(Node::start(options, session_id, parts)).await??
+            let has_backups = backups.is_some();
+let start = async move {
+let node = Node::start(options, session_id, parts).await?;
+maintenance::start_storage_tasks(&node, has_backups);
+Ok::<_, raft::Error>(node)
+};
+raft.run(start).await??
         };
         let io_threads = Arc::new(IoThreads::start(io_thread_count(&config), raft.handle(), &clock)?);
-        let services = Arc::new(Services::new(&config, tokens, backups, &node, &hub, &lessor, raft.handle())?);
+        let tasks = Tasks::start(&config, &node, &lessor, backups, raft.handle());
+let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
+let services = Arc::new(Services::new(&config, tokens, backup_status, disk_usage, &node, &lessor, raft.handle())?);
         let mut server = Self {
             config: config.clone(),
             endpoints: Vec::new(),
@@ -454,7 +324,8 @@ impl Server {
             hub,
             client_listeners: Listeners::default(),
             peer_listeners: Listeners::default(),
-            services,
+services,
+tasks,
             io_threads,
             peer_io_threads: None,
             conn_limits: ConnLimits::new(config.max_connections),
@@ -639,11 +510,12 @@ impl Server {
     }
 
     /// Like [`Server::stop`], but gives in-flight calls `drain_timeout` to finish.
-    pub(crate) async fn stop_within(self, drain_timeout: Duration) {
+    pub(crate) async fn stop_within(mut self, drain_timeout: Duration) {
         let config = self.config.clone();
         lifecycle_log::log_closing(&config, false);
         self.client_listeners.close();
         self.services.stop();
+self.tasks.stop();
         self.hub.close(tonic::Status::unavailable("etcdserver: server stopped"));
         // Keep the peer listeners open. In-flight calls wait for entries from the leader, which may
         // need to open new streams.

@@ -6,7 +6,8 @@
 use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use crate::persist::Storage;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -20,33 +21,35 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// a large checkpoint.
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The data directory and the optional WAL directory. Unset for an in-memory member.
-// Locked during a measurement, so that an older result cannot overwrite a newer one.
-pub(crate) type MeasuredDirs = OnceLock<Arc<Mutex<(PathBuf, Option<PathBuf>)>>>;
-
-impl Node {
-    /// Measures these directories periodically. Runs until the future is dropped.
-    pub fn run_disk_usage(
-        self: Arc<Self>,
-        data_dir: PathBuf,
-        wal_dir: Option<PathBuf>,
-    ) -> impl Future<Output = Infallible> {
-        self.file_usage.get_or_init(|| Arc::new(Mutex::new((data_dir, wal_dir))));
-        async move {
-            loop {
-                self.measure_files().await;
-                tokio::time::sleep(self.meter().clock.until_next(INTERVAL)).await;
-            }
-        }
-    }
-
     /// Returns the equivalent of etcd's database size: the last measured size of the checkpoint.
     ///
     /// Mapped copies of records are excluded, or etcd's alerts would report every member as
     /// fragmented. The result is at least [`Node::db_bytes`], because the checkpoint may be
     /// compressed or lagging, and an in-memory member has none.
-    pub fn db_file_bytes(&self) -> u64 {
-        self.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(self.db_bytes())
+    pub fn db_file_bytes(node: &Node) -> u64 {
+        node.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(node.db_bytes())
+    }
+
+/// Measures the files of a member that has a data directory.
+pub struct DiskUsage {
+    storage: Arc<Storage>,
+    /// The data directory and the optional WAL directory. Locked during a measurement, so that an
+    /// older result cannot overwrite a newer one.
+    dirs: Arc<Mutex<(PathBuf, Option<PathBuf>)>>,
+}
+
+impl DiskUsage {
+    /// Creates a monitor for these directories.
+    pub fn new(storage: Arc<Storage>, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
+        Self { storage, dirs: Arc::new(Mutex::new((data_dir, wal_dir))) }
+    }
+
+    /// Measures periodically until the future is dropped.
+    pub async fn run(self: Arc<Self>) -> Infallible {
+        loop {
+            self.measure_files().await;
+            tokio::time::sleep(self.storage.state.clock.until_next(INTERVAL)).await;
+        }
     }
 
     /// Waits until the latest compaction has freed its disk space and the files have been measured
@@ -54,11 +57,11 @@ impl Node {
     /// not block other requests.
     pub async fn reclaim(&self) {
         let reclaimed = async {
-            if self.file_usage.get().is_some() && self.checkpoint.compaction_done(self.store().compact_revision()).await
+            if self.storage.checkpoint.compaction_done(self.storage.state.store.compact_revision()).await
             {
                 // The versions are gone from memory. The next commit ends once they are gone from
                 // the backend too.
-                self.checkpoint.flush().await;
+                self.storage.checkpoint.flush().await;
                 self.measure_files().await;
             }
         };
@@ -68,16 +71,15 @@ impl Node {
     }
 
     async fn measure_files(&self) {
-        let Some(dirs) = self.file_usage.get() else { return };
-        let (dirs, metrics) = (dirs.clone().lock_owned().await, self.meter().metrics.clone());
+        let (dirs, metrics) = (self.dirs.clone().lock_owned().await, self.storage.state.metrics.clone());
         let measure = move || {
             let (data_dir, wal_dir) = &*dirs;
-            let Usage { state_bytes, checkpoint_bytes, snapshot_bytes, wal_bytes: log_bytes } =
+            let Usage { state_bytes, checkpoint_bytes, snapshot_bytes, wal_bytes } =
                 Usage::measure(data_dir, wal_dir.as_deref())?;
             metrics.disk.state_bytes.set(state_bytes.cast_signed());
             metrics.disk.checkpoint_bytes.set(checkpoint_bytes.cast_signed());
             metrics.disk.snapshot_bytes.set(snapshot_bytes.cast_signed());
-            metrics.disk.wal_bytes.set(log_bytes.cast_signed());
+            metrics.disk.wal_bytes.set(wal_bytes.cast_signed());
             io::Result::Ok(())
         };
         if let Err(error) =

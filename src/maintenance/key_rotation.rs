@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 use crate::persist::snapshot;
-use crate::raft::Node;
+use crate::persist::Storage;
+use std::sync::Arc;
 use crate::storage::encryption::{self, Cipher};
 
 /// Interval for polling the key provider. Matches how often the Kubernetes API server polls an
@@ -25,8 +26,8 @@ use crate::storage::encryption::{self, Cipher};
 const KEY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The progress of key rotation.
-#[derive(Default)]
 pub(super) struct KeyRotation {
+    storage: Arc<Storage>,
     /// Time of the next key provider poll.
     next_poll: Duration,
     /// The poll in flight. It is not awaited until it has finished, because a KMS can be slow.
@@ -42,7 +43,7 @@ pub(super) struct KeyRotation {
 /// The amount of data that does not use the current key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct StaleData {
-    log_bytes: u64,
+    wal_bytes: u64,
     snapshot_bytes: u64,
     checkpoint_bytes: u64,
     /// True if nothing is stale. Zero sizes do not imply this, because a component may not have a
@@ -52,11 +53,15 @@ struct StaleData {
 
 impl StaleData {
     fn bytes(&self) -> u64 {
-        self.log_bytes + self.snapshot_bytes + self.checkpoint_bytes
+        self.wal_bytes + self.snapshot_bytes + self.checkpoint_bytes
     }
 }
 
 impl KeyRotation {
+pub(super) fn new(storage: Arc<Storage>) -> Self {
+Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_progress: false, last_error: None }
+}
+
     /// Collects the result of the last key provider poll, and starts another one if it is due.
     async fn poll_key_provider(&mut self, cipher: &Cipher, now: Duration) {
         if self.poll_task.as_ref().is_some_and(JoinHandle::is_finished)
@@ -78,19 +83,13 @@ impl KeyRotation {
             self.poll_task = Some(crate::base::blocking::spawn(move || cipher.refresh()));
         }
     }
-}
 
-impl Node {
-    /// Returns true if this member encrypts the data that it writes to disk.
-    pub fn is_encrypted(&self) -> bool {
-        self.wal.cipher().and_then(Cipher::current).is_some()
-    }
 
     /// Advances key rotation by one step. Returns true if it needs a new snapshot.
-    pub(super) async fn advance_key_rotation(&self, rotation: &mut KeyRotation) -> bool {
-        let Some(cipher) = self.wal.cipher() else { return false };
-        rotation.poll_key_provider(cipher, self.meter().clock.now()).await;
-        let (snapshots, key) = (self.snapshots.clone(), cipher.current_id());
+    pub(super) async fn advance(&mut self) -> bool {
+        let Some(cipher) = self.storage.wal.cipher().cloned() else { return false };
+        self.poll_key_provider(&cipher, self.storage.state.clock.now()).await;
+        let (snapshots, key) = (self.storage.snapshots.clone(), cipher.current_id());
         let result = crate::base::blocking::spawn(move || snapshots.stale_files(key)).await.map_err(io::Error::other);
         let snapshot = match result.and_then(|result| result) {
             Ok(snapshot) => snapshot,
@@ -100,19 +99,19 @@ impl Node {
             }
         };
         let (stale, wants_snapshot) = self.replace_stale_data(key, snapshot);
-        let StaleData { log_bytes, snapshot_bytes, checkpoint_bytes, is_done } = stale;
-        self.meter().metrics.disk.outdated_bytes.set(i64::try_from(stale.bytes()).unwrap_or(i64::MAX));
-        if rotation.stale == Some(stale) {
+        let StaleData { wal_bytes, snapshot_bytes, checkpoint_bytes, is_done } = stale;
+        self.storage.state.metrics.disk.outdated_bytes.set(i64::try_from(stale.bytes()).unwrap_or(i64::MAX));
+        if self.stale == Some(stale) {
             return wants_snapshot;
         }
-        rotation.stale = Some(stale);
+        self.stale = Some(stale);
         // A resync rewrites every file before the first poll, and leaves only the old key to drop.
-        rotation.in_progress |= stale.bytes() > 0 || cipher.has_other_keys(key);
+        self.in_progress |= stale.bytes() > 0 || cipher.has_other_keys(key);
         let name = if key == 0 { "none".to_owned() } else { format!("{key:016x}") };
         if stale.bytes() > 0 {
             tracing::info!(
                 key = name,
-                log_bytes,
+                wal_bytes,
                 snapshot_bytes,
                 checkpoint_bytes,
                 "encryption: key rotation in progress"
@@ -121,11 +120,10 @@ impl Node {
         if !is_done {
             return wants_snapshot;
         }
-        let cipher = cipher.clone();
         if let Ok(Err(error)) = crate::base::blocking::spawn(move || cipher.retain_only(key)).await {
             tracing::warn!(%error, "encryption: cannot delete the old keys; will retry");
-            rotation.stale = None;
-        } else if std::mem::take(&mut rotation.in_progress) {
+            self.stale = None;
+        } else if std::mem::take(&mut self.in_progress) {
             // Operators may revoke the old keys as soon as they see this line.
             tracing::info!(key = name, "encryption: everything on the disk has the current key");
         }
@@ -135,32 +133,25 @@ impl Node {
     /// Measures the stale data, and starts replacing the WAL and the checkpoint when their turn
     /// comes. The flag is true if a new snapshot is needed first.
     fn replace_stale_data(&self, key: u64, snapshot: snapshot::StaleSnapshots) -> (StaleData, bool) {
-        let wal = self.wal.stale_segments(key);
+        let wal = self.storage.wal.stale_segments(key);
         if wal.includes_active {
-            self.wal.rekey(Box::new(|rekeyed| {
+            self.storage.wal.rekey(Box::new(|rekeyed| {
                 if let Err(error) = rekeyed {
                     tracing::debug!(%error, "cannot start a WAL segment with the new key");
                 }
             }));
         }
-        let is_wal_uncovered = wal.last_index > self.snapshot_index() && wal.last_index <= self.applier.applied_index();
+        let is_wal_uncovered = wal.last_index > self.storage.snapshot_index() && wal.last_index <= self.storage.state.applied_index();
         let wants_snapshot = snapshot.needs_snapshot || is_wal_uncovered;
-        let is_checkpoint_new = self.checkpoint.uses_key(key);
-        self.checkpoint.allow_rekey(!is_checkpoint_new && !wants_snapshot);
+        let is_checkpoint_new = self.storage.checkpoint.uses_key(key);
+        self.storage.checkpoint.allow_rekey(!is_checkpoint_new && !wants_snapshot);
         let stale = StaleData {
-            log_bytes: wal.bytes,
+            wal_bytes: wal.bytes,
             snapshot_bytes: snapshot.bytes,
-            checkpoint_bytes: if is_checkpoint_new { 0 } else { self.checkpoint.size_on_disk() },
+            checkpoint_bytes: if is_checkpoint_new { 0 } else { self.storage.checkpoint.size_on_disk() },
             is_done: wal.bytes + snapshot.bytes == 0 && is_checkpoint_new,
         };
         (stale, wants_snapshot)
     }
 
-    /// Returns the index up to which key rotation needs the WAL purged, or 0 if `snapshot` does not
-    /// cover it. Also returns 0 while a snapshot is being sent, because the receiver needs the
-    /// entries after it.
-    pub(super) fn rotation_purge_index(&self, snapshot: u64) -> u64 {
-        let old = self.wal.cipher().map_or(0, |cipher| self.wal.stale_segments(cipher.current_id()).last_index);
-        if old <= snapshot && !self.peers.is_sending_snapshot() { old } else { 0 }
-    }
 }

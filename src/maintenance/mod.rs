@@ -1,12 +1,30 @@
-//! Background tasks of a running member. `embed` starts and stops them.
+//! Background tasks of a running member. `embed` starts them. They use the public methods of
+//! [`Node`] and the member's [`Storage`](crate::persist::Storage), and Raft does not know of them.
 
-pub mod compaction_hash;
+mod compaction_hasher;
 pub mod compactor;
 pub mod corrupt;
 pub mod disk_usage;
-pub mod idle_detector;
-pub mod key_rotation;
+mod evictor;
+mod key_rotation;
 pub mod prefix_stats;
 pub mod retention;
 pub mod scrub;
 pub mod space_alarm;
+
+use std::sync::Arc;
+
+use crate::raft::Node;
+
+/// Starts the tasks that every member's storage needs, on the current runtime. They run for as long
+/// as the node does, because requests that drain during a shutdown may wait for them.
+///
+/// `has_backups` is true if the backup uploader reads the WAL.
+pub fn start_storage_tasks(node: &Arc<Node>, has_backups: bool) {
+    let (storage, clock) = (node.storage(), &node.meter().clock);
+    node.spawn(retention::Retention::new(node.clone(), has_backups).run());
+    node.spawn(scrub::Scrubber::new(storage.clone()).run());
+    node.spawn(scrub::expire_verifications(clock.clone()));
+    node.spawn(evictor::run(storage.checkpoint.blob_store(), clock.clone()));
+    node.spawn(compaction_hasher::run(node.clone()));
+}

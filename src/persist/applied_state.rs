@@ -11,7 +11,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::raft_types::{Entry, LogId, StoredMembership};
-use crate::raft::log_store::from_wal_entry;
+use crate::persist::wal_entry::from_wal_entry;
 use crate::state::{Command, Store};
 use crate::storage::wal::{INDEX_MAX, LogEntry};
 

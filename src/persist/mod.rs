@@ -4,8 +4,15 @@
 
 pub mod applied_state;
 pub mod checkpoint;
-pub mod evictor;
 pub mod flush_policy;
 pub mod index_image;
 pub mod raft_types;
 pub mod snapshot;
+pub mod compaction_hash;
+mod live_state;
+pub mod prefix_writes;
+mod storage;
+pub mod wal_entry;
+
+pub use live_state::LiveState;
+pub use storage::Storage;

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 use openraft::EntryPayload;
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::batcher::{Batcher, Reply};
@@ -22,8 +21,7 @@ use super::change_logging::{self, Members};
 use super::metrics::Meter;
 use super::quota::Quota;
 use crate::base::mutants::{Mutant, planted};
-use crate::maintenance::compaction_hash::CompactionHashes;
-use crate::maintenance::prefix_stats::PrefixWrites;
+use crate::persist::LiveState;
 use crate::persist::applied_state::{AppliedState, ClusterMembers, LoadedState};
 use crate::persist::raft_types::{Entry, LogId, MemberInfo, Proposal, StoredMembership};
 use crate::proto::etcdserverpb as pb;
@@ -38,20 +36,14 @@ const INLINE_WATCH_RANGES_MAX: usize = 20_000;
 /// replaces the state. Must not block.
 pub type LeaseObserver = Box<dyn Fn(LeaseChange) + Send + Sync>;
 
-/// The replicated state and its consumers. Shared by the state machine, the checkpoint, snapshots
-/// and the node.
+/// The replicated state and its consumers. Shared by the state machine and the node.
 pub struct Applier {
-    /// The replicated state; apply is its only writer.
-    pub store: Arc<Store>,
+    /// The store and its applied position, shared with the checkpoint and snapshots.
+    pub state: Arc<LiveState>,
     /// The watch hub, which receives events.
     pub hub: Arc<Hub>,
-    /// Locked while an entry is applied, so a holder sees a store that matches the applied index.
-    /// An entry can take a long time: do not lock this on a runtime thread.
-    pub applied_state: Mutex<AppliedState>,
     /// Lock-free copy of the applied membership.
     cluster_members: ArcSwap<ClusterMembers>,
-    /// Lock-free copy of the last applied index.
-    pub applied_index: AtomicU64,
     /// Term of the last applied entry, or 0 if there is none.
     applied_term: AtomicU64,
     /// Memory still available to the process at the last sample. `u64::MAX` before the first
@@ -67,12 +59,8 @@ pub struct Applier {
     pub progress: Notify,
     /// Records apply metrics.
     pub meter: Meter,
-    /// Recent compactions, for their hashes.
-    pub compactions: CompactionHashes,
     /// This member's backend quota.
     pub quota: Quota,
-    /// Write statistics since the process started.
-    pub writes: PrefixWrites,
     member_id: u64,
     /// The local batchers, which may be waiting for an entry's results.
     batchers: [Arc<Batcher>; 2],
@@ -98,16 +86,12 @@ impl Applier {
             is_only_member: AtomicBool::new(is_only_member(&applied_state.membership)),
             is_learner: AtomicBool::new(is_learner(&applied_state.membership, member_id)),
             cluster_members: ArcSwap::from_pointee(applied_state.cluster_members()),
-            applied_index: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.index)),
             applied_term: AtomicU64::new(applied_state.log_id.map_or(0, |id| id.leader_id.term)),
             spare_bytes: AtomicU64::new(u64::MAX),
-            applied_state: Mutex::new(applied_state),
+            state: Arc::new(LiveState::new(store, applied_state, meter.metrics.clone(), meter.clock.clone())),
             progress: Notify::new(),
             meter,
-            compactions: CompactionHashes::default(),
             quota: Quota::default(),
-            writes: PrefixWrites::after(store.revision()),
-            store,
             hub,
             member_id,
             batchers,
@@ -133,7 +117,7 @@ impl Applier {
 
     /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
-        self.applied_index.load(Ordering::Acquire)
+        self.state.applied_index()
     }
 
     /// Returns the term of the last applied entry, or 0 if there is none.
@@ -156,7 +140,7 @@ impl Applier {
     fn publish_applied(&self, log_id: Option<LogId>) {
         let (term, index) = log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
         self.applied_term.store(term, Ordering::Release);
-        self.applied_index.store(index, Ordering::Release);
+        self.state.applied_index.store(index, Ordering::Release);
     }
 
     /// Replaces the state with a snapshot's state, and notifies consumers in the same order as for
@@ -165,12 +149,12 @@ impl Applier {
     /// The hub receives the new revision without events. Watchers catch up from the new state's
     /// history, which is complete from its compaction revision. The checkpoint detects the
     /// replacement by itself.
-    pub(crate) fn replace(&self, loaded: LoadedState) -> io::Result<Store> {
-        let mut applied_state = self.applied_state.lock();
+    pub(super) fn replace(&self, loaded: LoadedState) -> io::Result<Store> {
+        let mut applied_state = self.state.applied_state.lock();
         // Do not trust a peer's snapshot to be newer than the local state.
         if loaded.applied_state.log_id < applied_state.log_id
-            || loaded.store.revision() < self.store.revision()
-            || loaded.store.compact_revision() < self.store.compact_revision()
+            || loaded.store.revision() < self.state.store.revision()
+            || loaded.store.compact_revision() < self.state.store.compact_revision()
         {
             let reason = format!(
                 "a snapshot at {:?} is older than the state at {:?}",
@@ -178,13 +162,13 @@ impl Applier {
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        let replaced = self.store.replace(loaded.store);
+        let replaced = self.state.store.replace(loaded.store);
         *applied_state = loaded.applied_state;
         self.publish_membership(&applied_state);
         self.publish_applied(applied_state.log_id);
-        (self.on_lease)(LeaseChange::Replaced { leases: self.store.leases() });
+        (self.on_lease)(LeaseChange::Replaced { leases: self.state.store.leases() });
         self.hub.permissions_changed();
-        self.hub.publish(&[], self.store.revision());
+        self.hub.publish(&[], self.state.store.revision());
         for batcher in &self.batchers {
             batcher.fail_pending();
         }
@@ -209,8 +193,8 @@ impl Applier {
     /// Applies an entry, given its decoded commands. May take a long time.
     pub(super) fn apply(&self, entry: Entry, commands: &[Command]) -> io::Result<()> {
         #[cfg(feature = "simulation")]
-        let observed = super::log_store::to_wal_entry(entry.clone())?;
-        let mut applied_state = self.applied_state.lock();
+        let observed = crate::persist::wal_entry::to_wal_entry(entry.clone())?;
+        let mut applied_state = self.state.applied_state.lock();
         let members = matches!(entry.payload, EntryPayload::Membership(_)).then(|| members(&applied_state.membership));
         let is_new = applied_state.advance(&entry);
         if let Some(before) = members {
@@ -229,39 +213,39 @@ impl Applier {
         self.publish_applied(applied_state.log_id);
         #[cfg(feature = "simulation")]
         if let Some(observer) = self.observer.get() {
-            observer.applied(&observed, &self.store);
+            observer.applied(&observed, &self.state.store);
         }
         Ok(())
     }
 
     fn apply_proposal(&self, index: u64, proposal: &Proposal, commands: &[Command]) {
         let mut meter = self.meter.start_entry();
-        let permissions = self.store.auth().change_count();
+        let permissions = self.state.store.auth().change_count();
         let (origin, sequence, _) = proposal.parts();
         let is_awaited = self.batchers.iter().any(|batcher| batcher.is_awaited(origin, sequence));
         let response_mode = if is_awaited { ResponseMode::Deferred } else { ResponseMode::StatusOnly };
         let mut results = Vec::with_capacity(commands.len());
         let mut batches = Vec::with_capacity(commands.len());
         for command in commands {
-            let fits_quota = self.quota.allows(&self.store, command);
+            let fits_quota = self.quota.allows(&self.state.store, command);
             let before = match command.split_caller().1 {
-                Command::Compact(request) => Some((self.store.view(), request.revision)),
+                Command::Compact(request) => Some((self.state.store.view(), request.revision)),
                 _ => None,
             };
             let auth_change = match command.split_caller() {
-                (caller, Command::Auth(change)) => Some((caller, change, self.store.auth().load())),
+                (caller, Command::Auth(change)) => Some((caller, change, self.state.store.auth().load())),
                 _ => None,
             };
-            let (mut applied, effects) = self.store.apply_with_mode(command, response_mode);
+            let (mut applied, effects) = self.state.store.apply_with_mode(command, response_mode);
             if let Some((caller, change, before)) = auth_change
                 && applied.response.is_ok()
             {
-                change_logging::log_auth_change(change, caller, &before, &self.store.auth().load());
+                change_logging::log_auth_change(change, caller, &before, &self.state.store.auth().load());
             }
             if let Some((before, revision)) = before
                 && applied.response.is_ok()
             {
-                self.compactions.enqueue(before, revision);
+                self.state.compactions.enqueue(before, revision);
             }
             if !fits_quota && applied.response.is_ok() {
                 // The write stays applied, as on every member, but the client learns that it
@@ -276,11 +260,11 @@ impl Applier {
                 (self.on_lease)(change);
             }
         }
-        if self.store.auth().change_count() != permissions {
+        if self.state.store.auth().change_count() != permissions {
             self.hub.permissions_changed();
         }
         if !batches.is_empty() {
-            self.hub.publish(&batches, self.store.revision());
+            self.hub.publish(&batches, self.state.store.revision());
         }
         meter.finish(index, commands.len());
         if let Some(replies) = self.batchers.iter().find_map(|batcher| batcher.take(origin, sequence)) {

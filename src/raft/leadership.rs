@@ -115,7 +115,7 @@ impl Node {
     fn failure(&self) -> Option<String> {
         // openraft notices a WAL failure only on its next write, which may be much later in an idle
         // cluster, and its error names that write instead of the cause.
-        if let Some(cause) = self.wal.failure() {
+        if let Some(cause) = self.storage.wal.failure() {
             return Some(format!("the WAL has failed and accepts no more writes: {cause}"));
         }
         if let Some(other) = self.identity.restore_guard.tripped_by() {
@@ -141,12 +141,12 @@ impl Node {
         if let Some(reason) = self.origin_failure() {
             return Some(reason);
         }
-        if self.checkpoint.is_corrupt() {
+        if self.storage.checkpoint.is_corrupt() {
             return Some(
                 "the state on disk is corrupt; the next start rebuilds it from the snapshot and the WAL".to_owned(),
             );
         }
-        if self.checkpoint.has_exited() {
+        if self.storage.checkpoint.has_exited() {
             return Some("the checkpoint thread has exited; without it the WAL would grow without bound".to_owned());
         }
         let running = self.raft.metrics().borrow_watched().running_state.clone();

@@ -4,6 +4,7 @@
 //! Appends return immediately, and the WAL thread reports when they are durable. Entries that are
 //! no longer in memory are read in chunks on the blocking pool.
 
+use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
@@ -25,10 +26,7 @@ use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
 use crate::storage::wal::{Completion, LogEntry, Wal, WalState};
 
-/// Entry kinds. These values are stored on disk and must never be reused.
-const KIND_BLANK: u8 = 0;
-const KIND_PROPOSAL: u8 = 1;
-const KIND_MEMBERSHIP: u8 = 2;
+
 
 /// Maximum bytes per read, except that the first entry is always returned. This also bounds each
 /// request to a lagging follower, so that catch-up does not delay heartbeats and other work.
@@ -462,37 +460,6 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
         Bound::Unbounded => u64::MAX,
     };
     (start, end)
-}
-
-pub(super) fn to_wal_entry(entry: Entry) -> io::Result<LogEntry> {
-    let (kind, payload) = match entry.payload {
-        EntryPayload::Blank => (KIND_BLANK, Bytes::new()),
-        EntryPayload::Normal(proposal) => (KIND_PROPOSAL, proposal.bytes().clone()),
-        EntryPayload::Membership(membership) => (KIND_MEMBERSHIP, encode(&membership)?),
-    };
-    Ok(LogEntry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload })
-}
-
-/// Returns true if `entry` holds commands.
-pub(crate) fn is_proposal(entry: &LogEntry) -> bool {
-    entry.kind == KIND_PROPOSAL
-}
-
-pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<Entry> {
-    let payload: Payload = match entry.kind {
-        KIND_BLANK => EntryPayload::Blank,
-        KIND_PROPOSAL => EntryPayload::Normal(
-            Proposal::from_bytes(entry.payload)
-                .ok_or_else(|| invalid(format!("log entry {}: proposal is truncated", entry.index)))?,
-        ),
-        KIND_MEMBERSHIP => {
-            let membership: Membership = serde_json::from_slice(&entry.payload)
-                .map_err(|error| invalid(format!("log entry {}: membership: {error}", entry.index)))?;
-            EntryPayload::Membership(membership)
-        }
-        kind => return Err(invalid(format!("log entry {}: unknown kind {kind}", entry.index))),
-    };
-    Ok(Entry { log_id: log_id(entry.term, entry.index), payload })
 }
 
 fn encode(value: &impl serde::Serialize) -> io::Result<Bytes> {

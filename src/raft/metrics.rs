@@ -75,20 +75,7 @@ impl Meter {
         }
     }
 
-    /// Records one compaction step, which locked the key index and dropped `dropped` revisions.
-    pub(crate) fn record_compaction_step(&self, started: Duration, dropped: usize) {
-        let (mvcc, milliseconds) = (&self.metrics.mvcc, self.since(started).as_secs_f64() * 1e3);
-        mvcc.db_compaction_pause_milliseconds.observe(milliseconds);
-        mvcc.index_compaction_pause_milliseconds.observe(milliseconds);
-        mvcc.db_compaction_keys.inc_by(dropped as u64);
-    }
 
-    /// Records a finished compaction.
-    pub(crate) fn record_compaction(&self, started: Duration) {
-        let mvcc = &self.metrics.mvcc;
-        mvcc.db_compaction_total_milliseconds.observe(self.since(started).as_secs_f64() * 1e3);
-        mvcc.db_compaction_last.set(i64::try_from(self.clock.unix_millis() / 1000).unwrap_or(i64::MAX));
-    }
 
     /// Counts and logs a range request that took longer than `--warning-apply-duration`.
     pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, response: Option<&pb::RangeResponse>) {

@@ -17,6 +17,7 @@ mod leadership;
 pub mod log_store;
 pub mod membership;
 pub mod metrics;
+mod options;
 pub mod peer_handler;
 pub mod quota;
 mod read_index;
@@ -34,29 +35,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::SnapshotPolicy;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 
-pub use crate::maintenance::prefix_stats::PrefixUsage;
 pub use applier::LeaseObserver;
 pub use error::Error;
 pub use leadership::Leadership;
+pub use options::Options;
 
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted, triggers_once_in};
-use crate::maintenance::disk_usage;
-use crate::maintenance::retention;
-use crate::maintenance::scrub;
 use crate::metrics::Metrics;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::checkpoint::Checkpoint;
-use crate::persist::evictor;
-use crate::persist::flush_policy;
+use crate::persist::{Storage, flush_policy};
 use crate::persist::raft_types;
-use crate::persist::raft_types::{MemberInfo, TypeConfig};
-use crate::persist::snapshot;
+use crate::persist::raft_types::TypeConfig;
 use crate::persist::snapshot::Snapshots;
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
@@ -64,7 +59,6 @@ use crate::state::command::FIRST_ENTRY_FORMAT;
 use crate::state::{ApplyResult, Command, Store};
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::wal::Wal;
-use crate::storage::write_gate::WriteGate;
 use crate::watch::Hub;
 use applier::Applier;
 use batcher::Batcher;
@@ -74,6 +68,7 @@ use guards::restore_digest::Origin;
 use guards::restored_member::RestoreGuard;
 use log_store::LogStore;
 use metrics::Meter;
+use options::raft_config;
 use quota::Quota;
 use read_index::ReadIndex;
 use replication::network::Network;
@@ -86,10 +81,6 @@ type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Polling interval while waiting for the first leader, or for a new leader's first entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum entries in one AppendEntries request. The log store's read limit bounds their size.
-const ENTRIES_PER_REQUEST_MAX: u64 = 1024;
-/// Retry delays for an unreachable member, in openraft's syntax.
-const BACKOFF: &str = "20ms 50ms 100ms ...500ms";
 /// Minimum reported database size. Kubernetes and dashboards treat 0 as "unknown".
 const SIZE_BYTES_MIN: u64 = 4096;
 
@@ -104,42 +95,6 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay that a write stall adds to a proposal.
 const WRITE_STALL_MAX: Duration = Duration::from_millis(100);
 
-/// Configuration of a [`Node`].
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Members of a new cluster; ignored when the log already holds a membership.
-    pub initial_members: BTreeMap<u64, MemberInfo>,
-    /// Peer URLs of the other members, as configured. Used to look up an unknown sender.
-    pub contacts: Vec<Vec<String>>,
-    /// `--heartbeat-interval`, milliseconds.
-    pub heartbeat_interval_ms: u64,
-    /// `--election-timeout`, milliseconds.
-    pub election_timeout_ms: u64,
-    /// `--snapshot-count`: minimum number of entries between snapshots, unless the entries are
-    /// large.
-    pub snapshot_count: u64,
-    /// `--snapshot-log-bytes`: log bytes between snapshots, and log bytes retained after a
-    /// snapshot. 0 derives the value from the state size.
-    pub snapshot_log_bytes: u64,
-    /// `--snapshot-catchup-entries`: entries retained for slow followers after a snapshot, provided
-    /// that they are smaller than the snapshot.
-    pub snapshot_catchup_entries: u64,
-    /// `--pre-vote`.
-    pub pre_vote: bool,
-    /// `--strict-reconfig-check`.
-    pub strict_reconfig_check: bool,
-    /// `--max-learners`.
-    pub max_learners: usize,
-    /// `--initial-cluster-token`, an input to the IDs of members added later.
-    pub cluster_token: String,
-    /// `--warning-apply-duration`.
-    pub warning_apply_duration: Duration,
-    /// `--quota-backend-bytes`; `None` is no limit.
-    pub quota_bytes: Option<u64>,
-    /// Limit on unflushed history on the heap, above which writes stall. The effective limit is
-    /// lower when a large key index leaves little memory. `None` if history is never flushed.
-    pub history_bytes: Option<usize>,
-}
 
 /// This member's IDs and current term, as reported in every response header.
 #[derive(Debug)]
@@ -261,31 +216,21 @@ pub struct Status {
 
 /// The local member of a Raft group.
 pub struct Node {
-    pub(crate) options: Options,
-    pub(crate) identity: Arc<Identity>,
-    pub(crate) raft: Raft,
-    pub(crate) applier: Arc<Applier>,
+    options: Options,
+    identity: Arc<Identity>,
+    raft: Raft,
+    applier: Arc<Applier>,
     /// Batches client proposals.
-    pub(crate) batcher: Arc<Batcher>,
+    batcher: Arc<Batcher>,
     /// Batches proposals that only the leader may make.
     leader_batcher: Arc<Batcher>,
-    pub(crate) wal: Arc<Wal>,
     log_store: LogStore,
-    pub(crate) checkpoint: Checkpoint,
-    pub(crate) file_usage: disk_usage::MeasuredDirs,
-    pub(crate) snapshots: Snapshots,
-    /// Notified to request a snapshot ahead of schedule.
-    pub(crate) snapshot_requested: Arc<tokio::sync::Notify>,
-    pub(crate) disk_space: Arc<DiskSpace>,
+    storage: Arc<Storage>,
     resync_limits: resync::ResyncLimits,
     /// Held while a received snapshot is loaded and installed, because each one puts a full state
     /// in memory.
     install_permit: Arc<tokio::sync::Semaphore>,
-    /// Last index in the newest corrupt WAL segment, or 0 if there is none.
-    pub(crate) corrupt_index: AtomicU64,
-    /// True if the backup uploader reads the log.
-    pub(crate) is_backed_up: std::sync::atomic::AtomicBool,
-    pub(crate) peers: Arc<Peers>,
+    peers: Arc<Peers>,
     divergence_guard: DivergenceGuard,
     read_index: ReadIndex,
     leader_checks: leader_check::LeaderChecks,
@@ -347,7 +292,7 @@ impl Node {
         let applier = Arc::new(applier.with_quota(Quota::new(options.quota_bytes)));
         #[cfg(feature = "simulation")]
         applier.set_observer(parts.observer);
-        parts.checkpoint.attach(applier.clone());
+        parts.checkpoint.attach(applier.state.clone());
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
         let state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.checkpoint.clone())
             .with_history_limit(options.history_bytes);
@@ -358,22 +303,24 @@ impl Node {
         let (read_index, reads) = ReadIndex::new();
         let (leader_checks, check_queue) = leader_check::LeaderChecks::new();
         let divergence_guard = DivergenceGuard::new(applier.clone(), log_store.clone());
+        let storage = Arc::new(Storage {
+            state: applier.state.clone(),
+            wal: parts.wal,
+            checkpoint: parts.checkpoint,
+            snapshots: parts.snapshots,
+            disk_space: parts.disk_space,
+            snapshot_requested: tokio::sync::Notify::new(),
+            corrupt_wal_index: AtomicU64::new(0),
+        });
         let node = Arc::new(Self {
+            storage,
             raft,
             applier,
             batcher,
             leader_batcher,
-            wal: parts.wal,
             log_store,
-            checkpoint: parts.checkpoint,
-            file_usage: disk_usage::MeasuredDirs::new(),
-            snapshots: parts.snapshots,
-            snapshot_requested: Arc::default(),
-            disk_space: parts.disk_space,
             resync_limits: resync::ResyncLimits::default(),
             install_permit: Arc::new(tokio::sync::Semaphore::new(1)),
-            corrupt_index: AtomicU64::new(0),
-            is_backed_up: false.into(),
             identity: parts.identity,
             peers,
             divergence_guard,
@@ -398,55 +345,27 @@ impl Node {
         reads: tokio::sync::mpsc::Receiver<read_index::ReadWaiter>,
         check_queue: leader_check::CheckQueue,
     ) {
-        let proposer = {
-            let node = self.clone();
-            tokio::spawn(async move {
-                node.batcher.run(|sequence, proposal| node.deliver(sequence, proposal)).await;
-            })
-        };
-        let leader_proposer = {
-            let node = self.clone();
-            tokio::spawn(async move {
-                node.leader_batcher.run(|_, proposal| node.deliver_as_leader(proposal)).await;
-            })
-        };
-        let retention = {
-            let node = Arc::downgrade(self);
-            tokio::spawn(retention::run(node, self.snapshot_requested.clone()))
-        };
-        let scrub = tokio::spawn(scrub::run(Arc::downgrade(self)));
-        let evictor = tokio::spawn(evictor::run(self.checkpoint.blob_store(), self.meter().clock.clone()));
-        let initialize = tokio::spawn(self.clone().initialize());
-        let status = tokio::spawn(self.clone().run_leadership());
-        let reads = tokio::spawn(self.clone().run_read_rounds(reads));
-        let leader_checks = tokio::spawn(self.clone().run_leader_checks(check_queue));
-        let promotions = tokio::spawn(self.clone().run_promotions());
-        let removal_checks = tokio::spawn(self.clone().run_removal_checks());
-        let probes = tokio::spawn(self.clone().run_probes());
-        let compactions = tokio::spawn(self.clone().run_compactions());
-        let alarms = tokio::spawn(self.clone().run_quota());
-        let handshakes = tokio::spawn(self.clone().run_handshakes());
-        let ack_reports = tokio::spawn(self.clone().run_ack_reports());
-        let rollbacks = tokio::spawn(self.clone().run_rollbacks());
-        self.tasks.lock().extend([
-            initialize,
-            proposer,
-            leader_proposer,
-            status,
-            retention,
-            scrub,
-            evictor,
-            reads,
-            leader_checks,
-            promotions,
-            removal_checks,
-            probes,
-            compactions,
-            alarms,
-            handshakes,
-            ack_reports,
-            rollbacks,
-        ]);
+        let node = self.clone();
+        self.spawn(async move { node.batcher.run(|sequence, proposal| node.deliver(sequence, proposal)).await });
+        let node = self.clone();
+        self.spawn(async move { node.leader_batcher.run(|_, proposal| node.deliver_as_leader(proposal)).await });
+self.spawn(self.clone().initialize());
+self.spawn(self.clone().run_leadership());
+self.spawn(self.clone().run_read_rounds(reads));
+self.spawn(self.clone().run_leader_checks(check_queue));
+self.spawn(self.clone().run_promotions());
+self.spawn(self.clone().run_removal_checks());
+self.spawn(self.clone().run_probes());
+self.spawn(self.clone().run_quota());
+self.spawn(self.clone().run_handshakes());
+self.spawn(self.clone().run_ack_reports());
+self.spawn(self.clone().run_rollbacks());
+    }
+
+    /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
+    /// before the checkpoint closes.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.lock().push(tokio::spawn(task));
     }
 
     /// Measures the round-trip time to each peer. Probes also keep followers connected to each
@@ -541,7 +460,7 @@ impl Node {
         if heap_bytes >= flush_policy::HISTORY_BYTES_MIN {
             // There is enough to justify a flush now. Writes should not stall while the checkpoint
             // is idle.
-            self.checkpoint.request_commit();
+            self.storage.checkpoint.request_commit();
         }
         Some(WRITE_STALL_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
     }
@@ -604,7 +523,7 @@ impl Node {
 
     /// Returns the replicated state, for reading.
     pub fn store(&self) -> &Arc<Store> {
-        &self.applier.store
+        &self.applier.state.store
     }
 
     /// Returns a response header for `revision`.
@@ -648,14 +567,6 @@ impl Node {
         members.collect()
     }
 
-    /// Writes the state to a temporary snapshot file, which is deleted after it has been read.
-    /// Blocks.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn snapshot_file(&self) -> std::io::Result<snapshot::ClientSnapshot> {
-        self.snapshots.prepare_for_client(snapshot::StateView::capture(&self.applier))
-    }
 
     /// Returns true if this member is the leader and has applied all entries of earlier terms.
     pub fn is_leader(&self) -> bool {
@@ -694,29 +605,58 @@ impl Node {
         quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
     }
 
-    /// Returns the WAL, for its statistics.
-    pub fn wal(&self) -> &Arc<Wal> {
-        &self.wal
+
+
+
+
+
+    /// Returns the member's storage.
+    pub fn storage(&self) -> &Arc<Storage> {
+        &self.storage
     }
 
-    /// Returns the free space monitor of this member's file systems.
-    pub fn disk_space(&self) -> &Arc<DiskSpace> {
-        &self.disk_space
+    /// Returns the watch hub, to which applied entries publish their events.
+    pub fn hub(&self) -> &Arc<Hub> {
+        &self.applier.hub
     }
 
-    /// Returns the gate that background threads enter before they modify this member's files.
-    pub fn write_gate(&self) -> &Arc<WriteGate> {
-        self.snapshots.write_gate()
+    /// Returns the options that the node was started with.
+    pub fn options(&self) -> &Options {
+        &self.options
     }
 
-    /// Returns the current disk problems that do not stop this member from serving.
-    pub fn warnings(&self) -> Vec<String> {
-        [self.snapshots.last_error(), self.checkpoint.last_error()].into_iter().flatten().collect()
+    /// Returns the IDs of the voters and learners in the applied membership, in ascending order.
+    pub fn member_ids(&self) -> Vec<u64> {
+        self.applier.cluster_members().membership.nodes().map(|(&id, _)| id).collect()
     }
 
-    /// Returns the checkpoint, for its statistics.
-    pub fn checkpoint(&self) -> &Checkpoint {
-        &self.checkpoint
+    /// Requests a snapshot and a purge, even if none is due.
+    ///
+    /// # Errors
+    /// Returns [`Error::Stopped`] if the node has stopped.
+    pub async fn snapshot_now(&self) -> Result<(), Error> {
+        if self.batcher.is_closed() {
+            return Err(Error::Stopped);
+        }
+        self.storage.snapshot_requested.notify_one();
+        Ok(())
+    }
+
+    /// Makes Raft adopt the newest finished snapshot, so that it can send it to followers.
+    ///
+    /// # Errors
+    /// Fails if Raft has stopped.
+    pub async fn adopt_snapshot(&self) -> std::io::Result<()> {
+        self.raft.trigger().snapshot().await.map_err(std::io::Error::other)
+    }
+
+    /// Asks Raft to purge the log up to `index`. Raft defers this while it is still sending those
+    /// entries to a follower.
+    ///
+    /// # Errors
+    /// Fails if Raft has stopped.
+    pub async fn purge_log(&self, index: u64) -> std::io::Result<()> {
+        self.raft.trigger().purge_log(index).await.map_err(std::io::Error::other)
     }
 
     /// Waits until the compaction at `revision` has reclaimed its space.
@@ -724,12 +664,12 @@ impl Node {
     /// # Errors
     /// [`Error::Stopped`] if the member shuts down first.
     pub async fn compaction_done(&self, revision: i64) -> Result<(), Error> {
-        if !self.checkpoint.compaction_done(revision).await {
+        if !self.storage.checkpoint.compaction_done(revision).await {
             return Err(Error::Stopped);
         }
         // Wait for the compaction hash too, so that a subsequent request for it gets the
         // pre-compaction hash.
-        self.applier.compactions.wait_hashed(revision).await;
+        self.applier.state.compactions.wait_hashed(revision).await;
         Ok(())
     }
 
@@ -749,52 +689,15 @@ impl Node {
         self.leader_batcher.close();
         // Wake reads that wait for an entry, which may now never be applied.
         self.applier.progress.notify_waiters();
-        self.snapshots.stop();
-        self.wal.stop_waiting_for_space();
+        self.storage.snapshots.stop();
+        self.storage.wal.stop_waiting_for_space();
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not shut down cleanly");
         }
         for task in std::mem::take(&mut *self.tasks.lock()) {
             task.abort();
         }
-        self.checkpoint.close().await;
+        self.storage.checkpoint.close().await;
     }
 }
 
-/// Builds openraft's configuration.
-///
-/// An etcd follower campaigns after one to two election timeouts. An openraft follower first waits
-/// out the leader lease (`election_timeout_max`) and then a randomized timeout. Both are scaled
-/// down, so that their sum starts at one election timeout, as in etcd.
-fn raft_config(options: &Options, cluster_id: u64) -> openraft::Config {
-    let election_timeout_max = (options.election_timeout_ms * 6 / 10).max(2);
-    openraft::Config {
-        cluster_name: format!("{cluster_id:x}"),
-        heartbeat_interval: options.heartbeat_interval_ms,
-        election_timeout_min: (options.election_timeout_ms * 4 / 10).max(1),
-        election_timeout_max,
-        // A leader without a quorum stops sending heartbeats, so that the followers it still
-        // reaches can elect a new leader.
-        quorum_loss_probe_interval: Some(election_timeout_max * 2),
-        // Replicate in parallel with the leader's own disk write (Raft thesis, §10.2.1).
-        broadcast_submitted_on_append: Some(true),
-        // With parallel writes, followers may hold entries that a crashed leader has lost. If the
-        // leader resumed its term after a restart, it would reuse their term and index for
-        // different entries, and the logs would diverge undetected.
-        enable_leader_restore: Some(planted(Mutant::LeaderRestored)),
-        max_payload_entries: ENTRIES_PER_REQUEST_MAX,
-        backoff: BACKOFF.to_owned(),
-        // A lagging follower catches up from the log whenever the entries still exist.
-        replication_lag_threshold: u64::MAX,
-        // `maintenance::retention` schedules snapshots and purges. openraft's own policy must be
-        // off, because it overrides a requested purge that is still waiting for a follower.
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: if planted(Mutant::PurgedTwice) {
-            30 * options.snapshot_catchup_entries
-        } else {
-            u64::MAX
-        },
-        enable_pre_vote: Some(options.pre_vote),
-        ..openraft::Config::default()
-    }
-}

@@ -279,7 +279,7 @@ impl Node {
             "receiving database snapshot"
         );
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
-        let snapshots = self.snapshots.clone();
+        let snapshots = self.storage.snapshots.clone();
         let opened = crate::base::blocking::spawn(move || {
             match snapshots.receivable_bytes()?.filter(|free_bytes| header.bytes > *free_bytes) {
                 Some(free_bytes) => Ok(Err(free_bytes)),
@@ -338,7 +338,7 @@ impl Node {
         snapshot: Snapshot,
         vote: Vote,
     ) -> impl Future<Output = Result<Vote, Error>> + Send + use<> {
-        let (raft, applier, snapshots) = (self.raft.clone(), self.applier.clone(), self.snapshots.clone());
+        let (raft, applier, snapshots) = (self.raft.clone(), self.applier.clone(), self.storage.snapshots.clone());
         let install_permit = self.install_permit.clone();
         async move {
             // If Raft discards the snapshot, delete the file off this thread.

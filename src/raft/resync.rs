@@ -88,7 +88,7 @@ impl Node {
         if index > self.applier.applied_index() {
             return Err(Error::Fatal(format!("entry {index} is not applied on this member")));
         }
-        let Some(snapshot) = self.snapshots.finished().filter(covers_index) else {
+        let Some(snapshot) = self.storage.snapshots.finished().filter(covers_index) else {
             if self.try_rate_limit(&self.resync_limits.last_snapshot_at, SNAPSHOT_INTERVAL) {
                 self.snapshot_now().await?;
             }

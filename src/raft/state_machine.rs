@@ -54,7 +54,7 @@ impl StateMachine {
 
     fn is_far_ahead_of_checkpoint(&self) -> bool {
         let Some(history_limit) = self.history_bytes else { return false };
-        let heap_bytes = self.applier.store.history_heap_bytes();
+        let heap_bytes = self.applier.state.store.history_heap_bytes();
         let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
         heap_bytes >= memory_budget::APPLY_STALL_HISTORY.bytes()
             && heap_bytes / 2 >= flush_policy::write_stall_bytes(history_limit, heap_bytes, spare_bytes)
@@ -71,7 +71,7 @@ impl StateMachine {
         let replaced = self.applier.replace(loaded)?;
         #[cfg(feature = "simulation")]
         if let (Some(observer), Some(last)) = (self.applier.observer.get(), meta.last_log_id) {
-            observer.installed(last.index, last.leader_id.term, &self.applier.store);
+            observer.installed(last.index, last.leader_id.term, &self.applier.state.store);
         }
         // Dropping a large state is slow, so do it in the background.
         crate::base::blocking::spawn(move || drop(replaced));
@@ -87,7 +87,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied_state = self.applier.applied_state.lock();
+        let applied_state = self.applier.state.applied_state.lock();
         Ok((applied_state.log_id, applied_state.membership.clone()))
     }
 
@@ -107,7 +107,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
                 EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
             };
-            let cold_records = self.applier.store.paged_out_records(&commands);
+            let cold_records = self.applier.state.store.paged_out_records(&commands);
             if !cold_records.is_empty() {
                 // Prefetch on another thread, so that page faults block neither this thread nor
                 // readers.
@@ -116,7 +116,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 drop(crate::base::blocking::run_on_thread("apply", move || Record::page_in(&cold_records)).await);
             }
             let work =
-                commands.iter().map(|command| self.applier.store.estimate_cost(command)).fold(0, u64::saturating_add);
+                commands.iter().map(|command| self.applier.state.store.estimate_cost(command)).fold(0, u64::saturating_add);
             let work_max = if mmap::is_oversubscribed() { COLD_INLINE_WORK_MAX } else { INLINE_WORK_MAX };
             let is_cheap = work <= work_max && !self.applier.is_widely_watched(&commands);
             if is_cheap || planted(Mutant::LongWorkInPlace) {
@@ -142,11 +142,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let must_build = force || planted(Mutant::SnapshotErrorFatal);
         let finished = if must_build { None } else { Some(self.snapshots.finished()?) };
-        Some(SnapshotBuilder::new(self.applier.clone(), self.snapshots.clone(), finished))
+        Some(SnapshotBuilder::new(self.applier.state.clone(), self.snapshots.clone(), finished))
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder::new(self.applier.clone(), self.snapshots.clone(), None)
+        SnapshotBuilder::new(self.applier.state.clone(), self.snapshots.clone(), None)
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {

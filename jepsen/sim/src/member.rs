@@ -281,6 +281,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
     };
     let origin = slot.chance.lock().bits();
     let node = Node::start(options(plan, &seat), origin, parts).await?;
+    kelson::internal::maintenance::start_storage_tasks(&node, false);
     *slot.node.lock() = Some(node.clone());
     let _data_dir = opened.data_dir;
     let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());

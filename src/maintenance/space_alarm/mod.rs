@@ -75,9 +75,9 @@ impl AlarmMarker {
 pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
     let mut owns_alarm = marker.exists();
     loop {
-        let disk = node.disk_space().poll().filter(|_| !planted(Mutant::FullDiskFatal));
+        let disk = node.storage().disk_space.poll().filter(|_| !planted(Mutant::FullDiskFatal));
         let ram = memory.poll();
-        node.disk_space().set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
+        node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         let shortage = disk.map(|shortage| shortage.to_string()).or(ram.map(|shortage| shortage.to_string()));
         node.set_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;

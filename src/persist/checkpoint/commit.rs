@@ -74,7 +74,7 @@ impl Writer {
         }
         inner.revision.store(target.meta.revision, Ordering::Release);
         inner.index.store(target.applied_state.log_id.map_or(0, |id| id.index), Ordering::Release);
-        self.applier.writes.catch_up(&self.applier.store);
+        self.live.writes.catch_up(&self.live.store);
         if *inner.compacted.borrow() < target.meta.compact_revision && !self.should_wait_for_hash(inner) {
             self.compact(inner, target.meta.compact_revision);
         }
@@ -85,8 +85,8 @@ impl Writer {
 
     /// Captures the current state and determines if the backend needs a rebuild.
     pub(super) fn capture_target(&mut self) -> CommitTarget {
-        let applied_state = self.applier.applied_state.lock();
-        let store = &self.applier.store;
+        let applied_state = self.live.applied_state.lock();
+        let store = &self.live.store;
         let replacements = store.generation();
         if replacements != self.replacements {
             self.needs_rebuild = true;
@@ -110,7 +110,7 @@ impl Writer {
         }
         if let Some(view) = &target.base {
             let mut backend = self.backend.take().ok_or(backend::Error::Failed)?;
-            let (store, blob_store) = (self.applier.store.clone(), self.blob_store.clone());
+            let (store, blob_store) = (self.live.store.clone(), self.blob_store.clone());
             let mut flusher = BacklogFlusher::new(&store, blob_store.as_deref(), self.replacements);
             let mut batch = std::mem::take(&mut self.batch);
             let rebuilt = rebuild(&mut *backend, &mut batch, view, &mut |bytes| {
@@ -154,7 +154,7 @@ impl Writer {
     /// Writes the missing revisions through `up_to`. Returns false if the state was replaced in the
     /// meantime.
     fn write_backlog(&mut self, inner: &Inner, up_to: i64) -> Result<bool, backend::Error> {
-        let (store, blob_store) = (self.applier.store.clone(), self.blob_store.clone());
+        let (store, blob_store) = (self.live.store.clone(), self.blob_store.clone());
         let blob_store = blob_store.as_deref();
         let mut flusher = BacklogFlusher::new(&store, blob_store, self.replacements);
         while self.written_revision < up_to {
@@ -207,7 +207,7 @@ impl Writer {
     /// records. The remainder is later stored inline.
     fn write_blob_files(&mut self, target: &CommitTarget) -> Result<(), backend::Error> {
         let (Some(backend), Some(blob_store)) = (self.backend.as_deref_mut(), &self.blob_store) else { return Ok(()) };
-        let (store, up_to) = (&self.applier.store, target.meta.revision);
+        let (store, up_to) = (&self.live.store, target.meta.revision);
         if store.has_flushed_after(self.written_revision) {
             // These revisions have left the heap, so packing would skip them.
             return Ok(());

@@ -32,17 +32,17 @@ impl Writer {
     /// Compaction does not wait during shutdown, or while an alarm is active, because only dropping
     /// versions frees quota.
     pub(super) fn should_wait_for_hash(&mut self, inner: &Inner) -> bool {
-        let (applier, now) = (&self.applier, inner.clock.now());
-        applier.compactions.is_hashing()
+        let (live, now) = (&self.live, inner.clock.now());
+        live.compactions.is_hashing()
             && now.saturating_sub(*self.hash_awaited_since.get_or_insert(now)) < HASH_TIMEOUT
             && !inner.requests.lock().close
-            && applier.store.alarms().is_empty()
+            && live.store.alarms().is_empty()
     }
 
     /// Compacts the store without touching the backend, whose disk may be full until the compaction
     /// runs. The backend is marked for a rebuild, so the store need not retain history for it.
     pub(super) fn compact_store_only(&mut self, inner: &Inner) {
-        let compact_revision = self.applier.store.compact_revision();
+        let compact_revision = self.live.store.compact_revision();
         if *inner.compacted.borrow() < compact_revision {
             self.needs_rebuild = true;
             self.compact(inner, compact_revision);
@@ -54,27 +54,27 @@ impl Writer {
     /// still includes its versions.
     pub(super) fn compact(&mut self, inner: &Inner, compact_revision: i64) {
         // Update the prefix statistics before the revisions that they count are dropped.
-        self.applier.writes.catch_up(&self.applier.store);
-        let meter = &self.applier.meter;
-        let call_start = meter.clock.now();
+        self.live.writes.catch_up(&self.live.store);
+        let live = &self.live;
+        let call_start = live.clock.now();
         let compaction_start = *self.compacting_since.get_or_insert(call_start);
         let keys_max = inner.pauses.map_or(COMPACT_SLICE_KEYS, |pauses| pauses.revisions.clamp(1, COMPACT_SLICE_KEYS));
         let mut since_pause = 0;
         for _ in 0..COMPACT_SLICES_MAX {
-            let slice_start = meter.clock.now();
-            let slice = self.applier.store.compact_slice(compact_revision, keys_max);
-            meter.record_compaction_step(slice_start, slice.dropped.len());
+            let slice_start = live.clock.now();
+            let slice = self.live.store.compact_slice(compact_revision, keys_max);
+            live.record_compaction_step(slice_start, slice.dropped.len());
             since_pause += slice.dropped.len();
             self.survivor_bytes += slice.released_history_bytes;
             if !slice.dropped.is_empty() && self.unfinished_compaction.take() == Some(compact_revision) {
-                self.applier.compactions.resume(compact_revision);
+                self.live.compactions.resume(compact_revision);
             }
             if self.reopen.is_some() && !self.needs_rebuild {
                 self.dropped.extend(slice.dropped);
                 self.dropped_bytes += slice.dropped_bytes;
             }
             if slice.done {
-                meter.record_compaction(compaction_start);
+                live.record_compaction(compaction_start);
                 (self.compacting_since, self.hash_awaited_since, self.unfinished_compaction) = (None, None, None);
                 inner.compacted.send_replace(compact_revision);
                 return;
@@ -84,7 +84,7 @@ impl Writer {
             if !inner.pause(pauses.time) {
                 return;
             }
-            if meter.since(call_start) >= COMMIT_INTERVAL {
+            if live.since(call_start) >= COMMIT_INTERVAL {
                 // Let a commit write the new revisions, then resume compacting.
                 inner.requests.lock().commit_soon = true;
                 return;

@@ -9,7 +9,7 @@ impl Writer {
     /// Flushes the history up to revision `durable` to blob files, and rewrites the live records of
     /// blob files that are mostly garbage.
     pub(super) fn flush_history(&mut self, inner: &Inner, durable: i64) {
-        let store = self.applier.store.clone();
+        let store = self.live.store.clone();
         let is_due = |blob_file: &mut BlobFile| {
             store.history_heap_bytes() >= retained_heap_bytes() + blob_file_bytes()
                 || blob_file.last_revision() < store.compact_revision()
@@ -53,7 +53,7 @@ impl Writer {
         else {
             return;
         };
-        let store = &self.applier.store;
+        let store = &self.live.store;
         let replacements = store.generation();
         let before = store.compact_revision().min(durable + 1);
         // Avoid tiny files: a small remainder waits for more records.

@@ -157,7 +157,7 @@ impl Writer {
     /// Writes an image if one is due, and deletes the current one if it can no longer be retained.
     pub(super) fn poll_image(&mut self, inner: &Inner) {
         let (Some(blob_store), Some(wal)) = (self.blob_store.clone(), self.images.wal.upgrade()) else { return };
-        let (store, start, last) = (self.applier.store.clone(), inner.clock.now(), last_index(&wal));
+        let (store, start, last) = (self.live.store.clone(), inner.clock.now(), last_index(&wal));
         let previous_index = self.images.last_poll.replace((start, last)).map_or(last, |(_, index)| index);
         self.images.budget.poll(wal.bytes_after(previous_index), start);
         let is_invalid =
@@ -170,7 +170,7 @@ impl Writer {
         let state_bytes = sizes.live_bytes + sizes.history_bytes;
         let (mut saved_bytes, mut is_stale, mut is_forced) = (u64::MAX, false, false);
         if let Some(current) = &self.images.current {
-            let unapplied_bytes = wal.bytes_after(self.applier.applied_index());
+            let unapplied_bytes = wal.bytes_after(self.live.applied_index());
             saved_bytes = wal.bytes_after(current.position.index).saturating_sub(unapplied_bytes);
             let garbage_bytes = blob_store.retained_bytes().saturating_sub(current.copied_bytes);
             let is_space_low =
@@ -208,7 +208,7 @@ impl Writer {
     pub(super) fn write_shutdown_image(&mut self, inner: &Inner) -> bool {
         let Some(blob_store) = self.blob_store.clone() else { return false };
         blob_store.reset_start_count();
-        let sizes = self.applier.store.sizes();
+        let sizes = self.live.store.sizes();
         let deadline = inner.clock.now() + STOP_TIME_MAX + extra_shutdown_time(sizes.keys);
         sizes.live_bytes + sizes.history_bytes >= STOP_STATE_BYTES_MIN.min(mmap::hot_bytes() as u64)
             && self.write_image(inner, &blob_store, &|| inner.clock.now() < deadline).is_some()
@@ -243,7 +243,7 @@ impl Writer {
         blob_store: &BlobStore,
         proceed: &dyn Fn() -> bool,
     ) -> io::Result<(CurrentImage, u64)> {
-        let store = &self.applier.store;
+        let store = &self.live.store;
         if inner.is_corrupt.load(Ordering::Acquire) {
             return Err(io::Error::other("a blob file is corrupt"));
         }
@@ -252,7 +252,7 @@ impl Writer {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let (applied_state, mut image, replacements) = {
-            let applied_state = self.applier.applied_state.lock();
+            let applied_state = self.live.applied_state.lock();
             (applied_state.clone(), store.image(), store.generation())
         };
         let position = ImagePosition::of(&applied_state, store.sizes());

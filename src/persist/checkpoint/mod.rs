@@ -52,7 +52,7 @@ use super::index_image::{BackendState, ImageOrigin};
 use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority};
 use crate::base::memory_budget;
 use crate::config::CompactionPauses;
-use crate::raft::applier::Applier;
+use crate::persist::LiveState;
 use crate::state::{BlobFile, Revision, Store};
 use crate::storage::backend::{self, Backend, WriteBatch};
 use crate::storage::blob_store::{BlobHandle, BlobStore};
@@ -230,9 +230,9 @@ impl Checkpoint {
         self
     }
 
-    /// Starts the thread, which checkpoints the applier's state.
-    pub fn attach(&self, applier: Arc<Applier>) {
-        let Some(mut writer) = self.0.take_writer(applier) else { return };
+    /// Starts the thread, which checkpoints `live`.
+    pub fn attach(&self, live: Arc<LiveState>) {
+        let Some(mut writer) = self.0.take_writer(live) else { return };
         if let Some(blob_store) = &writer.blob_store {
             blob_store.update_read_ahead();
         }
@@ -407,7 +407,7 @@ impl Checkpoint {
 
 /// The state of the checkpoint thread.
 struct Writer {
-    applier: Arc<Applier>,
+    live: Arc<LiveState>,
     /// `None` for an in-memory member, before a new member's first commit, and after a failure.
     backend: Option<Box<dyn Backend>>,
     /// `None` for an in-memory member, which never has a backend.

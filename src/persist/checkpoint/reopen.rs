@@ -67,7 +67,7 @@ impl Writer {
         let index = log_id.index;
         let is_ahead = !self.needs_rebuild && index > inner.index.load(Ordering::Acquire);
         let Some(ahead_max) = self.ahead_max.filter(|_| is_ahead) else { return Ok(()) };
-        let applied = self.applier.applied_state.lock().log_id.map_or(0, |id| id.index);
+        let applied = self.live.applied_state.lock().log_id.map_or(0, |id| id.index);
         // An image outlives a start, so `ahead_max` may be from a WAL that has diverged since.
         let is_in_wal = self.images.wal.upgrade().is_some_and(|wal| {
             let entries = wal.read(index, index + 1, 1);
@@ -113,7 +113,7 @@ impl Writer {
                     self.pending_open = Some(result_rx);
                     return Err(backend::Error::Ending);
                 }
-                Err(_) => self.flush_history(inner, self.applier.store.revision()),
+                Err(_) => self.flush_history(inner, self.live.store.revision()),
             }
         }
     }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::record_group::DirtyGroups;
 use super::{COMMIT_INTERVAL, Inner, KEY_UNKNOWN, Requests, Writer, WriterInit, read_removals};
 use crate::base::blocking::trim_allocator;
-use crate::raft::applier::Applier;
+use crate::persist::LiveState;
 use crate::storage::backend::{self, WriteBatch};
 
 /// The thread returns its freed memory to the OS after this many intervals without a commit. A busy
@@ -38,16 +38,16 @@ const FIRST_RELEASE_INTERVALS: u32 = 2;
 
 impl Inner {
     /// Creates the thread's state. Returns `None` on every call after the first.
-    pub(super) fn take_writer(&self, applier: Arc<Applier>) -> Option<Writer> {
+    pub(super) fn take_writer(&self, live: Arc<LiveState>) -> Option<Writer> {
         let WriterInit { backend, reopen, blob_store, backend_state, images } = self.init.lock().take()?;
         // If this read fails, the backend is reopened later and the counter is read then.
         let removals =
             backend.as_deref().and_then(|backend| read_removals(backend).ok()).unwrap_or(backend_state.removals);
         let written = self.revision.load(Ordering::Acquire);
-        let compacted = applier.store.compact_revision();
+        let compacted = live.store.compact_revision();
         Some(Writer {
-            replacements: applier.store.generation(),
-            applier,
+            replacements: live.store.generation(),
+            live,
             backend,
             reopen,
             blob_store,
@@ -124,7 +124,7 @@ impl Inner {
                 ControlFlow::Break(Interrupt::Compact) => {
                     writer.compact_store_only(self);
                     self.requests.lock().commit_soon |=
-                        *self.compacted.borrow() < writer.applier.store.compact_revision();
+                        *self.compacted.borrow() < writer.live.store.compact_revision();
                 }
                 ControlFlow::Continue(notified) => {
                     notified.await;
@@ -295,21 +295,21 @@ impl Writer {
     }
 
     fn has_work(&self, inner: &Inner) -> bool {
-        let applied = self.applier.applied_index.load(Ordering::Acquire);
+        let applied = self.live.applied_index.load(Ordering::Acquire);
         let entries = applied.saturating_sub(inner.index.load(Ordering::Acquire));
         // Opening reads the whole backend, which a new leader's no-op entry does not justify.
         let is_open = self.backend.is_some() || self.reopen.is_none() || inner.may_rekey.load(Ordering::Acquire);
         let should_open = is_open
             || entries >= ENTRIES_MIN
-            || self.applier.store.revision() != inner.revision.load(Ordering::Acquire);
+            || self.live.store.revision() != inner.revision.load(Ordering::Acquire);
         self.needs_rekey(inner)
             || entries > 0 && should_open
             || !self.dropped.is_empty()
-            || *inner.compacted.borrow() < self.applier.store.compact_revision()
+            || *inner.compacted.borrow() < self.live.store.compact_revision()
     }
 
     fn has_urgent_work(&self, inner: &Inner) -> bool {
-        let store = &self.applier.store;
+        let store = &self.live.store;
         store.revision() - inner.revision.load(Ordering::Acquire) >= URGENT_REVISIONS
             || !self.dropped.is_empty()
             || *inner.compacted.borrow() < store.compact_revision()

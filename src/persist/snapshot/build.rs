@@ -12,20 +12,20 @@ use super::files::SnapshotFile;
 use super::{Snapshot, Snapshots, StateView};
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::TypeConfig;
-use crate::raft::applier::Applier;
+use crate::persist::LiveState;
 
 /// Provides openraft with the newest finished snapshot, or writes one if openraft cannot proceed
 /// without it.
 pub struct SnapshotBuilder {
-    applier: Arc<Applier>,
+    live: Arc<LiveState>,
     snapshots: Snapshots,
     finished: Option<Snapshot>,
 }
 
 impl SnapshotBuilder {
     /// Creates a builder that returns `finished`, or snapshots the current state if that is `None`.
-    pub fn new(applier: Arc<Applier>, snapshots: Snapshots, finished: Option<Snapshot>) -> Self {
-        Self { applier, snapshots, finished }
+    pub fn new(live: Arc<LiveState>, snapshots: Snapshots, finished: Option<Snapshot>) -> Self {
+        Self { live, snapshots, finished }
     }
 }
 
@@ -38,9 +38,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         if let Some(finished) = self.finished.take() {
             return Ok(finished);
         }
-        let (applier, snapshots) = (self.applier.clone(), self.snapshots.clone());
+        let (live, snapshots) = (self.live.clone(), self.snapshots.clone());
         let build = move || {
-            let state = StateView::capture(&applier);
+            let state = StateView::capture(&live);
             snapshots.save(&state).or_else(|error| {
                 if planted(Mutant::SnapshotErrorFatal) {
                     return Err(error);

@@ -25,7 +25,7 @@ use super::applied_state::{AppliedState, LoadedState};
 use super::raft_types::TypeConfig;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Record, leasepb};
-use crate::raft::applier::Applier;
+use crate::persist::LiveState;
 use crate::state::meta::Meta;
 use crate::state::{FlushFn, RecordAccess, Revision, Store, View};
 use crate::storage::backend::RevisionKey;
@@ -69,13 +69,13 @@ pub struct StateView {
 impl StateView {
     /// Captures the current state. Blocks while an entry is being applied, which can take a long
     /// time.
-    pub fn capture(applier: &Applier) -> Self {
-        let applied_state = applier.applied_state.lock();
-        let mut meta = applier.store.meta();
+    pub fn capture(live: &LiveState) -> Self {
+        let applied_state = live.applied_state.lock();
+        let mut meta = live.store.meta();
         if planted(Mutant::SnapshotWithoutLeases) {
             meta.leases.clear();
         }
-        Self { applied_state: applied_state.clone(), meta, view: applier.store.view() }
+        Self { applied_state: applied_state.clone(), meta, view: live.store.view() }
     }
 
     /// Writes the file at full speed, for a process that is not serving. It appears at `path` only

@@ -86,7 +86,7 @@ async fn raft_thread_makes_no_directory_changes() {
     wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
     let corrupt_path = snapshots.finished().unwrap().snapshot.path().to_owned();
     disk.disk.flip_bit(&corrupt_path, 9000, 3).unwrap();
-    node.scrub().await;
+    Scrubber::new(node.storage().clone()).scrub().await;
     let names = || disk.read_dir(Path::new("/snapshots")).unwrap();
     wait_until("the snapshot is quarantined", || names().iter().any(|name| name.ends_with(".bad"))).await;
     node.shutdown().await;

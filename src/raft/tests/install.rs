@@ -43,7 +43,7 @@ impl Member {
             meter(),
         );
         let applier = Arc::new(applier);
-        checkpoint.attach(applier.clone());
+        checkpoint.attach(applier.state.clone());
         let machine = StateMachine::new(applier.clone(), snapshots.clone(), checkpoint);
         Self { machine, applier, snapshots, batcher, leases }
     }
@@ -62,7 +62,7 @@ impl Member {
     }
 
     fn store(&self) -> &Store {
-        &self.applier.store
+        &self.applier.state.store
     }
 }
 
@@ -163,7 +163,7 @@ async fn installed_state_matches_sender_and_keeps_applying() {
         applied.await;
 
         assert_eq!(follower.machine.applied_state().await.unwrap(), leader.machine.applied_state().await.unwrap());
-        assert_eq!(follower.applier.applied_index.load(Ordering::Acquire), 8);
+        assert_eq!(follower.applier.state.applied_index.load(Ordering::Acquire), 8);
         assert!(!follower.applier.sole_voter.load(Ordering::Acquire), "member 1 is the sole voter");
         assert_eq!(follower.store().meta(), leader.store().meta(), "alarms, leases and members too");
         assert_eq!(follower.store().hash_kv(0), leader.store().hash_kv(0));
@@ -431,7 +431,7 @@ async fn late_build_does_not_replace_installed_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let mut follower = Member::new(2, on_disk(dir.path()));
     follower.apply_command(1, &put("a", "1")).await;
-    let late = StateView::capture(&follower.applier);
+    let late = StateView::capture(&follower.applier.state);
     let built = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
     let Snapshot { meta, snapshot } = send(&built, &follower.snapshots).unwrap();
     follower.machine.install_snapshot(&meta, snapshot).await.unwrap();

@@ -201,7 +201,7 @@ async fn log_is_purged_despite_permanently_lagging_follower() {
     let peer_urls = vec![spawn_slow_peer().await];
     member.change_membership(membership::Change::Add { peer_urls, is_learner: true }).await.unwrap();
     let purged = async {
-        while member.wal().state().first_index <= ACKED_INDEX_MAX {
+        while member.storage().wal.state().first_index <= ACKED_INDEX_MAX {
             // Grow the log without growing the state.
             let no_op = pb::DeleteRangeRequest { key: vec![b'k'; 500].into(), ..pb::DeleteRangeRequest::default() };
             member.propose(Command::DeleteRange(no_op)).await.unwrap();

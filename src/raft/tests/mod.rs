@@ -2,7 +2,7 @@
 
 mod files;
 mod forward;
-mod idle;
+mod retention;
 mod install;
 mod lagging_follower;
 mod read_index;
@@ -20,6 +20,10 @@ use super::batcher::Batcher;
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
 use super::*;
+use crate::maintenance::retention::Retention;
+use crate::maintenance::scrub::Scrubber;
+use crate::persist::snapshot;
+use crate::persist::raft_types::MemberInfo;
 use crate::base::clock::Clock;
 use crate::config::DiskReserve;
 use crate::persist::applied_state::AppliedState;
@@ -43,7 +47,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemoryBuilder {
         let applied_state = AppliedState::default();
         let applier = Applier::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
         let applier = Arc::new(applier);
-        checkpoint.attach(applier.clone());
+        checkpoint.attach(applier.state.clone());
         let log_store = LogStore::new(wal, &recovered).expect("an empty log");
         Ok(((), log_store, StateMachine::new(applier, Snapshots::memory_only(), checkpoint)))
     }
@@ -196,7 +200,9 @@ async fn start_node_with_lease_observer(
         metrics: metrics(),
         clock: Clock::system(),
     };
-    Node::start(options, session, parts).await.unwrap()
+let node = Node::start(options, session, parts).await.unwrap();
+crate::maintenance::start_storage_tasks(&node, false);
+node
 }
 
 fn put(key: &str, value: &str) -> Command {
@@ -325,7 +331,7 @@ async fn few_large_entries_trigger_snapshot_and_purge() {
     let member =
         node_with(Arc::new(SimDisk::new()), 1, snapshots, |options| options.snapshot_log_bytes = LOG_BYTES).await;
     let value = "v".repeat(256 << 10);
-    let wal = member.wal().clone();
+    let wal = member.storage().wal.clone();
     for _ in 0..40 {
         let revision = member.propose(put("k", &value)).await.unwrap().revision;
         member.propose(Command::Compact(pb::CompactionRequest { revision, physical: false })).await.unwrap();
@@ -406,12 +412,12 @@ async fn snapshot_count_triggers_snapshot_of_small_state() {
         member.propose(put("k", &n.to_string())).await.unwrap();
     }
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(member.snapshot_index(), 0, "too few entries");
+    assert_eq!(member.storage().snapshot_index(), 0, "too few entries");
     for n in 0..12 {
         member.propose(put("k", &n.to_string())).await.unwrap();
     }
-    wait_until("a snapshot is written", || member.snapshot_index() > 10).await;
-    wait_until("the log is purged", || member.wal().state().first_index > 5).await;
+    wait_until("a snapshot is written", || member.storage().snapshot_index() > 10).await;
+    wait_until("the log is purged", || member.storage().wal.state().first_index > 5).await;
     member.shutdown().await;
 }
 
@@ -424,11 +430,11 @@ async fn maximum_snapshot_count_disables_automatic_snapshots() {
     for n in 0..2 {
         member.propose(put("k", &n.to_string())).await.unwrap();
         member.snapshot_now().await.unwrap();
-        wait_until("the requested snapshot is written", || member.snapshot_index() > written).await;
-        written = member.snapshot_index();
+        wait_until("the requested snapshot is written", || member.storage().snapshot_index() > written).await;
+        written = member.storage().snapshot_index();
         member.propose(put("k", "more")).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1500)).await;
-        assert_eq!(member.snapshot_index(), written, "no further snapshot was requested");
+        assert_eq!(member.storage().snapshot_index(), written, "no further snapshot was requested");
     }
     member.shutdown().await;
 }
@@ -448,15 +454,15 @@ async fn first_snapshots_are_staggered_across_members() {
     member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
     let value = "v".repeat(LOG_BYTES as usize / 10);
     let write_up_to = async |bytes: u64| {
-        while member.wal().bytes_after(0) < bytes {
+        while member.storage().wal.bytes_after(0) < bytes {
             member.propose(put("k", &value)).await.unwrap();
         }
     };
     write_up_to(LOG_BYTES * 5 / 4).await;
-    member.enforce_retention(&mut retention::RetentionState::default(), false).await;
-    assert_eq!(member.snapshot_index(), 0, "the snapshot is not due yet");
+    Retention::new(member.clone(), false).enforce(false).await;
+    assert_eq!(member.storage().snapshot_index(), 0, "the snapshot is not due yet");
     write_up_to(LOG_BYTES * 7 / 4).await;
-    wait_until("a snapshot is written", || member.snapshot_index() > 0).await;
+    wait_until("a snapshot is written", || member.storage().snapshot_index() > 0).await;
     member.shutdown().await;
 }
 
@@ -476,10 +482,10 @@ async fn snapshots_succeed_while_purge_is_pending() {
         assert!(applied.response.is_ok());
         let index = node.status().applied_index;
         node.snapshot_now().await.unwrap();
-        while node.snapshot_index() < index {
+        while node.storage().snapshot_index() < index {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        node.purge(&mut retention::RetentionState::default()).await;
+        Retention::new(node.clone(), false).purge().await;
     }
     node.propose(put("k", "last")).await.unwrap();
     node.shutdown().await;
@@ -506,15 +512,15 @@ async fn snapshot_succeeds_after_disk_space_is_freed() {
     member.propose(put("k", "v")).await.unwrap();
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
-    wait_until("the member warns", || !member.warnings().is_empty()).await;
-    assert!(member.warnings()[0].contains("disk full: the file system of /snapshots"), "{:?}", member.warnings());
+    wait_until("the member warns", || !member.storage().warnings().is_empty()).await;
+    assert!(member.storage().warnings()[0].contains("disk full: the file system of /snapshots"), "{:?}", member.storage().warnings());
     wait_until("the failure is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
     member.propose(put("k", "w")).await.unwrap();
 
     disk.set_faults(Faults::default());
     member.snapshot_now().await.unwrap();
     wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
-    wait_until("the warning clears", || member.warnings().is_empty()).await;
+    wait_until("the warning clears", || member.storage().warnings().is_empty()).await;
     member.shutdown().await;
 }
 
@@ -527,9 +533,9 @@ async fn disk_full_warning_clears_without_new_snapshot() {
     member.propose(put("k", "v")).await.unwrap();
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
-    wait_until("the member warns", || !member.warnings().is_empty()).await;
+    wait_until("the member warns", || !member.storage().warnings().is_empty()).await;
     disk.set_faults(Faults::default());
-    wait_until("the warning clears", || member.warnings().is_empty()).await;
+    wait_until("the warning clears", || member.storage().warnings().is_empty()).await;
     assert!(snapshots.finished().is_none());
     member.shutdown().await;
 }
@@ -551,7 +557,7 @@ async fn corrupt_snapshot_is_detected_and_rewritten() {
         } else {
             disk.remove(first.path()).unwrap();
         }
-        member.scrub().await;
+        Scrubber::new(member.storage().clone()).scrub().await;
         assert_eq!(member.meter().metrics.disk.scrub_corruptions.get(), corruptions);
         assert!(first.verify().is_err());
         wait_until("the snapshot is rewritten", || snapshots.finished().is_some()).await;
@@ -583,14 +589,14 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
         member.propose(put(&n.to_string(), &"v".repeat(256 << 10))).await.unwrap();
     }
     corrupt(&disk);
-    member.scrub().await;
+    Scrubber::new(member.storage().clone()).scrub().await;
     let corruptions = member.meter().metrics.disk.scrub_corruptions.get();
     let corrupt_index = member.corrupt_index.load(Ordering::Acquire);
     assert!(corrupt_index > 0);
-    wait_until("the corrupt entry is purged", || member.wal().state().first_index > corrupt_index).await;
-    assert!(snapshots.finished().is_some() && member.wal().failure().is_none());
+    wait_until("the corrupt entry is purged", || member.storage().wal.state().first_index > corrupt_index).await;
+    assert!(snapshots.finished().is_some() && member.storage().wal.failure().is_none());
     member.shutdown().await;
-    member.wal().close();
+    member.storage().wal.close();
     // The whole corrupt segment must be gone, or reopening the WAL fails.
     disk.set_faults(Faults::default());
     open_wal(Arc::new(disk));
@@ -705,8 +711,8 @@ async fn heartbeat_response_does_not_wait_for_disk() {
     // A second voter keeps the node from electing itself.
     let add_voter = |options: &mut Options| drop(options.initial_members.insert(9, MemberInfo::default()));
     let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
-    wait_until("the log has an entry", || node.wal().state().last.is_some()).await;
-    let (index, term) = node.wal().state().last.unwrap();
+    wait_until("the log has an entry", || node.storage().wal.state().last.is_some()).await;
+    let (index, term) = node.storage().wal.state().last.unwrap();
     let leader_term = term + 1;
     let vote = Some(peer::Ballot { term: leader_term, member_id: 9, committed: true });
     // Builds a request that follows `index`, with one entry or as a heartbeat.
@@ -718,7 +724,7 @@ async fn heartbeat_response_does_not_wait_for_disk() {
     node.handle_heartbeat(request(index, term, true)).await.unwrap();
 
     let (unblock, unblocked) = std::sync::mpsc::sync_channel::<()>(0);
-    node.wal().rekey(Box::new(move |_| assert!(unblocked.recv().is_err())));
+    node.storage().wal.rekey(Box::new(move |_| assert!(unblocked.recv().is_err())));
     let (follower, next) = (node.clone(), request(index + 1, leader_term, true));
     let entry = tokio::spawn(async move { follower.handle_heartbeat(next).await });
     wait_until("Raft has the entry", || node.log_store.last_index() == index + 2).await;

@@ -1,6 +1,7 @@
 //! etcd's Maintenance service: status, alarms, hashes, snapshots, defragmentation, leadership
 //! transfer and downgrade.
 
+use crate::maintenance::disk_usage::{DiskUsage, db_file_bytes};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -44,13 +45,15 @@ pub struct Maintenance {
     limits: Limits,
     exporter: Arc<SnapshotExporter>,
     hash_pool: Pool,
+    /// `None` for an in-memory member.
+    disk_usage: Option<Arc<DiskUsage>>,
 }
 
 impl Maintenance {
     /// Creates the service. `snapshot` produces the data for the `Snapshot` RPC.
-    pub fn new(access: Arc<Authenticator>, limits: Limits, snapshot: SnapshotSource) -> Self {
+    pub fn new(access: Arc<Authenticator>, limits: Limits, snapshot: SnapshotSource, disk_usage: Option<Arc<DiskUsage>>) -> Self {
         let exporter = Arc::new(SnapshotExporter::new(snapshot, snapshot::Timeouts::default()));
-        Self { node: access.node().clone(), access, limits, exporter, hash_pool: Pool::new(1, QUEUED_HASHES_MAX) }
+        Self { node: access.node().clone(), access, limits, exporter, disk_usage, hash_pool: Pool::new(1, QUEUED_HASHES_MAX) }
     }
 
     /// Activates, deactivates or lists alarms. As in etcd, listing also goes through Raft.
@@ -73,12 +76,12 @@ impl Maintenance {
             errors.push(Error::from(raft::Error::NoLeader).message().into_owned());
         }
         errors.extend(store.alarms().iter().map(format_alarm));
-        errors.extend(self.node.warnings());
+        errors.extend(self.node.storage().warnings());
         pb::StatusResponse {
             header: header::current(&self.node),
             version: ETCD_VERSION.into(),
             // A compaction may have run between the two size readings.
-            db_size: saturating_i64(self.node.db_file_bytes()).max(db_size_in_use),
+            db_size: saturating_i64(db_file_bytes(&self.node)).max(db_size_in_use),
             leader: raft.leader.unwrap_or(0),
             raft_index: raft.committed_index,
             raft_term: raft.term,
@@ -101,7 +104,7 @@ impl Maintenance {
     /// # Errors
     /// Fails if the revision is compacted or in the future.
     pub async fn hash_kv(&self, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
-        let HashKv { hash, compact_revision, revision } = match self.node.compaction_hash(request.revision).await {
+        let HashKv { hash, compact_revision, revision } = match self.node.storage().state.compactions.hash(request.revision).await {
             Some(hash) => hash,
             None => self.hash_at(request.revision, |mvcc| &mvcc.hash_rev_seconds).await?,
         };
@@ -191,7 +194,7 @@ impl Maintenance {
         tracing::info!("starting defragment");
         let meter = self.node.meter();
         let started = meter.clock.now();
-        self.node.reclaim().await;
+        if let Some(disk_usage) = &self.disk_usage { disk_usage.reclaim().await; }
         meter.metrics.disk.backend_defrag_seconds.observe(meter.since(started).as_secs_f64());
         tracing::info!("finished defragment");
         pb::DefragmentResponse { header: None }
@@ -314,7 +317,7 @@ impl pb::maintenance_server::Maintenance for Maintenance {
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<ChunkStream>, Status> {
         self.access.require_root(&Credentials::from(&request)).await?;
-        if request.metadata().contains_key(UNLESS_ENCRYPTED) && self.node.is_encrypted() {
+        if request.metadata().contains_key(UNLESS_ENCRYPTED) && self.node.storage().is_encrypted() {
             return Err(Status::failed_precondition(ENCRYPTED_MESSAGE));
         }
         let started = self.node.meter().clock.now();

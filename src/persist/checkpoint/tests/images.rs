@@ -57,7 +57,7 @@ impl Member {
         let Checkpoint(inner) =
             Checkpoint::new(None, reopen, Some(blob_store), durable, Clock::system(), Box::new(|_| ()))
                 .with_images(&wal, origin);
-        let writer = inner.take_writer(applier(store.unwrap_or_else(Store::new), applied.unwrap_or_default())).unwrap();
+        let writer = inner.take_writer(live_state(store.unwrap_or_else(Store::new), applied.unwrap_or_default())).unwrap();
         Self { inner, writer, wal, files, backend }
     }
 
@@ -80,11 +80,11 @@ impl Member {
     }
 
     fn store(&self) -> &Store {
-        &self.writer.applier.store
+        &self.writer.live.store
     }
 
     fn set_applied(&self, index: u64) {
-        *self.writer.applier.applied_state.lock() = applied_state(index);
+        *self.writer.live.applied_state.lock() = applied_state(index);
     }
 
     /// Applies entries: 40 keys are put, put again and mostly deleted, and the last entry compacts.
@@ -143,7 +143,7 @@ fn restarted_member(wal: Arc<Wal>) -> Member {
     first.commit();
     assert!(first.is_checkpointed(LAST));
     let next = first.restart(wal);
-    assert_eq!(next.writer.applier.applied_index(), IMAGE_INDEX, "the image has outlived the compaction");
+    assert_eq!(next.writer.live.applied_index(), IMAGE_INDEX, "the image has outlived the compaction");
     next
 }
 
@@ -237,8 +237,8 @@ fn the_next_process_finishes_the_removals_that_an_image_lists() {
 #[test]
 fn image_is_consistent_and_includes_unflushed_records() {
     let mut member = Member::new();
-    let (applier, blob_store) = (member.writer.applier.clone(), member.writer.blob_store.clone().unwrap());
-    let store = &applier.store;
+    let (live, blob_store) = (member.writer.live.clone(), member.writer.blob_store.clone().unwrap());
+    let store = &live.store;
     (0..2).for_each(|_| put(store, "its history is compacted", 1));
     put(store, "after", 1);
     compact(store, store.revision());
@@ -304,7 +304,7 @@ fn the_writer_replaces_an_image_that_a_start_would_reject() {
         let mut member = Member::large();
         match is_purged {
             true => member.wal.purge(11, Bytes::new(), Box::new(drop)),
-            false => install(&member.writer.applier, member.store()),
+            false => install(&member.writer.live, member.store()),
         }
         member.set_applied(20);
         member.writer.poll_image(&member.inner);

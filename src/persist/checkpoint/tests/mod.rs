@@ -16,15 +16,12 @@ use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush_policy;
 use crate::persist::raft_types::log_id;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::batcher::Batcher;
-use crate::raft::metrics::Meter;
 use crate::state::{Command, RecordAccess, SharedBatch};
 use crate::storage::backend::memory::MemoryBackend;
 use crate::storage::backend::sled::{SledBackend, SledConfig};
 use crate::storage::backend::{Error, Visitor};
 use crate::storage::blob_store::BlobMeta;
 use crate::storage::fs::{RealDisk, SimDisk};
-use crate::watch::{self, Hub};
 
 /// A value size at which a few records fill a write batch.
 const LARGE_VALUE_BYTES: usize = 3 << 20;
@@ -76,19 +73,15 @@ fn applied_state(index: u64) -> AppliedState {
     AppliedState { log_id: Some(log_id(1, index)), ..AppliedState::default() }
 }
 
-fn applier(store: Store, applied_state: AppliedState) -> Arc<Applier> {
-    let store = Arc::new(store);
-    let hub = Hub::new(store.clone(), |_| pb::ResponseHeader::default(), watch::Options::default());
+fn live_state(store: Store, applied_state: AppliedState) -> Arc<LiveState> {
     let metrics = Arc::new(Metrics::new(&crate::config::Config::for_test()));
-    let meter = Meter::new(metrics, Clock::system(), Duration::MAX);
-    let batcher = Arc::new(Batcher::new(1));
-    Arc::new(Applier::new(1, store, Arc::new(hub), applied_state, [batcher.clone(), batcher], Box::new(|_| ()), meter))
+    Arc::new(LiveState::new(Arc::new(store), applied_state, metrics, Clock::system()))
 }
 
 /// Creates a checkpoint on `disk`. `durable` is the applied state that startup would have found
 /// there.
 fn checkpoint(
-    applier: &Arc<Applier>,
+    live: &Arc<LiveState>,
     disk: &Arc<Mutex<MemoryBackend>>,
     durable: Option<&AppliedState>,
 ) -> (Arc<Inner>, Writer) {
@@ -102,11 +95,11 @@ fn checkpoint(
     let (clock, observe) = (Clock::system(), Box::new(|_| ()));
     let durable = durable.map_or_else(DurablePosition::default, |applied_state| DurablePosition {
         index: applied_state.log_id.map_or(0, |id| id.index),
-        revision: applier.store.revision(),
+        revision: live.store.revision(),
         compacted: 0,
     });
     let Checkpoint(inner) = Checkpoint::new(backend, reopen, Some(blob_store), durable, clock, observe);
-    let writer = inner.take_writer(applier.clone()).unwrap();
+    let writer = inner.take_writer(live.clone()).unwrap();
     (inner, writer)
 }
 
@@ -165,8 +158,10 @@ fn backend_matches(disk: &Mutex<MemoryBackend>, store: &Store, index: u64) -> bo
         && keys == record_group::entries(&store.view().iter_by_revision(RecordAccess::Sizes).collect::<Vec<_>>()).len()
 }
 
-fn install(applier: &Applier, store: &Store) {
-    drop(applier.replace(LoadedState { store: copy(store), applied_state: applied_state(20) }).unwrap());
+fn install(live: &LiveState, store: &Store) {
+    drop(live.store.replace(copy(store)));
+*live.applied_state.lock() = applied_state(20);
+live.applied_index.store(20, Ordering::Release);
 }
 
 #[test]
@@ -175,11 +170,11 @@ fn crash_during_rebuild_leaves_the_old_state_or_none() {
     for flushed_only in [true, false] {
         for calls in 0.. {
             let disk = Arc::default();
-            let applier = applier(copy(&old), applied_state(10));
-            let (inner, mut writer) = checkpoint(&applier, &disk, None);
+            let live = live_state(copy(&old), applied_state(10));
+            let (inner, mut writer) = checkpoint(&live, &disk, None);
             writer.commit(&inner).unwrap();
             assert!(backend_matches(&disk, &old, 10));
-            install(&applier, &new);
+            install(&live, &new);
             writer.backend = Some(Box::new(FaultyBackend { disk: disk.clone(), calls_left: calls, is_full: false }));
             if writer.commit(&inner).is_ok() {
                 assert!(calls > 5, "the rebuild must take several steps");
@@ -199,7 +194,7 @@ fn crash_during_rebuild_leaves_the_old_state_or_none() {
             assert!(is_empty || is_complete || backend_matches(&crashed, &old, 10), "after {calls} calls");
             // Recover like a restart: the state comes from the snapshot and the backend counts as
             // empty.
-            let (inner, mut restarted) = checkpoint(&applier, &crashed, None);
+            let (inner, mut restarted) = checkpoint(&live, &crashed, None);
             restarted.commit(&inner).unwrap();
             assert!(backend_matches(&crashed, &new, 20));
 
@@ -215,35 +210,35 @@ fn crash_during_rebuild_leaves_the_old_state_or_none() {
 fn commit_restarts_after_a_concurrent_snapshot_install() {
     let (old, new) = two_states();
     let disk = Arc::default();
-    let applier = applier(copy(&old), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
+    let live = live_state(copy(&old), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
     writer.commit(&inner).unwrap();
     // The target includes a new revision, but the state is replaced before the commit reads it.
-    put(&applier.store, "superseded", 2);
+    put(&live.store, "superseded", 2);
     let target = writer.capture_target();
-    install(&applier, &new);
+    install(&live, &new);
     assert_eq!(writer.write(&inner, &target).unwrap(), None);
     assert!(backend_matches(&disk, &old, 10));
     writer.commit(&inner).unwrap();
     assert!(backend_matches(&disk, &new, 20));
-    put(&applier.store, "after", 1);
-    compact(&applier.store, applier.store.revision());
+    put(&live.store, "after", 1);
+    compact(&live.store, live.store.revision());
     writer.commit(&inner).unwrap();
     writer.commit(&inner).unwrap();
-    assert!(backend_matches(&disk, &copy(&applier.store), 20), "commits and compaction continue from the new state");
+    assert!(backend_matches(&disk, &copy(&live.store), 20), "commits and compaction continue from the new state");
 }
 
 #[test]
 fn rebuild_removes_records_of_an_interrupted_first_commit() {
     let (old, new) = two_states();
     let disk = Arc::default();
-    let (inner, mut writer) = checkpoint(&applier(copy(&old), applied_state(10)), &disk, None);
+    let (inner, mut writer) = checkpoint(&live_state(copy(&old), applied_state(10)), &disk, None);
     writer.commit(&inner).unwrap();
     let mut batch = WriteBatch::default();
     batch.delete(&backend::meta_key(APPLIED_STATE_KEY));
     disk.lock().write(&batch).unwrap();
 
-    let (inner, mut writer) = checkpoint(&applier(copy(&new), applied_state(20)), &disk, None);
+    let (inner, mut writer) = checkpoint(&live_state(copy(&new), applied_state(20)), &disk, None);
     writer.commit(&inner).unwrap();
     assert!(backend_matches(&disk, &new, 20), "compacted records of the old state are gone");
 }
@@ -252,11 +247,11 @@ fn rebuild_removes_records_of_an_interrupted_first_commit() {
 fn existing_checkpoint_is_resumed_without_a_rebuild() {
     let (old, _) = two_states();
     let disk = Arc::default();
-    let (inner, mut writer) = checkpoint(&applier(copy(&old), applied_state(10)), &disk, None);
+    let (inner, mut writer) = checkpoint(&live_state(copy(&old), applied_state(10)), &disk, None);
     writer.commit(&inner).unwrap();
-    let applier = applier(copy(&old), applied_state(10));
-    let (_, mut writer) = checkpoint(&applier, &disk, Some(&applied_state(10)));
-    put(&applier.store, "after", 1);
+    let live = live_state(copy(&old), applied_state(10));
+    let (_, mut writer) = checkpoint(&live, &disk, Some(&applied_state(10)));
+    put(&live.store, "after", 1);
     assert!(writer.capture_target().base.is_none());
 }
 
@@ -265,7 +260,7 @@ fn existing_checkpoint_is_resumed_without_a_rebuild() {
 #[test]
 fn removal_makes_progress_across_frequent_restarts() {
     let disk = Arc::default();
-    let state = applier(Store::new(), applied_state(10));
+    let state = live_state(Store::new(), applied_state(10));
     let (inner, mut writer) = checkpoint(&state, &disk, None);
     for _ in 0..10 * REMOVAL_STEP_RECORDS {
         put(&state.store, "superseded", 1);
@@ -277,7 +272,7 @@ fn removal_makes_progress_across_frequent_restarts() {
         restarts += 1;
         assert!(restarts < 10, "removal makes no progress");
         let loaded = load(&*disk.lock(), None).unwrap().unwrap();
-        let restarted = applier(loaded.store, loaded.applied_state);
+        let restarted = live_state(loaded.store, loaded.applied_state);
         let (inner, mut writer) = checkpoint(&restarted, &disk, Some(&applied_state(10)));
         if restarted.store.compact_revision() == 0 {
             compact(&restarted.store, restarted.store.revision());
@@ -294,8 +289,8 @@ fn paused_compaction_resumes_after_a_restart() {
     let store = Store::new();
     (0..20).for_each(|_| put(&store, "k", 1));
     compact(&store, store.revision());
-    let (applier, disk) = (applier(store, applied_state(10)), Arc::default());
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
+    let (live, disk) = (live_state(store, applied_state(10)), Arc::default());
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
     let pauses = CompactionPauses { revisions: 1, time: Duration::from_secs(3600) };
     let inner = Checkpoint(inner).with_pauses(Some(pauses)).0;
     inner.requests.lock().close = true;
@@ -303,8 +298,8 @@ fn paused_compaction_resumes_after_a_restart() {
     assert_eq!(*inner.compacted.borrow(), 0, "the compaction stops at its first pause");
 
     let LoadedState { store, applied_state } = load(&*disk.lock(), None).unwrap().unwrap();
-    let applier = self::applier(store, applied_state.clone());
-    let (inner, mut writer) = checkpoint(&applier, &disk, Some(&applied_state));
+    let live = self::live_state(store, applied_state.clone());
+    let (inner, mut writer) = checkpoint(&live, &disk, Some(&applied_state));
     assert_eq!(writer.unfinished_compaction, Some(21));
     writer.commit(&inner).unwrap();
     assert_eq!((*inner.compacted.borrow(), writer.unfinished_compaction), (21, None));
@@ -323,17 +318,17 @@ fn compaction_waits_for_its_hash_unless_urgent() {
         (0..20).for_each(|_| put(&store, "k", 1));
         let before = store.view();
         compact(&store, 21);
-        let (applier, disk) = (applier(store, applied_state(10)), Arc::default());
-        let (inner, mut writer) = checkpoint(&applier, &disk, None);
-        applier.compactions.enqueue(before, 21);
-        assert!(applier.compactions.try_next().is_some());
+        let (live, disk) = (live_state(store, applied_state(10)), Arc::default());
+        let (inner, mut writer) = checkpoint(&live, &disk, None);
+        live.compactions.enqueue(before, 21);
+        assert!(live.compactions.try_next().is_some());
         writer.commit(&inner).unwrap();
         assert_eq!((*inner.compacted.borrow(), inner.revision.load(Ordering::Acquire)), (0, 21));
 
         match reason {
-            "hashed" => applier.compactions.finish(None),
+            "hashed" => live.compactions.finish(None),
             "end" => inner.requests.lock().close = true,
-            "alarm" => assert!(applier.store.apply(&Command::Alarm(nospace)).0.response.is_ok()),
+            "alarm" => assert!(live.store.apply(&Command::Alarm(nospace)).0.response.is_ok()),
             "late" => inner.clock.skew(HASH_TIMEOUT.as_nanos() as i64),
             _ => writer.compact_store_only(&inner),
         }
@@ -348,27 +343,27 @@ fn compaction_waits_for_its_hash_unless_urgent() {
 fn compaction_runs_on_a_full_disk_and_the_backend_catches_up() {
     let (old, _) = two_states();
     let disk = Arc::default();
-    let applier = applier(copy(&old), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
+    let live = live_state(copy(&old), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
     writer.commit(&inner).unwrap();
     for _ in 0..5 {
-        put(&applier.store, "superseded", 100);
+        put(&live.store, "superseded", 100);
     }
     let full = |is_full| {
         Some(Box::new(FaultyBackend { disk: disk.clone(), calls_left: usize::MAX, is_full }) as Box<dyn Backend>)
     };
     writer.backend = full(true);
-    compact(&applier.store, applier.store.revision());
-    let before = applier.store.sizes().history_bytes;
+    compact(&live.store, live.store.revision());
+    let before = live.store.sizes().history_bytes;
     assert!(!inner.run_commit(&mut writer, Vec::new()));
     assert!(inner.last_error.lock().is_some());
-    assert_eq!(*inner.compacted.borrow(), applier.store.revision());
-    assert!(applier.store.sizes().history_bytes < before);
+    assert_eq!(*inner.compacted.borrow(), live.store.revision());
+    assert!(live.store.sizes().history_bytes < before);
     assert!(backend_matches(&disk, &old, 10), "the backend is unchanged");
     writer.backend = full(false);
     assert!(inner.run_commit(&mut writer, Vec::new()));
     assert!(inner.last_error.lock().is_none());
-    assert!(backend_matches(&disk, &copy(&applier.store), 10));
+    assert!(backend_matches(&disk, &copy(&live.store), 10));
 }
 
 /// Otherwise WAL replay after a power failure would not reproduce the state, and the members'
@@ -376,9 +371,9 @@ fn compaction_runs_on_a_full_disk_and_the_backend_catches_up() {
 #[test]
 fn versions_stay_in_the_backend_until_it_records_their_compaction() {
     let disk = Arc::default();
-    let applier = applier(Store::new(), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
-    let store = &applier.store;
+    let live = live_state(Store::new(), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
+    let store = &live.store;
     for number in 0..30 {
         put(store, &format!("key-{}", number % 10), 1);
     }
@@ -403,9 +398,9 @@ fn extra_shutdown_time_scales_with_key_count_up_to_a_limit() {
 #[test]
 fn flushed_survivors_do_not_appear_in_history() {
     let disk = Arc::default();
-    let applier = applier(Store::new(), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
-    let store = &applier.store;
+    let live = live_state(Store::new(), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
+    let store = &live.store;
     for number in 0..300 {
         put(store, &format!("key-{}", number % 200), 100);
     }
@@ -424,9 +419,9 @@ fn flushed_survivors_do_not_appear_in_history() {
 #[test]
 fn live_records_are_flushed_after_their_history_is_compacted() {
     let disk = Arc::default();
-    let applier = applier(Store::new(), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
-    let store = &applier.store;
+    let live = live_state(Store::new(), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
+    let store = &live.store;
     for round in 0..100 {
         (0..5).for_each(|number| put(store, &format!("key-{round}-{number}"), 100));
         compact(store, store.revision());
@@ -445,15 +440,15 @@ fn slow_backend_open_blocks_neither_flushing_nor_shutdown() {
         Ok(Box::new(MemoryBackend::default()))
     });
     let blob_store = Arc::new(BlobStore::open(Arc::new(SimDisk::new()), "/records".into()).unwrap());
-    let applier = applier(Store::new(), applied_state(10));
+    let live = live_state(Store::new(), applied_state(10));
     let checkpoint =
         Checkpoint::new(None, reopen, Some(blob_store), DurablePosition::default(), Clock::system(), Box::new(|_| ()));
-    let mut writer = checkpoint.0.take_writer(applier.clone()).unwrap();
-    (0..300).for_each(|number| put(&applier.store, &format!("key-{number}"), 100));
-    let before = applier.store.history_heap_bytes();
+    let mut writer = checkpoint.0.take_writer(live.clone()).unwrap();
+    (0..300).for_each(|number| put(&live.store, &format!("key-{number}"), 100));
+    let before = live.store.history_heap_bytes();
     thread::scope(|scope| {
         let commit = scope.spawn(|| writer.commit(&checkpoint.0));
-        while applier.store.history_heap_bytes() > before / 4 {
+        while live.store.history_heap_bytes() > before / 4 {
             thread::sleep(Duration::from_millis(5));
         }
         checkpoint.0.requests.lock().close = true;
@@ -469,9 +464,9 @@ fn slow_backend_open_blocks_neither_flushing_nor_shutdown() {
 fn new_history_is_flushed_while_a_backlog_is_written() {
     for is_rebuilt in [false, true] {
         let disk = Arc::default();
-        let applier = applier(Store::new(), applied_state(10));
-        let (inner, mut writer) = checkpoint(&applier, &disk, None);
-        let store = &applier.store;
+        let live = live_state(Store::new(), applied_state(10));
+        let (inner, mut writer) = checkpoint(&live, &disk, None);
+        let store = &live.store;
         if !is_rebuilt {
             writer.commit(&inner).unwrap();
         }
@@ -497,15 +492,15 @@ fn new_history_is_flushed_while_a_backlog_is_written() {
 fn revisions_are_rewritten_after_a_disk_full_error() {
     let (old, _) = two_states();
     let disk = Arc::default();
-    let applier = applier(copy(&old), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
+    let live = live_state(copy(&old), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
     writer.commit(&inner).unwrap();
-    put(&applier.store, "late", 100);
+    put(&live.store, "late", 100);
     for is_full in [true, false] {
         writer.backend = Some(Box::new(FaultyBackend { disk: disk.clone(), calls_left: usize::MAX, is_full }));
         assert_eq!(inner.run_commit(&mut writer, Vec::new()), !is_full);
     }
-    assert!(backend_matches(&disk, &copy(&applier.store), 10));
+    assert!(backend_matches(&disk, &copy(&live.store), 10));
 }
 
 /// An unusable backend must not block WAL purging forever.
@@ -513,8 +508,8 @@ fn revisions_are_rewritten_after_a_disk_full_error() {
 fn backend_that_reopens_empty_is_reset_and_rebuilt() {
     let (old, _) = two_states();
     let disk = Arc::<Mutex<MemoryBackend>>::default();
-    let applier = applier(copy(&old), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
+    let live = live_state(copy(&old), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
     writer.commit(&inner).unwrap();
     assert_eq!(inner.index.load(Ordering::Acquire), 10);
     *disk.lock() = MemoryBackend::default();
@@ -532,8 +527,8 @@ fn backend_that_reopens_empty_is_reset_and_rebuilt() {
 fn backend_is_not_rebuilt_from_a_corrupt_blob_file() {
     let (old, _) = two_states();
     let disk = Arc::default();
-    let applier = applier(copy(&old), applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
+    let live = live_state(copy(&old), applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
     let blob_store = writer.blob_store.clone().unwrap();
     let put = blob_store.put(b"records").unwrap();
     let blob = blob_store.meta_of(&put).unwrap();
@@ -565,9 +560,9 @@ fn durable_records_are_flushed_and_read_back_unchanged() {
         put(&store, &format!("key-{}", number % 40), 100);
     }
     let before = (store.view().records(), history(&store), store.hash_kv(0));
-    let applier = applier(store, applied_state(10));
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
-    let store = &applier.store;
+    let live = live_state(store, applied_state(10));
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
+    let store = &live.store;
     assert_eq!(on_heap(store), 300);
     writer.commit(&inner).unwrap();
     assert!(on_heap(store) < 100, "{} records are on the heap", on_heap(store));
@@ -587,9 +582,9 @@ fn durable_records_are_flushed_and_read_back_unchanged() {
 /// count.
 #[test]
 fn large_records_are_removed_in_small_steps() {
-    let (applier, disk) = (applier(Store::new(), applied_state(10)), Arc::default());
-    let (inner, mut writer) = checkpoint(&applier, &disk, None);
-    let store = &applier.store;
+    let (live, disk) = (live_state(Store::new(), applied_state(10)), Arc::default());
+    let (inner, mut writer) = checkpoint(&live, &disk, None);
+    let store = &live.store;
     (0..7).for_each(|_| put(store, "key", LARGE_VALUE_BYTES));
     writer.commit(&inner).unwrap();
     compact(store, store.revision());
@@ -607,9 +602,9 @@ fn large_records_are_removed_in_small_steps() {
 fn failed_removal_resumes_in_small_steps() {
     // Three steps, each with one write and one flush.
     for calls in 0..6 {
-        let (applier, disk) = (applier(Store::new(), applied_state(10)), Arc::<Mutex<MemoryBackend>>::default());
-        let (inner, mut writer) = checkpoint(&applier, &disk, None);
-        let store = &applier.store;
+        let (live, disk) = (live_state(Store::new(), applied_state(10)), Arc::<Mutex<MemoryBackend>>::default());
+        let (inner, mut writer) = checkpoint(&live, &disk, None);
+        let store = &live.store;
         (0..7).for_each(|_| put(store, "key", LARGE_VALUE_BYTES));
         writer.commit(&inner).unwrap();
         compact(store, store.revision());
@@ -645,11 +640,11 @@ fn large_records_are_written_once_and_removed_by_compaction() {
     };
     let reopen: BackendOpener = Box::new(move |_| Ok(Box::new(SledBackend::open(sled.clone())?)));
     let blob_store = Arc::new(BlobStore::open(Arc::new(RealDisk), dir.path().join("records")).unwrap());
-    let applier = applier(Store::new(), applied_state(10));
-    let store = &applier.store;
+    let live = live_state(Store::new(), applied_state(10));
+    let store = &live.store;
     let checkpoint =
         Checkpoint::new(None, reopen, Some(blob_store), DurablePosition::default(), Clock::system(), Box::new(|_| ()));
-    let mut writer = checkpoint.0.take_writer(applier.clone()).unwrap();
+    let mut writer = checkpoint.0.take_writer(live.clone()).unwrap();
     writer.commit(&checkpoint.0).unwrap();
     let files = || {
         let values = std::fs::read_dir(dir.path().join("checkpoint/sled-1/values")).unwrap();
@@ -713,11 +708,11 @@ fn large_records_are_written_once_and_removed_by_compaction() {
 async fn memory_is_trimmed_once_between_commits() {
     thread_local!(static TRIMS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
     crate::base::blocking::set_trim_hook(|| TRIMS.set(TRIMS.get() + 1));
-    let applier = applier(Store::new(), applied_state(1));
-    let (inner, mut writer) = checkpoint(&applier, &Arc::default(), None);
+    let live = live_state(Store::new(), applied_state(1));
+    let (inner, mut writer) = checkpoint(&live, &Arc::default(), None);
     assert!(inner.run_commit(&mut writer, Vec::new()));
-    put(&applier.store, "k", 1);
-    applier.applied_index.store(2, Ordering::Release);
+    put(&live.store, "k", 1);
+    live.applied_index.store(2, Ordering::Release);
     inner.wait(&mut writer).await;
     assert_eq!(TRIMS.get(), 1);
 }

@@ -6,13 +6,10 @@
 //! no longer has them and responds with a different `compact_revision`.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::config::go_parse::byte_size;
-use crate::raft::Node;
 use crate::state::{HashKv, View};
 
 /// Number of hashes retained. Matches etcd's `hashStorageMaxSize`.
@@ -21,7 +18,7 @@ const HASHES_MAX: usize = 10;
 const PENDING_MAX: usize = 4;
 /// etcd's log message for a compaction without a hash, because the previous one was still running
 /// or was interrupted by a restart.
-const NO_HASH_MESSAGE: &str = "previous compaction was interrupted, skip storing compaction hash value";
+pub(crate) const NO_HASH_MESSAGE: &str = "previous compaction was interrupted, skip storing compaction hash value";
 
 /// The hashes of the newest compactions.
 #[derive(Default)]
@@ -73,7 +70,7 @@ impl CompactionHashes {
     }
 
     /// Waits for the next pending compaction and marks it as started.
-    async fn next(&self) -> (PendingCompaction, i64) {
+    pub(crate) async fn next(&self) -> (PendingCompaction, i64) {
         loop {
             let changed = self.changed.notified();
             if let Some(next) = self.try_next() {
@@ -120,7 +117,7 @@ impl CompactionHashes {
 
     /// Returns the hash of the compaction at `revision`, waiting for it if it is pending. Returns
     /// `None` if no hash is stored.
-    async fn hash(&self, revision: i64) -> Option<HashKv> {
+    pub async fn hash(&self, revision: i64) -> Option<HashKv> {
         loop {
             let changed = self.changed.notified();
             {
@@ -134,55 +131,6 @@ impl CompactionHashes {
     }
 }
 
-impl Node {
-    /// Hashes each compaction and logs its result, until the checkpoint thread exits.
-    pub(crate) async fn run_compactions(self: Arc<Self>) {
-        loop {
-            let (compaction, revision) = self.applier.compactions.next().await;
-            let started = self.meter().clock.now();
-            let (hash, dropped) = match compaction {
-                PendingCompaction::Applied(view) => {
-                    let dropped = self.compacted_keys_total();
-                    let hash = crate::base::blocking::spawn(move || view.hash_before_compaction(revision)).await;
-                    (hash.ok().and_then(Result::ok), dropped)
-                }
-                // A resumed compaction is the first in this process, so the counter started at 0.
-                PendingCompaction::Resumed => (None, 0),
-            };
-            if let Some(HashKv { hash, compact_revision, revision }) = hash {
-                tracing::info!(hash, revision, "compact-revision" = compact_revision, "storing new hash");
-            }
-            self.applier.compactions.finish(hash);
-            if !self.checkpoint.compaction_done(revision).await {
-                return;
-            }
-            let (file_bytes, bytes) = (self.db_file_bytes(), self.db_bytes());
-            tracing::info!(
-                "compact-revision" = revision,
-                took = ?self.meter().since(started),
-                "number-of-keys-compacted" = self.compacted_keys_total().saturating_sub(dropped),
-                hash = hash.map(|hash| hash.hash),
-                "current-db-size-bytes" = file_bytes,
-                "current-db-size" = byte_size(file_bytes),
-                "current-db-size-in-use-bytes" = bytes,
-                "current-db-size-in-use" = byte_size(bytes),
-                "finished scheduled compaction"
-            );
-            if hash.is_none() {
-                tracing::info!(revision, "{NO_HASH_MESSAGE}");
-            }
-        }
-    }
-
-    fn compacted_keys_total(&self) -> u64 {
-        self.meter().metrics.mvcc.db_compaction_keys.get()
-    }
-
-    /// Returns the pre-compaction hash at compact revision `revision`, or `None` if none is stored.
-    pub async fn compaction_hash(&self, revision: i64) -> Option<HashKv> {
-        self.applier.compactions.hash(revision).await
-    }
-}
 
 #[cfg(test)]
 mod tests {

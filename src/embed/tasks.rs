@@ -1,0 +1,82 @@
+//! The background tasks that act on the cluster or on external systems: lease expiry, automatic
+//! compaction, alarms, corruption checks and backups. The server stops them first at shutdown.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use crate::backup::store::BackupStore;
+use crate::backup::{self, BackupStatus, EncryptedStore};
+use crate::config::Config;
+use crate::lease::Lessor;
+use crate::maintenance::compactor::Compactor;
+use crate::maintenance::corrupt;
+use crate::maintenance::disk_usage::DiskUsage;
+use crate::maintenance::space_alarm::memory::MemoryGuard;
+use crate::maintenance::space_alarm::{self, AlarmMarker};
+use crate::raft::Node;
+use crate::storage::fs::RealDisk;
+
+/// Owns the tasks. Dropping it aborts them.
+pub(super) struct Tasks {
+    running: JoinSet<Infallible>,
+    /// `None` for an in-memory member.
+    pub disk_usage: Option<Arc<DiskUsage>>,
+    /// `None` if backups are not configured.
+    pub backup_status: Option<Arc<BackupStatus>>,
+}
+
+impl Tasks {
+    /// Spawns the tasks that `config` enables on the `raft` runtime.
+    pub fn start(
+        config: &Config,
+        node: &Arc<Node>,
+        lessor: &Arc<Lessor>,
+        backups: Option<Arc<dyn BackupStore>>,
+        raft: &Handle,
+    ) -> Self {
+        let (storage, clock) = (node.storage(), &node.meter().clock);
+        let mut running = JoinSet::new();
+        {
+            let (lessor, node) = (lessor.clone(), node.clone());
+            running.spawn_on(async move { lessor.run(&node, node.election_timeout()).await }, raft);
+        }
+        if let Some(compactor) = Compactor::new(config.auto_compaction, clock.now()) {
+            let (node, clock) = (node.clone(), clock.clone());
+            running.spawn_on(async move { compactor.run(&node, &clock).await }, raft);
+        }
+        let disk_usage = config.data_dir.as_ref().map(|dir| {
+            let disk_usage = Arc::new(DiskUsage::new(storage.clone(), dir.clone(), config.wal_dir.clone()));
+            running.spawn_on(disk_usage.clone().run(), raft);
+            disk_usage
+        });
+        if let Some(dir) = &config.data_dir {
+            let write_gate = storage.snapshots.write_gate().clone();
+            let marker = AlarmMarker::new(Arc::new(RealDisk), dir.join("member/nospace"), write_gate);
+            let memory = MemoryGuard::new(config.memory_limit_bytes, dir.clone(), config.wal_dir.clone());
+            running.spawn_on(space_alarm::run(node.clone(), marker, memory), raft);
+        }
+        if !config.corrupt_check_time.is_zero() {
+            let (node, interval) = (node.clone(), config.corrupt_check_time);
+            running.spawn_on(async move { corrupt::run_periodic(&node, interval).await }, raft);
+        }
+        if config.feature_gates.is_on("CompactHashCheck") {
+            let (node, interval) = (node.clone(), config.compact_hash_check_time);
+            running.spawn_on(async move { corrupt::run_compaction(&node, interval).await }, raft);
+        }
+        let backup_status = backups.map(|store| {
+            let store = Arc::new(EncryptedStore::new(store, storage.wal.cipher().cloned()));
+            let status = Arc::new(BackupStatus::new(config.backup.interval));
+            running.spawn_on(backup::run(node.clone(), store, config.backup.clone(), status.clone()), raft);
+            status
+        });
+        Self { running, disk_usage, backup_status }
+    }
+
+    /// Aborts all tasks.
+    pub fn stop(&mut self) {
+        self.running.abort_all();
+    }
+}

@@ -1,0 +1,52 @@
+//! Computes the hash of each compaction that the applier has queued, and logs the compaction's
+//! result as etcd does.
+
+use std::sync::Arc;
+
+use super::disk_usage::db_file_bytes;
+use crate::config::go_parse::byte_size;
+use crate::persist::compaction_hash::{NO_HASH_MESSAGE, PendingCompaction};
+use crate::raft::Node;
+use crate::state::HashKv;
+
+    /// Hashes each compaction and logs its result, until the checkpoint thread exits.
+pub(super) async fn run(node: Arc<Node>) {
+let storage = node.storage();
+let compacted_keys = &storage.state.metrics.mvcc.db_compaction_keys;
+    loop {
+        let (compaction, revision) = storage.state.compactions.next().await;
+        let started = node.meter().clock.now();
+        let (hash, dropped) = match compaction {
+            PendingCompaction::Applied(view) => {
+                let dropped = compacted_keys.get();
+                let hash = crate::base::blocking::spawn(move || view.hash_before_compaction(revision)).await;
+                (hash.ok().and_then(Result::ok), dropped)
+            }
+            // A resumed compaction is the first in this process, so the counter started at 0.
+            PendingCompaction::Resumed => (None, 0),
+        };
+        if let Some(HashKv { hash, compact_revision, revision }) = hash {
+            tracing::info!(hash, revision, "compact-revision" = compact_revision, "storing new hash");
+        }
+        storage.state.compactions.finish(hash);
+        if !storage.checkpoint.compaction_done(revision).await {
+            return;
+        }
+        let (file_bytes, bytes) = (db_file_bytes(&node), node.db_bytes());
+        tracing::info!(
+            "compact-revision" = revision,
+            took = ?node.meter().since(started),
+            "number-of-keys-compacted" = compacted_keys.get().saturating_sub(dropped),
+            hash = hash.map(|hash| hash.hash),
+            "current-db-size-bytes" = file_bytes,
+            "current-db-size" = byte_size(file_bytes),
+            "current-db-size-in-use-bytes" = bytes,
+            "current-db-size-in-use" = byte_size(bytes),
+            "finished scheduled compaction"
+        );
+        if hash.is_none() {
+            tracing::info!(revision, "{NO_HASH_MESSAGE}");
+        }
+    }
+}
+

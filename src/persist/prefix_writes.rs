@@ -1,0 +1,64 @@
+//! Write counters per key prefix. The checkpoint thread updates them off the request path, because
+//! it visits every revision anyway. `maintenance::prefix_stats` reports them.
+
+use std::collections::HashMap;
+
+use parking_lot::Mutex;
+
+use crate::state::{Store, prefix_of};
+
+/// Maximum number of prefixes with their own write counter. The rest are counted under the empty
+/// prefix.
+const PREFIXES_MAX: usize = 1024;
+/// Maximum number of revisions read at a time. `CHUNK_BYTES` limits their size.
+const CHUNK_REVISIONS: usize = 4096;
+const CHUNK_BYTES: usize = 4 << 20;
+
+/// Write counters per key prefix.
+pub struct PrefixWrites(Mutex<WriteCounts>);
+
+struct WriteCounts {
+    /// The last revision counted.
+    last_revision: i64,
+    by_prefix: HashMap<Box<[u8]>, u64>,
+}
+
+impl PrefixWrites {
+    /// Creates counters for the writes after `revision`.
+    pub fn after(revision: i64) -> Self {
+        Self(Mutex::new(WriteCounts { last_revision: revision, by_prefix: HashMap::new() }))
+    }
+
+    /// Calls `visit` with each prefix and its number of writes.
+    pub fn for_each(&self, mut visit: impl FnMut(&[u8], u64)) {
+        for (prefix, &writes) in &self.0.lock().by_prefix {
+            visit(prefix, writes);
+        }
+    }
+
+    /// Counts the revisions added since the last call. Must run before compaction drops them.
+    pub(crate) fn catch_up(&self, store: &Store) {
+        loop {
+            let last_revision = self.0.lock().last_revision;
+            let batches = store.backlog(last_revision, CHUNK_REVISIONS, CHUNK_BYTES);
+            let Some(last) = batches.last().map(|batch| batch.revision) else { return };
+            let mut counts = self.0.lock();
+            counts.last_revision = last;
+            for change in batches.iter().flat_map(|batch| &batch.changes) {
+                counts.add(prefix_of(change.record.key()));
+            }
+        }
+    }
+}
+
+impl WriteCounts {
+    fn add(&mut self, prefix: &[u8]) {
+        if let Some(writes) = self.by_prefix.get_mut(prefix) {
+            *writes += 1;
+            return;
+        }
+        let name = if self.by_prefix.len() < PREFIXES_MAX { prefix } else { &[] };
+        *self.by_prefix.entry(name.into()).or_default() += 1;
+    }
+}
+

@@ -1,0 +1,60 @@
+//! [`Storage`]: the storage components of a running member, shared by Raft, the maintenance tasks
+//! and backups.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use tokio::sync::Notify;
+
+use super::checkpoint::Checkpoint;
+use super::live_state::LiveState;
+use super::snapshot::{ClientSnapshot, Snapshots, StateView};
+use crate::storage::disk_space::DiskSpace;
+use crate::storage::encryption::Cipher;
+use crate::storage::wal::Wal;
+
+/// A member's state and its durable copies.
+pub struct Storage {
+    /// The applied state in memory.
+    pub state: Arc<LiveState>,
+    /// The WAL that stores the Raft log.
+    pub wal: Arc<Wal>,
+    /// The checkpoint, which trails the log.
+    pub checkpoint: Checkpoint,
+    /// The snapshot files.
+    pub snapshots: Snapshots,
+    /// Free space on the member's file systems.
+    pub disk_space: Arc<DiskSpace>,
+    /// Asks the retention task for a snapshot ahead of schedule.
+    pub snapshot_requested: Notify,
+    /// Last index in the newest corrupt WAL segment, or 0 if there is none. The scrubber sets it,
+    /// and the retention task purges up to it.
+    pub corrupt_wal_index: AtomicU64,
+}
+
+impl Storage {
+    /// Writes the state to a temporary snapshot file, which is deleted after it has been read.
+    /// Blocks.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn snapshot_file(&self) -> io::Result<ClientSnapshot> {
+        self.snapshots.prepare_for_client(StateView::capture(&self.state))
+    }
+
+    /// Returns the current disk problems that do not stop this member from serving.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.snapshots.last_error(), self.checkpoint.last_error()].into_iter().flatten().collect()
+    }
+
+    /// Returns true if this member encrypts the data that it writes to disk.
+    pub fn is_encrypted(&self) -> bool {
+        self.wal.cipher().and_then(Cipher::current).is_some()
+    }
+
+    /// Returns the last index of the newest finished snapshot, or 0 if there is none.
+    pub fn snapshot_index(&self) -> u64 {
+        self.snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id).map_or(0, |id| id.index)
+    }
+}
