@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::replication::lazy_replication::StreamTracker;
-use super::replication::local_ack::LocalAcks;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
@@ -41,8 +40,6 @@ pub struct LogStore {
     wal: Arc<Wal>,
     // Read by several openraft tasks and written by one. Never held across an await.
     cache: Arc<Mutex<Cache>>,
-    /// Decides when openraft is told that entries are durable.
-    local_acks: Arc<LocalAcks<IOFlushed<TypeConfig>>>,
     /// Records local write latency for lazy replication.
     timing: Option<Arc<(StreamTracker, Clock)>>,
     #[cfg(feature = "simulation")]
@@ -112,7 +109,6 @@ impl LogStore {
         Ok(Self {
             wal,
             cache: Arc::new(Mutex::new(cache)),
-            local_acks: Arc::default(),
             timing: None,
             #[cfg(feature = "simulation")]
             observer: None,
@@ -196,17 +192,7 @@ impl LogStore {
         self.cache.lock().has_other_members
     }
 
-    /// Records that a follower has acknowledged this leader's log up to `matching`.
-    pub fn on_follower_ack(&self, matching: Option<LogId>) {
-        notify_flushed(self.local_acks.on_follower_ack(matching));
-    }
 
-    /// Updates the voters from the latest membership. The leadership task also calls this
-    /// periodically, because a reopened log store has seen no membership.
-    pub fn set_voters(&self, membership: &Membership) {
-        let needs_others = membership.get_joint_config().iter().any(|voters| voters.len() > 1);
-        notify_flushed(self.local_acks.set_needs_followers(needs_others));
-    }
 
     /// Returns the last purged log ID.
     pub fn purged(&self) -> Option<LogId> {
@@ -297,7 +283,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Update the cache before the vote is durable. openraft sends the vote as soon as this
         // returns, and a peer that queries it must not see an older vote.
         self.cache.lock().vote = Some(*vote);
-        notify_flushed(self.local_acks.on_vote(vote.leader_id.term));
         if planted(Mutant::VoteNotKept) {
             return Ok(());
         }
@@ -326,11 +311,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let last = entries.last().map(|last| last.log_id);
-        for entry in &entries {
-            if let EntryPayload::Membership(membership) = &entry.payload {
-                self.set_voters(membership);
-            }
-        }
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
             let mut cache = self.cache.lock();
             let before = cache.last.replace(last.log_id);
@@ -354,7 +334,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        let (local_acks, timing) = (self.local_acks.clone(), self.timing.clone());
+        let timing = self.timing.clone();
         if let (Some((disk, clock)), Some(last)) = (timing.as_deref(), last) {
             disk.on_sent(last, clock.now());
         }
@@ -362,13 +342,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if let Some((disk, clock)) = timing.as_deref() {
                 disk.on_ack(last, clock.now());
             }
-            match (result, last) {
-                // openraft needs only the newest of these notifications, so they can be coalesced.
-                (Ok(()), Some(last)) if matches!(callback, IOFlushed::Notify(_)) => {
-                    notify_flushed(local_acks.on_flushed(last, callback));
-                }
-                (result, _) => callback.io_completed(result),
-            }
+            callback.io_completed(result);
         };
         self.wal.append(entries, Box::new(done));
         Ok(())
@@ -434,12 +408,6 @@ pub fn append(wal: &Wal, entries: Vec<Entry>) -> io::Result<()> {
     wait_for(|done| wal.append(entries, done))
 }
 
-/// Tells openraft that entries are durable.
-fn notify_flushed(callback: Option<IOFlushed<TypeConfig>>) {
-    if let Some(callback) = callback {
-        callback.io_completed(Ok(()));
-    }
-}
 
 fn wait_for(start: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, outcome) = sync_channel(1);

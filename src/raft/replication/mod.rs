@@ -3,5 +3,4 @@
 
 pub mod commit_notify;
 pub mod lazy_replication;
-pub mod local_ack;
 pub mod network;

@@ -435,7 +435,6 @@ impl FollowerProgress {
             let result = next_response(&mut self.responses, &self.peer, &self.in_flight).await?;
             let result = result.and_then(|result| self.baseline.check(&self.peer, result));
             let Ok(Ok(matching)) = result else { return Some(result) };
-            self.log_store.on_follower_ack(matching);
             let (now, committed) = (self.peer.now(), self.log_store.committed());
             self.tracker.on_ack(matching, now);
             let is_report_due =
@@ -521,9 +520,6 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 return append(peer, log_store, stream::once(ready(first)).chain(input)).await;
             }
             let result = heartbeat(&peer, first).await?;
-            if let Ok(matching) = &result {
-                log_store.on_follower_ack(*matching);
-            }
             let succeeded = result.is_ok();
             let head = stream::once(ready(Ok(result)));
             if !succeeded {
