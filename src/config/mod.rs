@@ -21,6 +21,7 @@ pub mod help;
 #[doc(hidden)]
 pub mod ids;
 mod list;
+mod log;
 #[doc(hidden)]
 pub mod suggest;
 pub(crate) mod text;
@@ -40,6 +41,7 @@ pub use audit::{AuditFilter, AuditLog};
 #[doc(hidden)]
 pub use crate::internal::logging;
 pub use gates::FeatureGates;
+pub use log::{Log, LogFormat, LogLevel, LogOutput, Recent, Rotation};
 pub use tls::{TlsConfig, TlsVersion};
 pub use url::{Address, Scheme, Url};
 
@@ -495,57 +497,6 @@ impl Default for DistributedTracing {
     }
 }
 
-/// Logging settings.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Log {
-    /// The least severe level that is written.
-    pub level: LogLevel,
-    /// The line format. `None` selects console format on a terminal and JSON elsewhere.
-    pub format: Option<LogFormat>,
-    /// The destinations. Each receives every line.
-    pub outputs: Vec<LogOutput>,
-    /// Rotation of file outputs; `None` disables it.
-    pub rotation: Option<crate::logging::Rotation>,
-    /// Buffer of recent warnings for diagnostics, filled once [`logging::init`] has run.
-    pub recent: crate::logging::Recent,
-}
-
-/// etcd's log levels. `Panic` and `Fatal` write errors only.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the variants are standard log levels")]
-pub enum LogLevel {
-    Debug,
-    Info,
-    Warn,
-    Error,
-    Panic,
-    Fatal,
-}
-
-/// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
-    /// One JSON object per line.
-    Json,
-    /// Human-readable text.
-    Console,
-}
-
-/// A destination for log lines.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogOutput {
-    /// Standard error; etcd's `default` and `stderr`.
-    Stderr,
-    /// Standard output.
-    Stdout,
-    /// The systemd journal, with one entry per line.
-    Journal,
-    /// Appended to a file.
-    File(PathBuf),
-    /// Discards all lines.
-    Off,
-}
-
 impl Default for Config {
     /// etcd's defaults: data in `default.etcd`, clients on 127.0.0.1:2379.
     fn default() -> Self {
@@ -616,7 +567,7 @@ impl Default for Config {
                 format: None,
                 outputs: vec![LogOutput::Stderr],
                 rotation: None,
-                recent: crate::logging::Recent::default(),
+                recent: Recent::default(),
             },
             audit_log: AuditLog::default(),
             settings: BTreeMap::new(),
@@ -660,7 +611,7 @@ impl Config {
                 format: None,
                 outputs: vec![LogOutput::Off],
                 rotation: None,
-                recent: crate::logging::Recent::default(),
+                recent: Recent::default(),
             },
             ..Self::default()
         }

@@ -1,5 +1,8 @@
 //! Log output to the systemd journal, in its native protocol of one datagram per entry. systemd can
 //! also capture standard error, but that loses the log levels.
+//!
+//! `tracing-journald` is not used because the fields would differ. It sends each event field as a
+//! journal field, whereas etcd and kelson put the formatted line in `MESSAGE`.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;

@@ -6,7 +6,6 @@
 //! duplicate messages.
 
 mod journal;
-mod recent;
 mod repeats;
 mod rotation;
 
@@ -31,12 +30,10 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::base::escape;
 use crate::config::{Log, LogFormat, LogLevel, LogOutput};
+pub use crate::config::{Recent, Rotation};
 use journal::Journal;
-pub use recent::Recent;
-#[cfg(test)]
-pub use recent::capture_logs;
 use repeats::RepeatFilter;
-pub use rotation::{RotatingFile, Rotation};
+pub use rotation::RotatingFile;
 
 /// Libraries that log every request at `info`. They are filtered one level more strictly.
 const VERBOSE_TARGETS: [&str; 6] = ["sled", "h2", "hyper", "hyper_util", "tonic", "object_store"];
@@ -341,6 +338,15 @@ impl Visit for Fields {
     }
 }
 
+/// Returns everything logged on this thread while `action` runs.
+#[cfg(test)]
+pub fn capture_logs(action: impl FnOnce()) -> String {
+    let recent = Recent::default();
+    let subscriber = tracing_subscriber::fmt().with_writer(recent.clone()).finish();
+    tracing::subscriber::with_default(subscriber, action);
+    recent.lines().join("\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -382,7 +388,7 @@ mod tests {
             tracing::warn!(name = "a\"b", count = 3, on = true, error = %"broken", "it failed");
         });
         let (level, rest) = line.split_once(",\"ts\":\"").unwrap();
-        let (time, rest) = rest.split_once("\",\"caller\":\"config/logging.rs:").unwrap();
+        let (time, rest) = rest.split_once("\",\"caller\":\"logging/mod.rs:").unwrap();
         assert_eq!(level, "{\"level\":\"warn\"");
         assert!(time.len() == "2026-11-24T13:56:29.549240Z".len() && time.ends_with('Z'), "{time}");
         let (_, rest) = rest.split_once('"').unwrap();

@@ -6,7 +6,6 @@
 //! `kelson-2026-12-18T16-41-37.906.log`), so existing configurations and log shippers keep working.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -16,12 +15,10 @@ use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
-use serde_json::Value;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-use crate::config::text::fold_case;
+use crate::config::Rotation;
 
 const MEGABYTE: u64 = 1 << 20;
 const SIZE_MEGABYTES_DEFAULT: u64 = 100;
@@ -29,57 +26,6 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Format of the timestamp in a rotated file's name; `0` stands for any digit.
 const TIMESTAMP_PATTERN: &str = "0000-00-00T00-00-00.000";
 const GZIP_SUFFIX: &str = ".gz";
-
-/// The options of `--log-rotation-config-json`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rotation {
-    /// Size at which the file is rotated; 0 means 100.
-    pub size_megabytes: u64,
-    /// Age at which a rotated file is deleted; 0 means never.
-    pub age_days: u32,
-    /// Number of rotated files to keep; 0 keeps all.
-    pub files: usize,
-    /// Compress rotated files with gzip.
-    pub compress: bool,
-}
-
-/// Follows Go's `encoding/json`: keys match in any case, the last duplicate wins, null is skipped.
-impl<'de> Deserialize<'de> for Rotation {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(RotationVisitor)
-    }
-}
-
-struct RotationVisitor;
-
-impl<'de> Visitor<'de> for RotationVisitor {
-    type Value = Rotation;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Rotation, A::Error> {
-        let mut rotation = Rotation::default();
-        while let Some((key, value)) = map.next_entry::<String, Value>()? {
-            let invalid = |expected| A::Error::custom(format!("{key} must be {expected}"));
-            // A negative limit counts as 0.
-            let limit = || value.as_u64().or(value.is_i64().then_some(0)).ok_or_else(|| invalid("an integer"));
-            let switch = || value.as_bool().ok_or_else(|| invalid("true or false"));
-            match fold_case(&key).as_str() {
-                _ if value.is_null() => {}
-                "maxsize" => rotation.size_megabytes = limit()?,
-                "maxage" => rotation.age_days = limit()?.try_into().unwrap_or(u32::MAX),
-                "maxbackups" => rotation.files = limit()?.try_into().unwrap_or(usize::MAX),
-                "compress" => rotation.compress = switch()?,
-                // Names always use UTC, so that they sort by age across daylight saving changes.
-                "localtime" => switch().map(drop)?,
-                _ => {}
-            }
-        }
-        Ok(rotation)
-    }
-}
 
 /// A log file that rotates when it reaches its size limit.
 pub struct RotatingFile {
