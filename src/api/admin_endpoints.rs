@@ -16,14 +16,14 @@ use super::router::ResponseFuture;
 use crate::api::gateway;
 use crate::api::grpc::authn::{Authenticator, Credentials};
 use crate::api::http;
+use crate::api::middleware::conn_stats::ConnStats;
+use crate::api::router::format_remote_addr;
 use crate::base::blocking::Pool;
 use crate::base::escape;
 use crate::config::Config;
+use crate::maintenance::prefix_stats::{PrefixUsage, prefix_usage};
 use crate::metrics::code_name;
-use crate::net::conn_stats::ConnStats;
-use crate::net::listener::format_remote_addr;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::PrefixUsage;
 
 /// Settings, disk space and recent warnings, for `kelson explain`.
 const REPORT_PATH: &str = "/debug/report";
@@ -110,7 +110,7 @@ impl AdminEndpoints {
     /// Returns the settings, disk space and recent warnings.
     async fn report(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
-        let spaces = self.authn.node().disk_space().spaces();
+        let spaces = self.authn.node().storage().disk_space.spaces();
         let disks = spaces.iter().map(|(dir, space)| {
             json!({ "directory": dir, "free_bytes": space.free_bytes, "total_bytes": space.total_bytes })
         });
@@ -159,7 +159,7 @@ impl AdminEndpoints {
         self.authn.require_user(credentials).await.map_err(|_| USERS_ONLY)?;
         let caller = self.authn.identify(credentials).map_err(|_| USERS_ONLY)?;
         let node = self.authn.node().clone();
-        let usages = self.scan_pool.run(move || node.prefix_usage()).await.map_err(|_| BUSY)?;
+        let usages = self.scan_pool.run(move || prefix_usage(&node)).await.map_err(|_| BUSY)?;
         let may_read = |usage: &&PrefixUsage| {
             let [key, range_end] = match &usage.name[..] {
                 // Keys without a slash are spread over the whole key space.

@@ -17,11 +17,20 @@ use tonic::body::Body;
 
 use crate::api::http::path;
 use crate::base::clock::Clock;
-use crate::net::listener::Handler;
 use crate::tls::Encrypted;
 
 /// A boxed response future, as tonic's generated services return.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+
+/// A request handler, cloned for each connection.
+pub trait Handler: Clone + Send + Sync + 'static {
+    /// Handles a request. `remote_addr` is `None` for a Unix socket.
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        remote_addr: Option<SocketAddr>,
+    ) -> impl Future<Output = Response<Body>> + Send + use<Self>;
+}
 
 /// Serves a listener's gRPC calls.
 pub trait GrpcHandler: Send + Sync + 'static {
@@ -62,6 +71,11 @@ impl Handler for Router {
             (false, _, None) => Either::Right(std::future::ready(not_found())),
         }
     }
+}
+
+/// Formats a remote address as Go does, with `@` for a Unix socket.
+pub fn format_remote_addr(address: Option<SocketAddr>) -> String {
+    address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
 /// Returns true for an HTTP/2 request with a gRPC content type or service path. Service names

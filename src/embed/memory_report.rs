@@ -11,7 +11,7 @@ use crate::watch::Hub;
 
 /// Estimated memory of an idle connection that has served a call, and of the only watcher of a key
 /// on a shared stream. Measured with 5,000 connections and 20,000 watchers.
-const CONNECTION_BYTES: u64 = 19 << 10;
+const CONNECTION_BYTES: u64 = 23 << 10;
 const WATCHER_BYTES: u64 = 470;
 
 /// Registers the callback that reports the memory of each component.
@@ -27,14 +27,14 @@ pub fn register(
     metrics.set_measure(clock, move || {
         let (Some(node), Some(hub)) = (node.upgrade(), hub.upgrade()) else { return Vec::new() };
         let MemoryUsage { index_bytes, record_bytes, history_bytes, lease_bytes } = node.store().memory_usage();
-        let wal = node.wal().sizes();
+        let wal = node.storage().wal.sizes();
         let parts = [
             ("index", index_bytes),
             ("records", record_bytes),
             ("history", history_bytes),
             ("leases", lease_bytes),
             ("log", wal.cache_bytes + wal.offset_table_bytes),
-            ("checkpoint", node.checkpoint().memory_bytes()),
+            ("checkpoint", node.storage().checkpoint.memory_bytes()),
             ("watchers", hub.watchers() as u64 * WATCHER_BYTES),
             ("connections", clients.in_use() as u64 * CONNECTION_BYTES),
             ("requests", request_budget.bytes() as u64),

@@ -11,13 +11,12 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
-
-use super::cached_timer::CachedTimer;
+use hyper_util::rt::TokioTimer;
 
 /// The header timer of one connection.
 #[derive(Debug)]
 pub struct HeaderTimer {
-    timer: CachedTimer,
+    timer: TokioTimer,
     timeout: Duration,
     /// Set whenever bytes arrive.
     has_input: Arc<AtomicBool>,
@@ -27,8 +26,8 @@ pub struct HeaderTimer {
 
 impl HeaderTimer {
     /// `timeout` runs from the first byte of a request to the end of its headers.
-    pub fn new(timer: CachedTimer, timeout: Duration, has_input: Arc<AtomicBool>) -> Self {
-        Self { timer, timeout, has_input, is_first: AtomicBool::new(true) }
+    pub fn new(timeout: Duration, has_input: Arc<AtomicBool>) -> Self {
+        Self { timer: TokioTimer::new(), timeout, has_input, is_first: AtomicBool::new(true) }
     }
 }
 
@@ -56,7 +55,7 @@ impl Timer for HeaderTimer {
 
 /// Completes when the idle timeout or the header timeout expires.
 struct HeaderSleep {
-    timer: CachedTimer,
+    timer: TokioTimer,
     timeout: Duration,
     has_input: Arc<AtomicBool>,
     sleep: Pin<Box<dyn Sleep>>,

@@ -2,15 +2,11 @@
 //! `embed` opens the listeners, and each request goes to `api::router`.
 
 pub mod authority_filter;
-pub mod cached_timer;
 pub mod conn_limit;
-pub mod conn_stats;
 pub mod header_timeout;
-pub mod idle_buffer;
 pub mod io_threads;
 pub mod listener;
 pub mod ping_policy;
-pub mod recv_backlog;
 pub mod scheduler;
 pub mod send_limit;
 pub mod socket;

@@ -30,10 +30,9 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::conn_stats::ConnCounters;
-use super::idle_buffer::Rest;
 use super::send_limit::SendMonitor;
 use super::write_queue::WriteQueue;
+use crate::api::middleware::conn_stats::ConnCounters;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 
@@ -73,7 +72,6 @@ struct Inner<S> {
     blocked_read_bytes: Option<usize>,
     /// True once the remote end has closed its write side.
     is_eof: bool,
-    rest: Option<Rest<S>>,
 }
 
 /// A connection's I/O in the current turn.
@@ -99,14 +97,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingSocket<S> {
             read_limit: None,
             blocked_read_bytes: None,
             is_eof: false,
-            rest: None,
         })))
-    }
-
-    /// The same, and it rests when nothing comes.
-    pub fn resting(self, rest: Rest<S>) -> Self {
-        self.0.lock().rest = Some(rest);
-        self
     }
 
     /// Returns true once the remote end has closed its write side.
@@ -249,12 +240,6 @@ impl<S: AsyncRead + Unpin> Read for CoalescingSocket<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(rest) = &mut inner.rest
-            && rest.is_due()
-            && rest.look(&inner.socket.inner().socket, now, cx, &mut buf)
-        {
-            return Poll::Ready(Ok(()));
-        }
         let has_capacity = buf.remaining() > 0;
         if let Some(read_limit) = inner.read_limit {
             let mut chunk = [MaybeUninit::uninit(); CHUNK_BYTES_MAX];
@@ -267,9 +252,6 @@ impl<S: AsyncRead + Unpin> Read for CoalescingSocket<S> {
         let bytes = inner.socket.inner().read_bytes;
         inner.is_eof |= has_capacity && bytes == 0;
         inner.turn.last_read = Some((now, bytes));
-        if let Some(rest) = &mut inner.rest {
-            rest.note_read(now, cx);
-        }
         if let Some(blocked_read_bytes) = &mut inner.blocked_read_bytes {
             *blocked_read_bytes += bytes;
         }

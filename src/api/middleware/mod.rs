@@ -1,12 +1,15 @@
 //! Steps that `api::services` applies around gRPC handlers: header checks, rate limits,
-//! compression, framing, auditing, tracing and timing.
+//! compression, framing, auditing, tracing and timing. `net` feeds `conn_stats` and
+//! `recv_backlog` for each connection.
 
 pub mod audit;
-pub mod bidi;
+pub mod conn_stats;
 pub mod gzip;
 pub mod headers;
 pub mod message_count;
+pub mod peer_stream;
 pub mod rate_limit;
+pub mod recv_backlog;
 pub mod require_leader;
 pub mod response_body;
 pub mod slow_log;

@@ -16,9 +16,9 @@ use tracing::Level;
 
 use super::slowest::{SlowCall, SlowestCalls};
 use super::traces::Tracer;
+use crate::api::router::format_remote_addr;
 use crate::base::clock::Clock;
 use crate::logging::field_list;
-use crate::net::listener::format_remote_addr;
 use crate::proto::redact::to_text;
 
 /// Times calls and reports the slow ones.

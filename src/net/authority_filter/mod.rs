@@ -35,7 +35,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::ping_policy::PingPolicy;
-use super::recv_backlog::StreamSet;
+use crate::api::middleware::recv_backlog::StreamSet;
 use hpack::HeaderRewriter;
 
 /// The HTTP/2 client connection preface.
@@ -97,14 +97,6 @@ impl<S> AuthorityFilter<S> {
     pub(super) fn with_http1_activity(mut self, http1_activity: Arc<AtomicBool>) -> Self {
         self.parser.http1_activity = Some(http1_activity);
         self
-    }
-
-    /// Returns true if an established HTTP/2 connection is at a frame boundary outside a header
-    /// block.
-    pub(super) fn is_between_frames(&self) -> bool {
-        let FrameParser { stage, remaining_bytes, is_established, .. } = &self.parser;
-        let is_drained = *remaining_bytes == 0 && self.partial.is_empty() && self.ready.is_empty();
-        *stage == Stage::Frames && is_drained && is_established.load(Ordering::Relaxed)
     }
 
     /// Filters received bytes. Returns the length of the prefix that passes unchanged, and buffers

@@ -116,32 +116,6 @@ fn settings_ack_or_request_establishes_connection() {
 }
 
 #[test]
-fn frame_boundaries_are_detected() {
-    let between = |bytes: &[u8]| -> Vec<usize> {
-        let is_between = |len: &usize| {
-            let (mut client, server) = tokio::io::duplex(1 << 10);
-            client.write_all(&bytes[..*len]).now_or_never().unwrap().unwrap();
-            let mut socket = AuthorityFilter::new(server, Arc::default());
-            while socket.read(&mut [0; 5]).now_or_never().is_some() {}
-            socket.is_between_frames()
-        };
-        (0..=bytes.len()).filter(is_between).collect()
-    };
-    for authority in [&b"host:2379"[..], b"#odd"] {
-        let headers = first_headers(authority);
-        let request = [
-            preface_and_settings(),
-            frame(HEADERS, 0, 1, &headers[..4]),
-            frame(CONTINUATION, END_HEADERS, 1, &headers[4..]),
-        ]
-        .concat();
-        let all = [request.clone(), frame(DATA, END_STREAM, 1, b"message")].concat();
-        assert_eq!(between(&all), [request.len(), all.len()]);
-    }
-    assert!(between(b"GET / HTTP/1.1\r\nhost: h\r\n\r\n").is_empty());
-}
-
-#[test]
 fn oversized_header_block_is_not_buffered() {
     let mut bytes = [preface_and_settings(), frame(HEADERS, 0, 1, &first_headers(b"a b"))].concat();
     while bytes.len() <= HEADER_BYTES_MAX {

@@ -1,7 +1,7 @@
 //! Accepts and serves connections. One port carries HTTP/2 for gRPC and HTTP/1.1 for the HTTP
 //! endpoints, in plaintext or over TLS. The protocol is detected from the first bytes.
 //!
-//! `ports` starts an [`accept`] loop for each socket, and [`serve`] wires up the per-connection
+//! `embed` starts an [`accept`] loop for each socket, and [`serve`] wires up the per-connection
 //! limits of this directory.
 
 use std::convert::Infallible;
@@ -20,6 +20,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::ext::ReasonPhrase;
 use hyper::rt::Executor;
+use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -27,14 +28,10 @@ use tokio::sync::watch as channel;
 use tonic::body::Body;
 
 use super::authority_filter::AuthorityFilter;
-use super::cached_timer::CachedTimer;
 use super::conn_limit::ConnLimit;
-use super::conn_stats::{ConnStats, Registration};
 use super::header_timeout::HeaderTimer;
-use super::idle_buffer::Rest;
 use super::io_threads::{ConnExecutor, IoThreads};
 use super::ping_policy::{self, PingPolicy};
-use super::recv_backlog::{BIDI_METHODS, RecvBacklog};
 use super::send_limit::SendLimit;
 use super::socket::{AcceptedSocket, BoundSocket};
 use super::write_coalesce::{CoalescingSocket, TrafficCounters};
@@ -42,6 +39,9 @@ use crate::api::gateway::websocket::UpgradeSlot;
 use crate::api::grpc::concurrency;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::slow_client::SLOW_CLIENT_TIMEOUT;
+use crate::api::middleware::conn_stats::{ConnStats, Registration};
+use crate::api::middleware::recv_backlog::{BIDI_METHODS, RecvBacklog};
+use crate::api::router::{Handler, format_remote_addr};
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
@@ -74,16 +74,6 @@ pub const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// Delay after a failed accept, typically caused by running out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// A request handler, cloned for each connection.
-pub trait Handler: Clone + Send + Sync + 'static {
-    /// Handles a request. `remote_addr` is `None` for a Unix socket.
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        remote_addr: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<Self>;
-}
 
 /// Settings of a listener and its connections.
 #[derive(Clone)]
@@ -279,11 +269,6 @@ fn log_rejected_connection(error: &tls::Error, client_info: &HandshakeInfo, side
     }
 }
 
-/// Formats a remote address as Go does, with `@` for a Unix socket.
-pub fn format_remote_addr(address: Option<SocketAddr>) -> String {
-    address.map_or_else(|| "@".to_owned(), |address| address.to_string())
-}
-
 /// Returns true if Go's server would reject the request for its missing `Host` header.
 fn lacks_host_header<B>(request: &Request<B>) -> bool {
     request.version() == Version::HTTP_11
@@ -314,11 +299,10 @@ where
     H: Handler,
 {
     let ConnContext { address, executor, handler, options, mut draining } = context;
-    let timer = CachedTimer::new();
     let mut builder = auto::Builder::new(executor.clone());
     builder
         .http2()
-        .timer(timer.clone())
+        .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(options.max_concurrent_streams)
@@ -338,7 +322,7 @@ where
     let http1_activity = Arc::<AtomicBool>::default();
     builder
         .http1()
-        .timer(HeaderTimer::new(timer.clone(), options.header_timeout, http1_activity.clone()))
+        .timer(HeaderTimer::new(options.header_timeout, http1_activity.clone()))
         .header_read_timeout(IDLE_TIMEOUT)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEADER_BYTES_MAX as usize);
@@ -396,7 +380,6 @@ where
         monitor.clone(),
         options.clock.clone(),
     );
-    let socket = socket.resting(Rest::new(AuthorityFilter::is_between_frames));
     let mut connection = Box::pin(builder.serve_connection_with_upgrades(socket.clone(), service).into_owned());
     // Each future is dropped once it has fired or no longer applies.
     let mut drain = Some(Box::pin(async move { draining.wait_for(|&draining| draining).await.is_ok() }));
@@ -407,7 +390,6 @@ where
         if drain.take_if(|drain| drain.as_mut().poll(cx).is_ready()).is_some() {
             connection.as_mut().graceful_shutdown();
         }
-        timer.refresh();
         let polled = connection.as_mut().poll(cx);
         if is_established.load(Ordering::Relaxed) {
             preface_deadline = None;

@@ -15,11 +15,11 @@ use tonic::Code;
 use crate::api::middleware::gzip;
 use crate::api::middleware::response_body::PREFIX_BYTES;
 use crate::api::middleware::slow_log::format_timestamp;
+use crate::api::router::format_remote_addr;
 use crate::base::clock::Clock;
 use crate::base::memory_budget;
 use crate::config::AuditFilter;
 use crate::metrics::code_name;
-use crate::net::listener::format_remote_addr;
 use crate::proto::redact::{RedactedRequest, key_to_json};
 
 /// Queued entries are combined into writes of about this size.

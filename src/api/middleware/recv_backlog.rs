@@ -5,8 +5,8 @@
 //! how much. After enough data has arrived, this module therefore moves it into its own buffers and
 //! charges it to the request budget. If the budget rejects the charge, the connection is closed.
 //!
-//! `authority_filter` reports incoming DATA frames, and `listener` polls the backlog after each
-//! turn.
+//! `net::authority_filter` reports incoming DATA frames, and `net::listener` polls the backlog
+//! after each turn.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
