@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use super::recover::MemberStorage;
-use crate::embed::Error;
+use crate::bootstrap::Error;
 use crate::raft::Identity;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::guards::restore_digest::Origin;

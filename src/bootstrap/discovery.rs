@@ -17,9 +17,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::base::dns;
+use crate::bootstrap::Error;
 use crate::config::endpoint::Target;
 use crate::config::{Config, Discovery, Url, ids};
-use crate::embed::Error;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::transport::{self, Io};
 use crate::tls::Dialer;

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 
 use super::identity;
 use super::recover::MemberStorage;
+use crate::bootstrap::Error;
 use crate::config::Config;
-use crate::embed::Error;
 use crate::persist::raft_types::MemberInfo;
 use crate::raft::force_new_cluster;
 use crate::raft::transport::{Dial, fetch_members, first_response_timeout};

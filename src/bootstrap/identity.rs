@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::recover::MemberStorage;
+use crate::bootstrap::Error;
 use crate::config::{ClusterState, Config, Url, ids};
-use crate::embed::Error;
 use crate::persist::raft_types::MemberInfo;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::MembersResponse;

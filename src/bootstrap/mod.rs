@@ -3,6 +3,7 @@
 
 pub mod cluster_guards;
 pub mod discovery;
+mod error;
 pub mod etcd_import;
 pub mod etcd_lineage;
 pub mod force_new_cluster;
@@ -12,3 +13,6 @@ pub mod restore;
 pub mod resync;
 pub mod resync_responder;
 pub mod wait_leader;
+
+pub use error::Error;
+pub(crate) use error::migration_message;

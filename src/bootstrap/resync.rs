@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::{identity, resync_responder};
 use crate::base::clock::Clock;
+use crate::bootstrap::Error;
 use crate::config::Config;
-use crate::embed::Error;
 use crate::persist::snapshot::Snapshots;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::log_store;
@@ -122,8 +122,8 @@ async fn replace_all(
     tracing::warn!(
         from,
         reason,
-        set_aside = %data_dir.wal_dir().join(&quarantine_name).display(),
-        and = %data_dir.state_dir().join(&quarantine_name).display(),
+        quarantined_wal = %data_dir.wal_dir().join(&quarantine_name).display(),
+        quarantined_state = %data_dir.state_dir().join(&quarantine_name).display(),
         "replaced the corrupt data with a copy from a peer; the quarantined files can be deleted"
     );
     Ok(())
@@ -139,20 +139,20 @@ async fn try_peers<T, F>(
 where
     F: Future<Output = io::Result<T>>,
 {
-    let mut why = NO_PEERS.to_owned();
+    let mut last_error = NO_PEERS.to_owned();
     for attempt in 0..ATTEMPTS {
         for urls in identity::other_peer_urls(config) {
             let urls = identity::url_strings(urls);
             let from = urls.join(",");
             match request(urls).await {
                 Ok(response) => return Ok((from, response)),
-                Err(error) => why = format!("{from}: {error}"),
+                Err(error) => last_error = format!("{from}: {error}"),
             }
         }
         if attempt == 0 {
-            tracing::error!(reason, why, "local data is corrupt; requesting a copy from the peers");
+            tracing::error!(reason, error = last_error, "local data is corrupt; requesting a copy from the peers");
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    Err(why)
+    Err(last_error)
 }

@@ -19,10 +19,11 @@ use tonic::server::{Grpc, UnaryService};
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
+use crate::api::router::Handler;
 use crate::base::clock::Clock;
+use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::config::tls::Side;
-use crate::embed::Error;
 use crate::net::conn_limit::ConnLimits;
 use crate::net::io_threads::IoThreads;
 use crate::net::{listener, socket};
@@ -89,7 +90,7 @@ pub async fn serve_during(
 #[derive(Clone)]
 struct ConfirmService(Arc<ResyncClient>);
 
-impl listener::Handler for ConfirmService {
+impl Handler for ConfirmService {
     fn call(
         &self,
         request: Request<Incoming>,

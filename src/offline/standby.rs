@@ -15,10 +15,10 @@ use std::thread::JoinHandle;
 use bytes::BytesMut;
 
 use crate::base::clock::Clock;
+use crate::bootstrap::Error;
 use crate::bootstrap::identity;
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::config::Config;
-use crate::embed::Error;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::raft_types::{Entry, LogId, Payload, Proposal, log_id};
 use crate::persist::snapshot::{Snapshots, StateView};

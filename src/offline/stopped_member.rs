@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use crate::base::clock::Clock;
+use crate::bootstrap::Error;
 use crate::bootstrap::etcd_lineage;
 use crate::bootstrap::recover::{self, Probe, Purpose, Survey};
 use crate::config::Encryption;
-use crate::embed::Error;
 use crate::persist::applied_state::LoadedState;
 use crate::persist::flush_policy::blob_sink;
 use crate::persist::index_image::{self, VerifyMode};

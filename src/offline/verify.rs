@@ -47,7 +47,9 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
             let Some(LoadedState { store, applied_state }) = loaded else { return "empty".to_owned() };
             let index = applied_state.log_id.map_or(0, |id| id.index);
             let hash = store.hash_kv(0).map_or(0, |hash| hash.hash);
-            format!("entry {index}, revision {}, {} keys, hash {hash}", store.revision(), store.sizes().keys)
+            let keys = store.sizes().keys;
+            let noun = if keys == 1 { "key" } else { "keys" };
+            format!("entry {index}, revision {}, {keys} {noun}, hash {hash}", store.revision())
         });
         findings.push(Finding { component, result });
     })?;

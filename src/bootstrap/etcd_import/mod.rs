@@ -20,8 +20,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::identity;
 use super::restore::{self, LogSuffix, Source};
+use crate::bootstrap::Error;
 use crate::config::Config;
-use crate::embed::Error;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::{self, LogId, MemberInfo, Membership, Payload, Proposal, StoredMembership, log_id};
 use crate::persist::snapshot::StateView;

@@ -37,8 +37,8 @@ pub use self::survey::{Purpose, Survey, open_blobs, survey, uses_blob_files, wat
 use super::etcd_lineage;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
+use crate::bootstrap::Error;
 use crate::config::{Config, DiskReserve};
-use crate::embed::Error;
 use crate::metrics::Metrics;
 use crate::persist::applied_state::{AppliedState, DurablePosition, LoadedState};
 use crate::persist::checkpoint::{self, BackendOpener, Checkpoint};

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 
 use crate::base::mutants::{Mutant, planted};
-use crate::embed::Error;
+use crate::bootstrap::Error;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::LogId;
 use crate::raft::log_store::LogStore;

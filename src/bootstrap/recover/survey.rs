@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::image;
 use super::probe::{Depth, Probe, ProbeOutcome};
 use super::span::{Span, index_of};
-use crate::embed::Error;
+use crate::bootstrap::Error;
 use crate::persist::index_image::{IndexImage, read_header};
 use crate::persist::snapshot::Snapshots;
 use crate::storage::blob_store::BlobStore;
