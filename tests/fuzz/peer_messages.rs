@@ -4,8 +4,12 @@
 //! Each request gets a valid envelope, or it would fail the first check. Its vote is replaced with
 //! a stale one, because Raft allows a newer leader to overwrite the log.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::Path;
+
 use bytes::Bytes;
 use futures_util::StreamExt;
+use kelson::config::Url;
 use kelson::internal::persist::raft_types::Proposal;
 use kelson::internal::raft::Node;
 use kelson::internal::raft::peer_handler::RequestError;
@@ -16,6 +20,7 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::proto::peer;
 use kelson::testing::Cluster;
 use prost::Message;
+use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use super::commands::every_kind;
@@ -30,6 +35,8 @@ pub struct PeerMessages {
     runtime: Runtime,
     cluster: Option<Cluster>,
     envelope: peer::Envelope,
+    /// The directory for [`confine_urls`].
+    socket_dir: TempDir,
     inputs: u64,
 }
 
@@ -71,7 +78,7 @@ impl PeerMessages {
         let status = cluster.member(0).server().node().status();
         let envelope =
             peer::Envelope { cluster_id: status.cluster_id, from: 99, to: status.member_id, group: 0, secret: 0 };
-        Self { runtime, cluster: Some(cluster), envelope, inputs: 0 }
+        Self { runtime, cluster: Some(cluster), envelope, socket_dir: tempfile::tempdir().unwrap(), inputs: 0 }
     }
 }
 
@@ -167,7 +174,7 @@ impl Target for PeerMessages {
         let node = self.cluster.as_ref().expect("it runs until the end").member(0).server().node();
         let (envelope, inputs) = (self.envelope, self.inputs);
         let answered = self.runtime.block_on(async {
-            let answered = send(node, kind, message, envelope, inputs).await;
+            let answered = send(node, kind, message, envelope, inputs, self.socket_dir.path()).await;
             check(node, inputs).await;
             answered
         });
@@ -179,7 +186,14 @@ impl Target for PeerMessages {
 }
 
 /// Dispatches a message as the peer service does, bypassing the network.
-async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope, inputs: u64) -> Result<(), String> {
+async fn send(
+    node: &Node,
+    kind: Kind,
+    message: &[u8],
+    envelope: peer::Envelope,
+    inputs: u64,
+    socket_dir: &Path,
+) -> Result<(), String> {
     let envelope = Some(envelope);
     let old = Some(peer::Ballot { term: 0, member_id: 0, committed: true });
     let admit = |envelope: &Option<peer::Envelope>| {
@@ -229,7 +243,12 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             unanswered(node.handle_propose(peer::ProposeRequest { envelope, proposal }).await)
         }
         Kind::Change => {
-            let request: peer::ChangeRequest = decode(message)?;
+            let mut request: peer::ChangeRequest = decode(message)?;
+            match &mut request.change {
+                Some(peer::change_request::Change::Add(add)) => confine_urls(&mut add.peer_ur_ls, socket_dir),
+                Some(peer::change_request::Change::Update(update)) => confine_urls(&mut update.peer_ur_ls, socket_dir),
+                _ => {}
+            }
             let me = envelope.map(|envelope| envelope.to);
             if matches!(&request.change, Some(peer::change_request::Change::Remove(remove)) if Some(remove.id) == me) {
                 return Err("not itself".to_owned());
@@ -255,6 +274,17 @@ async fn send(node: &Node, kind: Kind, message: &[u8], envelope: peer::Envelope,
             let request: peer::HashKvRequest = decode(message)?;
             node.store().hash_kv(request.revision).map(drop).map_err(|error| error.to_string())
         }
+    }
+}
+
+/// Replaces every valid URL with a Unix socket in the target's own `socket_dir`, because the member
+/// dials the URLs of a membership change. Equal URLs stay equal, so conflicts are still reached.
+/// Invalid URLs stay as they are: the dialer rejects them with the same parser.
+pub fn confine_urls(urls: &mut [String], socket_dir: &Path) {
+    for url in urls.iter_mut().filter(|url| Url::parse(url).is_ok()) {
+        let mut hasher = DefaultHasher::new();
+        url.hash(&mut hasher);
+        *url = format!("unix://{}/{:x}", socket_dir.display(), hasher.finish());
     }
 }
 

@@ -1,6 +1,7 @@
 //! Fuzz target for client requests. Sends raw bytes for every etcd RPC to a running member over
 //! HTTP/2.
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -9,6 +10,7 @@ use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -18,7 +20,7 @@ use tonic::{Request, Status};
 use super::commands::txn;
 use super::engine::{Target, Verdict};
 use super::mutate;
-use super::peer_messages::check;
+use super::peer_messages::{check, confine_urls};
 use super::random::Random;
 
 /// Maximum number of messages sent per stream.
@@ -33,6 +35,8 @@ pub struct Requests {
     cluster: Option<Cluster>,
     channel: Channel,
     methods: Vec<String>,
+    /// The directory for [`confine_urls`].
+    socket_dir: TempDir,
     inputs: u64,
 }
 
@@ -70,7 +74,14 @@ impl Requests {
             let _guard = runtime.enter();
             cluster.member(0).channel()
         };
-        Self { runtime, cluster: Some(cluster), channel, methods: methods(), inputs: 0 }
+        Self {
+            runtime,
+            cluster: Some(cluster),
+            channel,
+            methods: methods(),
+            socket_dir: tempfile::tempdir().unwrap(),
+            inputs: 0,
+        }
     }
 
     fn number(&self, method: &str) -> u8 {
@@ -179,6 +190,7 @@ impl Target for Requests {
         let (method, messages) = decode(input);
         let path = self.methods[usize::from(method) % self.methods.len()].clone();
         let name = path.rsplit('/').next().unwrap_or_default().to_owned();
+        let messages = messages.into_iter().map(|message| confine(&name, message, self.socket_dir.path())).collect();
         let answered = self.runtime.block_on(async {
             let answered = call(self.channel.clone(), path, messages).await;
             let node = self.cluster.as_ref().expect("it runs until the end").member(0).server().node();
@@ -190,6 +202,22 @@ impl Target for Requests {
             Err(status) => Verdict::Refused(format!("{name} {:?} {}", status.code(), status.message())),
         }
     }
+}
+
+/// Applies [`confine_urls`] to a membership change. Other and undecodable messages pass unchanged.
+fn confine(method: &str, message: Vec<u8>, socket_dir: &Path) -> Vec<u8> {
+    let confined = match method {
+        "MemberAdd" => pb::MemberAddRequest::decode(&message[..]).map(|mut add| {
+            confine_urls(&mut add.peer_ur_ls, socket_dir);
+            add.encode_to_vec()
+        }),
+        "MemberUpdate" => pb::MemberUpdateRequest::decode(&message[..]).map(|mut update| {
+            confine_urls(&mut update.peer_ur_ls, socket_dir);
+            update.encode_to_vec()
+        }),
+        _ => return message,
+    };
+    confined.unwrap_or(message)
 }
 
 /// Returns true if the RPC may block until another client acts.
@@ -256,4 +284,17 @@ impl Decoder for Raw {
         let len = from.remaining();
         Ok(Some(from.copy_to_bytes(len)))
     }
+}
+
+#[test]
+fn membership_changes_name_only_the_targets_own_sockets() {
+    let urls = ["http://a:1", "http://a:1", "unix://b", "invalid"].map(String::from).to_vec();
+    let add = pb::MemberAddRequest { peer_ur_ls: urls.clone(), is_learner: true };
+    let add = confine("MemberAdd", add.encode_to_vec(), Path::new("/own"));
+    let update = pb::MemberUpdateRequest { id: 1, peer_ur_ls: urls };
+    let update = confine("MemberUpdate", update.encode_to_vec(), Path::new("/own"));
+    let urls = pb::MemberAddRequest::decode(&add[..]).unwrap().peer_ur_ls;
+    assert_eq!(pb::MemberUpdateRequest::decode(&update[..]).unwrap().peer_ur_ls, urls);
+    assert!(urls[..3].iter().all(|url| url.starts_with("unix:///own/")), "{urls:?}");
+    assert!(urls[0] == urls[1] && urls[0] != urls[2] && urls[3] == "invalid", "{urls:?}");
 }
