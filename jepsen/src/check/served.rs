@@ -62,7 +62,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     finding
 }
 
-/// Returns the [`BUDGET`] quantile of the latencies, or `None` if there are too few.
+/// Returns the [`SHARE`] quantile of the latencies, or `None` if there are too few.
 fn percentile<'a>(ops: impl Iterator<Item = &'a Op>) -> Option<u64> {
     let mut times: Vec<u64> = ops.map(|op| op.end - op.start).collect();
     times.sort_unstable();

@@ -233,7 +233,7 @@ impl Run<'_> {
                 "false-progress",
                 format!("progress notification for revision {revision} arrived before the events of revision {missed}"),
             );
-            // Reported once here. `manifest_checksum` later distinguishes a late revision from a
+            // Reported once here. `promised` later distinguishes a late revision from a
             // skipped one.
         }
         if revision < self.last {

@@ -86,7 +86,7 @@ impl Traffic {
         tool("nft", &["-f", "-"], &format!("{CHAINS}{rules}")).map(drop)
     }
 
-    /// Returns the unit of [`TrafficCounters::dropped`] for reports. Proxies delay data instead of
+    /// Returns the unit of [`Traffic::dropped`] for reports. Proxies delay data instead of
     /// dropping it.
     pub fn met(&self) -> &'static str {
         match self {
@@ -143,7 +143,7 @@ impl Traffic {
         Ok(how)
     }
 
-    /// Undoes [`TrafficCounters::slow`] and returns the number of packets delayed or dropped.
+    /// Undoes [`Traffic::slow`] and returns the number of packets delayed or dropped.
     pub fn fast(&self, members: &[u32]) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.heal());

@@ -61,7 +61,7 @@ pub struct Totals {
     pub invalid: u64,
     /// Runs in which a checker could not decide.
     pub unknown: u64,
-    /// Runs that are inconclusive for another reason. See [`CursorStatus`].
+    /// Runs that are inconclusive for another reason. See [`Standing`].
     pub inconclusive: u64,
     /// Runs without a verdict.
     pub unfinished: u64,

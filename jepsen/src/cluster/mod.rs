@@ -234,7 +234,7 @@ impl Cluster {
     }
 
     /// Starts a member on its existing data, unless it is already running. Must be called on the
-    /// main thread; see [`Template::start_with_session`].
+    /// main thread; see [`Template::start_as`].
     pub fn start(&self, member: u32) -> io::Result<()> {
         let mut body = self.body(member).lock();
         if body.server.is_none() {
