@@ -1,6 +1,6 @@
 //! Checks the documentation against the repository: links resolve, commands and flags exist, error
-//! messages match the source, and figures match the results they link to. `docs/test.py` executes
-//! the examples.
+//! messages match the source, and the README's figures match the performance page. `docs/test.py`
+//! executes the examples.
 
 #[path = "docs/literals.rs"]
 mod literals;
@@ -15,35 +15,39 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
-use literals::{Literal, is_said_by, literals};
+use literals::{Literal, literals, quotes};
 use markdown::Page;
 
 /// Directories with third-party or generated files.
-const NOT_OURS: [&str; 6] = ["target", "node_modules", "dist", "runs", "book", "default.etcd"];
+const SKIPPED_DIRS: [&str; 6] = ["target", "node_modules", "dist", "runs", "book", "default.etcd"];
 
 /// Internal errors that users never see, listed by message or by file.
-const INNER_ERRORS: [&str; 17] = [
+const INTERNAL_ERRORS: &[&str] = &[
     "entries before … are purged",
     "fatal: …",
     "hash: …",
     "logging is already initialized",
     "no Raft group …",
-    "blocking.rs",
-    "client.rs",
-    "lessor.rs",
-    "raft/wire.rs",
+    "base/blocking/mod.rs",
+    "client/mod.rs",
+    "lease/mod.rs",
+    "raft/transport/codec.rs",
     "state/command.rs",
     "state/meta.rs",
-    "state/store.rs",
-    "storage/engine.rs",
-    "storage/etcd_file.rs",
-    "storage/etcd_file/hash_kv.rs",
-    "storage/record.rs",
-    "testing.rs",
+    "state/mvcc/store.rs",
+    "storage/backend/mod.rs",
+    "storage/etcd_snapshot/hash_kv.rs",
+    "storage/etcd_snapshot/mod.rs",
+    "storage/wal/format.rs",
+    "testing/mod.rs",
 ];
 
 /// Annotations allowed after `sh` in a code fence. They are defined in `docs/test.py`.
-const SHELL_WORDS: [&str; 3] = ["serves", "fails", "needs="];
+const SHELL_ANNOTATIONS: [&str; 3] = ["serves", "fails", "needs="];
+
+/// Words that have a standard technical equivalent, which readers search for instead.
+const NONSTANDARD_WORDS: &str = "amnesia anew anybody depot dormant everybody haste he hibernate hibernation his \
+    laggard lull mend nobody patience roster shelf somebody stranger untaken vouch whoever";
 
 /// Returns the canonical repository root. Pages are identified by their canonical paths.
 fn root() -> &'static Path {
@@ -52,12 +56,12 @@ fn root() -> &'static Path {
 }
 
 /// Returns all files with `extension` under a directory, sorted.
-fn files(below: &Path, extension: &str) -> Vec<PathBuf> {
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(below).unwrap() {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap_or_default();
-        if path.is_dir() && !name.starts_with('.') && !NOT_OURS.contains(&name) {
+        if path.is_dir() && !name.starts_with('.') && !SKIPPED_DIRS.contains(&name) {
             found.extend(files(&path, extension));
         } else if path.extension().is_some_and(|found| found == extension) {
             found.push(path);
@@ -106,8 +110,8 @@ fn all_links_resolve() {
                     }
                 },
             };
-            let is_there = anchors.get(target.as_path()).is_some_and(|anchors| anchors.contains(anchor));
-            if !anchor.is_empty() && !is_there {
+            let has_anchor = anchors.get(target.as_path()).is_some_and(|anchors| anchors.contains(anchor));
+            if !anchor.is_empty() && !has_anchor {
                 findings.push(format!("{}: {link} names no heading", name(&page.path)));
             }
         }
@@ -120,7 +124,9 @@ fn summary_lists_every_page() {
     let summary = Page::read(root().join("docs/src/SUMMARY.md"));
     let named: BTreeSet<PathBuf> = summary.links().iter().map(|link| root().join("docs/src").join(link)).collect();
     let all = files(&root().join("docs/src"), "md").into_iter().filter(|path| *path != summary.path);
-    expect_none(all.filter(|path| !named.contains(path)).map(|path| format!("{} is not", name(&path))).collect());
+    expect_none(
+        all.filter(|path| !named.contains(path)).map(|path| format!("{} is not listed", name(&path))).collect(),
+    );
 }
 
 /// Runs the binary with `args` plus `--help`, which validates the arguments without executing the
@@ -140,23 +146,27 @@ fn help(args: &[String]) -> Result<String, String> {
 
 #[test]
 fn example_commands_and_flags_exist() {
-    let mut asked = BTreeMap::new();
+    let mut commands = BTreeMap::new();
     for page in pages() {
         for block in page.blocks().iter().filter(|block| block.language() == "sh") {
             for words in block.info.split_whitespace().skip(1) {
-                assert!(SHELL_WORDS.iter().any(|known| words.starts_with(known)), "{}: {words}?", name(&page.path));
+                assert!(
+                    SHELL_ANNOTATIONS.iter().any(|known| words.starts_with(known)),
+                    "{}: {words}?",
+                    name(&page.path)
+                );
             }
             for args in shell::own_commands(&block.text) {
-                asked.entry(args).or_insert_with(|| name(&page.path));
+                commands.entry(args).or_insert_with(|| name(&page.path));
             }
         }
     }
-    assert!(asked.len() > 50, "found {} command lines only", asked.len());
-    let refused = asked.iter().filter_map(|(args, page)| {
+    assert!(commands.len() > 50, "found {} command lines only", commands.len());
+    let rejected = commands.iter().filter_map(|(args, page)| {
         let reason = help(args).err()?;
         Some(format!("{page}: kelson {}: {reason}", args.join(" ")))
     });
-    expect_none(refused.collect());
+    expect_none(rejected.collect());
 }
 
 /// Returns the `--flags` mentioned in `text`.
@@ -169,10 +179,11 @@ fn flags(text: &str) -> BTreeSet<&str> {
 fn documented_flags_and_metrics_exist() {
     let own = ["snapshot save", "snapshot status", "snapshot hashkv", "snapshot restore", "export etcd-data-dir"];
     let own = own.iter().chain(&["backup restore", "backup save", "migrate", "verify", "recover", "inspect"]);
-    let own = own.chain(&["gateway start", "grpc-proxy start"]).map(|command| {
-        let words: Vec<_> = command.split(' ').map(str::to_owned).collect();
-        help(&words).unwrap()
-    });
+    let own =
+        own.chain(&["gateway start", "grpc-proxy start", "backup list", "explain", "top", "dev"]).map(|command| {
+            let words: Vec<_> = command.split(' ').map(str::to_owned).collect();
+            help(&words).unwrap()
+        });
     let known = own.chain([read("docs/src/reference/flags.md"), read("tests/fixtures/etcd-3.7.3-tools.txt")]);
     let known = known.collect::<String>() + "--members --help --version --config-file";
     let (known, metrics) = (flags(&known), read("docs/src/reference/metrics.md"));
@@ -204,7 +215,6 @@ fn every_metric_is_documented() {
     let page = read("docs/src/reference/metrics.md");
     let mut sources = files(&root().join("src/metrics"), "rs");
     sources.retain(|path| !path.ends_with("tests.rs"));
-    sources.push(root().join("src/metrics.rs"));
     let is_name = |text: &str| {
         let begins =
             ["etcd_", "kelson_", "process_", "os_fd_", "promhttp_"].iter().any(|begin| text.starts_with(begin));
@@ -227,7 +237,7 @@ fn texts() -> Vec<(String, Literal)> {
 }
 
 /// Returns the messages in the error reference, each with its gRPC code if one is listed.
-fn explained() -> Vec<(String, Option<String>)> {
+fn documented_errors() -> Vec<(String, Option<String>)> {
     let page = Page::read(root().join("docs/src/reference/errors.md"));
     let rows = page.rows().into_iter().filter(|row| row[0].starts_with('`'));
     rows.map(|row| (row[0].trim_matches('`').to_owned(), (row.len() == 3).then(|| row[1].clone()))).collect()
@@ -236,18 +246,18 @@ fn explained() -> Vec<(String, Option<String>)> {
 #[test]
 fn documented_errors_exist_in_source() {
     // The file ends with a table of codes, which its unit test compares with etcd's.
-    let (texts, status) = (texts(), read("src/rpc/status.rs"));
+    let (texts, status) = (texts(), read("src/api/grpc/errors.rs"));
     let codes = status.split_once("let table").expect("the table of codes").1;
     let mut findings = Vec::new();
-    for (error, code) in explained() {
-        if !texts.iter().any(|(_, literal)| is_said_by(&error, &literal.text)) {
-            findings.push(format!("nothing says: {error}"));
+    for (error, code) in documented_errors() {
+        if !texts.iter().any(|(_, literal)| quotes(&error, &literal.text)) {
+            findings.push(format!("not in the source: {error}"));
         }
         let row = codes.find(&format!("\"{error}\"")).and_then(|at| codes[..at].rsplit_once("Code::"));
-        if let (Some(code), Some((_, said))) = (code, row) {
-            let said = said.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-            if said != code {
-                findings.push(format!("{error} has the code {said}, not {code}"));
+        if let (Some(code), Some((_, actual))) = (code, row) {
+            let actual = actual.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
+            if actual != code {
+                findings.push(format!("{error} has the code {actual}, not {code}"));
             }
         }
     }
@@ -256,13 +266,13 @@ fn documented_errors_exist_in_source() {
 
 #[test]
 fn every_error_is_documented() {
-    let explained = explained();
+    let documented = documented_errors();
     let errors = texts().into_iter().filter(|(_, literal)| literal.is_error);
     let errors =
-        errors.filter(|(file, literal)| !INNER_ERRORS.iter().any(|inner| file == inner || literal.text == *inner));
+        errors.filter(|(file, literal)| !INTERNAL_ERRORS.iter().any(|inner| file == inner || literal.text == *inner));
     let has_words = |text: &str| text.chars().filter(|c| c.is_alphabetic()).count() > 3;
     let missing = errors.filter(|(_, literal)| {
-        has_words(&literal.text) && !explained.iter().any(|(error, _)| is_said_by(error, &literal.text))
+        has_words(&literal.text) && !documented.iter().any(|(error, _)| quotes(error, &literal.text))
     });
     expect_none(missing.map(|(file, literal)| format!("src/{file}: {}", literal.text)).collect());
 }
@@ -271,36 +281,56 @@ fn every_error_is_documented() {
 fn has_number(text: &str, number: &str) -> bool {
     let is_part = |c: char| c.is_ascii_digit();
     text.match_indices(number).any(|(at, _)| {
-        let behind = &text[at + number.len()..];
-        let goes_on =
-            behind.starts_with(is_part) || (behind.starts_with(['.', ',']) && behind[1..].starts_with(is_part));
-        !text[..at].ends_with(|c: char| is_part(c) || c == '.' || c == ',') && !goes_on
+        let after = &text[at + number.len()..];
+        let continues =
+            after.starts_with(is_part) || (after.starts_with(['.', ',']) && after[1..].starts_with(is_part));
+        !text[..at].ends_with(|c: char| is_part(c) || c == '.' || c == ',') && !continues
     })
 }
 
 #[test]
-fn comparison_figures_match_their_linked_sources() {
-    let page = Page::read(root().join("docs/src/comparison.md"));
+fn readme_figures_match_the_performance_page() {
+    let readme = Page::read(root().join("README.md"));
+    let anchor = readme.anchors().into_iter().find(|anchor| anchor.contains("performance"));
+    let text = readme.section(&anchor.expect("the README has a Performance section"));
+    let cells = Page { text, ..readme }.rows().concat().join(" ");
+    let numbers = cells.split(|c: char| !c.is_ascii_digit() && c != '.' && c != ',');
+    let numbers: Vec<_> =
+        numbers.map(|number| number.trim_matches(['.', ','])).filter(|number| !number.is_empty()).collect();
+    assert!(numbers.len() > 5, "found {} figures only", numbers.len());
+    let performance = read("docs/src/performance.md");
+    let missing = numbers.iter().filter(|number| !has_number(&performance, number));
+    expect_none(missing.map(|number| format!("README.md: {number} is not in docs/src/performance.md")).collect());
+}
+
+#[test]
+fn pages_use_standard_vocabulary() {
+    let is_nonstandard = |word: &str| {
+        let mut suffixes = NONSTANDARD_WORDS.split(' ').filter_map(|stem| word.strip_prefix(stem));
+        suffixes.any(|suffix| ["", "s", "es", "d", "ed", "ing"].contains(&suffix))
+    };
     let mut findings = Vec::new();
-    let mut figures = 0;
-    for row in page.rows().iter().filter(|row| row.len() == 4) {
-        let links = markdown::links(&row[3]);
-        assert!(!links.is_empty(), "a row without a command: {}", row[0]);
-        let sections = links.iter().map(|link| {
-            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
-            Page::read(root().join("docs/src").join(path)).section(anchor)
-        });
-        let found: String = sections.collect();
-        for number in
-            row[1..3].iter().flat_map(|cell| cell.split(|c: char| !c.is_ascii_digit() && c != '.' && c != ','))
-        {
-            let number = number.trim_matches(['.', ',']);
-            figures += usize::from(!number.is_empty());
-            if !number.is_empty() && !has_number(&found, number) {
-                findings.push(format!("{}: {number} is not in {}", row[0], links.join(", ")));
+    for page in pages() {
+        let words = page.words().into_iter().filter(|word| is_nonstandard(word));
+        findings.extend(words.map(|word| format!("{}: replace \"{word}\" with a standard term", name(&page.path))));
+    }
+    expect_none(findings);
+}
+
+#[test]
+fn source_paths_in_design_documents_exist() {
+    let mut documents = files(&root().join("docs/src/internals"), "md");
+    documents.push(root().join("ARCHITECTURE.md"));
+    let mut findings = Vec::new();
+    let mut checked = 0;
+    for page in documents.into_iter().map(Page::read) {
+        for path in page.code_spans().iter().filter(|span| span.starts_with("src/")) {
+            checked += 1;
+            if !root().join(path).exists() {
+                findings.push(format!("{}: there is no {path}", name(&page.path)));
             }
         }
     }
-    assert!(figures > 40, "compared {figures} figures only");
+    assert!(checked > 50, "found {checked} paths only");
     expect_none(findings);
 }

@@ -23,7 +23,7 @@ pub fn literals(source: &str) -> Vec<Literal> {
             here.find('\n').unwrap_or(here.len())
         } else if let Some(string) = here.strip_prefix('"') {
             let end = end_of_string(string);
-            found.push(Literal { text: plain(&string[..end]), is_error: is_of_error(source, here) });
+            found.push(Literal { text: plain(&string[..end]), is_error: is_error_attribute(source, here) });
             end + 2
         } else if here.starts_with("r\"") && !is_word || here.starts_with("r#\"") {
             let end = if here.starts_with("r#") { "\"#" } else { "\"" };
@@ -52,7 +52,7 @@ fn end_of_string(string: &str) -> usize {
     end.map_or(string.len(), |(at, _)| at)
 }
 
-fn is_of_error(source: &str, here: &str) -> bool {
+fn is_error_attribute(source: &str, here: &str) -> bool {
     source[..source.len() - here.len()].trim_end().ends_with("#[error(")
 }
 
@@ -81,7 +81,7 @@ fn plain(source: &str) -> String {
 
 /// Returns true if the documented `error` matches the start of the literal `text`. In `error`, `…`
 /// is a wildcard.
-pub fn is_said_by(error: &str, text: &str) -> bool {
+pub fn quotes(error: &str, text: &str) -> bool {
     let begins = |error: &str| {
         let mut rest = text;
         for (number, part) in error.split('…').enumerate() {
@@ -89,7 +89,7 @@ pub fn is_said_by(error: &str, text: &str) -> bool {
             let found =
                 if number == 0 { rest.strip_prefix(part) } else { rest.find(part).map(|at| &rest[at + part.len()..]) };
             match found {
-                Some(behind) => rest = behind,
+                Some(after) => rest = after,
                 None => return false,
             }
         }
@@ -104,6 +104,6 @@ fn literals_are_extracted_and_matched_ignoring_placeholders() {
     let found = literals(source);
     let texts: Vec<_> = found.iter().map(|literal| (&*literal.text, literal.is_error)).collect();
     assert_eq!(texts, [("file … is \"bad\": …", true), ("two lines", false)]);
-    assert!(is_said_by("file … is \"bad\"", &found[0].text) && is_said_by("file … is …", &found[0].text));
-    assert!(!is_said_by("file … was …", &found[0].text) && !is_said_by("two", &found[1].text));
+    assert!(quotes("file … is \"bad\"", &found[0].text) && quotes("file … is …", &found[0].text));
+    assert!(!quotes("file … was …", &found[0].text) && !quotes("two", &found[1].text));
 }

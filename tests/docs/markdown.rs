@@ -70,6 +70,13 @@ impl Page {
         self.prose().split('`').skip(1).step_by(2).map(|span| span.replace('\n', " ")).collect()
     }
 
+    /// Returns the distinct words outside code spans and code blocks, in lower case.
+    pub fn words(&self) -> BTreeSet<String> {
+        let prose = self.prose();
+        let words = prose.split('`').step_by(2).flat_map(|text| text.split(|c: char| !c.is_alphanumeric()));
+        words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
+    }
+
     /// Returns the cells of every table row, excluding header rows.
     pub fn rows(&self) -> Vec<Vec<String>> {
         let lines = self.lines().filter(|(line, is_prose)| *is_prose && line.starts_with('|')).map(|(line, _)| line);
@@ -119,7 +126,7 @@ impl Page {
 }
 
 /// Returns the targets of all links in `text`.
-pub fn links(text: &str) -> Vec<String> {
+fn links(text: &str) -> Vec<String> {
     // Ignore link syntax inside code spans. A link's label may still be a code span.
     let text: String = text.split('`').step_by(2).collect::<Vec<_>>().join("`");
     let ends = text.match_indices("](").map(|(at, _)| &text[at + 2..]);
@@ -142,4 +149,10 @@ fn parses_links_headings_and_tables() {
     assert_eq!(page.rows(), [["`a|b`", "2"]]);
     assert_eq!((page.blocks()[0].language(), &*page.blocks()[0].text), ("sh", "# [s](t)\n"));
     assert!(page.section("a-b-c-1").starts_with("## A b c\n| h |"));
+}
+
+#[test]
+fn words_exclude_code() {
+    let page = Page { path: PathBuf::new(), text: "One `span`, two.\n```\nblock\n```\n".to_owned() };
+    assert_eq!(Vec::from_iter(page.words()), ["one", "two"]);
 }
