@@ -386,8 +386,6 @@ enum Request {
     Purge(u64, Bytes),
     /// Starts a new segment if the data key has changed.
     Rekey,
-    /// Deletes the spare segment files.
-    RemoveSpares,
 }
 
 impl Request {
@@ -585,12 +583,6 @@ impl Wal {
     /// the next write does so.
     pub fn rekey(&self, done: Completion) {
         self.submit(done, |_| Request::Rekey);
-    }
-
-    /// Deletes the spare segment files and suspends recycling until the next segment is started.
-    /// The files may still exist when the request completes.
-    pub fn remove_spares(&self, done: Completion) {
-        self.submit(done, |_| Request::RemoveSpares);
     }
 
     /// Returns the index of the oldest entry, or of the next entry if the WAL is empty.

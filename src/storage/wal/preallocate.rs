@@ -66,9 +66,6 @@ struct PoolState {
     writer_waiting: bool,
     ready: Option<Segment>,
     spares: Vec<Spare>,
-    /// True if purged files are recycled. False from the removal of the spares until the next
-    /// segment is taken.
-    keeps_spares: bool,
     last_epoch: u64,
     /// The segment whose preallocation failed. It is not retried until the writer needs it.
     failed: Option<u32>,
@@ -86,7 +83,6 @@ enum Job {
     /// Preallocates the segment with this number, and zero-fills it if the flag is set.
     Prepare(u32, bool),
     Retire(Vec<PathBuf>),
-    RemoveSpares,
 }
 
 impl Preallocator {
@@ -99,7 +95,6 @@ impl Preallocator {
             writer_waiting: false,
             ready: inventory.ready,
             spares: inventory.spares.into_iter().map(|path| Spare { path, key }).collect(),
-            keeps_spares: true,
             last_epoch: inventory.last_epoch,
             failed: None,
             closing: false,
@@ -135,7 +130,6 @@ impl Preallocator {
                 self.pool.changed.wait(&mut state);
             }
             state.writer_waiting = false;
-            state.keeps_spares = true;
             state.ready.take()
         };
         match ready {
@@ -164,16 +158,6 @@ impl Preallocator {
             return self.pool.retire(paths);
         }
         self.pool.state.lock().jobs.push_back(Job::Retire(paths));
-        self.pool.changed.notify_all();
-    }
-
-    /// Deletes the spare files and suspends recycling until the next segment is taken.
-    pub fn remove_spares(&self) {
-        self.pool.state.lock().keeps_spares = false;
-        if self.thread.is_none() {
-            return self.pool.remove_spares();
-        }
-        self.pool.state.lock().jobs.push_back(Job::RemoveSpares);
         self.pool.changed.notify_all();
     }
 }
@@ -207,7 +191,6 @@ impl SegmentPool {
             };
             match job {
                 Job::Retire(paths) => self.retire(paths),
-                Job::RemoveSpares => self.remove_spares(),
                 Job::Prepare(number, zero_fill) => self.prepare(number, zero_fill),
             }
         }
@@ -231,7 +214,7 @@ impl SegmentPool {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 state.failed = Some(number);
-                tracing::warn!(%error, number, "cannot preallocate the next WAL segment");
+                tracing::warn!(%error, segment = number, "cannot preallocate the next WAL segment");
             }
         }
         drop(state);
@@ -289,17 +272,6 @@ impl SegmentPool {
         }
     }
 
-    /// Deletes the spares without a directory sync. A file that reappears after a power failure is
-    /// still a valid spare.
-    fn remove_spares(&self) {
-        let spares = std::mem::take(&mut self.state.lock().spares);
-        for Spare { path, .. } in spares {
-            if let Err(error) = self.disk.remove(&path) {
-                tracing::warn!(%error, file = %path.display(), "cannot remove a spare WAL segment");
-            }
-        }
-    }
-
     fn retire_one(&self, path: &Path) -> io::Result<()> {
         segment_index::remove(&*self.disk, path)?;
         let (file, header) = open_header(&*self.disk, path).map_err(io::Error::other)?;
@@ -313,10 +285,7 @@ impl SegmentPool {
         // saves.
         let has_space =
             require_free_space(&*self.disk, &self.dir, RECYCLE_MIN_FREE_SEGMENTS * self.segment_bytes).is_ok();
-        let needs_spare = {
-            let state = self.state.lock();
-            state.keeps_spares && state.spares.len() < self.spares_max
-        };
+        let needs_spare = self.state.lock().spares.len() < self.spares_max;
         if size != self.segment_bytes || !is_current || !has_space || !needs_spare {
             self.disk.remove(path)?;
             return self.disk.sync_dir(&self.dir);

@@ -306,7 +306,6 @@ impl Writer {
                     self.roll(0)?;
                 }
             }
-            Request::RemoveSpares => self.preallocator.remove_spares(),
             Request::Purge(index, id) => {
                 self.put(&Record { index: *index, ..Record::plain(Kind::Purge, id) })?;
                 self.stream.next_index = self.stream.next_index.max(index + 1);

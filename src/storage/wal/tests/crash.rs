@@ -178,7 +178,6 @@ fn submit(wal: &Wal, request: Request, done: Completion) {
         Request::Truncate(from) => wal.truncate_after(from.checked_sub(1), done),
         Request::Purge(index, id) => wal.purge(index, id, done),
         Request::Rekey => wal.rekey(done),
-        Request::RemoveSpares => wal.remove_spares(done),
     }
 }
 

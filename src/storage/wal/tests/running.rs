@@ -187,31 +187,6 @@ fn a_purge_frees_whole_segments_and_reuses_their_files() {
     }
 }
 
-#[test]
-fn recycling_resumes_at_the_next_segment_after_removing_spares() {
-    for preallocate in [false, true] {
-        let spares_after = |remove_spares: bool, write_more: bool| {
-            let disk = new_disk();
-            let (wal, _) = open_with(&disk, WalOptions { preallocate, ..options() }).unwrap();
-            let write = |indexes: std::ops::Range<u64>| {
-                indexes.for_each(|index| append(&wal, vec![entry(index, 1, 900)]).unwrap());
-            };
-            write(0..200);
-            wait(|done| wal.purge(90, "purged".into(), done)).unwrap();
-            if remove_spares {
-                wait(|done| wal.remove_spares(done)).unwrap();
-            }
-            if write_more {
-                write(200..250);
-            }
-            wait(|done| wal.purge(190, "purged".into(), done)).unwrap();
-            drop(wal);
-            disk.read_dir(dir()).unwrap().iter().filter(|name| name.ends_with(segment::SPARE)).count()
-        };
-        assert_eq!([spares_after(false, false), spares_after(true, false), spares_after(true, true)], [2, 0, 2]);
-    }
-}
-
 /// A spare would keep data under the old key after the rotation is reported as complete.
 #[test]
 fn key_rotation_deletes_spares() {
