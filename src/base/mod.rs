@@ -8,3 +8,4 @@ pub mod escape;
 pub mod memory_budget;
 pub mod mmap;
 pub mod mutants;
+pub mod tunable;

@@ -5,23 +5,24 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
+use crate::base::tunable::Tunable;
 use crate::base::{memory_budget, mmap};
 use crate::state::{BlobBuilder, BlobFile, FlushFn, Store};
 use crate::storage::blob_store::BlobStore;
 
 /// Upper limit on the recent history that stays on the heap, where it is read most often.
-const HEAP_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 8 << 20 };
+const HEAP_BYTES_MAX: Tunable<usize> = Tunable::small_in_simulation(8 << 20, 1 << 10);
 /// Recent history takes at most 1/N of the memory budget for records.
 const HEAP_DIVISOR: usize = 16;
 /// Upper limit on the target size of a blob file.
-pub(super) const BLOB_FILE_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 20 };
+pub(super) const BLOB_FILE_BYTES_MAX: Tunable<usize> = Tunable::small_in_simulation(4 << 20, 1 << 10);
 /// The target size of a blob file is 1/N of the memory budget for records.
 const BLOB_FILE_DIVISOR: usize = 8;
 /// Lower limit on the target size of a blob file.
-const BLOB_FILE_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 10 } else { 4 << 10 };
+const BLOB_FILE_BYTES_MIN: Tunable<usize> = Tunable::small_in_simulation(4 << 10, 1 << 10);
 /// While a state is loaded, smaller runs of records stay in memory, because they do not justify a
 /// file.
-const LOAD_FLUSH_BYTES_MIN: usize = if cfg!(any(test, feature = "simulation")) { 1 << 9 } else { 1 << 20 };
+const LOAD_FLUSH_BYTES_MIN: Tunable<usize> = Tunable::small_in_simulation(1 << 20, 1 << 9);
 
 /// Writes stall when unflushed history exceeds 1/N of the otherwise unused memory. The fraction is
 /// small because history can reach twice the limit, and a running snapshot pins all that existed
@@ -44,12 +45,12 @@ pub fn write_stall_bytes(max_bytes: usize, heap_bytes: usize, spare_bytes: u64) 
 
 /// Returns the size of the recent history that stays on the heap.
 pub fn retained_heap_bytes() -> usize {
-    (mmap::hot_bytes() / HEAP_DIVISOR).min(HEAP_BYTES_MAX)
+    (mmap::hot_bytes() / HEAP_DIVISOR).min(HEAP_BYTES_MAX.get())
 }
 
 /// Returns the target size of a blob file.
 pub fn blob_file_bytes() -> usize {
-    (mmap::hot_bytes() / BLOB_FILE_DIVISOR).clamp(BLOB_FILE_BYTES_MIN, BLOB_FILE_BYTES_MAX)
+    (mmap::hot_bytes() / BLOB_FILE_DIVISOR).clamp(BLOB_FILE_BYTES_MIN.get(), BLOB_FILE_BYTES_MAX.get())
 }
 
 /// Stores the records of a state that is being loaded in blob files. Those that cannot be written
@@ -66,7 +67,7 @@ pub fn blob_sink(blob_store: Option<Arc<BlobStore>>) -> FlushFn {
 fn bounded_blob_sink(blob_store: Option<Arc<BlobStore>>, has_memory: fn() -> bool) -> FlushFn {
     let mut has_warned = false;
     Box::new(move |builder| {
-        let is_large = builder.as_bytes().len() >= LOAD_FLUSH_BYTES_MIN.min(blob_file_bytes());
+        let is_large = builder.as_bytes().len() >= LOAD_FLUSH_BYTES_MIN.get().min(blob_file_bytes());
         match blob_store.as_ref().filter(|_| is_large).map(|blob_store| blob_store.put(builder.as_bytes())) {
             Some(Ok(bytes)) => return Ok(builder.finish_mapped(bytes)),
             Some(Err(error)) if !has_memory() => {

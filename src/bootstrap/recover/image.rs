@@ -3,9 +3,13 @@
 use std::io;
 
 use super::span::Span;
+use crate::base::tunable::Tunable;
 use crate::persist::index_image::{self, IndexImage, VerifyMode};
 use crate::storage::blob_store::BlobStore;
 use crate::storage::wal::Wal;
+
+/// The simulation and tests that count disk calls need a deterministic order.
+const READ_IN_PARALLEL: Tunable<bool> = Tunable::small_in_simulation(true, false);
 
 /// Reads the image while `work` runs, because loading it takes about as long as opening the WAL. An
 /// unusable image is logged and ignored.
@@ -17,8 +21,7 @@ pub(super) fn read_during<T>(blob_store: Option<&BlobStore>, work: impl FnOnce()
             None
         })
     };
-    // The simulation and tests that count disk calls need a deterministic order.
-    if cfg!(any(test, feature = "simulation")) {
+    if !READ_IN_PARALLEL.get() {
         return (work(), read());
     }
     std::thread::scope(|scope| match std::thread::Builder::new().name("image".to_owned()).spawn_scoped(scope, read) {

@@ -12,6 +12,7 @@ use super::{
     write_buffered,
 };
 use crate::base::mutants::{Mutant, planted};
+use crate::base::tunable::Tunable;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::flush_policy::{self, BacklogFlusher, blob_file_bytes};
 use crate::state::meta::Meta;
@@ -24,7 +25,7 @@ const CHUNK_REVISIONS: usize = 4096;
 /// Buffered revisions go to the backend at the first record group boundary after this size. The
 /// data is copied three times on the way, and a small buffer stays in the CPU cache and needs no
 /// new allocations.
-const WRITE_BUFFER_BYTES: usize = if cfg!(test) { 1 << 10 } else { 128 << 10 };
+const WRITE_BUFFER_BYTES: Tunable<usize> = Tunable::new(128 << 10, 1 << 10);
 /// New large records get their own blob file if they fill at least 1/N of one.
 const BLOB_FILE_MIN_DIVISOR: usize = 4;
 
@@ -251,7 +252,7 @@ fn write_batches(
     for changes in revisions {
         changes.records().try_for_each(|record| groups.add(backend, batch, record))?;
         let ends_group = PageKey::containing(changes.revision + 1).first_revision() > changes.revision;
-        if ends_group && groups.bytes() + batch.bytes() >= WRITE_BUFFER_BYTES {
+        if ends_group && groups.bytes() + batch.bytes() >= WRITE_BUFFER_BYTES.get() {
             write_buffered(backend, groups, batch)?;
         }
     }

@@ -5,19 +5,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{COMMIT_INTERVAL, Inner, REMOVALS_KEY, Writer, memory_budget_bytes, write_buffered};
+use crate::base::tunable::Tunable;
 use crate::storage::backend;
 
 /// Keys visited per compaction slice. Bounds how long the store is locked.
 const COMPACT_SLICE_KEYS: usize = 512;
 /// Maximum number of records removed from the backend between two flushes. Small in tests, to force
 /// several steps.
-pub(super) const REMOVAL_STEP_RECORDS: usize = if cfg!(test) { 8 } else { 1 << 14 };
+pub(super) const REMOVAL_STEP_RECORDS: Tunable<usize> = Tunable::new(1 << 14, 8);
 /// Size limit for one removal step. The backend reads records to remove them, and caches them until
 /// it releases memory.
 const REMOVAL_STEP_BYTES: u64 = 8 << 20;
 /// Size limit for the record groups modified at a time. Each is in memory several times while it is
 /// rewritten.
-const DIRTY_GROUP_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
+const DIRTY_GROUP_BYTES_MAX: Tunable<usize> = Tunable::new(1 << 20, 1 << 10);
 /// Maximum number of slices per commit. The dropped versions are tracked in memory until they are
 /// removed from the backend.
 const COMPACT_SLICES_MAX: usize = 2048;
@@ -103,13 +104,13 @@ impl Writer {
         self.dropped.sort_unstable_by_key(|(revision, _)| std::cmp::Reverse(*revision));
         let mean_bytes = self.dropped_bytes / self.dropped.len() as u64;
         let step_bytes = REMOVAL_STEP_BYTES.min(memory_budget_bytes());
-        let step_records = (step_bytes / mean_bytes.max(1)).clamp(1, REMOVAL_STEP_RECORDS as u64) as usize;
+        let step_records = (step_bytes / mean_bytes.max(1)).clamp(1, REMOVAL_STEP_RECORDS.get() as u64) as usize;
         while !self.dropped.is_empty() && !inner.requests.lock().close {
             self.maintain_image(inner);
             let backend = self.backend.as_deref_mut().ok_or(backend::Error::Failed)?;
             let remaining = self.dropped.len().saturating_sub(step_records);
             for &dropped in self.dropped[remaining..].iter().rev() {
-                if self.groups.bytes() >= DIRTY_GROUP_BYTES_MAX {
+                if self.groups.bytes() >= DIRTY_GROUP_BYTES_MAX.get() {
                     self.groups.drain_into(&mut self.batch);
                     backend.write(&self.batch)?;
                     self.batch.clear();

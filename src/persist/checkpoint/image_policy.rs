@@ -19,6 +19,7 @@ use std::time::Duration;
 use super::{COMMIT_INTERVAL, Inner, Writer};
 use crate::base::blocking::trim_allocator;
 use crate::base::mmap;
+use crate::base::tunable::Tunable;
 use crate::persist::applied_state::DurablePosition;
 use crate::persist::flush_policy::{BLOB_FILE_BYTES_MAX, blob_file_bytes};
 use crate::persist::index_image::{self, BackendState, ImageOrigin, ImagePosition, REPLAY_BYTES_MIN};
@@ -27,7 +28,7 @@ use crate::storage::blob_store::BlobStore;
 use crate::storage::wal::Wal;
 
 /// A smaller state gets no image at shutdown, because its checkpoint loads almost instantly.
-const STOP_STATE_BYTES_MIN: u64 = if cfg!(any(test, feature = "simulation")) { 1 } else { 8 << 20 };
+const STOP_STATE_BYTES_MIN: Tunable<u64> = Tunable::small_in_simulation(8 << 20, 1);
 /// A smaller state gets no periodic image. Its checkpoint is read in a few tenths of a second.
 const STATE_BYTES_MIN: u64 = 32 << 20;
 /// A larger state takes seconds to read from the checkpoint. Under load it gets a new image for
@@ -36,7 +37,7 @@ const LARGE_STATE_BYTES: u64 = 256 << 20;
 const LAG_BYTES_MAX: u64 = 64 << 20;
 /// Writes stall while the leased keys are copied, for about 10 ms at this count. With more keys, a
 /// busy member writes images no more often than [`BUSY_INTERVAL`].
-const ATTACHED_KEYS_MAX: usize = if cfg!(test) { 200 } else { 200_000 };
+const ATTACHED_KEYS_MAX: Tunable<usize> = Tunable::new(200_000, 200);
 /// Replaying this much WAL per key takes half as long as loading the index.
 const REPLAY_BYTES_PER_KEY: u64 = 4;
 /// An image may retain garbage up to 1/N of the state size, or [`STATE_BYTES_MIN`] if that is more.
@@ -54,7 +55,7 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(60);
 /// A busy member spends at most 1/N of the thread's time on images.
 const BUSY_TIME_DIVISOR: u32 = 10;
 /// The time limit for the image at a stop. Tests get more, because their disk may be busy.
-const STOP_TIME_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 1 });
+const STOP_TIME_MAX: Tunable<Duration> = Tunable::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Each million keys beyond this many extends the limit, because rebuilding their index would take
 /// ten times as long. The stop still ends within Kubernetes' grace period of 30 s.
 const STOP_KEYS: u64 = 2_000_000;
@@ -184,7 +185,7 @@ impl Writer {
         is_stale |= saved_bytes > REPLAY_BYTES_MIN.min(hot_bytes).max(REPLAY_BYTES_PER_KEY * sizes.keys);
         let is_lagging = state_bytes > LARGE_STATE_BYTES
             && saved_bytes > LAG_BYTES_MAX
-            && store.attached_key_count() <= ATTACHED_KEYS_MAX;
+            && store.attached_key_count() <= ATTACHED_KEYS_MAX.get();
         let is_periodic = state_bytes > STATE_BYTES_MIN.min(hot_bytes);
 
         if is_periodic && (is_forced || is_stale && self.images.budget.allows(start, is_lagging)) {
@@ -209,8 +210,8 @@ impl Writer {
         let Some(blob_store) = self.blob_store.clone() else { return false };
         blob_store.reset_start_count();
         let sizes = self.live.store.sizes();
-        let deadline = inner.clock.now() + STOP_TIME_MAX + extra_shutdown_time(sizes.keys);
-        sizes.live_bytes + sizes.history_bytes >= STOP_STATE_BYTES_MIN.min(mmap::hot_bytes() as u64)
+        let deadline = inner.clock.now() + STOP_TIME_MAX.get() + extra_shutdown_time(sizes.keys);
+        sizes.live_bytes + sizes.history_bytes >= STOP_STATE_BYTES_MIN.get().min(mmap::hot_bytes() as u64)
             && self.write_image(inner, &blob_store, &|| inner.clock.now() < deadline).is_some()
     }
 
@@ -267,7 +268,7 @@ impl Writer {
         image.flush_heap_records(
             store,
             self.staged_files.iter().filter(|_| is_same_state),
-            BLOB_FILE_BYTES_MAX,
+            BLOB_FILE_BYTES_MAX.get(),
             &mut flush,
         )?;
         if store.generation() != replacements {

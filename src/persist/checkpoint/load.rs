@@ -16,6 +16,7 @@ use std::thread;
 use bytes::Bytes;
 
 use super::{APPLIED_STATE_KEY, META_KEY, record_group};
+use crate::base::tunable::Tunable;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush_policy::blob_sink;
 use crate::proto::Record;
@@ -26,7 +27,7 @@ use crate::storage::blob_store::BlobStore;
 
 /// Size of the chunks that the scanning thread sends to the loading thread. Up to
 /// `CHUNKS_IN_FLIGHT_MAX` are queued.
-const SCAN_CHUNK_BYTES: usize = if cfg!(test) { 100 } else { 256 << 10 };
+const SCAN_CHUNK_BYTES: Tunable<usize> = Tunable::new(256 << 10, 100);
 const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
 /// Loads the state from a backend, placing its records in `blob_store` if one is given. Returns
@@ -91,8 +92,8 @@ fn scan(
     let mut chunk = ScanChunk::default();
     let mut visit = |key: &[u8], scan_value: LazyValue<'_>| {
         chunk.push(backend, key, scan_value);
-        if chunk.bytes.len() >= SCAN_CHUNK_BYTES {
-            let next = ScanChunk { bytes: Vec::with_capacity(2 * SCAN_CHUNK_BYTES), ..ScanChunk::default() };
+        if chunk.bytes.len() >= SCAN_CHUNK_BYTES.get() {
+            let next = ScanChunk { bytes: Vec::with_capacity(2 * SCAN_CHUNK_BYTES.get()), ..ScanChunk::default() };
             emit(std::mem::replace(&mut chunk, next)).map_err(|error| backend::Error::Visitor(Box::new(error)))?;
         }
         Ok(ControlFlow::Continue(()))

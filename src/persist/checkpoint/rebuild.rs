@@ -6,11 +6,12 @@ use std::ops::ControlFlow;
 use super::record_group;
 use super::{APPLIED_STATE_KEY, CHUNK_BYTES, META_KEY, memory_budget_bytes};
 use crate::base::memory_budget;
+use crate::base::tunable::Tunable;
 use crate::state::{RecordAccess, VersionedRecord, View};
 use crate::storage::backend::{self, Backend, PageKey, WriteBatch};
 
 /// Maximum number of records compared at a time. The checkpoint's memory budget limits their size.
-const CHUNK_RECORDS_MAX: usize = if cfg!(test) { 8 } else { 1 << 16 };
+const CHUNK_RECORDS_MAX: Tunable<usize> = Tunable::new(1 << 16, 8);
 /// Maximum number of stale keys deleted per batch.
 const STALE_KEYS_MAX: usize = 1 << 16;
 
@@ -34,7 +35,7 @@ pub(super) fn rebuild(
         let (mut chunk, mut bytes) = (Vec::<VersionedRecord<'_>>::new(), 0);
         // Never split a record group across chunks.
         while let Some(record) = records.next_if(|(revision, ..)| {
-            chunk.len() < CHUNK_RECORDS_MAX && bytes < memory_budget::CHECKPOINT.bytes()
+            chunk.len() < CHUNK_RECORDS_MAX.get() && bytes < memory_budget::CHECKPOINT.bytes()
                 || chunk
                     .last()
                     .is_some_and(|(last, ..)| PageKey::containing(last.main) == PageKey::containing(revision.main))

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use super::{APPLIED_STATE_KEY, BackendOpener, COMMIT_INTERVAL, Inner, META_KEY, Writer, read_removals};
 use crate::base::mutants::{Mutant, planted};
+use crate::base::tunable::Tunable;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::LogId;
 use crate::state::Meta;
 use crate::storage::backend::{self, Backend};
 
 /// Interval at which the thread flushes records and checks for shutdown while the backend opens.
-const OPEN_POLL_INTERVAL: Duration = if cfg!(test) { Duration::from_millis(10) } else { COMMIT_INTERVAL };
+const OPEN_POLL_INTERVAL: Tunable<Duration> = Tunable::new(COMMIT_INTERVAL, Duration::from_millis(10));
 
 impl Writer {
     /// Returns true if the backend does not use the current data key and may be replaced now.
@@ -104,7 +105,7 @@ impl Writer {
         }
         opener_tx.send(reopen).expect("the opening thread is waiting to receive");
         loop {
-            match result_rx.recv_timeout(OPEN_POLL_INTERVAL) {
+            match result_rx.recv_timeout(OPEN_POLL_INTERVAL.get()) {
                 Ok((reopen, backend)) => {
                     self.reopen = Some(reopen);
                     return backend;

@@ -24,8 +24,9 @@ pub use files::{IncomingSnapshot, SnapshotFile, Snapshots, StaleSnapshots};
 use super::applied_state::{AppliedState, LoadedState};
 use super::raft_types::TypeConfig;
 use crate::base::mutants::{Mutant, planted};
-use crate::proto::{Record, leasepb};
+use crate::base::tunable::Tunable;
 use crate::persist::LiveState;
+use crate::proto::{Record, leasepb};
 use crate::state::meta::Meta;
 use crate::state::{FlushFn, RecordAccess, Revision, Store, View};
 use crate::storage::backend::RevisionKey;
@@ -41,7 +42,7 @@ pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
 /// Files of at least this size are verified on a second thread while they are loaded.
-const PARALLEL_VERIFY_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 8 << 20 };
+const PARALLEL_VERIFY_BYTES_MIN: Tunable<u64> = Tunable::new(8 << 20, 1);
 
 /// Data from which a snapshot file can be written.
 pub trait SnapshotContent {
@@ -227,7 +228,7 @@ pub fn load(disk: &dyn Disk, path: &Path, sink: FlushFn) -> io::Result<LoadedSta
         let (applied_state, meta) = read_kelson_bucket(path, &reader)?;
         Ok(LoadedState { store: restore(&reader, meta, sink)?, applied_state })
     };
-    if reader.used_bytes() < PARALLEL_VERIFY_BYTES_MIN || cfg!(feature = "simulation") {
+    if reader.used_bytes() < PARALLEL_VERIFY_BYTES_MIN.get() || cfg!(feature = "simulation") {
         reader.verify_hash().map_err(io::Error::other)?;
         return read();
     }

@@ -17,10 +17,11 @@ use bytes::Bytes;
 
 use super::event::{Revision, SharedBatch};
 use super::image_codec::{ImageReader, ImageWriter};
+use crate::base::tunable::Tunable;
 use crate::proto::{Block, BlockChecksums, Record};
 
 /// Items between two entries of a blob file's sparse index.
-const ITEMS_PER_OFFSET: usize = if cfg!(test) { 3 } else { 128 };
+const ITEMS_PER_OFFSET: Tunable<usize> = Tunable::new(128, 3);
 
 const HEADER_BYTES: usize = 16;
 const TOMBSTONE_FLAG: u32 = 1 << 31;
@@ -87,7 +88,7 @@ impl BlobIndexBuilder {
     /// Registers the next item, which starts at `offset` and has a record of size `bytes`.
     fn add(&mut self, main: i64, offset: usize, bytes: usize) {
         let BlobIndex { offsets, last_revision, record_bytes, .. } = &mut self.index;
-        if offsets.is_empty() || self.items_since_offset >= ITEMS_PER_OFFSET && main > *last_revision {
+        if offsets.is_empty() || self.items_since_offset >= ITEMS_PER_OFFSET.get() && main > *last_revision {
             offsets.push((main, offset));
             self.items_since_offset = 0;
         }

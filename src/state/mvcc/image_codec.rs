@@ -8,10 +8,11 @@ use std::sync::Arc;
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::event::Revision;
+use crate::base::tunable::Tunable;
 use crate::proto::{Block, Record};
 
 /// The buffer size at which output is passed to the sink.
-const CHUNK_BYTES: usize = if cfg!(test) { 64 } else { 1 << 20 };
+const CHUNK_BYTES: Tunable<usize> = Tunable::new(1 << 20, 64);
 
 /// Receives the output in chunks. Returns false to abort the write.
 pub type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> bool;
@@ -128,7 +129,7 @@ impl<'a> ImageWriter<'a> {
     /// Passes the buffer to the sink if it is full. Callers must call this periodically, because no
     /// write method flushes. Returns false if the write has failed.
     pub fn flush_if_full(&mut self) -> bool {
-        if self.bytes.len() >= CHUNK_BYTES {
+        if self.bytes.len() >= CHUNK_BYTES.get() {
             self.flush();
         }
         !self.has_failed

@@ -13,6 +13,7 @@ use super::history::History;
 use super::key_index::{HEAD_BYTES, IndexBuilder, KeyIndex, PREFETCH_BATCH, Version, Versions, head, prefetch_records};
 use super::store::{Sizes, Store, StoreData};
 use crate::base::memory_budget;
+use crate::base::tunable::Tunable;
 use crate::proto::Record;
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
@@ -20,10 +21,12 @@ use crate::state::lease::{LeaseMove, Leases};
 use crate::state::meta::{Meta, RestoreError};
 
 /// The target size of the blob files that a restore writes.
-const BLOB_FILE_BYTES: usize = if cfg!(test) { 64 } else { 4 << 20 };
+const BLOB_FILE_BYTES: Tunable<usize> = Tunable::new(4 << 20, 64);
 
 /// The memory used per version during the sort.
 const SORT_BYTES_PER_VERSION: usize = 52;
+/// The most versions that a restore sorts. In production, only the memory budget limits them.
+const SORTED_VERSIONS_MAX: Tunable<usize> = Tunable::small_in_simulation(usize::MAX, 16);
 
 /// Writes a blob file. An error fails the restore.
 pub type FlushFn = Box<dyn FnMut(BlobBuilder) -> io::Result<BlobFile> + Send>;
@@ -70,12 +73,12 @@ impl StoreBuilder {
         // etcd stores a tombstone as a `KeyValue` with only the key set, so add the revision.
         let record = if tombstone { Record::tombstone(record.key(), revision.main) } else { record };
         // Never split a revision across files, because history is read one file at a time.
-        if self.builder.as_bytes().len() >= BLOB_FILE_BYTES
+        if self.builder.as_bytes().len() >= BLOB_FILE_BYTES.get()
             && self.last_revision.is_some_and(|last| last.main < revision.main)
         {
             self.flush_builder().map_err(RestoreError::Flush)?;
             // A restore that fills one file is likely to fill the next.
-            self.builder.reserve(BLOB_FILE_BYTES + BLOB_FILE_BYTES / 64);
+            self.builder.reserve(BLOB_FILE_BYTES.get() + BLOB_FILE_BYTES.get() / 64);
         }
         self.builder.push(revision, tombstone, &record);
         self.last_revision = Some(revision);
@@ -141,11 +144,7 @@ impl StoreBuilder {
 
     fn index_blob_file(&mut self, blob_file: &BlobFile, items: impl Iterator<Item = BlobItem>) {
         // This limit may differ between members, because it does not affect the resulting state.
-        let sorted_max = if cfg!(any(test, feature = "simulation")) {
-            16
-        } else {
-            memory_budget::RESTORE_SORT.bytes() / SORT_BYTES_PER_VERSION
-        };
+        let sorted_max = (memory_budget::RESTORE_SORT.bytes() / SORT_BYTES_PER_VERSION).min(SORTED_VERSIONS_MAX.get());
         for BlobItem { revision, is_tombstone, record } in items {
             if self.versions.len() >= sorted_max {
                 self.state = Some(PartialState::bulk_load(&self.meta, &std::mem::take(&mut self.versions)));

@@ -12,16 +12,17 @@ use std::sync::Arc;
 use super::event::Revision;
 use super::evict_behind::EvictBehind;
 use super::key_index::{Entry, KeyIndex, PREFETCH_BATCH, VersionRef, prefetch_records};
+use crate::base::tunable::Tunable;
 use crate::proto::{Block, Record};
 
 /// The target number of versions per run, at 32 bytes each.
-const RUN_VERSIONS: usize = if cfg!(test) { 6 } else { 1 << 19 };
+const RUN_VERSIONS: Tunable<usize> = Tunable::new(1 << 19, 6);
 /// The most runs. Beyond this, runs grow instead, so that the time stays linear in the index size
 /// and the memory is 2 bytes per version.
 const RUNS_MAX: usize = 16;
 /// One version in this many is sampled. It is prime, to avoid aliasing with periodic write
 /// patterns.
-const SAMPLE_INTERVAL: usize = if cfg!(test) { 3 } else { 1021 };
+const SAMPLE_INTERVAL: Tunable<usize> = Tunable::new(1021, 3);
 /// Record bytes prefetched from disk at a time while memory is oversubscribed. The I/O overlaps
 /// with reading the previous records.
 const READAHEAD_BYTES: usize = 2 << 20;
@@ -86,13 +87,13 @@ fn plan_runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
     index.for_each(|entry| {
         entry.for_each_version(|version| {
             versions += 1;
-            if versions.is_multiple_of(SAMPLE_INTERVAL) {
+            if versions.is_multiple_of(SAMPLE_INTERVAL.get()) {
                 sample.push(version.revision());
             }
         });
     });
     sample.sort_unstable();
-    let runs = versions.div_ceil(RUN_VERSIONS).clamp(1, RUNS_MAX);
+    let runs = versions.div_ceil(RUN_VERSIONS.get()).clamp(1, RUNS_MAX);
     let ends = (1..runs).map(|run| sample[run * sample.len() / runs]);
     let [first, last] = [i64::MIN, i64::MAX].map(|bound| Revision { main: bound, sub: bound });
     let bounds: Vec<Revision> = std::iter::once(first).chain(ends).chain([last]).collect();
@@ -218,5 +219,13 @@ mod tests {
         let ranges = [(&a, 0..10), (&a, 26..40), (&a, far..far + 5), (&b, far + 9..far + 20), (&b, 0..5)];
         let actual: Vec<_> = coalesce(ranges.into_iter()).map(|(_, range)| range).collect();
         assert_eq!(actual, [0..40, far..far + 5, far + 9..far + 20, 0..5]);
+    }
+
+    #[test]
+    fn revisions_stay_ordered_across_runs() {
+        let (index, revisions) = index(RUN_VERSIONS.get() as i64 + 1);
+        assert_eq!(plan_runs(&index).0.len(), 2);
+        let versions = iter_by_revision(&index, RecordAccess::Sizes, |_| |_| true);
+        assert!(versions.map(|(revision, ..)| revision).eq(revisions));
     }
 }

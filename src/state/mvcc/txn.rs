@@ -16,11 +16,13 @@ use crate::state::error::Error;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
+use crate::base::tunable::Tunable;
+
 /// The number of keys that can be compared in the time of one write.
 const STEPS_PER_WRITE: u64 = 16;
 /// The budget for evaluating comparisons sequentially, stopping at the first failure. Almost every
 /// transaction fits. It is small in tests, so that they exercise both strategies.
-const SEQUENTIAL_STEPS_MAX: u64 = if cfg!(test) { 8 } else { 20_000 };
+const SEQUENTIAL_STEPS_MAX: Tunable<u64> = Tunable::new(20_000, 8);
 /// The cost of batch evaluation relative to a single comparison over the same keys.
 const BATCH_COST_FACTOR: u64 = 4;
 
@@ -44,12 +46,12 @@ pub fn execute(write_txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Result
 pub fn estimate_cost(reader: Reader<'_>, request: &pb::TxnRequest) -> u64 {
     let cost = cost_breakdown(reader, request);
     let mut compare_steps = cost.compare_steps;
-    if compare_steps > SEQUENTIAL_STEPS_MAX {
+    if compare_steps > SEQUENTIAL_STEPS_MAX.get() {
         let full_scan = compare::estimate_steps(reader, KeyRange::Span { start: &[], end: None }, cost.operand_bytes);
-        compare_steps = compare_steps.min(BATCH_COST_FACTOR.saturating_mul(full_scan).max(SEQUENTIAL_STEPS_MAX));
+        compare_steps = compare_steps.min(BATCH_COST_FACTOR.saturating_mul(full_scan).max(SEQUENTIAL_STEPS_MAX.get()));
     }
     // Reads beyond this limit are deferred until after the transaction is applied.
-    let steps = compare_steps.saturating_add(cost.keys_read.min(INLINE_KEYS_READ_MAX));
+    let steps = compare_steps.saturating_add(cost.keys_read.min(INLINE_KEYS_READ_MAX.get()));
     (steps / STEPS_PER_WRITE).saturating_add(cost.op_count)
 }
 
@@ -132,7 +134,7 @@ fn branch_ops(request: &pb::TxnRequest, succeeded: bool) -> impl Iterator<Item =
 /// Evaluates the comparisons and returns the path. Starts sequentially, and switches to batch
 /// evaluation if that proves expensive.
 fn choose_path(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnPath {
-    let budget = ReadBudget::new(SEQUENTIAL_STEPS_MAX).allow_blocking();
+    let budget = ReadBudget::new(SEQUENTIAL_STEPS_MAX.get()).allow_blocking();
     let mut path = TxnPath::new();
     // A caller with its own budget retries an expensive transaction itself, so use that budget
     // instead.

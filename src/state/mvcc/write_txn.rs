@@ -11,6 +11,7 @@ use super::key_index::{KeyIndex, KeyRange, NEWEST, Version};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
 use crate::base::mutants::{Mutant, planted};
+use crate::base::tunable::Tunable;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::{Put, Record};
 use crate::state::error::Error;
@@ -19,7 +20,7 @@ use crate::state::response::{DeferredRange, ResponseMode};
 
 /// The most keys that a transaction's ranges read while it is applied. Larger ranges are deferred.
 /// It is small in tests, so that they exercise both paths.
-pub const INLINE_KEYS_READ_MAX: u64 = if cfg!(test) { 3 } else { 1000 };
+pub const INLINE_KEYS_READ_MAX: Tunable<u64> = Tunable::new(1000, 3);
 
 /// The most deferred ranges per transaction. Each pins the nodes that the next write copies, about
 /// 10 kB.
@@ -156,7 +157,7 @@ impl<'a> WriteTxn<'a> {
         let keys_read = self.keys_read.saturating_add(keys);
         // Never defer a single key, because reading it is cheaper than pinning the index.
         let may_block = Record::may_be_paged_out() && !request.range_end.is_empty() && !request.count_only;
-        if keys <= 1 || keys_read <= INLINE_KEYS_READ_MAX && !may_block {
+        if keys <= 1 || keys_read <= INLINE_KEYS_READ_MAX.get() && !may_block {
             let response = reader.range(request);
             self.keys_read = keys_read;
             return response;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::error::io_error;
 use super::{Error, LOCK, Paths, is_same_dir, kind};
+use crate::base::tunable::Tunable;
 use crate::storage::fs::{self, Disk, Lock, OpenMode};
 
 /// Number of attempts to acquire a held lock. Retries are needed because a forked child shares
@@ -16,7 +17,7 @@ use crate::storage::fs::{self, Disk, Lock, OpenMode};
 const ATTEMPTS: u32 = 10;
 /// Number of attempts if the `lock` file holds this process's PID. A stopped member keeps its locks
 /// until its last write completes. Amounts to one minute, or less in tests.
-const SAME_PID_ATTEMPTS: u32 = if cfg!(test) { 40 } else { 1200 };
+const SAME_PID_ATTEMPTS: Tunable<u32> = Tunable::new(1200, 40);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Number of attempts after which the wait is logged.
@@ -89,7 +90,7 @@ impl Locks {
             }
             let pid = fs::read(disk, &dir.join(LOCK)).ok();
             let pid = pid.and_then(|bytes| std::str::from_utf8(&bytes).ok()?.trim().parse().ok());
-            if attempts >= if pid == Some(std::process::id()) { SAME_PID_ATTEMPTS } else { ATTEMPTS } {
+            if attempts >= if pid == Some(std::process::id()) { SAME_PID_ATTEMPTS.get() } else { ATTEMPTS } {
                 return Err(Error::InUse { dir: dir.to_owned(), pid });
             }
             if attempts == SILENT_ATTEMPTS {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
 
+use super::bolt_writer::finish_hash;
 use super::layout::HASH_BYTES;
-use super::write::finish_hash;
 use super::{Error, io_error};
 use crate::storage::fs::compressed;
 use crate::storage::fs::{Disk, File, OpenMode};

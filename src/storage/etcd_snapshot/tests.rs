@@ -3,9 +3,12 @@
 use proptest::prelude::*;
 
 use std::fs;
+use std::sync::Arc;
 
 use super::*;
 use crate::proto::Put;
+use crate::proto::Record;
+use crate::storage::fs::RealDisk;
 
 /// Written by etcd 3.7.3: three puts, a delete, a leased key, a 9,000-byte value, a compaction at 3, a user, a role.
 const ETCD_SNAPSHOT: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.snapshot");

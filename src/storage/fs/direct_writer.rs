@@ -11,9 +11,10 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 
 use super::{File, Mapping, PAGE_BYTES};
+use crate::base::tunable::Tunable;
 
 /// Size of each direct write. A smaller file is written through the page cache.
-const BUFFER_BYTES: usize = if cfg!(test) { 4 * PAGE_BYTES } else { 2 << 20 };
+const BUFFER_BYTES: Tunable<usize> = Tunable::new(2 << 20, 4 * PAGE_BYTES);
 
 /// A [`File`] that appends with direct I/O. A write may report the failure of an earlier write, and
 /// a sync reports every failure.
@@ -46,7 +47,7 @@ struct AlignedBuffer {
 
 impl AlignedBuffer {
     fn new() -> Self {
-        let mut buffer = Vec::<u8>::with_capacity(BUFFER_BYTES + PAGE_BYTES);
+        let mut buffer = Vec::<u8>::with_capacity(BUFFER_BYTES.get() + PAGE_BYTES);
         let start = buffer.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
         buffer.resize(start, 0);
         Self { buffer, start }
@@ -74,13 +75,13 @@ impl AlignedBuffer {
 impl Appender {
     fn append(&mut self, file: &Arc<dyn File>, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let (part, rest) = bytes.split_at(bytes.len().min(BUFFER_BYTES - self.active.bytes().len()));
+            let (part, rest) = bytes.split_at(bytes.len().min(BUFFER_BYTES.get() - self.active.bytes().len()));
             self.active.buffer.extend_from_slice(part);
-            if self.active.bytes().len() == BUFFER_BYTES {
+            if self.active.bytes().len() == BUFFER_BYTES.get() {
                 let empty = self.wait()?.unwrap_or_else(AlignedBuffer::new);
                 let (mut full, offset) = (std::mem::replace(&mut self.active, empty), self.offset);
                 let (direct, file) = (self.direct.clone(), file.clone());
-                self.offset += BUFFER_BYTES as u64;
+                self.offset += BUFFER_BYTES.get() as u64;
                 let in_flight =
                     std::thread::Builder::new().spawn(move || full.write_pages(&*direct, &*file, offset).map(|_| full));
                 self.in_flight = Some(in_flight.inspect_err(|error| self.failure = Some(error.kind()))?);
@@ -195,7 +196,10 @@ mod tests {
 
     /// Generates pairs of an append length and a follow-up operation.
     fn steps() -> impl Strategy<Value = Vec<(usize, u8)>> {
-        prop::collection::vec((prop_oneof![0..40_000_usize, Just(PAGE_BYTES), Just(BUFFER_BYTES)], 0..12_u8), 1..12)
+        prop::collection::vec(
+            (prop_oneof![0..40_000_usize, Just(PAGE_BYTES), Just(BUFFER_BYTES.get())], 0..12_u8),
+            1..12,
+        )
     }
 
     fn write(file: &dyn File, steps: &[(usize, u8)]) -> Vec<u8> {
@@ -224,7 +228,7 @@ mod tests {
         let file = disk.open(path, OpenMode::Create).unwrap();
         let file = DirectWriter::new(file, disk.open(path, OpenMode::Direct).unwrap());
         disk.set_faults(Faults { fail_write_after: Some(0), ..Faults::default() });
-        file.write_at(0, &[1; BUFFER_BYTES + 1]).unwrap();
+        file.write_at(0, &vec![1; BUFFER_BYTES.get() + 1]).unwrap();
         assert!(file.sync_all().is_err() && file.sync_all().is_err());
     }
 

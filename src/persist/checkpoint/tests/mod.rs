@@ -160,8 +160,8 @@ fn backend_matches(disk: &Mutex<MemoryBackend>, store: &Store, index: u64) -> bo
 
 fn install(live: &LiveState, store: &Store) {
     drop(live.store.replace(copy(store)));
-*live.applied_state.lock() = applied_state(20);
-live.applied_index.store(20, Ordering::Release);
+    *live.applied_state.lock() = applied_state(20);
+    live.applied_index.store(20, Ordering::Release);
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn removal_makes_progress_across_frequent_restarts() {
     let disk = Arc::default();
     let state = live_state(Store::new(), applied_state(10));
     let (inner, mut writer) = checkpoint(&state, &disk, None);
-    for _ in 0..10 * REMOVAL_STEP_RECORDS {
+    for _ in 0..10 * REMOVAL_STEP_RECORDS.get() {
         put(&state.store, "superseded", 1);
     }
     writer.commit(&inner).unwrap();

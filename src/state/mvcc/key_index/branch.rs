@@ -7,12 +7,15 @@ use super::node::{Split, Subtree};
 use super::separators::Separators;
 use super::sparse::take_exact;
 use super::stats::{Bounds, Stats};
+use crate::base::tunable::Tunable;
 
 /// The most children per branch. Small in tests, like the leaf size.
-pub const BRANCH_MAX: usize = if cfg!(test) { 4 } else { 64 };
+pub const BRANCH_MAX: Tunable<usize> = Tunable::new(64, 4);
 
 /// As with leaves, siblings are merged if the result is at most three quarters full.
-pub const MERGED_BRANCH_MAX: usize = BRANCH_MAX / 4 * 3;
+pub fn merged_branch_max() -> usize {
+    BRANCH_MAX.get() / 4 * 3
+}
 
 /// Subtrees of one height, in key order, with separators between them.
 #[derive(Clone, Debug)]
@@ -59,7 +62,7 @@ impl Branch {
             self.children.reserve_exact(GROWTH_STEP);
         }
         self.children.insert(pos + 1, split.right);
-        if self.children.len() <= BRANCH_MAX {
+        if self.children.len() <= BRANCH_MAX.get() {
             return None;
         }
         let middle = self.children.len() / 2;

@@ -9,12 +9,13 @@ use super::packed::PackedVersions;
 use super::prefetch::prefetch_records;
 use super::sparse::{SparseArray, bits_from, is_bit_set, mask, take_exact, with_gap};
 use super::versions::{Garbage, PACKED_UNDER_LOCK_MAX, Version, VersionRef, Versions, pack_flushed};
+use crate::base::tunable::Tunable;
 use crate::proto::Record;
 use crate::state::mvcc::event::Revision;
 
 /// While a key has more versions on the heap, its flushed versions are packed in batches of this
 /// size.
-const PACK_BATCH: usize = if cfg!(test) { 2 } else { 8 };
+const PACK_BATCH: Tunable<usize> = Tunable::new(8, 2);
 
 /// A leaf's entries in key order. There are at most 64, because each has one bit in the bitmaps.
 /// All `blocks` parameters must be the owning index's table.
@@ -267,7 +268,8 @@ impl Entries {
         // Defer packing only if the next version has yet to be flushed, because that flush retries
         // it.
         let can_defer = versions.get(offset + 1).is_some_and(|next| next.record.block().is_none());
-        let is_due = if *is_blocked { offset == 0 } else { !can_defer || (offset + 1).is_multiple_of(PACK_BATCH) };
+        let is_due =
+            if *is_blocked { offset == 0 } else { !can_defer || (offset + 1).is_multiple_of(PACK_BATCH.get()) };
         if is_due {
             pack_flushed(loose, self.packed.get_or_default(pos), blocks, PACKED_UNDER_LOCK_MAX);
             *is_blocked = loose.find_newest(is_old).is_some();

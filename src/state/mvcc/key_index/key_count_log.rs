@@ -10,10 +10,11 @@ use std::sync::Arc;
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::list::{HasRevision, List};
+use crate::base::tunable::Tunable;
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
 /// Items per run: few enough to copy cheaply when a view shares the run.
-const RUN_MAX: usize = if cfg!(test) { 4 } else { 128 };
+const RUN_MAX: Tunable<usize> = Tunable::new(128, 4);
 
 /// Key creations and deletions in revision order.
 #[derive(Clone, Debug, Default)]
@@ -53,7 +54,7 @@ impl KeyCountLog {
     /// Logs that `key` was created or deleted at revision `main`, which must not precede any logged
     /// revision.
     pub fn push(&mut self, key: &[u8], main: i64, created: bool) {
-        if self.open.len == RUN_MAX {
+        if self.open.len == RUN_MAX.get() {
             let mut full = std::mem::take(&mut self.open);
             if let Some(full) = Arc::get_mut(&mut full) {
                 full.last_key = Vec::new();
@@ -98,7 +99,7 @@ impl KeyCountLog {
         if self.open.main <= at_rev {
             return 0;
         }
-        self.open.len + self.full.count_newer(at_rev, max / RUN_MAX as u64) * RUN_MAX
+        self.open.len + self.full.count_newer(at_rev, max / RUN_MAX.get() as u64) * RUN_MAX.get()
     }
 
     /// Returns creations minus deletions after `at_rev`, among the keys that satisfy `is_selected`.
@@ -127,7 +128,7 @@ impl KeyCountLog {
     /// more than `max` newer items. Drop the result outside any lock.
     #[must_use]
     pub fn trim(&mut self, max: u64) -> impl Sized + use<> {
-        let runs = max.div_ceil(RUN_MAX as u64) as usize;
+        let runs = max.div_ceil(RUN_MAX.get() as u64) as usize;
         let oldest = self.full.iter().nth(runs).map(|run| run.main);
         oldest.map(|at_rev| self.prune(at_rev))
     }
@@ -184,9 +185,9 @@ mod tests {
     proptest! {
         #[test]
         fn net_creations_match_the_model(
-            items in proptest::collection::vec((any::<[bool; 3]>(), 0..3_i64, any::<bool>()), 0..40),
-            at_rev in 0..60_i64,
-            pruned_at in 0..60_i64,
+            items in proptest::collection::vec((any::<[bool; 3]>(), 0..3_i64, any::<bool>()), 0..3 * RUN_MAX.get() + 28),
+            at_rev in 0..3 * RUN_MAX.get() as i64 + 48,
+            pruned_at in 0..3 * RUN_MAX.get() as i64 + 48,
         ) {
             let mut log = KeyCountLog::default();
             let mut main = 1;
@@ -208,7 +209,7 @@ mod tests {
                 prop_assert_eq!(pinned.net_created_since(at_rev, is_selected), expected(&all[..=len], at_rev));
             }
             let newer = all.iter().filter(|(_, main, _)| *main > at_rev).count();
-            prop_assert!((newer..newer + RUN_MAX).contains(&log.count_newer(at_rev, u64::MAX)));
+            prop_assert!((newer..newer + RUN_MAX.get()).contains(&log.count_newer(at_rev, u64::MAX)));
             let mut trimmed = log.clone();
             drop(trimmed.trim(7));
             if trimmed.covers(at_rev) {

@@ -9,22 +9,27 @@ use super::search::{common_prefix_len, find, head};
 use super::separators::shortest_separator;
 use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
 use super::versions::{Garbage, Version, Versions};
+use crate::base::tunable::Tunable;
 use crate::state::mvcc::event::Revision;
 use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
 
 /// The most entries per leaf. Tests use small nodes, so that a few keys make a deep tree.
-pub const LEAF_MAX: usize = if cfg!(test) { 8 } else { 64 };
-const _: () = assert!(LEAF_MAX <= u64::BITS as usize, "a leaf has one bit for each entry");
+pub const LEAF_MAX: Tunable<usize> = Tunable::new(64, 8);
+const _: () = assert!(LEAF_MAX.production() <= u64::BITS as usize, "a leaf has one bit for each entry");
 
 /// Siblings are merged if the result is at most three quarters full, so that the next insert does
 /// not split it again.
-pub const MERGED_LEAF_MAX: usize = LEAF_MAX / 4 * 3;
+pub fn merged_leaf_max() -> usize {
+    LEAF_MAX.get() / 4 * 3
+}
 
 /// The number of entries or children by which a node's capacity grows.
 pub const GROWTH_STEP: usize = 8;
 
 /// The most candidate entries among which a version is searched by revision rather than by key.
-const REVISION_SEARCH_MAX: usize = LEAF_MAX / 4;
+fn revision_search_max() -> usize {
+    LEAF_MAX.get() / 4
+}
 
 /// The separator and the right half of a split node.
 pub type RightHalf<N> = (Box<[u8]>, N);
@@ -64,7 +69,7 @@ impl Leaf {
     /// Reads the output of [`Leaf::write_to`] without touching any record.
     pub fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable) -> Option<Self> {
         let prefix_len = usize::try_from(input.read_varint()?).ok()?;
-        let len = input.read_count().filter(|len| *len <= LEAF_MAX)?;
+        let len = input.read_count().filter(|len| *len <= LEAF_MAX.get())?;
         let (mut heads, mut entries) = (Vec::with_capacity(len), Entries::with_capacity(len));
         for _ in 0..len {
             heads.push(input.read_word()?);
@@ -89,7 +94,7 @@ impl Leaf {
         let mut positions = self.candidates(key);
         match positions.len() {
             0 | 1 => positions.next(),
-            len if len <= REVISION_SEARCH_MAX => {
+            len if len <= revision_search_max() => {
                 positions.find(|pos| self.entries.get(*pos, blocks).written_at(revision).is_some())
             }
             _ => self.find(key).ok(),
@@ -100,8 +105,9 @@ impl Leaf {
     /// key splits a full leaf.
     pub fn write_candidates(&self, key: &[u8]) -> Range<usize> {
         let key_head = head(key, self.prefix_len);
-        let will_split =
-            self.entries.len() == LEAF_MAX && self.heads.last() > Some(&key_head) && !self.heads.contains(&key_head);
+        let will_split = self.entries.len() == LEAF_MAX.get()
+            && self.heads.last() > Some(&key_head)
+            && !self.heads.contains(&key_head);
         if will_split { 0..self.entries.len() } else { self.candidates(key) }
     }
 
@@ -163,7 +169,7 @@ impl Leaf {
                 let version = make_version(None);
                 debug_assert_eq!(version.record().key(), key, "the version must belong to the key");
                 let delta = StatsDelta::for_new_entry(&version);
-                if self.entries.len() < LEAF_MAX {
+                if self.entries.len() < LEAF_MAX.get() {
                     self.insert(pos, version);
                     return (delta, None);
                 }
@@ -189,7 +195,7 @@ impl Leaf {
             }
         }
         if len == self.entries.capacity() {
-            let additional = GROWTH_STEP.min(LEAF_MAX - len);
+            let additional = GROWTH_STEP.min(LEAF_MAX.get() - len);
             self.heads.reserve_exact(additional);
             self.entries.reserve_exact(additional);
         }

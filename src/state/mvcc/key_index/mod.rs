@@ -43,6 +43,7 @@ pub use versions::{Garbage, Version, VersionRef, Versions};
 
 use super::event::Revision;
 use super::image_codec::{ImageReader, ImageWriter};
+use crate::base::tunable::Tunable;
 use crate::proto::{Block, Record};
 
 /// A sentinel main revision that selects the latest state.
@@ -66,7 +67,7 @@ const STEPS_PER_LOG_ITEM: u64 = 4;
 const ENTRIES_PER_LEAF_MIN: u64 = 32;
 
 /// Above this many keys, memory usage is estimated from one leaf in every `LEAF_SAMPLE_INTERVAL`.
-const UNSAMPLED_KEYS_MAX: u64 = if cfg!(test) { 2000 } else { 1 << 16 };
+const UNSAMPLED_KEYS_MAX: Tunable<u64> = Tunable::new(1 << 16, 2000);
 const LEAF_SAMPLE_INTERVAL: usize = 16;
 
 /// The keys that a request selects.
@@ -132,11 +133,11 @@ impl IndexBuilder {
     /// Appends a key, which must sort after all earlier ones. It must not have been created or
     /// deleted after main revision `count_changed_at`.
     pub fn push(&mut self, mut versions: Versions, count_changed_at: i64) {
-        if self.entries.len() == LEAF_MAX / 4 * FILL_QUARTERS {
+        if self.entries.len() == LEAF_MAX.get() / 4 * FILL_QUARTERS {
             self.finish_leaf();
         }
         if self.entries.is_empty() {
-            self.entries.reserve_exact(LEAF_MAX / 4 * FILL_QUARTERS);
+            self.entries.reserve_exact(LEAF_MAX.get() / 4 * FILL_QUARTERS);
         }
         if !versions.loose.is_empty() {
             versions::pack_flushed(&mut versions.loose, &mut versions.packed, &mut self.blocks, usize::MAX);
@@ -153,7 +154,7 @@ impl IndexBuilder {
             let mut children = level.into_iter().peekable();
             level = Vec::new();
             while children.peek().is_some() {
-                level.push(Subtree::branch(children.by_ref().take(BRANCH_MAX / 4 * FILL_QUARTERS).collect()));
+                level.push(Subtree::branch(children.by_ref().take(BRANCH_MAX.get() / 4 * FILL_QUARTERS).collect()));
             }
         }
         KeyIndex {
@@ -199,7 +200,7 @@ impl KeyIndex {
     /// of a small index, and a sample of a large one.
     pub fn memory_usage(&self) -> (u64, u64) {
         let mut size = IndexMemory { index: self.key_count_log.bytes(), records: 0 };
-        let step = if self.live_keys() > UNSAMPLED_KEYS_MAX { LEAF_SAMPLE_INTERVAL } else { 1 };
+        let step = if self.live_keys() > UNSAMPLED_KEYS_MAX.get() { LEAF_SAMPLE_INTERVAL } else { 1 };
         self.root.measure(&self.blocks, &mut size, step);
         (size.index as u64, size.records as u64)
     }

@@ -8,10 +8,10 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use super::blob_table::BlockTable;
-use super::branch::{BRANCH_MAX, Branch, MERGED_BRANCH_MAX};
+use super::branch::{BRANCH_MAX, Branch, merged_branch_max};
 use super::entries::Entries;
 use super::entry::Entry;
-use super::leaf::{Leaf, MERGED_LEAF_MAX};
+use super::leaf::{Leaf, merged_leaf_max};
 use super::prefetch::{PREFETCH_BATCH, prefetch_records};
 use super::separators::{Separators, shortest_separator};
 use super::sparse::mask;
@@ -99,7 +99,7 @@ impl Subtree {
         let node = if width == 0 {
             Node::Leaf(Leaf::read_from(input, blocks)?)
         } else {
-            let height_max = height_max.checked_sub(1).filter(|_| width <= BRANCH_MAX)?;
+            let height_max = height_max.checked_sub(1).filter(|_| width <= BRANCH_MAX.get())?;
             let separators = Arc::new(Separators::read_from(input).filter(|separators| separators.len() + 1 == width)?);
             let mut children = Vec::with_capacity(width);
             for _ in 0..width {
@@ -440,7 +440,7 @@ impl Subtree {
 
     /// Returns true if this node and its right sibling fit in one node with space to spare.
     pub fn can_merge_with(&self, right: &Self) -> bool {
-        let max = if matches!(*self.node, Node::Leaf(_)) { MERGED_LEAF_MAX } else { MERGED_BRANCH_MAX };
+        let max = if matches!(*self.node, Node::Leaf(_)) { merged_leaf_max() } else { merged_branch_max() };
         self.width() + right.width() <= max
     }
 
@@ -490,7 +490,7 @@ impl Subtree {
         match &*self.node {
             Node::Leaf(leaf) => {
                 assert_eq!(leaf.heads.len(), leaf.entries.len());
-                assert!(leaf.entries.len() <= super::leaf::LEAF_MAX);
+                assert!(leaf.entries.len() <= super::leaf::LEAF_MAX.get());
                 leaf.entries.check_invariants();
                 for (entry, head) in leaf.entries.iter(blocks).zip(&leaf.heads) {
                     assert_eq!(*head, super::search::head(entry.key(), leaf.prefix_len));
@@ -503,7 +503,7 @@ impl Subtree {
                 1
             }
             Node::Branch(branch) => {
-                assert!(branch.children.len() <= super::branch::BRANCH_MAX);
+                assert!(branch.children.len() <= super::branch::BRANCH_MAX.get());
                 assert_eq!(branch.separators.len() + 1, branch.children.len());
                 let last = branch.children.len() - 1;
                 let heights = branch.children.iter().enumerate().map(|(pos, child)| {

@@ -18,13 +18,14 @@ use prost::encoding::{decode_varint, encode_varint};
 use triomphe::ThinArc;
 
 use super::list::{List, RemovedItems};
+use crate::base::tunable::Tunable;
 use crate::state::mvcc::event::Revision;
 
 /// The longest run that is stored inline. Tests use short runs, so that a few versions exercise
 /// every representation.
-const INLINE_BYTES: usize = if cfg!(test) { 6 } else { 15 };
+const INLINE_BYTES: Tunable<usize> = Tunable::new(15, 6);
 /// The length at which a run is full. Runs are decoded from the start and copied on every change.
-const RUN_BYTES: usize = if cfg!(test) { 9 } else { 336 };
+const RUN_BYTES: Tunable<usize> = Tunable::new(336, 9);
 /// The most that one item adds to a run: its own encoding, and the re-encoded `main` of the next
 /// item.
 const GROWTH_BYTES_MAX: usize = 10 + 4 * 5 + 10;
@@ -53,7 +54,7 @@ pub struct PackedVersion {
 #[derive(Clone, Debug)]
 pub enum PackedVersions {
     /// A short, zero-padded run, typically of one item. The default is empty.
-    Inline([u8; INLINE_BYTES]),
+    Inline([u8; INLINE_BYTES.production()]),
     /// A single heap-allocated run.
     One(Run),
     /// Several runs.
@@ -110,7 +111,7 @@ impl PackedVersion {
 
 impl Default for PackedVersions {
     fn default() -> Self {
-        Self::Inline([0; INLINE_BYTES])
+        Self::Inline([0; INLINE_BYTES.production()])
     }
 }
 
@@ -152,10 +153,10 @@ impl PackedVersions {
     pub fn extend(&mut self, items: impl IntoIterator<Item = PackedVersion>) {
         let mut items = items.into_iter().fuse().peekable();
         while items.peek().is_some() {
-            let is_full = self.newest_run().len() >= RUN_BYTES;
-            let mut run = RunBuilder { bytes: [0; _], start: RUN_BYTES + GROWTH_BYTES_MAX };
+            let is_full = self.newest_run().len() >= RUN_BYTES.get();
+            let mut run = RunBuilder { bytes: [0; _], start: RUN_BYTES.production() + GROWTH_BYTES_MAX };
             run.prepend(if is_full { &[] } else { self.newest_run() });
-            while run.as_bytes().len() < RUN_BYTES
+            while run.as_bytes().len() < RUN_BYTES.get()
                 && let Some(item) = items.next()
             {
                 run.push(item);
@@ -206,8 +207,8 @@ impl PackedVersions {
     }
 
     fn from_run(run: &[u8]) -> Self {
-        let mut inline = [0; INLINE_BYTES];
-        let Some(prefix) = inline.get_mut(..run.len()) else { return Self::One(alloc_run(run)) };
+        let mut inline = [0; INLINE_BYTES.production()];
+        let Some(prefix) = inline[..INLINE_BYTES.get()].get_mut(..run.len()) else { return Self::One(alloc_run(run)) };
         prefix.copy_from_slice(run);
         Self::Inline(inline)
     }
@@ -270,7 +271,7 @@ impl DroppedVersions {
 
 /// Builds a run backwards from the end of a buffer, because the newest item comes first.
 struct RunBuilder {
-    bytes: [u8; RUN_BYTES + GROWTH_BYTES_MAX],
+    bytes: [u8; RUN_BYTES.production() + GROWTH_BYTES_MAX],
     start: usize,
 }
 
@@ -364,6 +365,21 @@ mod tests {
     /// Generates mostly one-byte varints, so that a run holds several items.
     fn any_number() -> impl Strategy<Value = u32> {
         prop_oneof![12 => 0..3_u32, 1 => any::<u32>(), 1 => Just(u32::MAX)]
+    }
+
+    #[test]
+    fn versions_are_found_and_removed_across_run_boundaries() {
+        // An item takes at least four bytes, so these fill several runs.
+        let last = RUN_BYTES.get() as i64;
+        let item = |main| PackedVersion { main, sub: 0, tombstone: false, block: 1, start: 2, len: 3 };
+        let mut packed = PackedVersions::default();
+        (1..=last).for_each(|main| packed.extend([item(main)]));
+        assert!(packed.full_runs().is_some_and(|full| full.iter().count() > 1));
+        for main in 1..=last {
+            assert_eq!(packed.find_newest(|revision| revision.main <= main), Some(item(main)));
+            packed.remove_old(|revision| revision.main < main, &mut DroppedVersions::default());
+            assert!(packed.iter(|_| true).eq((main..=last).rev().map(item)));
+        }
     }
 
     proptest! {

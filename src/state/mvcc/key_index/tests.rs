@@ -205,3 +205,40 @@ fn get_version_does_not_read_the_newest_record() {
     }
     assert!(index.get_version(b"c", revision(2)).is_none());
 }
+
+#[test]
+fn leaves_and_branches_split_and_merge() {
+    // Twice as many keys as one branch of full leaves holds.
+    let keys = 2 * (LEAF_MAX.get() * BRANCH_MAX.get()) as i64;
+    // A prime multiplier permutes the keys, so that nodes split throughout the tree.
+    let key_at = |main: i64| (main * 7919 % keys).to_be_bytes();
+    let height = |index: &KeyIndex| index.root.check_invariants(&index.blocks, Bounds::default());
+    let mut index = KeyIndex::default();
+    let leaf_height = height(&index);
+    for main in 1..=keys {
+        let key = key_at(main);
+        let record = Record::put(Put { key: &key, mod_revision: main, ..Put::default() });
+        index.write(&key, |_| Version::new(record, Revision { main, sub: 0 }, false));
+    }
+    assert!(height(&index) >= leaf_height + 2);
+    for main in 1..=keys {
+        let record = index.get(&key_at(main)).and_then(|entry| entry.live_at(keys));
+        assert_eq!(record.map(|record| record.mod_revision()), Some(main));
+    }
+    assert_eq!(index.count(span(b"", b""), keys / 2), keys as u64 / 2);
+
+    let (main, mut sub) = (keys + 1, 0..);
+    index.delete_range(span(&1_i64.to_be_bytes(), &(keys - 1).to_be_bytes()), |entry| {
+        let revision = Revision { main, sub: sub.next().expect("the range is infinite") };
+        Version::new(Record::tombstone(entry.key(), main), revision, true)
+    });
+    let (mut from, mut garbage) = (None, Garbage::default());
+    loop {
+        from = index.compact(from.as_deref(), main + 1, keys as usize / 8, &mut garbage);
+        index.check_invariants();
+        if from.is_none() {
+            break;
+        }
+    }
+    assert_eq!(index.count(span(b"", b""), main + 1), 2);
+}

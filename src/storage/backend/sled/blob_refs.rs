@@ -14,7 +14,7 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use super::TAG_BLOB;
+use super::entry::TAG_BLOB;
 use super::sync::{io_error, sync_dir};
 use crate::storage::backend::{BlobRef, Error, is_reserved};
 

@@ -33,7 +33,7 @@ pub fn is_lock_leaked(dir: &Path) -> bool {
     (0..LOCK_PROBES).all(|_| {
         let is_held = flock(&current, FlockOperation::NonBlockingLockExclusive).is_err();
         if is_held {
-            std::thread::sleep(super::LOCK_RETRY_DELAY);
+            std::thread::sleep(super::open::LOCK_RETRY_DELAY);
         }
         is_held
     })

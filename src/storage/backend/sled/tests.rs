@@ -2,10 +2,16 @@
 //! quarantined.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::sync_channel;
+use std::{fs, thread};
 
 use proptest::prelude::*;
 
+use super::cache::{SCAN_CACHE_BYTES_MAX, SMALL_ENTRIES_MAX, scaled_cache_limit};
+use super::entry::{CHUNK_BYTES, TAG_BLOB};
+use super::open::{HANG_REASON, UNFINISHED};
 use super::*;
+use crate::base::memory_budget;
 use crate::storage::backend::memory::MemoryBackend;
 use crate::storage::backend::{BlobRef, META_END, META_START, REVISIONS_END, REVISIONS_START, RevisionKey, meta_key};
 
@@ -132,7 +138,10 @@ fn rate_limited_verification_bounds_memory() {
     let dir = tempfile::tempdir().unwrap();
     let (mut backend, mut writes) = (open(dir.path()), WriteBatch::default());
     for main in 1..=160 {
-        writes.put(&RevisionKey { main, sub: 0, tombstone: false }.encode(), &[7; SCAN_CACHE_BYTES_MAX as usize / 64]);
+        writes.put(
+            &RevisionKey { main, sub: 0, tombstone: false }.encode(),
+            &vec![7; SCAN_CACHE_BYTES_MAX.get() as usize / 64],
+        );
     }
     backend.write(&writes).unwrap();
     backend.flush().unwrap();
@@ -140,7 +149,7 @@ fn rate_limited_verification_bounds_memory() {
     drop(backend);
     for (bytes_per_second, caches_all) in [(None, true), (Some(u64::MAX), false)] {
         let backend = SledBackend::open(SledConfig { bytes_per_second, ..config(dir.path()) }).unwrap();
-        assert_eq!((backend.checksum, backend.cached_bytes() > SCAN_CACHE_BYTES_MAX), (checksum, caches_all));
+        assert_eq!((backend.checksum, backend.cached_bytes() > SCAN_CACHE_BYTES_MAX.get()), (checksum, caches_all));
     }
 }
 
@@ -151,7 +160,7 @@ fn reopen_count_does_not_grow_with_database_size() {
     let reopen_counts = [1, 4].map(|scale| {
         let dir = tempfile::tempdir().unwrap();
         let (mut backend, mut writes) = (open(dir.path()), WriteBatch::default());
-        for main in 1..=(scale * SMALL_ENTRIES_MAX).cast_signed() {
+        for main in 1..=(scale * SMALL_ENTRIES_MAX.get()).cast_signed() {
             writes.put(&RevisionKey { main, sub: 0, tombstone: false }.encode(), &[7; 140]);
         }
         backend.write(&writes).unwrap();

@@ -12,12 +12,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use crate::base::clock::Clock;
+use crate::base::tunable::Tunable;
 use crate::storage::fs::{self, File};
 
 /// Size of every chunk except the last.
 pub const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum number of chunks in memory per spool.
-const MEMORY_CHUNKS_MAX: usize = if cfg!(test) { 4 } else { 32 };
+const MEMORY_CHUNKS_MAX: Tunable<usize> = Tunable::new(32, 4);
 /// The writer waits for readers only while its average rate stays above this value. This also caps
 /// the growth rate of the spill file.
 const BYTES_PER_SECOND_MIN: f64 = (64 << 20) as f64;
@@ -93,8 +94,8 @@ pub struct SpilledChunk {
 
 /// Creates a spool over an empty file. Returns the writer and the start position for readers.
 pub fn create(file: Arc<dyn File>) -> (Writer, Position) {
-    let (recycle, free) = sync_channel(MEMORY_CHUNKS_MAX);
-    (0..MEMORY_CHUNKS_MAX).for_each(|_| drop(recycle.try_send(Vec::new())));
+    let (recycle, free) = sync_channel(MEMORY_CHUNKS_MAX.get());
+    (0..MEMORY_CHUNKS_MAX.get()).for_each(|_| drop(recycle.try_send(Vec::new())));
     let (link, clock) = (Link::default(), Clock::system());
     let writer =
         Writer { file, file_bytes: 0, bytes: 0, current: Vec::new(), tail: link.clone(), free, recycle, clock };

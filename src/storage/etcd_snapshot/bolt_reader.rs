@@ -9,11 +9,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::bolt_writer::sha256;
 use super::layout::{
     BRANCH, BUCKET, BUCKET_HEADER_BYTES, ELEMENT_BYTES, HASH_BYTES, LEAF, META_BYTES, Meta, PAGE_HEADER_BYTES, u16_at,
     u32_at, u64_at,
 };
-use super::write::sha256;
 use super::{Error, io_error};
 use crate::storage::fs::compressed;
 use crate::storage::fs::{Disk, File, OpenMode, Stream};
