@@ -87,6 +87,7 @@ pub struct Server {
     pub is_leader: IntGauge,
     pub is_learner: IntGauge,
     pub leader_changes_seen: IntCounter,
+    pub leader_timeouts: IntCounter,
     pub heartbeat_send_failures: IntCounter,
     pub learner_promote_successes: IntCounter,
     /// By `Reason`, which is etcd's error message.
@@ -334,6 +335,10 @@ impl Server {
             is_learner: registrar.gauge("etcd_server_is_learner", "1 if this member is a learner, otherwise 0."),
             leader_changes_seen: registrar
                 .counter("etcd_server_leader_changes_seen_total", "Leader changes seen by this member."),
+            leader_timeouts: registrar.counter(
+                "kelson_leader_timeouts_total",
+                "Times that this member's leader went silent or lost its quorum. Excludes planned transfers.",
+            ),
             heartbeat_send_failures: registrar.counter(
                 "etcd_server_heartbeat_send_failures_total",
                 "Heartbeats that this member sent late while it was the leader; a sign of overload.",

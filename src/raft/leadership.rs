@@ -203,7 +203,6 @@ impl Node {
             self.fail_with(REMOVED.to_owned());
         }
         self.peers.update(cluster_members.membership.membership(), |id| self.is_removed(id));
-        self.log_store.set_voters(server.membership_config.membership());
         self.track_acks(server.membership_config.membership());
         // openraft ticks 50 times per second to send heartbeats and start elections. A follower
         // that has just heard from its leader needs neither. Nor does the leader of a single-member
@@ -222,6 +221,9 @@ impl Node {
             && self.applier.applied_term() == term
             && self.applier.applied_index() >= self.leader_start_index.load(Ordering::Acquire);
         let current = Leadership { leader, term, is_leading };
+        if let Some(lost) = before.leader.filter(|&lost| leader != Some(lost)) {
+            self.count_leader_timeout(lost, is_raft_leader, server.membership_config.membership());
+        }
         if current != before {
             match leader {
                 Some(leader) if before.leader != Some(leader) => {
@@ -241,6 +243,25 @@ impl Node {
         match leader {
             Some(leader) => is_leading || leader != me,
             None => !is_new,
+        }
+    }
+
+    /// Counts the loss of leader `lost`, unless it was planned.
+    ///
+    /// A transfer replaces a leader that was heard from moments ago, whereas an election follows
+    /// an election timeout of silence. This test needs only local state, so it also works after a
+    /// restart and on learners, which receive no transfer request.
+    fn count_leader_timeout(&self, lost: u64, is_raft_leader: bool, membership: &Membership) {
+        let has_timed_out = if lost == self.identity.member_id {
+            // openraft keeps a leader in that state when it loses its quorum.
+            is_raft_leader
+        } else {
+            // The candidate may have missed the last heartbeat, up to 1/5 of the timeout.
+            self.time_since_leader_contact().is_some_and(|silence| silence >= self.election_timeout() * 3 / 4)
+        };
+        let remains_voter = membership.get_joint_config().last().is_some_and(|voters| voters.contains(&lost));
+        if has_timed_out && remains_voter {
+            self.meter().metrics.server.leader_timeouts.inc();
         }
     }
 

@@ -8,12 +8,13 @@ use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use serde_json::Value;
 
 use crate::authority::Authority;
 use crate::common;
 use crate::common::put;
 use crate::process::{first_line, start};
-use crate::processes::{KELSON, Member, initial_cluster, tool};
+use crate::processes::{KELSON, Member, initial_cluster, leader, start_all, start_three, tool};
 use crate::ui::page;
 
 /// Runs a kelson command and returns its combined output and exit code.
@@ -31,6 +32,97 @@ fn explain_reports_healthy_cluster() {
     let (text, code) = ask("explain", &endpoint, &["--time", "10ms"]);
     assert!(text.contains("No problems found.") && text.contains(" leader "), "{text}");
     assert_eq!(code, Some(0), "{text}");
+}
+
+/// Runs `explain -w json`, which must print nothing but JSON.
+fn explain_json(endpoint: &str, args: &[&str]) -> (Value, Option<i32>) {
+    let (text, code) = ask("explain", endpoint, &[&["-w", "json", "--time=10ms"][..], args].concat());
+    (serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}")), code)
+}
+
+#[test]
+fn explain_prints_json_with_the_same_exit_codes() {
+    let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
+    let endpoint = first_line(&mut stdout)["endpoint"].as_str().unwrap().to_owned();
+    let directory = tempfile::tempdir().unwrap();
+    let bundle = directory.path().join("report.json");
+    let (report, code) = explain_json(&endpoint, &["--bundle", bundle.to_str().unwrap()]);
+    assert!(report["healthy"] == true && code == Some(0) && bundle.exists(), "{report}");
+    let cluster = &report["clusters"][0];
+    assert_eq!(cluster["members"][0]["role"], "leader");
+    assert_eq!(cluster["members"][0]["id"], cluster["leader"].as_str().unwrap());
+
+    let (report, code) = explain_json(&Member::new(directory.path(), "never-started").client_url, &[]);
+    assert!(report["healthy"] == false && code == Some(2), "{report}");
+    let finding = &report["clusters"][0]["findings"][0];
+    assert!(finding["severity"] == "problem" && finding["advice"].is_string(), "{report}");
+}
+
+/// Returns the sum of the members' `kelson_leader_timeouts_total`.
+async fn leader_timeouts(members: &[Member]) -> u64 {
+    let mut sum = 0;
+    for member in members {
+        let (_, metrics) = page(&member.client_url, "/metrics").await;
+        let count = metrics.lines().find_map(|line| line.strip_prefix("kelson_leader_timeouts_total "));
+        sum += count.unwrap().parse::<u64>().unwrap();
+    }
+    sum
+}
+
+#[tokio::test]
+async fn planned_leader_changes_are_not_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    // A long timeout keeps a busy test machine from causing a real election.
+    let flags = ["--election-timeout=5000".to_owned()];
+    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
+    start_all(&mut members).await;
+    let id_of = |role: &str, endpoint: &str| {
+        let (report, _) = explain_json(endpoint, &[]);
+        let member = report["clusters"][0]["members"].as_array().unwrap().iter().find(|member| member["role"] == role);
+        member.unwrap()["id"].as_str().unwrap().to_owned()
+    };
+    for index in 0..members.len() {
+        members[index].stop().await;
+        members[index].restart();
+        members[index].ready().await;
+        assert_eq!(leader_timeouts(&members).await, 0, "after a graceful restart");
+    }
+    for _ in 0..4 {
+        let endpoint = &members[leader(&members).await].client_url;
+        let target = id_of("follower", endpoint);
+        common::until("the transfer", async || ask("ctl", endpoint, &["move-leader", &target]).1 == Some(0)).await;
+    }
+    let (text, _) = ask("explain", &members[0].client_url, &["--time=10ms"]);
+    assert!(!text.contains("the leader changed") && !text.contains("the leader timed out"), "{text}");
+    assert_eq!(leader_timeouts(&members).await, 0, "after move-leader");
+
+    let index = leader(&members).await;
+    let mut removed = members.remove(index);
+    let id = id_of("leader", &removed.client_url);
+    let remove = async || {
+        let (text, code) = ask("ctl", &members[0].client_url, &["member", "remove", &id]);
+        code == Some(0) || text.contains("member not found")
+    };
+    common::until("the removal", remove).await;
+    removed.ended().await;
+    leader(&members).await;
+    assert_eq!(leader_timeouts(&members).await, 0, "after the leader's removal");
+}
+
+#[tokio::test]
+async fn leader_crash_and_quorum_loss_count_as_timeouts() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_three(directory.path()).await;
+    let index = leader(&members).await;
+    members.remove(index).kill();
+    common::until("a follower to count the crash", async || leader_timeouts(&members).await > 0).await;
+
+    let index = leader(&members).await;
+    let mut follower = members.remove(1 - index);
+    members[0].ready().await;
+    let before = leader_timeouts(&members).await;
+    follower.kill();
+    common::until("the leader to count the quorum loss", async || leader_timeouts(&members).await > before).await;
 }
 
 #[test]
@@ -142,7 +234,7 @@ async fn explain_reports_problems_with_remedies() {
     assert!(!bundle.contains("hunter2"));
     let (_, variables) = page(&members[0].client_url, "/debug/vars").await;
     assert!(variables.contains("--discovery-password=***") && !variables.contains("hunter2"), "{variables}");
-    let bundle: serde_json::Value = serde_json::from_str(&bundle).unwrap();
+    let bundle: Value = serde_json::from_str(&bundle).unwrap();
     let members = bundle["members"].as_array().unwrap();
     let member = members.iter().find(|member| member["name"] == "a").unwrap();
     assert_eq!(member["report"]["settings"]["quota-backend-bytes"], "100000");

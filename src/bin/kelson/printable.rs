@@ -14,6 +14,16 @@ pub fn printable(text: &str, chars_max: usize) -> String {
     }
 }
 
+/// Replaces the middle of a long text with `…`, because names often differ only at the end.
+pub fn shorten(text: &str, chars_max: usize) -> String {
+    let count = text.chars().count();
+    if count <= chars_max {
+        return text.to_owned();
+    }
+    let (head, tail) = (chars_max / 2, chars_max.saturating_sub(1) / 2);
+    text.chars().take(head).chain(['…']).chain(text.chars().skip(count - tail)).collect()
+}
+
 /// Quotes an argument of a suggested command, so that pasting the command runs nothing else.
 pub fn shell_quote(text: &str) -> String {
     let text = printable(text, MESSAGE_CHARS_MAX / 3);

@@ -1,4 +1,6 @@
-//! Renders tables in the style of etcdctl and etcdutl.
+//! Renders tables in the style of etcdctl and etcdutl, and compact ones for narrow terminals.
+
+use crate::printable::shorten;
 
 /// Escape sequences that start and end reverse video.
 const HIGHLIGHT: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
@@ -8,6 +10,24 @@ const HIGHLIGHT: [&str; 2] = ["\x1b[7m", "\x1b[0m"];
 pub fn table(titles: &[&str], rows: &[Vec<String>]) -> String {
     let titles: Vec<_> = titles.iter().map(|title| heading(title)).collect();
     highlighted_table(&titles, rows, |_, _| false)
+}
+
+/// Renders a table without borders. The first column holds names, which are left-aligned and
+/// shortened so that the table fits `width_max` if possible.
+pub fn compact_table(titles: &[&str], rows: &[Vec<String>], width_max: usize) -> String {
+    const GAP: usize = 2;
+    const NAME_WIDTH_MIN: usize = 8;
+    let header: Vec<_> = titles.iter().map(|title| heading(title)).collect();
+    let lines = || std::iter::once(&header).chain(rows);
+    let column_width = |column: usize| lines().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<_> = (1..titles.len()).map(|column| GAP + column_width(column)).collect();
+    let name_width = width_max.saturating_sub(widths.iter().sum()).max(NAME_WIDTH_MIN).min(column_width(0));
+    let mut text = String::new();
+    for row in lines() {
+        let values: Vec<_> = row[1..].iter().zip(&widths).map(|(value, width)| format!("{value:>width$}")).collect();
+        text += &format!("{:<name_width$}{}\n", shorten(&row[0], name_width), values.concat());
+    }
+    text
 }
 
 /// Converts a column title to its heading: uppercase, with spaces for underscores.

@@ -65,6 +65,23 @@ pub fn size() -> [usize; 2] {
     size_or_default(tcgetwinsize(io::stdout()).map_or([0, 0], |size| [size.ws_col.into(), size.ws_row.into()]))
 }
 
+/// Returns the columns available on standard output, which are unlimited unless it is a terminal.
+pub fn output_width() -> usize {
+    if io::stdout().is_terminal() { size()[0] } else { usize::MAX }
+}
+
+/// Breaks `line` at spaces into lines of at most `columns` characters. Longer words stay intact.
+pub fn wrap(line: &str, columns: usize) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in line.split(' ') {
+        match lines.last_mut() {
+            Some(last) if last.chars().count() + word.chars().count() < columns => last.extend([" ", word]),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n")
+}
+
 /// Substitutes 80 columns or 24 rows for a dimension of zero, which serial consoles report.
 fn size_or_default([columns, rows]: [usize; 2]) -> [usize; 2] {
     [(columns, 80), (rows, 24)].map(|(reported, fallback)| if reported == 0 { fallback } else { reported })

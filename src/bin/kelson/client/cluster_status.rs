@@ -184,6 +184,15 @@ impl Sample {
         self.status.leader != 0 && self.status.leader == self.member_id()
     }
 
+    /// Returns the role that the member reports for itself.
+    pub fn role(&self) -> &'static str {
+        match (self.is_leader(), self.status.is_learner) {
+            (true, _) => "leader",
+            (false, true) => "learner",
+            (false, false) => "follower",
+        }
+    }
+
     /// Returns a counter's rate per second since `previous`, or `None` if either sample lacks the
     /// counter.
     pub fn rate_since(&self, previous: &Self, name: &str) -> Option<f64> {

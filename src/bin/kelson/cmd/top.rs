@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
 use crate::client::cluster_status::{Cluster, MemberStatus, Poller, Sample, require_status};
-use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable};
-use crate::table::table;
+use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable, shorten};
+use crate::table::{compact_table, table};
 use crate::terminal::{self, Screen};
 
 /// The `top` command.
@@ -48,7 +48,7 @@ const COLUMNS: [&str; 12] = [
     "role",
     "version",
     "db size",
-    "behind",
+    "lag",
     "puts/s",
     "reads/s",
     "watchers",
@@ -57,71 +57,77 @@ const COLUMNS: [&str; 12] = [
     "cpu",
     "memory",
 ];
+/// Indexes into [`COLUMNS`] of the two tables, state and load, shown on a narrow terminal.
+const NARROW_TABLES: [&[usize]; 2] = [&[0, 1, 2, 3, 4, 7], &[0, 5, 6, 8, 9, 10, 11]];
+const PREFIX_COLUMNS: [&str; 5] = ["prefix", "keys", "size", "writes/s", "watchers"];
+/// The width of a typical member table with borders. Narrower terminals get compact tables.
+const BORDERED_WIDTH_MIN: usize = 120;
 
 async fn top(matches: Matches) -> Result<(), ExitError> {
     let interval = matches.duration("interval").max(INTERVAL_MIN);
-    let mut observer = Poller::new(&matches, MEMBER_TIMEOUT).await?;
-    let mut previous = observer.poll().await;
+    let mut poller = Poller::new(&matches, MEMBER_TIMEOUT).await?;
+    let mut previous = poller.poll().await;
     if matches.is_on("once") || !io::stdout().is_terminal() {
         sleep(interval).await;
-        let current = observer.poll().await;
-        print(render_frame(&current, &previous))?;
+        let current = poller.poll().await;
+        print(render_frame(&current, &previous, terminal::output_width()))?;
         return require_status(&current);
     }
     let _screen = Screen::open()?;
     let mut quit = Box::pin(terminal::quit_requested());
-    let mut output = render_frame(&previous, &[]);
+    let mut output = render_frame(&previous, &[], terminal::output_width());
     loop {
         print(terminal::fit(&output, terminal::size()))?;
         tokio::select! {
             () = sleep(interval) => {}
             () = &mut quit => return Ok(()),
         }
-        let current = observer.poll().await;
-        output = render_frame(&current, &previous);
+        let current = poller.poll().await;
+        output = render_frame(&current, &previous, terminal::output_width());
         previous = current;
     }
 }
 
-/// Renders all clusters. Rates are computed against the `previous` poll.
-pub fn render_frame(current: &[Cluster], previous: &[Cluster]) -> String {
+/// Renders all clusters in `width` columns. Rates are computed against the `previous` poll.
+pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> String {
     let section = |cluster: &Cluster| {
-        let prefixes = render_prefixes(cluster, previous);
+        let prefixes = render_prefixes(cluster, previous, width);
         let prefixes = if prefixes.is_empty() { prefixes } else { format!("\n{prefixes}") };
-        format!("{}{prefixes}", render_cluster(cluster, previous))
+        format!("{}{prefixes}", render_cluster(cluster, previous, width))
     };
     current.iter().map(section).collect::<Vec<_>>().join("\n")
 }
 
 /// Finds the same member's sample in the `previous` poll.
-pub fn previous_sample<'a>(previous: &'a [Cluster], vitals: &Sample) -> Option<&'a Sample> {
+pub fn previous_sample<'a>(previous: &'a [Cluster], sample: &Sample) -> Option<&'a Sample> {
     let all = previous.iter().flat_map(|cluster| &cluster.members).filter_map(|observed| observed.sample.as_ref().ok());
     all.into_iter().find(|earlier| {
-        let id = |vitals: &Sample| vitals.status.header.unwrap_or_default().cluster_id;
-        earlier.member_id() == vitals.member_id() && id(earlier) == id(vitals)
+        let id = |sample: &Sample| sample.status.header.unwrap_or_default().cluster_id;
+        earlier.member_id() == sample.member_id() && id(earlier) == id(sample)
     })
 }
 
-/// Renders a cluster's summary line and member table.
-pub fn render_cluster(cluster: &Cluster, previous: &[Cluster]) -> String {
+/// Renders a cluster's summary line and member table in `width` columns.
+pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
     let name = |id: u64| {
         let observed = cluster.members.iter().find(|observed| observed.member.id == id);
         observed.map_or_else(|| format!("{id:x}"), MemberStatus::name)
     };
     let leader = cluster.leader().map_or("none".to_owned(), name);
-    let revisions = cluster.samples().map(|vitals| vitals.status.header.unwrap_or_default().revision);
+    let revisions = cluster.samples().map(|sample| sample.status.header.unwrap_or_default().revision);
     let revision = revisions.max().unwrap_or(0);
     let index = cluster.max_raft_index();
     let mut rows = Vec::new();
     let mut errors = String::new();
     for observed in &cluster.members {
         match &observed.sample {
-            Ok(vitals) => rows
-                .push([vec![observed.name()], member_row(vitals, previous_sample(previous, vitals), index)].concat()),
+            Ok(sample) => rows
+                .push([vec![observed.name()], member_row(sample, previous_sample(previous, sample), index)].concat()),
             Err(reason) => {
                 let state = if observed.authentication_advice().is_some() { "running" } else { "absent" };
                 rows.push([vec![observed.name(), state.to_owned()], vec!["-".to_owned(); COLUMNS.len() - 2]].concat());
-                errors += &format!("{}: {}\n", observed.name(), printable(reason, MESSAGE_CHARS_MAX));
+                let error = format!("{}: {}", observed.name(), printable(reason, MESSAGE_CHARS_MAX));
+                errors += &(terminal::wrap(&error, width) + "\n");
             }
         }
     }
@@ -135,30 +141,43 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster]) -> String {
         },
         id => format!("cluster {id:x}: leader {leader}, revision {revision}, alarms {alarms}"),
     };
-    format!("{title}\n{}{errors}", table(&COLUMNS, &rows))
+    let members = bordered_table(&COLUMNS, &rows, width).unwrap_or_else(|| narrow_member_tables(&rows, width));
+    format!("{}\n{members}{errors}", terminal::wrap(&title, width))
 }
 
-fn member_row(vitals: &Sample, previous: Option<&Sample>, index: u64) -> Vec<String> {
-    let rate = |name: &str| previous.and_then(|previous| vitals.rate_since(previous, name));
+/// Renders a table with borders, or returns `None` if the terminal is too narrow.
+fn bordered_table(titles: &[&str], rows: &[Vec<String>], width: usize) -> Option<String> {
+    let text = table(titles, rows);
+    let fits = width >= BORDERED_WIDTH_MIN && text.lines().all(|line| line.chars().count() <= width);
+    fits.then_some(text)
+}
+
+fn narrow_member_tables(rows: &[Vec<String>], width: usize) -> String {
+    let tables = NARROW_TABLES.map(|columns| {
+        let titles: Vec<_> = columns.iter().map(|&column| COLUMNS[column]).collect();
+        let rows: Vec<Vec<_>> =
+            rows.iter().map(|row| columns.iter().map(|&column| row[column].clone()).collect()).collect();
+        compact_table(&titles, &rows, width)
+    });
+    tables.join("\n")
+}
+
+fn member_row(sample: &Sample, previous: Option<&Sample>, index: u64) -> Vec<String> {
+    let rate = |name: &str| previous.and_then(|previous| sample.rate_since(previous, name));
     let count = |rate: Option<f64>| rate.map_or("-".to_owned(), |rate| format!("{rate:.0}"));
-    let p99 = |name: &str| vitals.p99_since(previous, name).map_or("-".to_owned(), format_millis);
-    let role = match vitals {
-        _ if vitals.is_leader() => "leader",
-        _ if vitals.status.is_learner => "learner",
-        _ => "follower",
-    };
+    let p99 = |name: &str| sample.p99_since(previous, name).map_or("-".to_owned(), format_millis);
     vec![
-        role.to_owned(),
-        vitals.version(),
-        byte_size(vitals.status.db_size.max(0).unsigned_abs()),
-        index.saturating_sub(vitals.status.raft_applied_index).to_string(),
+        sample.role().to_owned(),
+        sample.version(),
+        byte_size(sample.status.db_size.max(0).unsigned_abs()),
+        index.saturating_sub(sample.status.raft_applied_index).to_string(),
         count(rate("etcd_mvcc_put_total")),
         count(rate("etcd_mvcc_range_total")),
-        count(vitals.try_metric("etcd_debugging_mvcc_watcher_total")),
+        count(sample.try_metric("etcd_debugging_mvcc_watcher_total")),
         p99("etcd_disk_wal_fsync_duration_seconds"),
         p99("etcd_server_apply_duration_seconds"),
         rate("process_cpu_seconds_total").map_or("-".to_owned(), |cores| format!("{:.0}%", cores * 100.0)),
-        vitals.try_metric("process_resident_memory_bytes").map_or("-".to_owned(), |bytes| byte_size(bytes as u64)),
+        sample.try_metric("process_resident_memory_bytes").map_or("-".to_owned(), |bytes| byte_size(bytes as u64)),
     ]
 }
 
@@ -169,20 +188,20 @@ pub fn format_millis(seconds: f64) -> String {
 
 /// Renders the top key prefixes by write rate, then by size. Returns an empty string if no member
 /// exports prefix metrics.
-fn render_prefixes(cluster: &Cluster, previous: &[Cluster]) -> String {
-    let has_prefix_metrics = |vitals: &&Sample| vitals.metric("kelson_prefix_keys") > 0.0;
-    let Some(vitals) = cluster.samples().find(has_prefix_metrics) else { return String::new() };
-    let by_prefix = |vitals: &Sample, name: &str| -> BTreeMap<String, f64> {
-        vitals.metrics.iter().flat_map(|metrics| metrics.by_label(name, "prefix").collect::<Vec<_>>()).collect()
+fn render_prefixes(cluster: &Cluster, previous: &[Cluster], width: usize) -> String {
+    let has_prefix_metrics = |sample: &&Sample| sample.metric("kelson_prefix_keys") > 0.0;
+    let Some(sample) = cluster.samples().find(has_prefix_metrics) else { return String::new() };
+    let by_prefix = |sample: &Sample, name: &str| -> BTreeMap<String, f64> {
+        sample.metrics.iter().flat_map(|metrics| metrics.by_label(name, "prefix").collect::<Vec<_>>()).collect()
     };
     let [keys, bytes, writes] =
-        ["keys", "bytes", "writes_total"].map(|name| by_prefix(vitals, &format!("kelson_prefix_{name}")));
-    let earlier = previous_sample(previous, vitals);
+        ["keys", "bytes", "writes_total"].map(|name| by_prefix(sample, &format!("kelson_prefix_{name}")));
+    let earlier = previous_sample(previous, sample);
     let seconds =
-        earlier.map_or(f64::INFINITY, |earlier| (vitals.taken_at - earlier.taken_at).as_secs_f64().max(0.001));
+        earlier.map_or(f64::INFINITY, |earlier| (sample.taken_at - earlier.taken_at).as_secs_f64().max(0.001));
     let writes_before = earlier.map(|earlier| by_prefix(earlier, "kelson_prefix_writes_total")).unwrap_or_default();
     let mut watchers = BTreeMap::new();
-    for (prefix, count) in cluster.samples().flat_map(|vitals| by_prefix(vitals, "kelson_prefix_watchers")) {
+    for (prefix, count) in cluster.samples().flat_map(|sample| by_prefix(sample, "kelson_prefix_watchers")) {
         *watchers.entry(prefix).or_insert(0.0) += count;
     }
     let value_of = |by_prefix: &BTreeMap<String, f64>, prefix: &String| by_prefix.get(prefix).copied().unwrap_or(0.0);
@@ -196,7 +215,11 @@ fn render_prefixes(cluster: &Cluster, previous: &[Cluster]) -> String {
     let row = |(rate, bytes, prefix): &(f64, f64, &String)| {
         let number = |value: f64| format!("{value:.0}");
         vec![
-            if prefix.is_empty() { "(others)".to_owned() } else { printable(prefix, NAME_CHARS_MAX) },
+            if prefix.is_empty() {
+                "(others)".to_owned()
+            } else {
+                shorten(&printable(prefix, usize::MAX), NAME_CHARS_MAX)
+            },
             number(value_of(&keys, prefix)),
             byte_size(*bytes as u64),
             number(*rate),
@@ -204,7 +227,7 @@ fn render_prefixes(cluster: &Cluster, previous: &[Cluster]) -> String {
         ]
     };
     let rows: Vec<_> = busiest.iter().take(PREFIXES_MAX).map(row).collect();
-    table(&["prefix", "keys", "size", "writes/s", "watchers"], &rows)
+    bordered_table(&PREFIX_COLUMNS, &rows, width).unwrap_or_else(|| compact_table(&PREFIX_COLUMNS, &rows, width))
 }
 
 #[cfg(test)]
@@ -217,9 +240,9 @@ mod tests {
     /// Builds a single-member cluster with the given `/metrics` response.
     fn cluster(at: Duration, metrics: Result<&str, &str>) -> [Cluster; 1] {
         let metrics = metrics.map(Scrape::parse).map_err(str::to_owned);
-        let vitals =
+        let sample =
             Ok(Sample { status: StatusResponse::default(), taken_at: at, metrics, clock_offset_seconds: None });
-        let observed = MemberStatus { member: Member::default(), endpoint: "here".to_owned(), sample: vitals };
+        let observed = MemberStatus { member: Member::default(), endpoint: "here".to_owned(), sample: sample };
         [Cluster { id: 9, members: vec![observed] }]
     }
 
@@ -231,15 +254,41 @@ mod tests {
         (status.version, status.errors) = (text.clone(), vec![format!("memberID:1 alarm:{text}")]);
         let member = Member { id: 7, name: text.clone(), ..Default::default() };
         clusters[0].members.push(MemberStatus { member, endpoint: String::new(), sample: Err(text) });
-        let output = render_frame(&clusters, &[]);
+        let output = render_frame(&clusters, &[], usize::MAX);
         assert_eq!(output.matches(r"\x1b[2J\u{9b}\u{202e}x").count(), 6, "{output}");
         assert!(!output.contains('\x1b') && output.lines().all(|line| line.chars().count() < 700), "{output}");
     }
 
     #[test]
+    fn narrow_terminal_shows_every_column_and_shortens_names() {
+        let metrics: [&str; 6] = [
+            &format!("kelson_prefix_keys{{prefix=\"/registry/{}/end\"}} 1234567", "é".repeat(300)),
+            "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.064\"} 0",
+            "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.128\"} 1000",
+            "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} 1000",
+            "process_cpu_seconds_total 3",
+            "process_resident_memory_bytes 250000000\n",
+        ];
+        let previous = cluster(Duration::ZERO, Ok("process_cpu_seconds_total 0\n"));
+        let mut current = cluster(Duration::from_secs(2), Ok(&metrics.join("\n")));
+        let member = &mut current[0].members[0];
+        member.member.name = "production-eu-central-1-control-plane-node-17".to_owned();
+        member.sample.as_mut().unwrap().status.errors = vec!["memberID:0 alarm:NOSPACE".to_owned()];
+        for width in [80, 100, 130, 200] {
+            let text = render_frame(&current, &previous, width);
+            assert!(text.lines().all(|line| line.chars().count() <= width), "{text}");
+            assert!(COLUMNS.iter().all(|title| text.contains(&title.to_uppercase())), "{text}");
+            let has_line = |parts: &[&str]| text.lines().any(|line| parts.iter().all(|part| line.contains(*part)));
+            assert!(has_line(&["node-17", "127.4 ms", "150%", "250 MB"]), "{text}");
+            assert!(has_line(&["/registry/", "é…é", "/end", "1234567"]), "{text}");
+            assert_eq!(text.contains("│ FSYNC"), width == 200, "{text}");
+        }
+    }
+
+    #[test]
     fn nan_metric_does_not_panic() {
         let metrics_text = "kelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_keys{prefix=\"b\"} 1\nkelson_prefix_bytes{prefix=\"a\"} NaN\n";
-        let text = render_frame(&cluster(Duration::ZERO, Ok(metrics_text)), &[]);
+        let text = render_frame(&cluster(Duration::ZERO, Ok(metrics_text)), &[], usize::MAX);
         assert!(text.contains(" a │") && text.contains(" b │"), "{text}");
     }
 
@@ -249,7 +298,7 @@ mod tests {
         clusters[0].members[0].sample.as_mut().unwrap().status.leader = 7;
         let member = Member { id: 7, name: "a".to_owned(), ..Default::default() };
         clusters[0].members.push(MemberStatus { member, endpoint: String::new(), sample: Err("no".to_owned()) });
-        let title = |clusters: &[Cluster]| render_frame(clusters, &[]).lines().next().unwrap().to_owned();
+        let title = |clusters: &[Cluster]| render_frame(clusters, &[], usize::MAX).lines().next().unwrap().to_owned();
         assert_eq!(title(&clusters), "cluster 9: leader a, revision 0, alarms none");
         clusters[0].id = 0;
         assert!(
@@ -266,7 +315,7 @@ mod tests {
         let other = "etcd_mvcc_put_total 6999000\nkelson_prefix_keys{prefix=\"b\"} 1\n";
         let current = || cluster(Duration::from_secs(2), Ok(metrics_text));
         let rows = |current: &[Cluster], previous| {
-            let text = render_frame(current, &cluster(Duration::ZERO, previous));
+            let text = render_frame(current, &cluster(Duration::ZERO, previous), usize::MAX);
             let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
             text.lines().filter(|line| line.starts_with("│ ")).map(words).collect::<Vec<_>>()
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kelson::config::go_parse::{byte_size, go_duration};
 use kelson::internal::base::clock::Clock;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::client::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER};
 use crate::cmd::top::{format_millis, previous_sample};
@@ -20,6 +20,14 @@ pub struct Finding {
     pub is_problem: bool,
     summary: String,
     advice: String,
+}
+
+impl Finding {
+    /// Returns the finding as `--write-out json` prints it.
+    pub fn to_json(&self) -> Value {
+        let severity = if self.is_problem { "problem" } else { "suggestion" };
+        json!({ "severity": severity, "summary": printable(&self.summary, MESSAGE_CHARS_MAX), "advice": self.advice })
+    }
 }
 
 impl fmt::Display for Finding {
@@ -48,8 +56,10 @@ const ROUND_TRIP_SECONDS_MAX: f64 = 0.1;
 const LAG_ENTRIES_MAX: u64 = 5000;
 /// Clock offsets are accurate only to one second.
 const SKEW_SECONDS_MIN: i64 = 2;
-/// This many leader changes, at a rate of at least one per day, are more than restarts explain.
-const LEADER_CHANGES_MAX: f64 = 4.0;
+/// This many leader timeouts, at a rate of at least one per day, are reported.
+const LEADER_TIMEOUTS_MAX: f64 = 3.0;
+/// The same threshold for leader changes, which include the first leader that a member sees.
+const LEADER_CHANGES_MAX: f64 = LEADER_TIMEOUTS_MAX + 1.0;
 const DAY_SECONDS: f64 = 86_400.0;
 /// The fraction of the quota or open file limit at which usage is reported.
 const USAGE_RATIO_MAX: f64 = 0.8;
@@ -289,21 +299,35 @@ fn check_clock_skew(cluster: &Cluster, findings: &mut Findings) {
     }
 }
 
+/// Reports an unstable leader. Planned transfers are ignored if the member can tell them apart.
 fn check_leader_changes(cluster: &Cluster, findings: &mut Findings) {
-    // Each member counts from its own start, so judge the count against its uptime. Report the
-    // highest count among the members that exceed the threshold.
-    let counts = cluster
-        .samples()
-        .map(|sample| (sample.metric("etcd_server_leader_changes_seen_total"), uptime_seconds(sample)));
-    let frequent =
-        counts.filter(|(changes, seconds)| *changes >= LEADER_CHANGES_MAX && changes * DAY_SECONDS >= *seconds);
-    if let Some((changes, seconds)) = frequent.max_by(|one, other| one.0.total_cmp(&other.0)) {
+    const TIMEOUTS: &str = "kelson_leader_timeouts_total";
+    let unclassified = cluster.samples().filter(|sample| sample.try_metric(TIMEOUTS).is_none());
+    if let Some(frequency) = highest_frequency(cluster.samples(), TIMEOUTS, LEADER_TIMEOUTS_MAX) {
         findings.problem(
-            format!("the leader changed {changes} times in {}", go_duration(Duration::from_secs(seconds as u64))),
-            "Unless the changes were planned, check the other findings for slow disks, busy CPUs or network \
-             problems. On a high-latency network, raise --heartbeat-interval and --election-timeout on all members",
+            format!("the leader timed out {frequency}"),
+            "Check the logs for crashes, and the other findings for slow disks, busy CPUs or network problems. On a \
+             high-latency network, raise --heartbeat-interval and --election-timeout on all members",
+        );
+    } else if let Some(frequency) =
+        highest_frequency(unclassified, "etcd_server_leader_changes_seen_total", LEADER_CHANGES_MAX)
+    {
+        findings.problem(
+            format!("the leader changed {frequency}"),
+            "The cause is unknown, because etcd and older kelson members count planned transfers and failures \
+             together. If restarts, move-leader or member removals do not explain it, check the members' logs",
         );
     }
+}
+
+/// Describes the highest value of `counter` that reaches both `threshold` and one per day. Each
+/// member counts from its own start, so its count is judged against its own uptime.
+fn highest_frequency<'a>(samples: impl Iterator<Item = &'a Sample>, counter: &str, threshold: f64) -> Option<String> {
+    let (count, seconds) = samples
+        .map(|sample| (sample.metric(counter), uptime_seconds(sample)))
+        .filter(|(count, seconds)| *count >= threshold && count * DAY_SECONDS >= *seconds)
+        .max_by(|one, other| one.0.total_cmp(&other.0))?;
+    Some(format!("{count} times in {}", go_duration(Duration::from_secs(seconds as u64))))
 }
 
 fn uptime_seconds(sample: &Sample) -> f64 {
@@ -489,7 +513,6 @@ fn check_debug_report(name: &str, report: &Value, findings: &mut Findings) {
 #[cfg(test)]
 mod tests {
     use kelson::proto::etcdserverpb::{Member, ResponseHeader, StatusResponse};
-    use serde_json::json;
 
     use super::*;
     use crate::client::scrape::Scrape;
@@ -679,6 +702,20 @@ mod tests {
             members[1] = member(2, &metrics_text(9, 2400));
         });
         assert!(changes.len() == 1 && changes[0].starts_with("! the leader changed 4 times in 2h0m"), "{changes:?}");
+    }
+
+    #[test]
+    fn only_leader_timeouts_are_blamed_on_disks() {
+        let started = Clock::system().unix_millis() / 1000 - 3600;
+        let changes = format!("etcd_server_leader_changes_seen_total 9\nprocess_start_time_seconds {started}\n");
+        let with = |timeouts: &str| {
+            findings(|members| members[0] = member(1, &format!("{changes}{timeouts}")), &BTreeMap::new())
+        };
+        assert!(with("kelson_leader_timeouts_total 2\n").is_empty());
+        let unstable = with("kelson_leader_timeouts_total 3\n")[0].to_string();
+        assert!(unstable.starts_with("the leader timed out 3 times") && unstable.contains("disks"), "{unstable}");
+        let etcd = with("")[0].to_string();
+        assert!(etcd.contains("The cause is unknown") && !etcd.contains("disks"), "{etcd}");
     }
 
     #[test]

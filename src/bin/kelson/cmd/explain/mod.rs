@@ -17,10 +17,11 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, exit, print, text};
-use crate::client::cluster_status::{Cluster, Poller, require_status};
+use crate::client::cluster_status::{Cluster, Poller, Sample, require_status};
 use crate::cmd::top;
 use crate::etcdctl::json::message;
-use crate::printable::printable;
+use crate::printable::{MESSAGE_CHARS_MAX, printable};
+use crate::terminal;
 use diagnosis::{Finding, MemberReport, diagnose, may_have_backups};
 
 /// The definition of the `explain` command.
@@ -32,9 +33,11 @@ pub const EXPLAIN: Command = Command {
 etcd cluster, and reports problems with suggested fixes. One endpoint is enough to find all members.
 
 Exits with status 0 if there are no problems, 1 if there are, and 2 if no member responds. When
-authentication is enabled, only root can read settings and warnings.",
+authentication is enabled, only root can read settings and warnings.
+
+With --write-out json (-w json), prints the members and findings as one JSON object.",
     example: "  kelson explain
-  kelson explain 10.0.0.1:2379
+  kelson explain 10.0.0.1:2379 -w json
   kelson explain --endpoints https://10.0.0.1:2379 --cacert ca.pem --cert me.pem --key me.key
   kelson explain --user root --bundle report.json",
     flags: &[
@@ -72,23 +75,25 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
     let reports =
         endpoints.map(|entry| async move { (entry.endpoint.clone(), fetch_report(poller, &entry.endpoint).await) });
     let reports: BTreeMap<_, _> = join_all(reports).await.into_iter().collect();
-    let mut findings = Vec::new();
-    let mut text = String::new();
-    for cluster in &current {
-        let cluster_findings = diagnose(cluster, &previous, &reports);
-        text += &format!(
-            "{}\n{}\n{}",
-            top::render_cluster(cluster, &previous),
-            format_findings(&cluster_findings),
-            format_warnings(cluster, &reports)
-        );
-        findings.extend(cluster_findings);
+    let findings: Vec<_> = current.iter().map(|cluster| diagnose(cluster, &previous, &reports)).collect();
+    let diagnoses = current.iter().zip(&findings);
+    let is_json = matches.text("write-out") == "json";
+    if is_json {
+        let clusters: Vec<_> = diagnoses.map(|(cluster, findings)| cluster_json(cluster, findings, &reports)).collect();
+        let is_healthy = !findings.iter().flatten().any(|finding| finding.is_problem);
+        print(format!("{}\n", json!({ "healthy": is_healthy, "clusters": clusters })))?;
+    } else {
+        let sections = diagnoses.map(|(cluster, findings)| {
+            let members = top::render_cluster(cluster, &previous, terminal::output_width());
+            [members, format_findings(findings), format_warnings(cluster, &reports)].join("\n")
+        });
+        print(sections.collect::<String>().trim_end().to_owned() + "\n")?;
     }
-    print(text.trim_end().to_owned() + "\n")?;
-    match matches.text("bundle") {
-        "" => {}
-        path => {
-            write_bundle(path, &current, &reports, &findings)?;
+    let findings = findings.concat();
+    let path = matches.text("bundle");
+    if !path.is_empty() {
+        write_bundle(path, &current, &reports, &findings)?;
+        if !is_json {
             print(format!("Diagnostic bundle written to {path}\n"))?;
         }
     }
@@ -120,6 +125,29 @@ async fn fetch_report(poller: &Poller, endpoint: &str) -> MemberReport {
     let backup = if may_have_backups(&report) { get("/readyz/backup?verbose").await } else { None };
     let backup = backup.filter(|(status, _)| *status != http::StatusCode::NOT_FOUND).map(|(_, text)| text);
     MemberReport { report, backup }
+}
+
+/// Describes a cluster for `--write-out json`. IDs are hexadecimal, and unknown values are null.
+fn cluster_json(cluster: &Cluster, findings: &[Finding], reports: &BTreeMap<String, MemberReport>) -> Value {
+    let hex = |id: u64| (id != 0).then(|| format!("{id:x}"));
+    let members = cluster.members.iter().map(|entry| {
+        let sample = entry.sample.as_ref().ok();
+        json!({
+            "id": hex(entry.member.id),
+            "name": entry.name(),
+            "endpoint": entry.endpoint,
+            "role": sample.map(Sample::role),
+            "version": sample.map(Sample::version),
+            "error": entry.sample.as_ref().err().map(|reason| printable(reason, MESSAGE_CHARS_MAX)),
+            "warnings": reports.get(&entry.endpoint).map(|member| &member.report["warnings"]),
+        })
+    });
+    json!({
+        "id": hex(cluster.id),
+        "leader": cluster.leader().and_then(hex),
+        "members": members.collect::<Vec<_>>(),
+        "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
+    })
 }
 
 fn format_findings(findings: &[Finding]) -> String {
