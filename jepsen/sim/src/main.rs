@@ -103,16 +103,18 @@ fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
     } else {
         print(&outcome, &list);
     }
-    Ok(verdict(&outcome))
+    let (_, exit_code) = verdict(&outcome);
+    Ok(ExitCode::from(exit_code))
 }
 
-fn verdict(outcome: &Outcome) -> ExitCode {
+/// Returns the verdict to print and the matching exit code.
+fn verdict(outcome: &Outcome) -> (&'static str, u8) {
     if !outcome.failures.is_empty() {
-        ExitCode::from(1)
+        ("INVALID", 1)
     } else if !outcome.inconclusive.is_empty() {
-        ExitCode::from(2)
+        ("inconclusive", 2)
     } else {
-        ExitCode::SUCCESS
+        ("valid", 0)
     }
 }
 
@@ -139,7 +141,8 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
     println!("trace hash {} ({} events)", outcome.trace_hash, outcome.events);
     outcome.failures.iter().for_each(|failure| println!("FAILED {failure}"));
     outcome.inconclusive.iter().for_each(|why| println!("inconclusive: {why}"));
-    println!("{}", if outcome.failures.is_empty() { "valid" } else { "INVALID" });
+    let (label, _) = verdict(outcome);
+    println!("{label}");
 }
 
 fn range(text: &str) -> Result<Range<u64>, String> {
@@ -176,5 +179,20 @@ fn main() -> anyhow::Result<ExitCode> {
             Ok(ExitCode::from(summary.exit_code()))
         }
         (None, None) => anyhow::bail!("missing required flag --seed or --seeds"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_verdict_matches_exit_code() {
+        let mut outcome = Outcome::default();
+        assert_eq!(verdict(&outcome), ("valid", 0));
+        outcome.inconclusive.push("too few operations".into());
+        assert_eq!(verdict(&outcome), ("inconclusive", 2));
+        outcome.failures.push("lost write".into());
+        assert_eq!(verdict(&outcome), ("INVALID", 1));
     }
 }

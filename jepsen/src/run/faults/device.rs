@@ -186,24 +186,32 @@ pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Find
     stage.fs()?.faults(|faults| faults.slow_sync = Some(SLOW));
     // The first put may share an fsync that is already in flight.
     stage.put(&client, 200).await;
-    let mut fastest = Duration::MAX;
+    let mut latencies = Vec::new();
     for _ in 0..5 {
         let started = Instant::now();
         if stage.put(&client, 200).await {
-            fastest = fastest.min(started.elapsed());
+            latencies.push(started.elapsed());
         }
     }
     stage.fs()?.faults(|faults| faults.slow_sync = None);
     stage.power_cut()?;
     let wrong = stage.restart_and_judge().await?;
-    let how = format!("the fastest put took {} ms", fastest.as_millis());
-    Ok(match wrong {
-        None if fastest >= SLOW => {
-            Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered()))
-        }
-        None => Finding::invalid(format!("{how}, less than one fsync")),
-        Some(wrong) => Finding::invalid(format!("{how}; after a power cut: {wrong}")),
-    })
+    Ok(judge_slow_sync(&latencies, wrong.as_deref()))
+}
+
+/// Judges the latencies of the acknowledged puts, and any violation found after the power cut.
+fn judge_slow_sync(latencies: &[Duration], violation: Option<&str>) -> Finding {
+    let fastest = latencies.iter().min();
+    let observed = match fastest {
+        Some(latency) => format!("the fastest put took {} ms", latency.as_millis()),
+        None => "no timed put was acknowledged while fsyncs were slow".to_owned(),
+    };
+    match (violation, fastest) {
+        (Some(violation), _) => Finding::invalid(format!("{observed}; after a power cut: {violation}")),
+        (None, None) => Finding::inconclusive(observed),
+        (None, Some(latency)) if *latency < SLOW => Finding::invalid(format!("{observed}, less than one fsync")),
+        (None, Some(_)) => Finding::valid(format!("{observed}; all acknowledged writes survived")),
+    }
 }
 
 /// Number of 1 MB puts: more than a member caches of its WAL, but too few to trigger a snapshot.
@@ -262,4 +270,18 @@ pub async fn read_only(template: &Template, log: PathBuf) -> anyhow::Result<Find
         None => Finding::valid(how),
         Some(wrong) => Finding::invalid(format!("{how}; after the disk became writable again: {wrong}")),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::Verdict;
+
+    #[test]
+    fn slow_sync_passes_only_if_acknowledged_puts_waited() {
+        assert_eq!(judge_slow_sync(&[SLOW], None).verdict, Verdict::Valid);
+        assert_eq!(judge_slow_sync(&[SLOW, SLOW / 2], None).verdict, Verdict::Invalid);
+        assert_eq!(judge_slow_sync(&[], None).verdict, Verdict::Inconclusive);
+        assert_eq!(judge_slow_sync(&[], Some("lost write")).verdict, Verdict::Invalid);
+    }
 }
