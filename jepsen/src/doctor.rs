@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use crate::chaosfs::{ChaosFs, Directories};
-use crate::report::Verdict;
 use crate::target::binary_of;
+use crate::verdict::Verdict;
 
 /// A prerequisite and the result of checking it.
 struct Ability {

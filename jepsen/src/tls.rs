@@ -1,20 +1,18 @@
-//! TLS certificates for the clusters that the harness starts, and the credentials of its clients.
+//! TLS certificates for the clusters that the harness starts and for its clients.
 //!
 //! One CA signs all certificates. Their validity outlasts any injected clock jump. The keys are
 //! stored unprotected in the run directory, because they are for tests only.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::Context;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
 };
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use crate::client::Login;
+pub use crate::client::Credentials;
 
 /// The subdirectory of a run that holds the certificates.
 pub const DIRECTORY: &str = "tls";
@@ -32,42 +30,6 @@ pub struct Files {
     pub cert: PathBuf,
     /// The member's private key.
     pub key: PathBuf,
-}
-
-/// A client's TLS configuration and login. The default is plaintext and unauthenticated.
-#[derive(Clone, Debug, Default)]
-pub struct Credentials {
-    tls: Option<ClientTlsConfig>,
-    login: Login,
-}
-
-impl Credentials {
-    /// Loads PEM files: the CA certificate and, if the members require one, a client certificate
-    /// and key.
-    pub fn read(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow::Result<Self> {
-        let pem = |path: &Path| std::fs::read(path).with_context(|| path.display().to_string());
-        let mut config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem(ca)?));
-        if let Some((cert, key)) = identity {
-            config = config.identity(Identity::from_pem(pem(cert)?, pem(key)?));
-        }
-        Ok(Self { tls: Some(config), login: Login::default() })
-    }
-
-    /// Adds a login as [`ROOT`](crate::client::ROOT) or [`GUEST`](crate::client::GUEST).
-    #[must_use]
-    pub fn of_user(self, name: &'static str) -> Self {
-        Self { login: Login::of(name), ..self }
-    }
-
-    pub(crate) fn login(&self) -> &Login {
-        &self.login
-    }
-
-    /// Returns the TLS configuration. The handshake needs its own timeout, because a paused member
-    /// still accepts TCP connections.
-    pub(crate) fn config(&self, deadline: Duration) -> Option<ClientTlsConfig> {
-        self.tls.clone().map(|config| config.timeout(deadline))
-    }
 }
 
 /// Generates a CA, a certificate for each member's addresses and a client certificate, as PEM files

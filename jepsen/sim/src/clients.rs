@@ -1,6 +1,7 @@
 //! The simulation's client workload. Clients run on their member's host and call its services
 //! directly. They never retry, and they record every request and watch response in the history.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -15,9 +16,9 @@ use parking_lot::Mutex;
 use prost::Message;
 use tonic::Status;
 
-use crate::member::{Live, World};
+use crate::live::Live;
 use crate::plan::Plan;
-use crate::witness::gave_up;
+use crate::witness::{Witness, gave_up};
 
 /// Client request timeout.
 const DEADLINE: Duration = Duration::from_secs(4);
@@ -88,27 +89,37 @@ impl Clients {
     }
 }
 
+/// The shared state that a client task needs.
+pub struct Context {
+    /// The run's plan.
+    pub plan: Arc<Plan>,
+    /// Records the history.
+    pub witness: Arc<Witness>,
+    /// Client state that survives member restarts.
+    pub clients: Arc<Clients>,
+}
+
 /// Runs one client until its member exits or the workload stops.
-pub async fn run(world: World, slot: usize, number: usize, live: Live) {
+pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
     loop {
         let pause = {
-            let mut memory = world.clients.0.lock();
-            memory.minds[slot][number].rng.below(2 * world.plan.pause_ms + 1)
+            let mut memory = context.clients.0.lock();
+            memory.minds[slot][number].rng.below(2 * context.plan.pause_ms + 1)
         };
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        if world.clients.is_stopped() {
+        if context.clients.is_stopped() {
             return;
         }
-        let request = world.clients.0.lock().request(slot, number, &world.plan);
-        let outcome = perform(&world, slot, number, &live, request.clone()).await;
-        world.clients.0.lock().learn(slot, number, &request, &outcome);
+        let request = context.clients.0.lock().request(slot, number, &context.plan);
+        let outcome = perform(&context, slot, number, &live, request.clone()).await;
+        context.clients.0.lock().learn(slot, number, &request, &outcome);
     }
 }
 
 /// Sends a request to a member, without retries, and records the outcome.
-pub async fn perform(world: &World, slot: usize, number: usize, live: &Live, request: Request) -> Outcome {
+pub async fn perform(context: &Context, slot: usize, number: usize, live: &Live, request: Request) -> Outcome {
     let process = {
-        let mut memory = world.clients.0.lock();
+        let mut memory = context.clients.0.lock();
         if number == PROBE {
             memory.processes += 1;
             memory.processes
@@ -116,13 +127,13 @@ pub async fn perform(world: &World, slot: usize, number: usize, live: &Live, req
             memory.minds[slot][number].process
         }
     };
-    let op = world.witness.sends(process, slot as u32, &request);
+    let op = context.witness.sends(process, slot as u32, &request);
     let outcome = match tokio::time::timeout(DEADLINE, send(live, &request)).await {
         Ok(Ok(out)) => Outcome::Ok { out },
         Ok(Err(status)) => call::without_answer(&status),
         Err(_) => gave_up("request timed out"),
     };
-    world.witness.ends(op, outcome.clone());
+    context.witness.ends(op, outcome.clone());
     outcome
 }
 
@@ -255,9 +266,9 @@ impl Memory {
 }
 
 /// Watches all keys until the member exits, resuming where the slot's previous watch stopped.
-pub async fn watch(world: World, slot: usize, live: Live) {
+pub async fn watch(context: Context, slot: usize, live: Live) {
     loop {
-        let (start, resumes) = world.clients.0.lock().watched[slot];
+        let (start, resumes) = context.clients.0.lock().watched[slot];
         let watch = Watch {
             key: "\0".into(),
             end: Some(LAST_KEY.into()),
@@ -270,14 +281,14 @@ pub async fn watch(world: World, slot: usize, live: Live) {
         let requests = futures_util::stream::once(async { Ok(create) }).chain(futures_util::stream::pending());
         let mut answers = live.hub.stream(Box::pin(requests), StreamOptions::default());
         let stream = Stream { process: 10_000 + slot as u32, node: slot as u32, watch, resumes, ..Stream::default() };
-        let id = world.witness.opens(stream);
-        world.clients.0.lock().watched[slot].1 = Some(id);
+        let id = context.witness.opens(stream);
+        context.clients.0.lock().watched[slot].1 = Some(id);
         let mut next = start;
         while let Some(answer) = answers.next().await {
             let answer = match answer {
                 Ok(answer) => message_of(recode(&answer)),
                 Err(status) => {
-                    world.witness.stream(id, |stream| stream.ended = Ended::Broken(status.to_string()));
+                    context.witness.stream(id, |stream| stream.ended = Ended::Broken(status.to_string()));
                     break;
                 }
             };
@@ -287,14 +298,14 @@ pub async fn watch(world: World, slot: usize, live: Live) {
             } else if answer.is_progress() {
                 next = next.max(answer.rev + 1);
             }
-            world.witness.shows(id, answer);
-            let mut memory = world.clients.0.lock();
+            context.witness.shows(id, answer);
+            let mut memory = context.clients.0.lock();
             memory.watched[slot] = (next, Some(id));
             if canceled {
                 // Compacted events cannot be recovered. Start a new watch at the compact revision.
                 memory.watched[slot] = (next.max(compacted), None);
                 drop(memory);
-                world.witness.stream(id, |stream| stream.ended = Ended::Canceled);
+                context.witness.stream(id, |stream| stream.ended = Ended::Canceled);
                 break;
             }
         }

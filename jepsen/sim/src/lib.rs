@@ -7,6 +7,7 @@ pub mod copies;
 pub mod determinism;
 pub mod disk;
 pub mod invariant;
+pub mod live;
 pub mod many;
 pub mod member;
 pub mod nemesis;

@@ -33,6 +33,7 @@ use tokio::sync::Notify;
 use crate::clients;
 use crate::copies::Copies;
 use crate::disk::{SharedEngine, TracedDisk};
+use crate::live::Live;
 use crate::network::{SimDial, Wires, host, peer_url, serve};
 use crate::plan::{Mutant, Plan};
 use crate::witness::{Eye, Witness};
@@ -58,19 +59,6 @@ pub struct Seat {
     pub cluster_id: u64,
     /// The initial membership. Empty for a member that joins an existing cluster.
     pub initial_members: BTreeMap<u64, MemberInfo>,
-}
-
-/// Handles to the services of a ready member.
-#[derive(Clone)]
-pub struct Live {
-    /// The Raft node.
-    pub node: Arc<Node>,
-    /// The KV service.
-    pub kv: Arc<Kv>,
-    /// The Lease service.
-    pub lease: Arc<Lease>,
-    /// The watch hub.
-    pub hub: Arc<Hub>,
 }
 
 /// An administrative request to a member.
@@ -192,6 +180,12 @@ pub struct World {
     pub wires: Arc<Wires>,
     /// Client state that survives member restarts.
     pub clients: Arc<clients::Clients>,
+}
+
+impl World {
+    fn client_context(&self) -> clients::Context {
+        clients::Context { plan: self.plan.clone(), witness: self.witness.clone(), clients: self.clients.clone() }
+    }
 }
 
 fn config(plan: &Plan) -> Config {
@@ -324,9 +318,9 @@ async fn work(
     let live = Live { node: node.clone(), kv, lease, hub };
     *slot.live.lock() = Some(live.clone());
     for number in 0..world.plan.clients {
-        tokio::spawn(clients::run(world.clone(), slot.number, number, live.clone()));
+        tokio::spawn(clients::run(world.client_context(), slot.number, number, live.clone()));
     }
-    tokio::spawn(clients::watch(world.clone(), slot.number, live.clone()));
+    tokio::spawn(clients::watch(world.client_context(), slot.number, live.clone()));
     let name = host(slot.number);
     let member = pb::Member { id: node.status().member_id, name, ..pb::Member::default() };
     while let Err(error) = node.propose(Command::Publish(member.clone())).await {
@@ -354,7 +348,7 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
         Ask::Snapshot => live.node.snapshot_now().await.map(|()| None).map_err(|error| error.to_string()),
         Ask::Probe(value) => {
             let put = jepsen::history::op::Request::put("probe", value);
-            match clients::perform(world, slot.number, clients::PROBE, live, put).await {
+            match clients::perform(&world.client_context(), slot.number, clients::PROBE, live, put).await {
                 jepsen::history::op::Outcome::Ok { .. } => Ok(None),
                 other => Err(format!("{other:?}")),
             }
@@ -362,7 +356,7 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
         Ask::Compact(behind) => {
             let revision = live.node.store().revision() - behind;
             let compact = jepsen::history::op::Request::Compact(revision);
-            clients::perform(world, slot.number, clients::PROBE, live, compact).await;
+            clients::perform(&world.client_context(), slot.number, clients::PROBE, live, compact).await;
             Ok(None)
         }
     }

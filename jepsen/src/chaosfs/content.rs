@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::disk::Cut;
 use crate::rng::Rng;
 
 /// Page size in bytes. Dirty data is tracked per page.
@@ -15,6 +14,19 @@ pub const PAGE: usize = 4096;
 pub const SECTOR: usize = 512;
 /// One surviving dirty page in this many is torn.
 const TORN_ONE_IN: u64 = 8;
+
+/// The effects of a power cut.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+pub struct Cut {
+    /// Pages that were not durable.
+    pub pages_dirty: u64,
+    /// Dirty pages whose new contents were lost.
+    pub pages_lost: u64,
+    /// Surviving dirty pages that hold a mix of old and new sectors, or garbage.
+    pub pages_torn: u64,
+    /// Directory changes that were rolled back.
+    pub entries_lost: u64,
+}
 
 /// A copy-on-write page, shared between the live and durable contents.
 pub(super) type Page = Arc<[u8; PAGE]>;

@@ -18,6 +18,7 @@ use std::time::SystemTime;
 
 use rustix::io::Errno;
 
+pub use super::content::Cut;
 use super::content::{File, PAGE, Page, first_page_from, pages_of, pieces};
 use super::faults::Faults;
 use crate::rng::Rng;
@@ -42,19 +43,6 @@ pub enum Directories {
     Strict,
     /// Any sync commits all earlier changes, as the ext4 and XFS journals do in practice.
     Journal,
-}
-
-/// The effects of a power cut.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Cut {
-    /// Pages that were not durable.
-    pub pages_dirty: u64,
-    /// Dirty pages whose new contents were lost.
-    pub pages_lost: u64,
-    /// Surviving dirty pages that hold a mix of old and new sectors, or garbage.
-    pub pages_torn: u64,
-    /// Directory changes that were rolled back.
-    pub entries_lost: u64,
 }
 
 /// Cumulative I/O statistics of a disk.

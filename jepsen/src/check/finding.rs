@@ -105,6 +105,43 @@ impl Finding {
         }
     }
 
+    /// Returns the verdict as reports display it. A checker without input is "not applicable", but
+    /// its `judgement` stays valid, so that it does not affect the exit code.
+    pub fn label(&self) -> &'static str {
+        match self.judgement {
+            Judgement::Valid if self.checked == 0 => "not applicable",
+            Judgement::Valid if !self.undecided.is_empty() => "unknown (ignored)",
+            Judgement::Valid => "valid",
+            Judgement::Unknown => "unknown",
+            Judgement::Invalid => "INVALID",
+        }
+    }
+
+    /// Returns the consistency model or guarantee that the checker tests, or `None` for an unknown
+    /// checker.
+    pub fn model(&self) -> Option<&'static str> {
+        Some(match self.checker {
+            "order" => "state machine safety",
+            "revisions" => "linearizability",
+            "search" => "per-key linearizability",
+            "append" | "wr" => "strict serializability",
+            "set-full" => "no lost writes or stale reads",
+            "bank" => "atomicity and snapshot reads",
+            "counter" => "no lost updates",
+            "watch" => "ordered, exactly-once delivery",
+            "reflector" => "consistent prefix",
+            "lease" => "lease safety and expiry",
+            "lock" => "mutual exclusion",
+            "fenced-set" => "mutual exclusion with fencing",
+            "permissions" => "linearizable authorization",
+            "members" => "election safety",
+            "calm" => "leader stability",
+            "liveness" => "availability after faults",
+            "served" => "performance isolation",
+            _ => return None,
+        })
+    }
+
     /// Returns true if an anomaly of type `name` was recorded.
     pub fn has(&self, name: &str) -> bool {
         self.anomalies.iter().any(|anomaly| anomaly.name == name)
@@ -113,7 +150,8 @@ impl Finding {
 
 impl std::fmt::Display for Finding {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(to, "{:<10} {:?}, {} checked", self.checker, self.judgement, self.checked)?;
+        let model = self.model().unwrap_or_default();
+        write!(to, "{:<12} {model:<31} {}, {} checked", self.checker, self.label(), self.checked)?;
         for anomaly in self.anomalies.iter().take(3) {
             write!(to, "\n    {} {:?}: {}", anomaly.name, anomaly.operations, anomaly.text)?;
         }
@@ -123,5 +161,32 @@ impl std::fmt::Display for Finding {
             write!(to, "\n    unknown{does_not_count}: {why}")?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checker_without_input_is_not_applicable_except_in_json() {
+        let finding = Finding::new("served");
+        assert!(finding.to_string().ends_with("not applicable, 0 checked"), "{finding}");
+        assert_eq!(serde_json::to_value(&finding).unwrap()["judgement"], "valid");
+    }
+
+    #[test]
+    fn missing_input_does_not_hide_a_failure() {
+        let mut finding = Finding::new("liveness");
+        finding.undecided("the harness failed");
+        assert_eq!(finding.label(), "unknown");
+        finding.wrong("no-progress", "no request succeeded", []);
+        assert_eq!(finding.label(), "INVALID");
+    }
+
+    #[test]
+    fn text_names_the_model() {
+        let text = Finding { checked: 3, ..Finding::new("revisions") }.to_string();
+        assert!(text.contains("linearizability") && text.ends_with(" valid, 3 checked"), "{text}");
     }
 }

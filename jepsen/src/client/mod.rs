@@ -6,6 +6,7 @@
 
 mod admin;
 pub mod call;
+mod credentials;
 mod login;
 mod watch;
 
@@ -16,6 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 pub use self::admin::{Listed, Standing};
+pub use self::credentials::Credentials;
 use self::login::Wire;
 pub use self::login::{GUEST, Login, ROOT};
 pub use self::watch::{Watcher, create_of, message_of};
@@ -26,7 +28,6 @@ use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::mvccpb;
-use crate::tls::Credentials;
 
 /// Maximum response size. One response may hold the entire key space.
 const ANSWER_BYTES_MAX: usize = 1 << 30;

@@ -4,6 +4,7 @@
 //! Every member is a child process, tracked by PID. Network namespaces are anonymous and disappear
 //! with their processes. Dropping the cluster kills all members.
 
+mod party;
 pub mod place;
 pub mod proxy;
 pub mod space;
@@ -22,7 +23,7 @@ use rustix::process::Signal;
 use crate::chaosfs::{self, ChaosFs, Cut, Directories};
 use crate::client::{Client, ROOT, Standing};
 use crate::pulse::Pulse;
-use crate::report::RunDir;
+use crate::run_dir::RunDir;
 use crate::target::{Launch, Server, ServerFailed, Template};
 use crate::tls::{self, Credentials, Files};
 

@@ -16,7 +16,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::traffic::Party;
+use super::party::Party;
 
 /// Size of the forwarding buffer.
 const CHUNK_BYTES: usize = 16 << 10;

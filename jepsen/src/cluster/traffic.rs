@@ -7,27 +7,9 @@
 use std::io;
 use std::time::Duration;
 
+pub use super::party::Party;
 use super::proxy::Links;
-use super::space::{address, cable, clients_address, tool};
-
-/// The sender or receiver of traffic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Party {
-    /// A member.
-    Member(u32),
-    /// All clients.
-    Clients,
-}
-
-impl Party {
-    fn address(self) -> String {
-        match self {
-            Self::Member(member) => address(member),
-            Self::Clients => clients_address(),
-        }
-    }
-}
+use super::space::{address, cable, tool};
 
 /// The number of packets or chunks that a fault dropped or delayed.
 pub type Dropped = u64;

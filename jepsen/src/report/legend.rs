@@ -68,11 +68,12 @@ mod tests {
     use crate::workload;
 
     #[test]
-    fn every_checker_has_a_description() {
+    fn every_checker_has_a_model_and_a_description() {
         for kind in workload::Kind::ALL {
             let (mut history, _) = simulate(Options::new(kind, 1, 100));
             history.plan.healed = 1;
             for finding in judge(&history) {
+                assert!(finding.model().is_some(), "{}", finding.checker);
                 assert!(!meaning(finding.checker).is_empty(), "{} of {}", finding.checker, kind.name());
             }
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use super::campaign::{self, Matrix, Run, Standing, Totals};
-use super::page::{STYLE, escape, head, row};
+use super::html::{STYLE, escape, head, row};
 
 /// Maximum number of rows in the table of runs.
 const ROWS_MAX: usize = 2000;

@@ -2,12 +2,12 @@
 //! resources.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 use super::Verdict;
+use super::html::{STYLE, escape, head, row, seconds};
 use super::legend;
 use super::picture::{cycle, lanes, latency, rate, timeline};
-use crate::check::finding::{Anomaly, Finding, Judgement};
+use crate::check::finding::{Anomaly, Finding};
 use crate::history::files::History;
 use crate::history::op::{Op, Outcome};
 use crate::history::stream::Stream;
@@ -16,14 +16,6 @@ use crate::history::stream::Stream;
 const ROWS_MAX: usize = 60;
 /// Maximum number of operations listed for the first anomaly.
 const NAMED_MAX: usize = 40;
-
-/// The style sheet of all reports.
-pub(super) const STYLE: &str = "body{font:14px/1.5 system-ui,sans-serif;margin:2em auto;max-width:1000px;padding:0 1em;color:#1b1f24;background:#fff}\
-h1{font-size:1.4em;padding:.6em .8em;border-radius:6px;color:#fff}h2{font-size:1.1em;margin-top:2em}\
-.valid{background:#1a7f37}.invalid{background:#c0262d}.inconclusive{background:#9a6700}\
-table{border-collapse:collapse;width:100%}td,th{border-bottom:1px solid #d8dee4;padding:.3em .5em;text-align:left;vertical-align:top;\
-overflow-wrap:anywhere}th,td:first-child{white-space:nowrap}pre{background:#f3f5f7;padding:.7em;border-radius:6px;white-space:pre-wrap;overflow-wrap:anywhere}\
-svg{display:block;width:100%;height:auto}svg text{font:11px system-ui,sans-serif;fill:#1b1f24}.scroll{overflow-x:auto}";
 
 /// Renders the report.
 pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> String {
@@ -78,18 +70,13 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> Stri
 fn checked(findings: &[Finding]) -> String {
     let mut rows = String::new();
     for finding in findings {
-        let word = match finding.judgement {
-            Judgement::Valid if !finding.undecided.is_empty() => "unknown (ignored)",
-            Judgement::Valid => "valid",
-            Judgement::Invalid => "INVALID",
-            Judgement::Unknown => "unknown",
-        };
         let notes = finding.undecided.iter().take(3).map(|why| escape(why)).collect::<Vec<_>>().join("<br>");
         row(
             &mut rows,
             &[
                 finding.checker,
-                word,
+                finding.model().unwrap_or_default(),
+                finding.label(),
                 &finding.checked.to_string(),
                 &finding.anomaly_count.to_string(),
                 &notes,
@@ -98,8 +85,8 @@ fn checked(findings: &[Finding]) -> String {
         );
     }
     format!(
-        "<h2>Checkers</h2><table>{}{rows}</table>",
-        head(&["checker", "verdict", "checked", "anomalies", "reason if unknown", "property"])
+        "<h2>Checkers</h2><div class=\"scroll checkers\"><table>{}{rows}</table></div>",
+        head(&["checker", "model", "verdict", "checked", "anomalies", "reason if unknown", "property"])
     )
 }
 
@@ -206,32 +193,11 @@ fn faults(history: &History) -> String {
     )
 }
 
-/// Renders a header row.
-pub(super) fn head(names: &[&str]) -> String {
-    format!("<tr>{}</tr>", names.iter().map(|name| format!("<th>{name}</th>")).collect::<String>())
-}
-
-/// Appends a row. The cells must already be escaped.
-pub(super) fn row(rows: &mut String, cells: &[&str]) {
-    let cells: String = cells.iter().map(|cell| format!("<td>{cell}</td>")).collect();
-    write!(rows, "<tr>{cells}</tr>").expect("writing to a String cannot fail");
-}
-
 fn short(text: &str) -> String {
     match text.char_indices().nth(600) {
         Some((at, _)) => format!("{} …", &text[..at]),
         None => text.to_owned(),
     }
-}
-
-/// Converts nanoseconds to seconds.
-pub(super) fn seconds(nanoseconds: u64) -> f64 {
-    nanoseconds as f64 / 1e9
-}
-
-/// Escapes text for HTML.
-pub(super) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]
@@ -271,6 +237,13 @@ mod tests {
         let mut findings = judge(history);
         explain(&mut findings, history);
         findings
+    }
+
+    #[test]
+    fn checker_table_names_models_and_marks_unused_checkers() {
+        let table = checked(&[Finding { checked: 1, ..Finding::new("append") }, Finding::new("served")]);
+        assert!(table.contains("<td>strict serializability</td><td>valid</td>"), "{table}");
+        assert!(table.contains("<td>performance isolation</td><td>not applicable</td>"), "{table}");
     }
 
     #[test]

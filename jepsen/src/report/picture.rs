@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use super::html::{escape, seconds};
 use super::legend;
-use super::page::{escape, seconds};
 use crate::check::finding::Anomaly;
 use crate::history::files::{Fault, History};
 use crate::history::op::{Op, Request};

@@ -153,7 +153,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let dir = RunDir::begin(options.out.as_deref(), name, options.plan.seed)?;
     dir.write_json("plan.json", &(&options.template, &options.plan))?;
     println!(
-        "{name} test of {} with seed {}; output in {}",
+        "{name} test (durability and linearizability) of {} with seed {}; output in {}",
         options.template.binary.display(),
         options.plan.seed,
         dir.path().display()

@@ -6,13 +6,15 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tokio::task::JoinSet;
 
 use super::reading::{Collected, collect, read};
+pub use super::state::RunState;
+use super::state::SAMPLERS_FROM;
 use crate::check::finding::{Finding, Judgement};
 use crate::check::judge::{explain, judge, worst};
 use crate::check::liveness::{self, RECOVERED};
@@ -20,7 +22,7 @@ use crate::check::revisions::settle_refusals;
 use crate::check::watch::stands_still;
 use crate::client::{Client, GUEST, ROOT};
 use crate::history::files::{History, Plan};
-use crate::history::op::{Op, Outcome, Range, Reply, Request};
+use crate::history::op::{Op, Outcome, Reply, Request};
 use crate::history::stream::first_gap;
 use crate::nemesis::{Nemesis, Windows};
 use crate::pulse::Pulse;
@@ -43,8 +45,6 @@ const AFTER_UNKNOWN: Duration = Duration::from_millis(20);
 const STATUS_EVERY: Duration = Duration::from_millis(500);
 /// A run with fewer acknowledged client writes is inconclusive.
 const WRITTEN_MIN: usize = 20;
-/// First process number of the status samplers.
-const SAMPLERS_FROM: u32 = 10_000;
 /// First process number of the final reads.
 const FINALS_FROM: u32 = 30_000;
 /// Time to wait, after healing, for the members to respond and to converge.
@@ -96,67 +96,6 @@ pub struct Options {
     pub arguments: Vec<String>,
     /// The output directory.
     pub out: Option<PathBuf>,
-}
-
-/// State shared by all tasks of a run.
-#[derive(Clone)]
-pub struct RunState {
-    started: Instant,
-    ids: Arc<AtomicU64>,
-    /// The next watch stream ID.
-    pub streams: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
-    stopped_at: Arc<AtomicU64>,
-    /// The final revision, which all watches must reach. 0 until it is known.
-    settled: Arc<AtomicI64>,
-    /// The highest revision seen in any response.
-    pub head: Arc<AtomicI64>,
-    /// The highest revision up to which a collector has recorded every change.
-    pub collected: Arc<AtomicI64>,
-    /// The revision before the run.
-    pub base: i64,
-    serializable: bool,
-}
-
-impl RunState {
-    /// Returns the nanoseconds since the run began.
-    pub fn now(&self) -> u64 {
-        self.started.elapsed().as_nanos() as u64
-    }
-
-    /// Returns true once the workload has stopped.
-    pub fn stopped(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
-    }
-
-    /// Returns the final revision, once the workload has stopped and the revision is known.
-    pub fn settled_at(&self) -> Option<i64> {
-        Some(self.settled.load(Ordering::Relaxed)).filter(|head| *head > 0)
-    }
-
-    /// Returns true if the workload stopped more than `limit` ago.
-    pub fn overdue(&self, limit: Duration) -> bool {
-        let stopped = self.stopped_at.load(Ordering::Relaxed);
-        stopped > 0 && self.now() > stopped + limit.as_nanos() as u64
-    }
-
-    async fn send(&self, client: &Client, process: u32, node: u32, request: Request) -> Op {
-        let id = self.ids.fetch_add(1, Ordering::Relaxed);
-        self.send_as(id, client, process, node, request).await
-    }
-
-    async fn send_as(&self, id: u64, client: &Client, process: u32, node: u32, request: Request) -> Op {
-        let start = self.now();
-        let outcome = match &request {
-            Request::Range(range) if self.serializable && process < SAMPLERS_FROM => {
-                client.call(&Request::Range(Range { serializable: true, ..range.clone() })).await
-            }
-            request => client.call(request).await,
-        };
-        let op = Op { id, process, node, start, end: self.now(), request, outcome };
-        self.head.fetch_max(op.reply().map_or(0, |reply| reply.rev), Ordering::Relaxed);
-        op
-    }
 }
 
 /// Runs a workload, then stores and checks its history.

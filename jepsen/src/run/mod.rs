@@ -10,4 +10,5 @@ pub mod operator;
 pub mod prove;
 mod reading;
 pub mod shrink;
+mod state;
 pub mod suite;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::load::RunState;
+use super::state::RunState;
 use crate::client::{Client, Watcher};
 use crate::history::op::{Kv, Outcome, Range, Request};
 use crate::history::stream::{Ended, Entry, Listing, Message, Stream, Watch};

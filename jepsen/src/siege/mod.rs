@@ -28,7 +28,7 @@ use anyhow::Context;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::client::Client;
-use crate::report::Verdict;
+use crate::verdict::Verdict;
 pub use innocent::{Felt, Innocent};
 pub use store::{LARGE_KEYS, PREFIX, fill};
 pub use victim::Victim;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::wire::Wire;
+use super::wire::{ResponseCounter, Wire};
 
 /// Delay before reconnecting after the server refused or closed a connection.
 const RETRY: Duration = Duration::from_millis(100);
@@ -91,5 +91,11 @@ impl Victim {
                 Err(_) => break,
             }
         }
+    }
+}
+
+impl ResponseCounter for Victim {
+    fn record(&self, responses: u64) {
+        self.answered(responses);
     }
 }

@@ -7,8 +7,6 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::victim::Victim;
-
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -36,13 +34,19 @@ const RENEWED_BYTES: u32 = 1 << 30;
 /// Declared length of an incomplete message. It is within the default request size limit.
 const PROMISED_BYTES: u32 = 1_500_000;
 
+/// Counts the responses that a connection reads.
+pub trait ResponseCounter: Send + Sync {
+    /// Adds completed responses to the count.
+    fn record(&self, responses: u64);
+}
+
 /// One connection. Frames are buffered until [`Wire::send`].
 pub struct Wire {
     socket: TcpStream,
     out: Vec<u8>,
     next_stream: u32,
     authority: String,
-    victim: Victim,
+    counter: Box<dyn ResponseCounter>,
     /// DATA bytes received since the last window update.
     taken: u32,
     input: Vec<u8>,
@@ -53,14 +57,15 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Connects with maximum receive windows. Responses are counted in `victim`.
-    pub async fn connect(server: SocketAddr, victim: Victim) -> std::io::Result<Self> {
+    /// Connects with maximum receive windows. Responses are counted in `counter`.
+    pub async fn connect(server: SocketAddr, counter: impl ResponseCounter + 'static) -> std::io::Result<Self> {
+        let counter = Box::new(counter);
         let socket = TcpStream::connect(server).await?;
         socket.set_nodelay(true)?;
         let authority = server.to_string();
         let (out, input) = (PREFACE.to_vec(), Vec::new());
         let (room, stream_room) = (WINDOW_FIRST, WINDOW_FIRST);
-        let mut wire = Self { socket, out, next_stream: 1, authority, victim, taken: 0, input, room, stream_room };
+        let mut wire = Self { socket, out, next_stream: 1, authority, counter, taken: 0, input, room, stream_room };
         wire.set_window(WINDOW_MAX);
         wire.frame(WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - WINDOW_FIRST).to_be_bytes());
         wire.send().await?;
@@ -167,7 +172,7 @@ impl Wire {
         }
         self.input.extend_from_slice(&chunk[..read]);
         let ended = self.take_frames();
-        self.victim.answered(ended);
+        self.counter.record(ended);
         if !self.out.is_empty() {
             self.send().await?;
         }

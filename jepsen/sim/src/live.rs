@@ -1,0 +1,21 @@
+//! The services of a running member, which the simulated clients call directly.
+
+use std::sync::Arc;
+
+use kelson::internal::api::grpc::kv::Kv;
+use kelson::internal::api::grpc::lease::Lease;
+use kelson::internal::raft::Node;
+use kelson::internal::watch::Hub;
+
+/// Handles to the services of a ready member.
+#[derive(Clone)]
+pub struct Live {
+    /// The Raft node.
+    pub node: Arc<Node>,
+    /// The KV service.
+    pub kv: Arc<Kv>,
+    /// The Lease service.
+    pub lease: Arc<Lease>,
+    /// The watch hub.
+    pub hub: Arc<Hub>,
+}
