@@ -1,0 +1,135 @@
+//! Rules that keep a dependency inside, or out of, one part of the source.
+
+use crate::source::{SRC, Source, load};
+use crate::{expect_none, locations, paths};
+
+/// Names that could make two members diverge on the same log, or make applying it block.
+const NONDETERMINISTIC: [&str; 7] = ["std::time", "tokio", "getrandom", "HashMap", "HashSet", "std::thread", "std::fs"];
+
+/// The modules that `state` may use. It does no I/O: `proto::Record` and `Block` tell it where a
+/// record is and what reading it costs.
+const STATE_DEPENDENCIES: [&[&str]; 6] =
+    [&["state"], &["config"], &["proto"], &["base", "mutants"], &["base", "memory_budget"], &["base", "tunable"]];
+
+fn nondeterminism_in_state(sources: &[Source]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for source in sources.iter().filter(|source| source.is_in("src/state")) {
+        findings.extend(source.forbid(&NONDETERMINISTIC, "is not deterministic"));
+        // Matched as a path, because names such as `Operand` contain it.
+        let random = paths::starting_with(&source.code, "rand");
+        findings.extend(random.iter().map(|path| source.finding(path.offset, "`rand` is not deterministic")));
+    }
+    findings
+}
+
+fn foreign_imports_in_state(sources: &[Source]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for source in sources.iter().filter(|source| source.is_in("src/state")) {
+        for path in paths::within_crate(source, SRC) {
+            if !STATE_DEPENDENCIES.iter().any(|allowed| path.segments.starts_with(allowed)) {
+                let message = format!("the state machine must not use `{}`", path.segments.join("::"));
+                findings.push(source.finding(path.offset, &message));
+            }
+        }
+    }
+    findings
+}
+
+/// Other code depends on the `Backend` trait, so replacing sled changes only `open.rs`.
+fn sled_outside_backend(sources: &[Source]) -> Vec<String> {
+    let allowed = ["src/storage/backend/sled", "src/storage/backend/open.rs"];
+    let others = sources.iter().filter(|source| !allowed.iter().any(|path| source.is_in(path)));
+    others.flat_map(|source| source.forbid(&["Sled", "sled::"], "belongs in storage::backend::open")).collect()
+}
+
+fn consensus_outside_raft(sources: &[Source]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for source in sources.iter().filter(|source| !source.is_in("src/raft")) {
+        let reason = "belongs in src/raft";
+        // The B-trees declare their own `Node` types.
+        if !["struct Node ", "struct Node(", "enum Node "].iter().any(|text| source.code.contains(text)) {
+            findings.extend(source.forbid(&["impl Node "], reason));
+        }
+        findings.extend(source.forbid(&["impl raft::Node ", "impl crate::raft::Node "], reason));
+        for path in paths::starting_with(&source.code, "openraft") {
+            if path.segments.contains(&"Raft") {
+                findings.push(source.finding(path.offset, &format!("openraft's `Raft` {reason}")));
+            }
+        }
+    }
+    findings
+}
+
+/// A value that depends on `cfg!(test)` leaves the production value untested.
+fn test_dependent_values(sources: &[Source]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for source in sources.iter().filter(|source| source.path != "src/base/tunable.rs") {
+        for (offset, _) in source.code.match_indices("cfg!(") {
+            let predicate = source.code[offset..].split(['{', ';']).next().unwrap();
+            if predicate.split(['(', ')', ',']).any(|option| option.trim() == "test") {
+                findings.push(source.finding(offset, "use base::tunable instead of `cfg!(test)`"));
+            }
+        }
+    }
+    findings
+}
+
+#[test]
+fn state_machine_is_deterministic() {
+    expect_none(&nondeterminism_in_state(&load(SRC)));
+}
+
+#[test]
+fn state_machine_does_no_io() {
+    expect_none(&foreign_imports_in_state(&load(SRC)));
+}
+
+#[test]
+fn only_the_backend_names_sled() {
+    expect_none(&sled_outside_backend(&load(SRC)));
+}
+
+#[test]
+fn only_raft_implements_node_and_uses_openraft_handle() {
+    expect_none(&consensus_outside_raft(&load(SRC)));
+}
+
+#[test]
+fn only_tunables_differ_under_test() {
+    expect_none(&test_dependent_values(&load(SRC)));
+}
+
+#[test]
+fn detects_nondeterminism_and_io_in_state() {
+    let text = "use std::time::Instant;\nuse crate::base::{clock, mutants};\nuse crate::storage;\nuse super::b;";
+    let sources = ["src/state/a.rs", "src/raft/a.rs"].map(|path| Source::new(path, text));
+    assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/state/a.rs:1"]);
+    assert_eq!(locations(&foreign_imports_in_state(&sources)), ["src/state/a.rs:2", "src/state/a.rs:3"]);
+}
+
+#[test]
+fn detects_rand_only_as_a_crate() {
+    let sources = [Source::new("src/state/a.rs", "Operand::Value;\nrand::random();")];
+    assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/state/a.rs:2"]);
+}
+
+#[test]
+fn detects_sled() {
+    let sources = ["src/a.rs", "src/storage/backend/sled/a.rs"].map(|path| Source::new(path, "use sled::Db;"));
+    assert_eq!(locations(&sled_outside_backend(&sources)), ["src/a.rs:1"]);
+}
+
+#[test]
+fn detects_consensus_code() {
+    let text = "impl Node {}\nuse openraft::{\n    Raft,\n    RaftMetrics,\n};";
+    let tree = Source::new("src/tree.rs", "enum Node {}\nimpl Node {}");
+    let sources = [Source::new("src/a.rs", text), Source::new("src/raft/a.rs", text), tree];
+    assert_eq!(locations(&consensus_outside_raft(&sources)), ["src/a.rs:1", "src/a.rs:2"]);
+}
+
+#[test]
+fn detects_test_dependent_values() {
+    let text = "cfg!(test);\nif cfg!(any(unix, test)) {}\ncfg!(unix);\n#[cfg(test)]";
+    let sources = ["src/a.rs", "src/base/tunable.rs"].map(|path| Source::new(path, text));
+    assert_eq!(locations(&test_dependent_values(&sources)), ["src/a.rs:1", "src/a.rs:2"]);
+}

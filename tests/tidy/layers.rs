@@ -1,0 +1,176 @@
+//! Import rules: top-level modules form layers, and sibling modules have no cycles.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::source::{BINARY, SRC, Source, load_crate};
+use crate::{expect_none, locations, paths};
+
+/// A crate's top-level modules, highest layer first. A module may use only lower layers.
+type Layers = &'static [&'static [&'static str]];
+
+/// The library. The binary is a separate crate above all of these.
+const KELSON: Layers = &[
+    &["internal", "compat"],
+    &["testing"],
+    &["offline"],
+    &["embed"],
+    &["bootstrap"],
+    &["net"],
+    &["api"],
+    &["backup", "lease", "maintenance"],
+    &["raft"],
+    &["persist", "watch"],
+    &["state"],
+    &["storage"],
+    &["client", "logging", "metrics", "tls"],
+    &["config"],
+    &["proto"],
+    &["base"],
+];
+
+const JEPSEN: Layers = &[
+    &["run"],
+    &["export", "observe", "report"],
+    &["check"],
+    &["nemesis", "simulate"],
+    &["cluster", "siege"],
+    &["doctor"],
+    &["verdict"],
+    &["target"],
+    &["tls"],
+    &["chaosfs", "client", "model", "plan", "run_dir", "workload"],
+    &["history"],
+    &["operator", "proto", "pulse", "rng", "shrink"],
+];
+
+const SIM: Layers = &[
+    &["many"],
+    &["run"],
+    &["nemesis"],
+    &["cluster"],
+    &["member"],
+    &["clients", "network"],
+    &["copies", "disk", "witness"],
+    &["determinism", "invariant", "live", "plan", "trace"],
+];
+
+/// The only upward import. It keeps the released path `config::logging` working.
+const RELEASED_REEXPORT: (&str, &str) = ("src/config/mod.rs", "crate::internal::logging;");
+
+/// The only siblings that may use each other: a node is a leaf or a branch, and a branch has nodes.
+const MUTUALLY_RECURSIVE: [&str; 2] = ["state::mvcc::key_index::branch", "state::mvcc::key_index::node"];
+
+/// Maps the names that the crate root re-exports to their modules, so that `crate::Error` counts as
+/// a use of `embed`.
+fn root_reexports<'a>(root: &str, sources: &'a [Source]) -> BTreeMap<&'a str, &'a str> {
+    let mut reexports = Vec::new();
+    for source in sources.iter().filter(|source| source.module(root).is_empty()) {
+        for text in source.code.split("pub use ").skip(1) {
+            paths::parse(text.trim_start_matches("crate::"), &[], &mut reexports);
+        }
+    }
+    reexports.iter().map(|path| (path[path.len() - 1], path[0])).collect()
+}
+
+fn upward_imports(root: &str, sources: &[Source], layers: Layers) -> Vec<String> {
+    let depth = |module: &str| layers.iter().position(|layer| layer.contains(&module));
+    let reexports = root_reexports(root, sources);
+    let mut findings = Vec::new();
+    for source in sources {
+        let Some(module) = source.module(root).first().copied() else { continue };
+        let Some(own_depth) = depth(module) else {
+            findings.push(format!("{}: add `{module}` to a layer in {}", source.path, file!()));
+            continue;
+        };
+        for path in paths::within_crate(source, root) {
+            let Some(name) = path.segments.first() else { continue };
+            let used = *reexports.get(name).unwrap_or(name);
+            let (file, import) = RELEASED_REEXPORT;
+            let is_exempt = source.path == file && source.code[path.offset..].starts_with(import);
+            if used != module && !is_exempt && depth(used).is_some_and(|depth| depth <= own_depth) {
+                findings.push(source.finding(path.offset, &format!("`{used}` is not below `{module}`")));
+            }
+        }
+    }
+    findings.dedup();
+    findings
+}
+
+/// Maps an importing and an imported module to the finding that reports the import.
+type Imports = BTreeMap<(String, String), String>;
+
+/// Returns the imports between sibling modules, including those of their submodules. A parent and
+/// its children may use each other, so names imported from the parent are not followed.
+fn sibling_imports(root: &str, sources: &[Source]) -> Imports {
+    let mut imports = Imports::new();
+    for source in sources {
+        let module = source.module(root);
+        for path in paths::within_crate(source, root) {
+            let Some(level) = module.iter().zip(&path.segments).position(|(a, b)| a != b) else { continue };
+            let (from, to) = (module[..=level].join("::"), path.segments[..=level].join("::"));
+            // The layers cover the library's top level, with its one exemption.
+            let is_layered = root == SRC && level == 0;
+            let is_recursive = [&from, &to].iter().all(|module| MUTUALLY_RECURSIVE.contains(&module.as_str()));
+            if !is_layered && !is_recursive {
+                let message = format!("`{from}` uses `{to}` in a cycle");
+                imports.entry((from, to)).or_insert_with(|| source.finding(path.offset, &message));
+            }
+        }
+    }
+    imports
+}
+
+fn is_reachable(imports: &Imports, start: &str, goal: &str) -> bool {
+    let (mut visited, mut pending) = (BTreeSet::new(), vec![start]);
+    while let Some(module) = pending.pop() {
+        if visited.insert(module) {
+            pending.extend(imports.keys().filter(|(from, _)| from == module).map(|(_, to)| to.as_str()));
+        }
+    }
+    visited.contains(goal)
+}
+
+fn cycles(root: &str, sources: &[Source]) -> Vec<String> {
+    let imports = sibling_imports(root, sources);
+    let cyclic = imports.iter().filter(|((from, to), _)| is_reachable(&imports, to, from));
+    cyclic.map(|(_, finding)| finding.clone()).collect()
+}
+
+#[test]
+fn modules_use_only_lower_layers() {
+    let crates = [(SRC, KELSON), ("jepsen/src", JEPSEN), ("jepsen/sim/src", SIM)];
+    expect_none(&crates.map(|(root, layers)| upward_imports(root, &load_crate(root), layers)).concat());
+}
+
+#[test]
+fn sibling_modules_have_no_cycles() {
+    expect_none(&[SRC, BINARY, "jepsen/src", "jepsen/sim/src"].map(|root| cycles(root, &load_crate(root))).concat());
+}
+
+#[test]
+fn detects_upward_and_same_layer_imports() {
+    let sources = [
+        Source::new("src/lib.rs", "pub use embed::{Error, Server};"),
+        Source::new("src/raft/a.rs", "use crate::raft::b;\nuse crate::{\n    base,\n    api::X,\n};"),
+        Source::new("src/lease/mod.rs", "use super::backup;"),
+        Source::new("src/net/mod.rs", "fn f() -> crate::Error {}"),
+        Source::new("src/config/mod.rs", "pub use crate::internal::logging;\nuse crate::logging;"),
+        Source::new("src/new.rs", ""),
+    ];
+    assert_eq!(
+        locations(&upward_imports(SRC, &sources, KELSON)),
+        ["src/raft/a.rs:2", "src/lease/mod.rs:1", "src/net/mod.rs:1", "src/config/mod.rs:2", "src/new.rs"]
+    );
+}
+
+#[test]
+fn detects_only_imports_on_a_cycle() {
+    let sources = [
+        Source::new("bin/a/mod.rs", "use crate::b;\nuse crate::c;"),
+        Source::new("bin/b/inner.rs", "use crate::a::A;"),
+        Source::new("bin/c/x.rs", "use super::y;\nuse super::Parent;"),
+        Source::new("bin/c/y.rs", "use crate::c::x::X;"),
+    ];
+    let expected = ["bin/a/mod.rs:1", "bin/b/inner.rs:1", "bin/c/x.rs:1", "bin/c/y.rs:1"];
+    assert_eq!(locations(&cycles("bin", &sources)), expected);
+}
