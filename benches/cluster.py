@@ -7,7 +7,7 @@
 
 Each workload runs in rounds, one cluster after the other, the first one alternating; medians are compared. What is
 compared is the CPU time of all three servers per operation, latencies at a fixed rate, and waiting times. Every run is
-kept as JSON in benches/results/. Needs Python's standard library, cargo, and etcd 3.7.3 (see benches/compare.py).
+kept as JSON in target/bench-results/. Needs Python's standard library, cargo, and etcd 3.7.3 (see benches/compare.py).
 """
 
 import argparse

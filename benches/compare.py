@@ -3,7 +3,7 @@
 
 Both servers run at the same time, each with a fresh data directory on the same file system; each workload is run in
 rounds, one server after the other, the first one alternating, and the medians are compared. What is compared is the
-server's CPU time per operation, and latency. Every run is kept as JSON in benches/results/.
+server's CPU time per operation, and latency. Every run is kept as JSON in target/bench-results/.
 
     benches/compare.py              about two minutes: the workloads that have a goal
     benches/compare.py --full       every workload, longer and in more rounds
@@ -35,7 +35,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parent.parent
-RESULTS = REPOSITORY / "benches" / "results"
+RESULTS = REPOSITORY / "target" / "bench-results"
 ETCD_VERSION = "3.7.3"
 LOG_BYTES = "bytes of the log"
 START_TIMEOUT_SECONDS = 30
@@ -52,7 +52,7 @@ no etcd binary in {{directory}}
 To compare, get etcd {ETCD_VERSION} in one of these ways:
   - download etcd-v{ETCD_VERSION}-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases
   - git clone --branch v{ETCD_VERSION} https://github.com/etcd-io/etcd && make -C etcd build
-then put the file `etcd` into ~/.cache/kelson-peers, or name its directory in KELSON_PEERS.
+then put the file `etcd` into ~/.cache/kelson-peers, or name its directory in KELSON_ETCD_DIR.
 """
 
 
@@ -357,7 +357,8 @@ def built(command: list[str], target: str) -> Path:
 
 
 def etcd_binary() -> Path:
-    directory = Path(os.environ.get("KELSON_PEERS") or Path.home() / ".cache" / "kelson-peers")
+    directory = Path(os.environ.get("KELSON_ETCD_DIR") or os.environ.get("KELSON_PEERS")
+                     or Path.home() / ".cache" / "kelson-peers")
     binary = directory / "etcd"
     if not binary.is_file():
         sys.exit(NO_ETCD.format(directory=directory))
@@ -379,7 +380,7 @@ def command_line(doc: str, keeps: bool = False) -> argparse.ArgumentParser:
     parser.add_argument("--load", type=Path, help="a built load generator, instead of building it")
     parser.add_argument("--directory", type=Path, default=REPOSITORY / "target", help="where data directories are made (target/)")
     if keeps:
-        parser.add_argument("--results", type=Path, default=RESULTS, help="where runs and plots are kept (benches/results/)")
+        parser.add_argument("--results", type=Path, default=RESULTS, help="where runs and plots are kept (target/bench-results/)")
     return parser
 
 
