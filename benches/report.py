@@ -378,7 +378,8 @@ def main() -> None:
                         for table, row, values in part(trial):
                             tables[table][row][server].append(values)
                     except Exception as error:
-                        LOGGER.exception("%s failed %s", name, getattr(error, "stderr", ""))
+                        tool_output = getattr(error, "stderr", "")
+                        LOGGER.exception("%s failed %s", name, tool_output)
                         failures += f"\n**Failed:** {name}."
                 rewrite(options.page, f"{host} Rounds: {rounds}.{failures}", tables)
             if (time.monotonic() - began) * (rounds + 1) / rounds > options.minutes * 60:
