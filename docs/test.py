@@ -1,18 +1,23 @@
 #!/usr/bin/env python3
-"""Runs the shell examples of the documentation as they stand there, each page from top to bottom in one shell.
+"""Runs the manual's shell examples. Each page runs from top to bottom in one shell.
 
-usage: docs/test.py [PAGE...]         such as run/tls.md; without any, all pages
-environment: KELSON, the program (default target/release/kelson, then target/debug/kelson)
-             KELSON_PEERS, the directory of etcd's own etcd, etcdctl and etcdutl (default ~/.cache/kelson-peers)
+usage: docs/test.py [PAGE...]   for example run/tls.md; default: all pages
 
-Each page has network, processes and directory of its own, so that ports are free and nothing stays. That takes Linux and `unshare`.
+environment:
+  KELSON            the binary (default: target/release/kelson, then target/debug/kelson)
+  KELSON_ETCD_DIR   the directory of etcd's own etcd, etcdctl and etcdutl
+                    (default: KELSON_PEERS, then ~/.cache/kelson-peers)
 
-Words behind `sh` above a block:
-  serves       it goes on while the next blocks run, and must not have ended before they do
-  fails        it must end with an error
-  needs=WHAT   it is not run
-A line `<!-- run: COMMANDS -->` is what a reader does by waiting, or by hand. Lines of a `text` block must be in what the block before
-it has printed; `…` stands for anything.
+Pages run in parallel, each with its own network namespace, PID namespace and directory. Without
+namespaces, all pages are skipped. Without etcd's binaries, pages that start etcd are skipped and
+the others use kelson's etcdctl and etcdutl.
+
+Annotations after `sh` in a code fence:
+  serves       the command stays in the foreground while the following blocks run
+  fails        the block must exit with an error
+  needs=WHAT   the block is not run
+A line `<!-- run: COMMANDS -->` waits where a reader would wait. It must not set anything up. Each
+line of a `text` block must occur in the output of the preceding block; `…` matches anything.
 """
 
 import os
@@ -21,17 +26,24 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "docs" / "src"
 PAGE_SECONDS = 300
+PARALLEL_PAGES = 6  # pages mostly wait, so this may exceed the number of cores
+ETCD_BINARIES = ("etcd", "etcdctl", "etcdutl")
+UNSHARE = ["unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"]
+if os.geteuid() != 0:
+    UNSHARE += ["--user", "--map-root-user"]
 BLOCK = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```$|^<!-- run: (.*?) -->$", re.M | re.S)
 
-PRELUDE = """
-set -eEmo pipefail
-python3 -c 'import fcntl, socket, struct
-fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sH14x", b"lo", 1))'  # lo is up
+LOOPBACK_UP = """python3 -c 'import fcntl, socket, struct
+fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sH14x", b"lo", 1))'"""
+
+PRELUDE = "set -eEmo pipefail\n" + LOOPBACK_UP + """
 ports() { grep --count ' 0A ' /proc/net/tcp || true; }
 await() {  # until there are more ports than before, for no longer than tenths of a second
     for _ in $(seq $2); do
@@ -39,6 +51,12 @@ await() {  # until there are more ports than before, for no longer than tenths o
         sleep 0.1
     done
     sleep 1  # members open the peers' port first
+}
+await_ready() {  # until a member logs to file $1 that it is ready; one without quorum never does
+    for _ in $(seq 100); do
+        if [ ! -s "$1" ] || grep --quiet 'ready to serve client requests' "$1"; then break; fi
+        sleep 0.1
+    done
 }
 """
 
@@ -64,8 +82,10 @@ def script(page: Path, scratch: Path) -> tuple[str, list[dict], list[str]]:
         blocks.append({"text": hidden or text, "out": out, "expected": []})
         run = f". {file} > {out} 2>&1 < /dev/null"
         if "serves" in words:
-            server = re.match(r"(\S*/)?(kelson|etcd) ?", text)
+            server = re.match(r"(\S*/)?(kelson|etcd)\b", text)
             lines.append(f"before=$(ports); {run} &\nserved=$!; await $before {300 if server else 5}; kill -0 $served")
+            if re.match(r"(\S*/)?(kelson|etcd)( +-|$)", text):
+                lines.append(f"await_ready {out}")
         elif "fails" in words:
             lines.append(f"if {run}; then false; fi")
         else:
@@ -81,43 +101,52 @@ def missing(block: dict) -> list[str]:
     return [line for line in block["expected"] if not any(re.fullmatch(pattern(line), one) for one in said)]
 
 
-def run(page: Path, programs: Path) -> bool | None:
-    """Whether all went well; nothing where there is nothing to run."""
+def run(page: Path, programs: Path, has_etcd: bool) -> tuple[str, str] | None:
+    """Returns the outcome (passed, failed or skipped) and a report; None if there are no examples."""
     with tempfile.TemporaryDirectory(prefix="kelson-docs-") as scratch:
         scratch = Path(scratch)
         text, blocks, left_out = script(page, scratch)
         name = page.relative_to(PAGES)
         if not blocks:
             return None
+        if not has_etcd and any(re.search(r"^\s*etcd(\s|$)", block["text"], re.M) for block in blocks):
+            return "skipped", f"skip {name}: it starts etcd; set KELSON_ETCD_DIR to the directory of etcd's binaries"
+        started = time.monotonic()
         (scratch / "script").write_text(text)
         (scratch / "work").mkdir()
         (scratch / ".curlrc").write_text("silent\nshow-error\nfail\n")  # as on a terminal, but an answer that is an error is one
-        own = ["unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child"]
-        if os.geteuid() != 0:
-            own += ["--user", "--map-root-user"]
         # What the reader's shell has, and no flags of a member or client by way of it.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD", "KELSON"))}
         environment |= {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(scratch)}
         try:
             ended = subprocess.run(
-                [*own, "bash", str(scratch / "script")], cwd=scratch / "work", env=environment, timeout=PAGE_SECONDS,
+                [*UNSHARE, "bash", str(scratch / "script")], cwd=scratch / "work", env=environment, timeout=PAGE_SECONDS,
                 stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, stdin=subprocess.DEVNULL,
             )
-            why = None if ended.returncode == 0 else f"it ended with {ended.returncode} {ended.stdout.strip()}"
+            why = None if ended.returncode == 0 else f"exit status {ended.returncode} {ended.stdout.strip()}"
         except subprocess.TimeoutExpired:
             why = f"it took longer than {PAGE_SECONDS} s"
         done = int((scratch / "done").read_text()) + 1 if (scratch / "done").exists() else 0
         failed = [(blocks[done], why)] if why and done < len(blocks) else []
         failed += [(block, f"it did not print: {line}") for block in blocks[:done] for line in missing(block)]
+        if not failed and not why:
+            rest = f"; not run: those that need {', '.join(sorted(set(left_out)))}" if left_out else ""
+            return "passed", f"ok   {name}: {len(blocks)} blocks in {time.monotonic() - started:.0f} s{rest}"
+        report = [] if failed else [f"FAIL {name}: {why}"]
         for block, reason in failed:
             out = block["out"].read_text(errors="replace") if block["out"].exists() else ""
-            print(f"FAIL {name}: {reason}\n{indent(block['text'])}\n  printed\n{indent(out[-3000:])}", flush=True)
-        for log in (scratch / "work").glob("*.log") if failed else ():
-            print(f"  {log.name} ends with\n{indent(log.read_text(errors='replace')[-3000:])}", flush=True)
-        if not failed:
-            rest = f", without those that need {', '.join(sorted(set(left_out)))}" if left_out else ""
-            print(f"ok   {name}: {len(blocks)} blocks{rest}", flush=True)
-        return not failed
+            report.append(f"FAIL {name}: {reason}\n{indent(block['text'])}\n  printed\n{indent(out[-3000:])}")
+        for log in (scratch / "work").glob("*.log"):
+            report.append(f"  {log.name} ends with\n{indent(log.read_text(errors='replace')[-3000:])}")
+        return "failed", "\n".join(report)
+
+
+def namespace_error() -> str | None:
+    """Returns the reason why pages cannot be isolated on this host, if there is one."""
+    if not shutil.which("unshare"):
+        return "unshare is not installed"
+    probe = subprocess.run([*UNSHARE, "bash", "-c", LOOPBACK_UP], capture_output=True, text=True, check=False)
+    return f"exit status {probe.returncode}: {probe.stderr.strip()}" if probe.returncode else None
 
 
 def indent(text: str) -> str:
@@ -128,22 +157,29 @@ def main() -> int:
     candidates = [os.environ.get("KELSON", ""), ROOT / "target/release/kelson", ROOT / "target/debug/kelson"]
     kelson = next((Path(path).resolve() for path in candidates if path and os.access(path, os.X_OK)), None)
     if kelson is None:
-        print("no program to test with: cargo build, or set KELSON", file=sys.stderr)
+        print("no binary to test: run cargo build, or set KELSON", file=sys.stderr)
         return 2
-    peers = Path(os.environ.get("KELSON_PEERS", Path.home() / ".cache/kelson-peers"))
-    absent = [name for name in ("etcd", "etcdctl", "etcdutl") if not os.access(peers / name, os.X_OK)]
-    if absent or not shutil.which("unshare"):
-        print(f"missing: {', '.join(absent) or 'unshare'}; KELSON_PEERS names the directory of etcd's programs", file=sys.stderr)
-        return 2
-    with tempfile.TemporaryDirectory(prefix="kelson-docs-bin-") as programs:
+    if reason := namespace_error():
+        print(f"skip all pages: network and PID namespaces are unavailable ({reason})")
+        return 0
+    default_dir = os.environ.get("KELSON_PEERS", Path.home() / ".cache/kelson-peers")
+    etcd_dir = Path(os.environ.get("KELSON_ETCD_DIR", default_dir))
+    has_etcd = all(os.access(etcd_dir / name, os.X_OK) for name in ETCD_BINARIES)
+    if not has_etcd:
+        print(f"etcd's binaries are not in {etcd_dir}; using kelson's etcdctl and etcdutl")
+    counts = {"passed": 0, "failed": 0, "skipped": 0}
+    with tempfile.TemporaryDirectory(prefix="kelson-docs-bin-") as programs, ThreadPoolExecutor(PARALLEL_PAGES) as pool:
         (Path(programs) / "kelson").symlink_to(kelson)
-        for name in ("etcd", "etcdctl", "etcdutl"):
-            (Path(programs) / name).symlink_to((peers / name).resolve())
+        for name in ETCD_BINARIES:
+            (Path(programs) / name).symlink_to((etcd_dir / name).resolve() if has_etcd else kelson)
         pages = [PAGES / name for name in sys.argv[1:]] or sorted(PAGES.rglob("*.md"))
-        outcomes = [outcome for page in pages if (outcome := run(page, Path(programs))) is not None]
-    passed = sum(outcomes)
-    print(f"{passed} passed, {len(outcomes) - passed} failed")
-    return 0 if all(outcomes) else 1
+        # Start the longest pages first, so that none of them runs alone at the end.
+        pages.sort(key=lambda page: -page.read_text().count("```sh"))
+        for outcome, report in filter(None, pool.map(lambda page: run(page, Path(programs), has_etcd), pages)):
+            counts[outcome] += 1
+            print(report, flush=True)
+    print(", ".join(f"{count} {outcome}" for outcome, count in counts.items()))
+    return 1 if counts["failed"] else 0
 
 
 if __name__ == "__main__":
