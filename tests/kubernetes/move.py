@@ -1,5 +1,5 @@
 """A running control plane moves from etcd to kelson, back, and to kelson again, while clients write and informers follow. Started by
-`run.sh move`; what it calls is what docs/src/move.md says."""
+`run.sh move`; what it calls is what docs/src/migrate.md says."""
 
 import argparse
 import itertools
