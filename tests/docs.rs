@@ -23,7 +23,7 @@ const SKIPPED_DIRS: [&str; 6] = ["target", "node_modules", "dist", "runs", "book
 
 /// Internal errors that users never see, listed by message or by file.
 const INTERNAL_ERRORS: &[&str] = &[
-    "entries before … are purged",
+    "entries before index … have been purged",
     "fatal: …",
     "hash: …",
     "logging is already initialized",
@@ -195,7 +195,8 @@ fn documented_flags_and_metrics_exist() {
     let mut pages: Vec<_> = files(&root().join("docs/src"), "md").into_iter().map(Page::read).collect();
     pages.push(Page::read(root().join("README.md")));
     for page in &pages {
-        for code in page.code_spans() {
+        // Source paths such as `src/bootstrap/etcd_import/` would pass for metric names.
+        for code in page.code_spans().into_iter().filter(|span| !span.starts_with("src/")) {
             // Check only bare flags. Flags that follow a program name belong to that program.
             if code.starts_with("--") {
                 let unknown = flags(&code).into_iter().filter(|flag| !known.contains(flag));
