@@ -8,7 +8,7 @@ import { spawn } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
-import { base64Of, encode, formsOf } from '../../src/http/ui/values.js';
+import { base64Of, encode, formsOf } from '../../src/api/http/ui/values.js';
 import { open, pause } from './browser.mjs';
 import { pod } from './cluster.mjs';
 
@@ -53,16 +53,16 @@ const ask = caller(cluster.endpoints[0]);
 const acknowledged = () => evaluate("Number(document.getElementById('acknowledged').textContent.replaceAll(',', ''))");
 for (const [place, url] of Object.entries({ control: cluster.control, 'a member': `${cluster.endpoints[0]}/ui` })) {
   await show(url);
-  expect(await shows('3 of 3 members well'), `${place}: not all members are well`);
+  expect(await shows('3 of 3 members healthy'), `${place}: not all members are well`);
   // The first is the one that the page came from.
-  for (const [name, state, back] of [['Kill', 'down', 'Restart'], ['Pause', 'paused', 'Resume'], ['Cut off', 'cut off', 'Reconnect']]) {
+  for (const [name, state, back] of [['Kill', 'down', 'Restart'], ['Pause', 'paused', 'Resume'], ['Isolate', 'isolated', 'Reconnect']]) {
     await press(name, '.member');
     expect(await holds(`document.querySelector('.member .reason').textContent === '${state}'`), `${place}: ${name} does nothing`);
     const before = await acknowledged();
     expect(await holds(`Number(document.getElementById('acknowledged').textContent.replaceAll(',', '')) > ${before}`), `${place}: no writes after ${name}`);
-    expect(await shows('2 of 3 members well'), `${place}: after ${name} the page sees no members`);
+    expect(await shows('2 of 3 members healthy'), `${place}: after ${name} the page sees no members`);
     await press(back, '.member');
-    expect(await shows('3 of 3 members well'), `${place}: ${back} does nothing`);
+    expect(await shows('3 of 3 members healthy'), `${place}: ${back} does nothing`);
   }
   expect(await evaluate("document.getElementById('lost').textContent") === '0', `${place}: writes are lost`);
 }
@@ -109,13 +109,22 @@ await pause(500);
 await ask('kv/put', { key: base64('/registry/pods/shop/web-1'), value: pod('web-1') });
 expect(await holds("document.querySelectorAll('#changes li').length > 0"), 'no changes are shown');
 await show(`${cluster.endpoints[0]}/ui#/keys/100%`);
-expect(await shows('3 of 3 members well'), 'an address that somebody typed ends the page');
+expect(await shows('3 of 3 members healthy'), 'an address that somebody typed ends the page');
 await show(`${cluster.endpoints[0]}/ui#/leases`);
 expect(await shows('3600 s'), 'no leases');
+const longKey = `/long/${'x'.repeat(3000)}/end`;
+await ask('kv/put', { key: base64(longKey), lease });
+for (const [view, selector] of [['leases', '#granted td'], ['keys/%2Flong', '#list button']]) {
+  await show(`${cluster.endpoints[0]}/ui#/${view}`);
+  expect(await holds(`/x…x{1,48}.end/.test(document.querySelector('${selector}')?.textContent)`), `${view}: a long key is not shortened`);
+}
+await evaluate("document.querySelector('#list button').click()");
+expect(await holds(`document.querySelector('#detail h2')?.textContent === '${longKey}'`), 'the detail view lacks the full key');
+expect(await evaluate("document.querySelector('#detail h2').offsetHeight < 100"), 'a long key fills the detail view');
 for (const view of ['status', 'keys', 'leases']) {
   await browser.resize([390, 844]);
   await show(`${cluster.endpoints[0]}/ui#/${view}`);
-  await shows('members well');
+  await shows('members healthy');
   expect(await evaluate('document.documentElement.scrollWidth <= innerWidth'), `${view}: wider than a phone`);
 }
 cluster.process.kill();
@@ -136,6 +145,7 @@ await alone('auth/enable');
 await show(`${member.endpoint}/ui#/keys`);
 for (const [name, sees, hidden] of [['alice', '/shop/prices', '/secret'], ['root', '/secret/plans', null]]) {
   expect(await shows('Log in to see this'), `${name}: nobody asks for a login`);
+  expect(await holds("document.querySelector('#state.bad')?.textContent === 'not logged in'"), `${name}: the header looks healthy before login`);
   await evaluate("document.getElementById('user').focus()");
   await type(name);
   await key('Tab');
@@ -144,9 +154,11 @@ for (const [name, sees, hidden] of [['alice', '/shop/prices', '/secret'], ['root
   expect(await holds(`document.querySelector('#prefixes').textContent.includes('${sees}')`), `${name} does not see ${sees}`);
   if (hidden) expect(!(await evaluate(`document.querySelector('#prefixes').textContent.includes('${hidden}')`)), `${name} sees ${hidden}`);
   await evaluate("location.hash = '#/status'");
-  expect(await shows(name === 'root' ? 'a browser' : 'Log in as root'), `${name}: clients are shown to the wrong ones, or to nobody`);
+  expect(await shows(name === 'root' ? 'web browser' : 'Log in as root'), `${name}: clients are shown to the wrong ones, or to nobody`);
   await evaluate("location.hash = '#/keys'; document.getElementById('who').click(); document.getElementById('user').value = ''");
 }
+const staleToken = JSON.stringify({ code: 3, message: 'etcdserver: revision of auth store is old' });
+expect(await evaluate(`import('/ui/ask.js').then(({ refusalOf }) => refusalOf(${staleToken}).code)`) === 16, 'a stale token does not prompt a login');
 
 // ---- What it costs: the member's processor, and that of the page. ----
 
@@ -156,7 +168,7 @@ const quiet = await start('--data-dir', directory);
 const paints = [];
 for (let time = 0; time < 15; time++) {
   await show(`${quiet.endpoint}/ui`);
-  await shows('1 of 1 members well');
+  await shows('1 of 1 member healthy');
   paints.push(await evaluate('performance.getEntriesByName("first-contentful-paint")[0]?.startTime'));
 }
 paints.sort((a, b) => a - b);
@@ -177,5 +189,5 @@ console.log(`of a core: the member ${withPage} with an open page and ${without} 
 quiet.process.kill();
 await browser.close();
 rmSync(directory, { recursive: true, force: true });
-console.log(failures.length ? failures.join('\n') : 'all well');
+console.log(failures.length ? failures.join('\n') : 'ok');
 process.exitCode = failures.length ? 1 : 0;

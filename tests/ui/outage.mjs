@@ -4,24 +4,15 @@
 //   node tests/ui/outage.mjs target/debug/kelson [screenshot.png]
 
 import assert from 'node:assert/strict';
-import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
-import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { open, pause } from './browser.mjs';
+import { startMembers } from './cluster.mjs';
 
 const [kelson = 'target/debug/kelson', screenshot] = process.argv.slice(2);
 const POLLS_MAX = 900;
-
-async function freeUrls(count) {
-  const servers = Array.from({ length: count }, () => createServer().listen(0, '127.0.0.1'));
-  await Promise.all(servers.map((server) => once(server, 'listening')));
-  const urls = servers.map((server) => `http://127.0.0.1:${server.address().port}`);
-  await Promise.all(servers.map((server) => once(server.close(), 'close')));
-  return urls;
-}
 
 /** Polls `read` until `accept` holds for its result, and returns that result. */
 async function until(read, accept) {
@@ -54,19 +45,12 @@ const page = () => browser.evaluate(`(${readPage})()`);
 const refresh = () => browser.evaluate("import('/ui/ask.js').then(({ again }) => again())");
 
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
-const urls = await freeUrls(6);
-const names = ['a', 'b', 'c'];
-const cluster = names.map((name, number) => `${name}=${urls[3 + number]}`).join();
-const members = names.map((name, number) => spawn(kelson, [
-  '--enable-ui', '--name', name, '--data-dir', join(directory, name), '--initial-cluster', cluster,
-  '--listen-client-urls', urls[number], '--advertise-client-urls', urls[number],
-  '--listen-peer-urls', urls[3 + number], '--initial-advertise-peer-urls', urls[3 + number],
-], { stdio: 'ignore' }));
+const { members, urls } = await startMembers(kelson, directory, ['a', 'b', 'c']);
 const exits = members.map((member) => once(member, 'exit'));
 const succeeds = (url, options) => until(() => fetch(url, options).then(({ ok }) => ok, () => false), Boolean);
 
 try {
-  for (const url of urls.slice(0, 3)) await succeeds(`${url}/readyz`);
+  for (const url of urls) await succeeds(`${url}/readyz`);
   await browser.resize([1280, 860]);
   await browser.tell('Page.navigate', { url: `${urls[0]}/ui` });
   await until(page, ({ banner }) => banner.startsWith('3 of 3'));
@@ -78,7 +62,7 @@ try {
   if (screenshot) writeFileSync(screenshot, await browser.picture());
   assert.equal(outage.problems.a, 'running, no leader');
   assert.match(outage.problems.b, /cannot reach/);
-  assert.match(outage.problems.c, /no answer/);
+  assert.match(outage.problems.c, /no response/);
   assert.deepEqual(outage.roles, { a: '', b: '', c: '' });
   assert.match(outage.tiles.Leader, /^none/);
   assert.match(outage.tiles.Alarms, /writes fail/);
@@ -95,8 +79,8 @@ try {
 
   for (const member of members) member.kill('SIGKILL');
   await refresh();
-  const stopped = await until(page, ({ banner }) => banner === 'no answer');
-  assert.deepEqual(stopped.problems, { a: 'no answer', b: 'no answer', c: 'no answer' });
+  const stopped = await until(page, ({ banner }) => banner === 'no response');
+  assert.deepEqual(stopped.problems, { a: 'no response', b: 'no response', c: 'no response' });
   assert.deepEqual(stopped.tiles, {});
   assert.deepEqual(scriptErrors, []);
   console.log('ok');

@@ -1,86 +1,145 @@
-// Compares the status page with its pictures in docs/pictures: each view on a screen and on a phone, in light and dark. The
-// cluster is made up, and so is the time, so that only the page can make a difference.
+// Takes the manual's screenshots of the status page: each view on a desktop and a phone, in light
+// and dark. They show three real members under a synthetic workload, and `kelson dev --ui` with one
+// member killed. Fails if a view stays empty, overflows the screen or throws.
 //
-//   node tests/ui/pictures.mjs            compares; what differs is written to target/ui
-//   node tests/ui/pictures.mjs --write    takes the pictures anew, to be looked at by a person
+//   node tests/ui/pictures.mjs target/release/kelson [--write] [--seconds 150]
+//
+// The pictures go to target/ui, or with --write to docs/src/pictures. --seconds sets how long the
+// workload runs first, to fill the plots.
 
-import { existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
-import { open } from './browser.mjs';
-import { answer, begin, NOW } from './cluster.mjs';
+import assert from 'node:assert/strict';
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { parseArgs } from 'node:util';
+import { open, pause } from './browser.mjs';
+import { pod, startMembers } from './cluster.mjs';
 
-const PICTURES = new URL('../../docs/pictures/', import.meta.url);
-const DIFFERENT = new URL('../../target/ui/', import.meta.url);
-const SCREENS = { screen: [1280, 860], phone: [390, 844] };
-const VIEWS = { status: 'status', load: 'status', keys: 'keys/%2Fregistry%2Fpods%2F', leases: 'leases', dev: 'status' };
-/** Another release of Chromium may round a corner otherwise. */
-const SHARE_MAX = 0.002;
-
-const failures = [];
-let hasFaults = false;
-const browser = await open(failures, async (method, { requestId, request } = {}) => {
-  if (method !== 'Fetch.requestPaused') return;
-  const { type, body } = answer(request.url, request.postData, hasFaults);
-  const headers = { 'content-type': type, 'access-control-allow-origin': '*' };
-  await browser.tell('Fetch.fulfillRequest', {
-    requestId, responseCode: 200, responseHeaders: Object.entries(headers).map(([name, value]) => ({ name, value })), body: Buffer.from(body).toString('base64'),
-  }).catch(() => {});
+const { values: options, positionals: [kelson = 'target/debug/kelson'] } = parseArgs({
+  allowPositionals: true, options: { write: { type: 'boolean' }, seconds: { type: 'string', default: '150' } },
 });
-await browser.tell('Fetch.enable', { patterns: [{ urlPattern: 'http://*' }] });
-// The time stands still until it is told to pass.
-await browser.tell('Page.addScriptToEvaluateOnNewDocument', { source: `
-  let passed = 0;
-  performance.now = () => passed;
-  Date.now = () => ${NOW} + passed;
-  window.pass = (milliseconds) => { passed += milliseconds; };` });
+const OUTPUT = new URL(options.write ? '../../docs/src/pictures/' : '../../target/ui/', import.meta.url);
+const SCREENS = { screen: [1280, 860], phone: [390, 844] };
+/** Keys under each prefix of /registry. */
+const KEY_COUNTS = { pods: 3000, events: 1200, configmaps: 700, secrets: 500, deployments: 300, services: 200 };
+const BATCH_KEYS = 100;
 
-/** The share of pixels that are clearly others. */
-const difference = (one, other) => browser.evaluate(`(async () => {
-  const pixels = async (data) => {
-    const image = await createImageBitmap(await (await fetch('data:image/png;base64,' + data)).blob());
-    const context = new OffscreenCanvas(image.width, image.height).getContext('2d');
-    context.drawImage(image, 0, 0);
-    return context.getImageData(0, 0, image.width, image.height);
-  };
-  const [one, other] = [await pixels('${one.toString('base64')}'), await pixels('${other.toString('base64')}')];
-  if (one.width !== other.width || one.height !== other.height) return 1;
-  let different = 0;
-  for (let at = 0; at < one.data.length; at += 4) different += [0, 1, 2].some((part) => Math.abs(one.data[at + part] - other.data[at + part]) > 24);
-  return different / (one.width * one.height);
-})()`);
+const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
+const names = ['member-0', 'member-1', 'member-2'];
+const { members, urls } = await startMembers(kelson, directory, names, ['--backup-dir', join(directory, 'backups')]);
+const dev = spawn(kelson, ['dev', '--ui'], { stdio: ['pipe', 'pipe', 'ignore'] });
+const processes = [...members, dev];
+const exits = processes.map((child) => once(child, 'exit'));
+const stop = new AbortController();
+const failures = [];
+let browser;
 
-for (const directory of [PICTURES, DIFFERENT]) mkdirSync(directory, { recursive: true });
-for (const [size, extent] of Object.entries(SCREENS)) {
-  await browser.resize(extent);
-  for (const scheme of ['light', 'dark']) {
-    await browser.colour(scheme);
-    for (const [view, place] of Object.entries(VIEWS)) {
-      const name = `${view}-${size}-${scheme}.png`;
-      begin();
-      hasFaults = view === 'dev';
-      await browser.tell('Page.navigate', { url: 'about:blank' });
-      await browser.tell('Page.navigate', { url: `http://127.0.0.1:2379/ui#/${place}` });
-      const isThere = { keys: "document.querySelector('.tile')", leases: "document.querySelector('#granted td')" }[view] ?? "document.querySelector('.member') && document.querySelector('#clients td') && document.querySelector('#memory b') && document.querySelector('.line-0').getAttribute('d')";
-      if (!(await browser.holds(`Boolean(${isThere})`))) failures.push(`${name}: the page stays empty`);
-      if (view === 'keys') {
-        await browser.evaluate("pass(10000); document.querySelectorAll('#list button')[2].click()");
-        if (!(await browser.holds("Boolean(document.querySelector('pre') && document.querySelector('#prefixes').textContent.includes('310/s'))"))) failures.push(`${name}: no value, or no rates`);
-      }
-      if (view === 'load') await browser.evaluate("document.querySelector('#clients').closest('.split').previousElementSibling.scrollIntoView(); scrollBy(0, -70)");
-      await browser.evaluate('document.fonts.ready.then(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done))))');
-      if (!(await browser.evaluate('document.documentElement.scrollWidth <= innerWidth'))) failures.push(`${name}: wider than the screen`);
-      const taken = await browser.picture();
-      const kept = new URL(name, PICTURES);
-      if (process.argv.includes('--write')) {
-        writeFileSync(kept, taken);
-        continue;
-      }
-      const share = existsSync(kept) ? await difference(taken, readFileSync(kept)) : 1;
-      if (share <= SHARE_MAX) continue;
-      writeFileSync(new URL(name, DIFFERENT), taken);
-      failures.push(`${name}: ${(share * 100).toFixed(1)} % of it look otherwise; the new one is in target/ui`);
+async function post(path, request) {
+  const response = await fetch(`${urls[0]}/v3/${path}`, { method: 'POST', body: JSON.stringify(request) });
+  assert(response.ok, `${path}: status ${response.status}`);
+  return response;
+}
+
+const call = async (path, request) => (await post(path, request)).json();
+const rangeOf = (kind) => ({ key: btoa(`/registry/${kind}/`), range_end: btoa(`/registry/${kind}0`) });
+const inBackground = (work) => work.catch((error) => stop.signal.aborted || failures.push(error.message));
+
+function record(kind, number) {
+  const name = `web-${String(number % KEY_COUNTS[kind]).padStart(4, '0')}`;
+  return { key: btoa(`/registry/${kind}/shop/${name}`), value: kind === 'pods' ? pod(name) : btoa(name.repeat(20)) };
+}
+
+async function populate() {
+  for (let attempt = 0; !(await fetch(`${urls[0]}/readyz`).then(({ ok }) => ok, () => false)); attempt++) {
+    assert(attempt < 600, 'the cluster did not start');
+    await pause(100);
+  }
+  for (const [kind, count] of Object.entries(KEY_COUNTS)) {
+    for (let first = 0; first < count; first += BATCH_KEYS) {
+      const success = Array.from({ length: BATCH_KEYS }, (_, index) => ({ request_put: record(kind, first + index) }));
+      await call('kv/txn', { success });
+    }
+    const watch = await post('watch', { create_request: rangeOf(kind) });
+    inBackground(watch.body.pipeTo(new WritableStream()));
+  }
+  for (const name of ['monthly', 'refunds', 'export']) {
+    const { ID } = await call('lease/grant', { TTL: 3600 });
+    await call('kv/put', { key: btoa(`/locks/billing/${name}`), lease: ID });
+  }
+  await call('kv/compaction', { revision: 2 });
+}
+
+async function runWorkload() {
+  const kinds = Object.keys(KEY_COUNTS);
+  for (let round = 0; !stop.signal.aborted; round++) {
+    await Promise.all([
+      ...kinds.filter((_, index) => round % (index ** 2 + 1) === 0).map((kind) => call('kv/put', record(kind, round))),
+      call('kv/range', { ...rangeOf(kinds[round % kinds.length]), limit: 20 }),
+      pause(50 + 20 * Math.sin(round / 200)),
+    ]);
+  }
+}
+
+async function waitFor(selector, pattern = /./) {
+  const expression = `${pattern}.test(document.querySelector('${selector}')?.textContent ?? '')`;
+  for (let attempt = 0; !(await browser.holds(expression)); attempt++) assert(attempt < 3, `never true: ${expression}`);
+}
+
+async function capture(view, scroll = 'scrollTo(0, 0)') {
+  for (const [size, extent] of Object.entries(SCREENS)) {
+    await browser.resize(extent);
+    // The prefix map is fetched and drawn again after a resize.
+    await pause(1000);
+    await browser.evaluate(`${scroll}; document.fonts.ready.then(() => {})`);
+    const width = await browser.evaluate('document.documentElement.scrollWidth');
+    if (width > extent[0]) failures.push(`${view} is wider than the ${size}`);
+    for (const scheme of ['light', 'dark']) {
+      await browser.colour(scheme);
+      writeFileSync(new URL(`${view}-${size}-${scheme}.png`, OUTPUT), await browser.picture());
     }
   }
 }
-await browser.close();
-console.log(failures.length ? failures.join('\n') : 'all pictures are as they were');
-process.exitCode = failures.length ? 1 : 0;
+
+try {
+  const { control } = JSON.parse((await once(dev.stdout, 'data'))[0]);
+  await populate();
+  inBackground(runWorkload());
+  await pause(Number(options.seconds) * 1000);
+  mkdirSync(OUTPUT, { recursive: true });
+  browser = await open(failures);
+  const visit = (url) => browser.tell('Page.navigate', { url });
+
+  await visit(`${urls[0]}/ui`);
+  await waitFor('#state', /^3 of 3/);
+  await waitFor('#facts', /recovery point/);
+  for (const selector of ['.legend b', '#clients td', '#memory b']) await waitFor(selector);
+  await capture('status');
+  await capture('load', "document.querySelector('.split').previousElementSibling.scrollIntoView(); scrollBy(0, -120)");
+
+  await visit(`${urls[0]}/ui#/keys/%2Fregistry%2Fpods%2F`);
+  await waitFor('#list button');
+  await browser.evaluate("document.querySelectorAll('#list button')[2].click()");
+  await waitFor('pre', /kind: Pod/);
+  await waitFor('#prefixes td:nth-child(4)', /^[1-9]/);
+  await capture('keys');
+
+  await visit(`${urls[0]}/ui#/leases`);
+  await waitFor('#granted td');
+  await capture('leases');
+
+  await visit(control);
+  await waitFor('#state', /^3 of 3/);
+  await browser.evaluate("document.querySelector('.member:last-child .buttons button').click()");
+  await waitFor('#state', /^2 of 3/);
+  await waitFor('.member:not(.bad) .role.leader');
+  await capture('dev');
+  assert.deepEqual(failures, []);
+  console.log(`pictures written to ${OUTPUT.pathname}`);
+} finally {
+  stop.abort();
+  for (const child of processes) child.kill('SIGKILL');
+  await Promise.all([...exits, browser?.close()]);
+  rmSync(directory, { recursive: true, force: true });
+}

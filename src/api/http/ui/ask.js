@@ -41,9 +41,9 @@ export async function fetched(url, options = {}) {
 /** Browsers do not say why a member was not reached; this names what it can be. */
 function reasonOf(url, error, patience) {
   const address = new URL(url, location.href);
-  if (error.name === 'TimeoutError') return `no answer within ${patience / 1000} s`;
-  if (location.protocol === 'https:' && address.protocol === 'http:') return 'a page over https may not ask an http:// address';
-  const certificate = address.protocol === 'https:' ? ', has a certificate that this browser does not trust, wants one of yours,' : '';
+  if (error.name === 'TimeoutError') return `no response within ${patience / 1000} s`;
+  if (location.protocol === 'https:' && address.protocol === 'http:') return 'an HTTPS page cannot connect to an http:// address';
+  const certificate = address.protocol === 'https:' ? ', has an untrusted certificate, requires a client certificate,' : '';
   return `this browser cannot reach ${address.origin}: the member is down${certificate} or is on another network`;
 }
 
@@ -69,15 +69,15 @@ export async function page(path) {
   if (response.ok) return response.json();
   const text = (await response.text()).trim();
   if (response.status !== 403) throw new Refusal(text, response.status);
-  throw used ? new Refusal('Your roles do not permit this.', 403) : refusalOf({ code: 16 }, used);
+  throw used ? new Refusal('Permission denied.', 403) : refusalOf({ code: 16 }, used);
 }
 
 /** The error that an answer stands for; if it is for want of a user, and nobody has logged in meanwhile, one is asked for. */
 export function refusalOf({ message, error, code }, used, status) {
-  const text = message ?? error ?? 'no reason given';
+  const text = message ?? error ?? 'unknown error';
   // Without a token, with one that has ended, and with one of a changed user.
-  if (code === 16 || /user name is empty|invalid auth token|old revision in auth/.test(text)) {
-    if (used === sessionStorage.getItem('token')) offerLogin(used ? 'You have been logged out.' : null);
+  if (code === 16 || /user name is empty|invalid auth token|revision of auth store is old/.test(text)) {
+    if (used === sessionStorage.getItem('token')) offerLogin(used ? 'Your session has expired. Log in again.' : null);
     return new Refusal('Log in to see this.', 16);
   }
   return new Refusal(text, status === 404 ? 404 : code);

@@ -80,7 +80,7 @@ function choices({ member, state, isApart }) {
     Kill: () => ask('/kill', member),
     ...(state === 'paused' ? { Resume: () => ask('/resume', member) } : { Pause: () => ask('/pause', member) }),
     ...(states.size > 1 && {
-      [isApart ? 'Reconnect' : 'Cut off']: () => {
+      [isApart ? 'Reconnect' : 'Isolate']: () => {
         if (!apart.delete(member)) apart.add(member);
         return divide();
       },

@@ -1,7 +1,7 @@
 // Keys: what they take by prefix, what they hold and held, how they change, and which leases they hang on.
 
 import { ask, at, complain, fetched, here, page, Refusal, refusalOf } from './ask.js';
-import { bytes, count, make, mapIn, rowsIn } from './plots.js';
+import { bytes, count, make, mapIn, rowsIn, shorten } from './plots.js';
 import { base64Of, bytesOf, encode, endOf, formsOf, nameOf } from './values.js';
 
 const KEYS_MAX = 100;
@@ -34,9 +34,9 @@ export async function lookAtPrefixes() {
   looks = [...looks, { at: now, writes: new Map(prefixes.map(({ prefix, writes }) => [prefix, writes])) }].slice(-LOOKS_MAX);
   const choose = (prefix) => goTo(prefix && `${prefix}/`);
   mapIn(at('map'), prefixes, choose);
-  if (!prefixes.length) at('map').replaceChildren(make('p', { className: 'quiet' }, sessionStorage.getItem('token') ? 'There is no prefix that you may read as a whole.' : 'There are no keys.'));
-  rowsIn(at('prefixes'), ['prefix', 'bytes', 'keys', 'writes', 'watchers'], prefixes.slice(0, ROWS_MAX).map((one) => [
-    make('button', { type: 'button', onclick: () => choose(one.prefix) }, one.prefix || '(none)'),
+  if (!prefixes.length) at('map').replaceChildren(make('p', { className: 'quiet' }, sessionStorage.getItem('token') ? 'Your roles do not grant read access to any complete prefix.' : 'No keys.'));
+  rowsIn(at('prefixes'), ['prefix', 'size', 'keys', 'writes', 'watchers'], prefixes.slice(0, ROWS_MAX).map((one) => [
+    make('button', { type: 'button', onclick: () => choose(one.prefix) }, shorten(one.prefix, 48) || '(no prefix)'),
     bytes(one.bytes), count(one.keys), `${count(one.rate)}/s`, count(one.watchers)]), '');
 }
 
@@ -71,7 +71,7 @@ export async function list(after = null, typed = at('prefix').value) {
       const name = nameOf(key);
       // What they have in common is no news.
       const common = name.startsWith(typed) ? typed.length : 0;
-      const button = make('button', { type: 'button' }, make('span', {}, name.slice(0, common)), name.slice(common));
+      const button = make('button', { type: 'button' }, make('span', {}, shorten(name.slice(0, common), 48)), shorten(name.slice(common)));
       button.addEventListener('click', () => {
         for (const other of at('list').querySelectorAll('[aria-current]')) other.removeAttribute('aria-current');
         button.setAttribute('aria-current', 'true');
@@ -94,12 +94,12 @@ export async function list(after = null, typed = at('prefix').value) {
 /** A key's newest value, and the revisions before it as far as they are kept. */
 async function show(key) {
   const place = at('detail');
-  const title = make('h2', {}, nameOf(key));
+  const title = make('h2', { tabIndex: 0 }, nameOf(key));
   const own = ++shows;
   try {
     const revisions = await revisionsOf(key, 0);
     if (own !== shows) return;
-    if (!revisions.found.length) throw new Refusal('This key is gone.');
+    if (!revisions.found.length) throw new Refusal('This key no longer exists.');
     const [facts, forms, value] = [make('p', { className: 'quiet' }), make('div', { className: 'buttons' }), make('pre', { tabIndex: 0 })];
     const choice = make('select', { 'aria-label': 'Revision' });
     let form = null;
@@ -122,7 +122,7 @@ async function show(key) {
     };
     const fill = () => {
       const chosen = Math.max(0, choice.selectedIndex);
-      choice.replaceChildren(...revisions.found.map(({ mod_revision: revision }, at) => make('option', {}, `revision ${revision}${at ? '' : ' (newest)'}`)));
+      choice.replaceChildren(...revisions.found.map(({ mod_revision: revision }, at) => make('option', {}, `revision ${revision}${at ? '' : ' (latest)'}`)));
       choice.selectedIndex = chosen;
     };
     const end = make('p', { className: 'quiet' });
@@ -163,10 +163,10 @@ async function revisionsOf(key, revision) {
       answer = await ask('kv/range', { key: base64Of(key), revision: String(revision) });
     } catch (error) {
       if (!/compacted/.test(error.message)) throw error;
-      return { found, end: 'What was before has been compacted.' };
+      return { found, end: 'Older revisions have been compacted.' };
     }
     const kv = answer.kvs?.[0];
-    if (!kv) return { found, end: found.length ? 'The key was created here.' : 'There is no such key.' };
+    if (!kv) return { found, end: found.length ? 'No older revisions.' : 'Key not found.' };
     found.push(kv);
     if (kv.version === '1') return { found, end: `The key was created at revision ${kv.create_revision}.` };
     revision = Number(kv.mod_revision) - 1;
@@ -185,7 +185,7 @@ async function watch() {
   at('live').textContent = 'Stop';
   at('events').hidden = false;
   at('changes').replaceChildren();
-  at('watched').textContent = `of ${at('prefix').value || 'all keys'}: none yet`;
+  at('watched').textContent = `for ${shorten(at('prefix').value) || 'all keys'}: none yet`;
   const name = at('prefix').value || 'all keys';
   let waiting = [];
   let seen = 0;
@@ -195,7 +195,7 @@ async function watch() {
     seen += waiting.length;
     at('changes').prepend(...waiting.slice(-EVENTS_MAX).reverse().map(entryOf));
     while (at('changes').children.length > EVENTS_MAX) at('changes').lastChild.remove();
-    at('watched').textContent = `of ${name}: ${count(seen)}`;
+    at('watched').textContent = `for ${shorten(name)}: ${count(seen)}`;
     waiting = [];
   }, 250);
   try {
@@ -208,7 +208,7 @@ async function watch() {
       for (const line of lines.filter(Boolean)) {
         const { result, error } = JSON.parse(line);
         if (error) throw refusalOf(error, sessionStorage.getItem('token'));
-        if (result.canceled) throw new Refusal(result.cancel_reason || 'The watch was ended by the member.');
+        if (result.canceled) throw new Refusal(result.cancel_reason || 'The member cancelled the watch.');
         waiting.push(...(result.events ?? []));
         if (waiting.length > EVENTS_MAX * 2) {
           seen += waiting.length - EVENTS_MAX;
@@ -216,7 +216,7 @@ async function watch() {
         }
       }
     }
-    throw new Refusal('The watch has ended.');
+    throw new Refusal('The watch stream was closed.');
   } catch (error) {
     if (!abort.signal.aborted) at('watched').textContent = error.message;
   } finally {
@@ -238,7 +238,7 @@ async function* textsOf(stream) {
 function entryOf({ type, kv }) {
   const key = bytesOf(kv.key);
   const isDelete = type === 'DELETE';
-  const name = make('a', { href: '#' }, nameOf(key));
+  const name = make('a', { href: '#' }, shorten(nameOf(key)));
   name.addEventListener('click', (event) => {
     event.preventDefault();
     show(key);
@@ -273,12 +273,12 @@ export async function lookAtLeases() {
   try {
     const leases = (await ask('lease/leases')).leases ?? [];
     const shown = await Promise.all(leases.slice(0, LEASES_MAX).map(({ ID }) => ask('lease/timetolive', { ID, keys: true })));
-    at('leased').textContent = leases.length > LEASES_MAX ? `${count(leases.length)}, of which the first ${LEASES_MAX}` : leases.length;
-    rowsIn(at('granted'), ['keys', 'ID', 'granted', 'left'], shown.map(({ ID, TTL, grantedTTL, keys }) => {
-      const names = (keys ?? []).slice(0, 5).map((key) => nameOf(bytesOf(key))).join(', ');
+    at('leased').textContent = leases.length > LEASES_MAX ? `first ${LEASES_MAX} of ${count(leases.length)}` : leases.length;
+    rowsIn(at('granted'), ['keys', 'ID', 'TTL', 'remaining'], shown.map(({ ID, TTL, grantedTTL, keys }) => {
+      const names = (keys ?? []).slice(0, 5).map((key) => shorten(nameOf(bytesOf(key)), 48)).join(', ');
       const more = (keys ?? []).length > 5 ? ` and ${keys.length - 5} more` : '';
-      return [names + more || 'none', hexOf(ID), `${grantedTTL ?? 0} s`, Number(TTL ?? 0) < 0 ? 'ended' : `${TTL ?? 0} s`];
-    }), 'There are none.');
+      return [names + more || 'none', hexOf(ID), `${grantedTTL ?? 0} s`, Number(TTL ?? 0) < 0 ? 'expired' : `${TTL ?? 0} s`];
+    }), 'No leases.');
   } catch (error) {
     at('leased').textContent = '';
     rowsIn(at('granted'), [], [], error.message);

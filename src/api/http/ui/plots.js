@@ -23,6 +23,14 @@ export function rowsIn(place, heads, rows, empty) {
   if (focused >= 0) place.querySelectorAll('button')[focused]?.focus();
 }
 
+/** Replaces the middle of a long text with an ellipsis, because keys often differ only at the end. */
+export function shorten(text, lengthMax = 96) {
+  const characters = [...text];
+  if (characters.length <= lengthMax) return text;
+  const half = Math.floor((lengthMax - 1) / 2);
+  return `${characters.slice(0, half).join('')}…${characters.slice(-half).join('')}`;
+}
+
 function draw(tag, attributes) {
   const element = document.createElementNS(SVG, tag);
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
@@ -47,7 +55,7 @@ export const bytes = (value) => scaled(value, 1000, [' B', ' kB', ' MB', ' GB', 
 export const seconds = (value) => (value < 1 ? scaled(value * 1e6, 1000, [' µs', ' ms', ' s']) : `${short(value)} s`);
 const perSecond = (value) => `${count(value)}/s`;
 const bytesPerSecond = (value) => `${bytes(value)}/s`;
-const percent = (value) => `${short(value * 100)} %`;
+const percent = (value) => `${short(value * 100)}%`;
 
 export function age(inSeconds) {
   const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'min']].find(([size]) => inSeconds >= size * 2) ?? [1, 's'];
@@ -58,12 +66,12 @@ export function age(inSeconds) {
 
 const PLOTS = [
   ['Writes', perSecond, { puts: 'puts_per_second', deletes: 'deletes_per_second', transactions: 'txns_per_second' }],
-  ['Reads and events', perSecond, { ranges: 'ranges_per_second', 'events to watchers': 'events_per_second' }],
-  ['Write latency, from proposal to answer', seconds, { p50: 'put_p50_seconds', p99: 'put_p99_seconds' }],
-  ['Disk latency (fsync of the log)', seconds, { p50: 'fsync_p50_seconds', p99: 'fsync_p99_seconds' }],
+  ['Reads and events', perSecond, { ranges: 'ranges_per_second', 'watch events': 'events_per_second' }],
+  ['Write latency', seconds, { p50: 'put_p50_seconds', p99: 'put_p99_seconds' }],
+  ['WAL fsync latency', seconds, { p50: 'fsync_p50_seconds', p99: 'fsync_p99_seconds' }],
   ['Apply latency', seconds, { p50: 'apply_p50_seconds', p99: 'apply_p99_seconds' }],
-  ['Traffic', bytesPerSecond, { 'from clients': 'received_bytes_per_second', 'to clients': 'sent_bytes_per_second', 'to the log': 'log_bytes_per_second' }],
-  ['CPU, of one core', percent, { used: 'cpu_cores' }],
+  ['Traffic', bytesPerSecond, { 'from clients': 'received_bytes_per_second', 'to clients': 'sent_bytes_per_second', 'to WAL': 'log_bytes_per_second' }],
+  ['CPU (% of one core)', percent, { used: 'cpu_cores' }],
   ['Memory and disk', bytes, { memory: 'memory_bytes', database: 'db_bytes' }],
   ['Watchers and leases', count, { watchers: 'watchers', 'slow watchers': 'slow_watchers', leases: 'leases' }],
 ];
@@ -160,7 +168,7 @@ export function plotsIn(place) {
         fill?.setAttribute('d', pen === 'L' ? `${under}L${x} 99Z` : under);
       }
       plot.top.textContent = all.length ? `0 – ${plot.unit(top)}` : '';
-      plot.begin.textContent = history.times.length ? `${age(Date.now() / 1000 - history.times[0])} ago` : 'The first figures come within 20 s.';
+      plot.begin.textContent = history.times.length ? `${age(Date.now() / 1000 - history.times[0])} ago` : 'The first samples arrive within 20 s.';
       if (history.times.length) tell(plot);
     }
   };
@@ -212,7 +220,7 @@ export function mapIn(place, prefixes, choose) {
   const tiles = divide(weighed, place.clientWidth, place.clientHeight).map((tile) => {
     const facts = [bytes(tile.bytes), tile.rate > 0 && `${count(tile.rate)} writes/s`].filter(Boolean);
     const name = tile.prefix || '(no prefix)';
-    const button = make('button', { type: 'button', title: `${name}\n${facts.join(' · ')}`, className: 'tile', 'aria-label': `${name}: ${facts.join(', ')}` });
+    const button = make('button', { type: 'button', title: `${shorten(name)}\n${facts.join(' · ')}`, className: 'tile', 'aria-label': `${name}: ${facts.join(', ')}` });
     // Where there is little room the last part of the name says most.
     if (tile.wide > 50 && tile.high > 24) button.append(make('b', {}, name.length * 8 + 14 < tile.wide ? name : name.split('/').at(-1)));
     if (tile.wide > 70 && tile.high > 50) button.append(make('span', {}, tile.wide > 170 ? facts.join(' · ') : facts[0]));
@@ -222,6 +230,6 @@ export function mapIn(place, prefixes, choose) {
     return button;
   });
   const focused = [...place.children].indexOf(document.activeElement);
-  place.replaceChildren(...(tiles.length ? tiles : [make('p', { className: 'quiet' }, 'There are no keys.')]));
+  place.replaceChildren(...(tiles.length ? tiles : [make('p', { className: 'quiet' }, 'No keys.')]));
   if (focused >= 0) place.children[focused]?.focus();
 }

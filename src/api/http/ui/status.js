@@ -2,7 +2,7 @@
 
 import { again, ask, at, complain, fetched, here, isElsewhere, lookFrom, page } from './ask.js';
 import { buttonsFor, states, whenFaultsChange } from './faults.js';
-import { age, bytes, count, make, plotsIn, rowsIn, seconds } from './plots.js';
+import { age, bytes, count, make, plotsIn, rowsIn, seconds, shorten } from './plots.js';
 
 const SAMPLES_MAX = 360;
 /** A member that is asked may be the one that hangs. */
@@ -74,10 +74,10 @@ export async function lookAtMembers() {
     if (error.code === 404 && !isElsewhere()) return askForPlace();
     if (isOutdated(poll)) return;
     known.leader = null;
-    known.members = error.code === 16 ? [] : known.members.map((member) => ({ ...member, status: null, trouble: 'no answer' }));
+    known.members = error.code === 16 ? [] : known.members.map((member) => ({ ...member, status: null, trouble: 'no response' }));
     showMembers();
     showFacts();
-    tellState(error.code === 16 ? 'not logged in' : 'no answer', true);
+    tellState(error.code === 16 ? 'not logged in' : 'no response', true);
     if (error.code === 16) return;
     complain(error);
     // What was given may be wrong.
@@ -96,7 +96,7 @@ export async function lookAtMembers() {
   const well = known.members.filter(({ trouble }) => !trouble).length;
   const all = known.members.length;
   const alarms = [...new Set(activeAlarms().map(([alarm]) => `, alarm ${alarm}`))].join('');
-  tellState(known.leader ? `${well} of ${all} members well${alarms}` : 'no leader: nothing can be written', !known.leader || well < all || alarms);
+  tellState(known.leader ? `${well} of ${all} ${all === 1 ? 'member' : 'members'} healthy${alarms}` : 'no leader: writes are unavailable', !known.leader || well < all || alarms);
 }
 
 function tellState(text, isBad) {
@@ -138,7 +138,7 @@ async function readinessProblem(url) {
     const failed = (await ready.text()).split('\n').filter((line) => line.startsWith('[-]'));
     return failed.map((line) => line.slice(3)).join('\n') || `not ready (${ready.status})`;
   } catch {
-    return 'running, but its readiness check does not finish';
+    return 'running, but its readiness check timed out';
   }
 }
 
@@ -146,7 +146,7 @@ async function readinessProblem(url) {
 function faultOf({ name }) {
   const { state = 'running', isApart = false, unreached = [] } = states.get(name) ?? {};
   if (state !== 'running') return state;
-  return isApart ? 'cut off' : unreached.length > 0 ? `does not reach ${unreached.join(', ')}` : null;
+  return isApart ? 'isolated' : unreached.length > 0 ? `cannot reach ${unreached.join(', ')}` : null;
 }
 
 function roleOf({ ID, isLearner }) {
@@ -160,7 +160,7 @@ function cardOf(member) {
   const found = cards.get(member.ID);
   if (found) return found;
   const card = {
-    name: make('button', { type: 'button', className: 'name', title: 'Show the figures of this member', onclick: () => lookAt(card.url) }),
+    name: make('button', { type: 'button', className: 'name', title: 'Show metrics for this member', onclick: () => lookAt(card.url) }),
     role: make('span'), where: make('p', { className: 'quiet' }), facts: make('p'), reason: make('p', { className: 'reason' }),
     buttons: make('div', { className: 'buttons' }), offered: '',
   };
@@ -235,8 +235,8 @@ export async function lookAtMetrics() {
 }
 
 const ADVICE = {
-  NOSPACE: 'writes are refused until there is room: delete keys and compact, or raise the quota',
-  CORRUPT: 'this member\'s data differs from the others\': replace it',
+  NOSPACE: 'writes are rejected; delete keys and compact, or add quota or disk space',
+  CORRUPT: 'data is inconsistent with the other members; replace this member',
 };
 
 function showFacts() {
@@ -256,17 +256,17 @@ function showFacts() {
   const named = activeAlarms();
   const advice = named.map(([alarm, name]) => `${name}: ${ADVICE[alarm] ?? ''}`).join('; ');
   const backup = leader && known.metricsFrom === leader
-    ? [snapshot === null ? 'none' : `${age(snapshot)} ago`, kept === null ? 'keep some with --backup-dir' : `and every write until ${age(kept)} ago`]
+    ? [snapshot === null ? 'none' : `${age(snapshot)} ago`, kept === null ? 'requires --backup-dir or --backup-url' : `latest recovery point ${age(kept)} ago`]
     : ['unknown', 'only the leader reports backups'];
   const facts = [
     ['Keys', figure('keys'), `revision ${revision.toLocaleString('en')}`],
-    ['Database', bytes(size), quota ? `${((size / quota) * 100).toFixed(size * 10 < quota ? 1 : 0)} % of ${bytes(quota)}` : 'no limit', quota && size > quota * 0.9],
-    ['Watchers', figure('watchers'), `${figure('slow_watchers')} behind`],
-    ['Leases', figure('leases'), `${figure('proposals_pending')} writes waiting`],
-    ['Last compaction', compaction === null ? 'none' : `${age(compaction)} ago`, `${count(revision - compacted)} revisions kept`],
+    ['Database', bytes(size), quota ? `${((size / quota) * 100).toFixed(size * 10 < quota ? 1 : 0)}% of the ${bytes(quota)} quota` : 'no quota', quota && size > quota * 0.9],
+    ['Watchers', figure('watchers'), `${figure('slow_watchers')} slow`],
+    ['Leases', figure('leases'), 'active'],
+    ['Last compaction', compaction === null ? 'none' : `${age(compaction)} ago`, `revisions retained: ${count(revision - compacted)}`],
     ['Last backup', ...backup],
-    ['Alarms', named.map(([alarm]) => alarm).join(', ') || (leader ? 'none' : 'none known'), advice || (leader ? 'nothing is refused' : 'writes fail without a leader'), named.length],
-    ['Leader', leader ? known.members.find(({ ID }) => ID === leader)?.name || leader : 'none', `term ${status.raftTerm}, as etcd ${status.version}`, !leader],
+    ['Alarms', named.map(([alarm]) => alarm).join(', ') || (leader ? 'none' : 'none known'), advice || (leader ? 'no active alarms' : 'writes fail without a leader'), named.length],
+    ['Leader', leader ? known.members.find(({ ID }) => ID === leader)?.name || leader : 'none', `term ${status.raftTerm}, etcd API ${status.version}`, !leader],
   ];
   at('facts').replaceChildren(...facts.map(([name, value, more, isBad]) =>
     make('div', { className: isBad ? 'bad' : '' }, make('dt', {}, name), make('dd', {}, value, make('small', {}, more)))));
@@ -297,8 +297,8 @@ export async function lookAtHistory() {
 
 /** A program's name out of what it calls itself. */
 function programOf(agent) {
-  if (!agent) return 'no name given';
-  return agent.startsWith('Mozilla/') ? 'a browser' : agent.split(' ')[0];
+  if (!agent) return 'unknown client';
+  return agent.startsWith('Mozilla/') ? 'web browser' : agent.split(' ')[0];
 }
 
 export async function lookAtLoad() {
@@ -306,18 +306,18 @@ export async function lookAtLoad() {
   try {
     load = await page('/debug/load');
   } catch (error) {
-    for (const place of ['clients', 'slowest']) rowsIn(at(place), [], [], error.code === 16 || error.code === 403 ? 'Log in as root to see this: it names keys and users.' : error.message);
+    for (const place of ['clients', 'slowest']) rowsIn(at(place), [], [], error.code === 16 || error.code === 403 ? 'Log in as root to see this, because it includes key and user names.' : error.message);
     return;
   }
   rowsIn(at('clients'), ['', 'requests', 'in', 'out'], load.clients.map((client) => [
     [client.user ?? programOf(client.agent), [client.user && programOf(client.agent), client.address, client.connections > 1 && `${client.connections} connections`].filter(Boolean).join(' · ')],
     `${count(client.requests_per_second)}/s`, `${bytes(client.received_bytes_per_second)}/s`, `${bytes(client.sent_bytes_per_second)}/s`,
-  ]), 'Nobody is connected.');
+  ]), 'No clients are connected.');
   const now = Date.now() / 1000;
-  rowsIn(at('slowest'), ['', 'took', 'answer', ''], load.slowest.map((slow) => [
-    [slow.method.split('/').at(-1), [slow.request, slow.client].filter(Boolean).join(' · ')],
+  rowsIn(at('slowest'), ['', 'duration', 'response', ''], load.slowest.map((slow) => [
+    [slow.method.split('/').at(-1), [shorten(slow.request ?? '', 160), slow.client].filter(Boolean).join(' · ')],
     slow.result === 'OK' ? seconds(slow.seconds) : `${seconds(slow.seconds)}, ${slow.result}`, slow.answer_bytes ? bytes(slow.answer_bytes) : '–', `${age(now - slow.ended_unix_seconds)} ago`,
-  ]), 'There were none.');
+  ]), 'No recent requests.');
 }
 
 export async function lookAtMemory() {
