@@ -1,36 +1,48 @@
 //! Formats and parses the timestamps in backup names, flags and command output. Times are UTC
 //! unless they carry an offset.
 
-use time::{Date, Month, OffsetDateTime, Time, UtcOffset};
+use std::sync::LazyLock;
+
+use time::format_description::{BorrowedFormatItem, parse_borrowed};
+use time::parsing::Parsed;
+use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset};
+
+type Layout = Vec<BorrowedFormatItem<'static>>;
+
+static RFC_3339: LazyLock<Layout> =
+    LazyLock::new(|| layout("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z"));
+static COMPACT: LazyLock<Layout> =
+    LazyLock::new(|| layout("[year][month][day]T[hour][minute][second].[subsecond digits:3]Z"));
+
+// The parts of a timestamp that a user types. Leading zeros are optional.
+const DATE: &str = "[year]-[month padding:none]-[day padding:none]";
+const TIME: &str = "[hour padding:none]:[minute padding:none][optional [:[second padding:none]]]\
+                    [optional [.[optional [[subsecond]]]]]";
+const OFFSET: &str = "[offset_hour padding:none]:[offset_minute padding:none]";
+
+fn layout(description: &'static str) -> Layout {
+    parse_borrowed::<2>(description).expect("the format descriptions are constants")
+}
 
 /// Formats a time as in RFC 3339: `2026-12-19T01:07:33.123Z`.
 pub fn format(unix_millis: u64) -> String {
-    let nanos = i128::from(unix_millis) * 1_000_000;
-    let Ok(at) = OffsetDateTime::from_unix_timestamp_nanos(nanos) else { return format!("{unix_millis} ms") };
-    let (date, time) = (at.date(), at.time());
-    format!(
-        "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
-        date.year(),
-        u8::from(date.month()),
-        date.day(),
-        time.hour(),
-        time.minute(),
-        time.second(),
-        time.millisecond()
-    )
+    format_as(unix_millis, &RFC_3339)
 }
 
 /// Formats a time for file names: `20261219T010733.123Z`.
 pub fn format_compact(unix_millis: u64) -> String {
-    format(unix_millis).replace(['-', ':'], "")
+    format_as(unix_millis, &COMPACT)
+}
+
+fn format_as(unix_millis: u64, layout: &[BorrowedFormatItem<'_>]) -> String {
+    let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_millis) * 1_000_000).ok();
+    at.and_then(|at| at.format(layout).ok()).unwrap_or_else(|| format!("{unix_millis} ms"))
 }
 
 /// Parses the output of [`format_compact`].
 pub fn parse_compact(text: &str) -> Option<u64> {
-    let part = |from, to| text.get(from..to);
-    let (date, hour, minute) = (part(0, 8)?, part(8, 11)?, part(11, 13)?);
-    let date = format!("{}-{}-{}", date.get(..4)?, date.get(4..6)?, date.get(6..)?);
-    parse(&format!("{date}{hour}:{minute}:{}", text.get(13..)?)).filter(|millis| format_compact(*millis) == text)
+    let at = PrimitiveDateTime::parse(text, COMPACT.as_slice()).ok()?;
+    to_unix_millis(at.assume_utc()).filter(|millis| format_compact(*millis) == text)
 }
 
 /// Parses a timestamp into milliseconds since the Unix epoch.
@@ -39,45 +51,31 @@ pub fn parse_compact(text: &str) -> Option<u64> {
 /// `01:07:33` or `01:07:33.123`). The time may end in `Z` or an offset such as `+01:00`.
 pub fn parse(text: &str) -> Option<u64> {
     let (date, rest) = text.trim().split_once(['T', 't', ' ']).unwrap_or((text.trim(), "00:00"));
-    let mut parts = date.split('-').map(parse_digits);
-    let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
-    let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
-    let date = Date::from_calendar_date(i32::try_from(year).ok()?, month, u8::try_from(day).ok()?).ok()?;
-    let (clock, offset) = match rest.find(['Z', 'z', '+', '-']) {
-        Some(at) => (&rest[..at], parse_offset(&rest[at..])?),
-        None => (rest, UtcOffset::UTC),
+    let (time, offset) = rest.split_at(rest.find(['Z', 'z', '+', '-']).unwrap_or(rest.len()));
+    let offset = match offset {
+        "" | "Z" | "z" => UtcOffset::UTC,
+        _ => UtcOffset::parse(offset, &layout(OFFSET)).ok()?,
     };
-    let (clock, fraction) = clock.trim().split_once('.').unwrap_or((clock.trim(), "0"));
-    let mut fields = clock.split(':').map(parse_digits);
-    let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next().unwrap_or(Some(0))?);
-    if parts.next().is_some() || fields.next().is_some() || fraction.len() > 9 {
+    let mut fields = Parsed::new().with_second(0)?;
+    if !fields.parse_items(time.trim().as_bytes(), &layout(TIME)).ok()?.is_empty() {
         return None;
     }
-    let millis = parse_digits(&format!("{fraction:0<3}")[..3])?;
-    let narrow = |field: u32| u8::try_from(field).ok();
-    let time = Time::from_hms_milli(narrow(hour)?, narrow(minute)?, narrow(second)?, millis as u16).ok()?;
-    let nanos = date.with_time(time).assume_offset(offset).unix_timestamp_nanos();
-    u64::try_from(nanos / 1_000_000).ok()
+    let date = Date::parse(date, &layout(DATE)).ok()?;
+    to_unix_millis(date.with_time(Time::try_from(fields).ok()?).assume_offset(offset))
 }
 
-fn parse_offset(text: &str) -> Option<UtcOffset> {
-    if matches!(text, "Z" | "z") {
-        return Some(UtcOffset::UTC);
-    }
-    let sign = if text.starts_with('-') { -1 } else { 1 };
-    let (hours, minutes) = text[1..].split_once(':')?;
-    let field = |text| i8::try_from(parse_digits(text)?).ok();
-    UtcOffset::from_hms(sign * field(hours)?, sign * field(minutes)?, 0).ok()
-}
-
-/// Parses a number that consists only of ASCII digits.
-fn parse_digits(text: &str) -> Option<u32> {
-    if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
+fn to_unix_millis(at: OffsetDateTime) -> Option<u64> {
+    u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn non_ascii_fraction_is_rejected() {
+        assert_eq!(parse("2026-12-19T01:07:33.12é"), None);
+    }
 
     #[test]
     fn timestamps_round_trip_and_common_forms_parse() {
@@ -88,6 +86,9 @@ mod tests {
             "2026-12-19 01:07:33.123",
             "2026-12-19T02:07:33.123456+01:00",
             "2026-12-18T23:37:33.123-01:30",
+            "2026-12-19T00:37:33.123-00:30",
+            " 2026-12-19  2:7:33.1239 +1:0 ",
+            "2026-12-19t01:07:33.123z",
         ] {
             assert_eq!(parse(text), Some(millis), "{text}");
         }
