@@ -216,6 +216,7 @@ fn flag_text(flag: &Flag, value: &Value<'_>) -> Result<String, String> {
     };
     match (scalar, value) {
         (Some(Scalar::Integer(nanos)), _) if flag.is_duration() => Ok(format!("{nanos}ns")),
+        _ if flag.is_duration() && flag.is_extension => Ok(text.into()),
         _ if flag.is_duration() => Err(match parse_duration(text) {
             Ok(duration) => format!("{NANOSECONDS}: write {}", duration.as_nanos()),
             Err(_) => format!("{NANOSECONDS}, such as 600000000000 for 10m"),

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::builder::ConfigBuilder;
 use super::go_parse::{
-    parse_bool, parse_duration, parse_duration_or_zero, parse_int, parse_uint, parse_uint_up_to, without_leading_zeros,
+    parse_bool, parse_duration, parse_duration_or_zero, parse_duration_with_days, parse_int, parse_uint,
+    parse_uint_up_to, without_leading_zeros,
 };
 use super::list::{parse_urls, split_list};
 use super::url::Url;
@@ -99,7 +100,7 @@ impl Flag {
         matches!(self.kind, Kind::Bool(_) | Kind::Unused(Syntax::Bool))
     }
 
-    /// Returns true if the value is a duration, which a configuration file must give in
+    /// Returns true if the value is a duration. A configuration file must give etcd's durations in
     /// nanoseconds.
     pub fn is_duration(&self) -> bool {
         matches!(self.kind, Kind::Duration(_) | Kind::Unused(Syntax::Duration))
@@ -126,7 +127,7 @@ impl Flag {
             Kind::U32(field) => *field(builder) = parse_uint_up_to(text, u32::MAX.into())? as u32,
             Kind::U64(field) => *field(builder) = parse_uint(text)?,
             Kind::Usize(field) => *field(builder) = parse_uint_up_to(text, usize::MAX as u64)? as usize,
-            Kind::Duration(field) if self.is_extension => *field(builder) = parse_duration(text)?,
+            Kind::Duration(field) if self.is_extension => *field(builder) = parse_duration_with_days(text)?,
             Kind::Duration(field) => *field(builder) = parse_duration_or_zero(text)?,
             Kind::Text(field) => *field(builder) = text.to_owned(),
             Kind::Path(field) => *field(builder) = (!text.is_empty()).then(|| text.into()),

@@ -666,9 +666,9 @@ const FEATURES: &[Flag] = &[
         "bootstrap-defrag-threshold-megabytes",
         "0",
         Kind::U64(|b| &mut b.config.bootstrap_defrag_threshold_megabytes),
-        "Defragment at startup if that frees at least this many megabytes. Has no effect in kelson, where \
-         compaction already reclaims the space.",
-    ),
+        "Defragment at startup if that frees at least this many megabytes.",
+    )
+    .ignored("compaction already reclaims the space"),
     Flag::new(
         "max-learners",
         "1",
@@ -880,7 +880,7 @@ const EXTENSIONS: &[Flag] = &[
         "backup-retention",
         "168h",
         Kind::Duration(|b| &mut b.config.backup.retention),
-        "Period for which backups allow point-in-time restore.",
+        "Period for which backups allow point-in-time restore, such as 36h or 7d.",
     ),
 ];
 

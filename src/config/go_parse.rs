@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 const EXPECTED_DURATION: &str = "expected a duration with a unit (ns, us, ms, s, m or h), such as 30s or 1h30m";
+const EXPECTED_DURATION_WITH_DAYS: &str =
+    "expected a duration with a unit (ns, us, ms, s, m, h or d), such as 30s, 1h30m or 7d";
 /// Go's error message for an overflow.
 pub const RANGE_ERROR: &str = "value out of range";
 
@@ -79,25 +81,35 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
 
 /// Parses a non-negative duration such as `1h30m` or `1.5s`. Only 0 needs no unit.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let nanos =
-        u64::try_from(parse_nanos(text)?).map_err(|_| "expected a duration that is not negative, such as 30s")?;
+    non_negative(parse_nanos(text, false)?)
+}
+
+/// Like [`parse_duration`], with the additional unit `d` for 24 hours. Only for kelson's own flags,
+/// so that a value of one of etcd's flags remains valid for etcd.
+pub fn parse_duration_with_days(text: &str) -> Result<Duration, String> {
+    non_negative(parse_nanos(text, true)?)
+}
+
+fn non_negative(nanos: i64) -> Result<Duration, String> {
+    let nanos = u64::try_from(nanos).map_err(|_| "expected a duration that is not negative, such as 30s")?;
     Ok(Duration::from_nanos(nanos))
 }
 
 /// Like [`parse_duration`], for settings where etcd treats a negative duration as 0.
 pub fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
-    Ok(Duration::from_nanos(parse_nanos(text)?.max(0).cast_unsigned()))
+    Ok(Duration::from_nanos(parse_nanos(text, false)?.max(0).cast_unsigned()))
 }
 
 /// Parses the syntax of Go's `time.ParseDuration`.
-fn parse_nanos(text: &str) -> Result<i64, String> {
+fn parse_nanos(text: &str, allows_days: bool) -> Result<i64, String> {
+    let expected = if allows_days { EXPECTED_DURATION_WITH_DAYS } else { EXPECTED_DURATION };
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" {
         return Ok(0);
     }
     let mut total = 0_i128;
     loop {
-        let (nanos, after) = split_term(rest).ok_or(EXPECTED_DURATION)?;
+        let (nanos, after) = split_term(rest, allows_days).ok_or(expected)?;
         (total, rest) = (total.saturating_add(nanos), after);
         if rest.is_empty() {
             return i64::try_from(if text.starts_with('-') { -total } else { total })
@@ -135,7 +147,7 @@ pub fn go_duration(duration: Duration) -> String {
 }
 
 /// Splits off one number with its unit, in nanoseconds.
-fn split_term(text: &str) -> Option<(i128, &str)> {
+fn split_term(text: &str, allows_days: bool) -> Option<(i128, &str)> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let (amount, rest) = text.split_at(text.find(|c| !is_numeric(c))?);
     let (unit, rest) = rest.split_at(rest.find(is_numeric).unwrap_or(rest.len()));
@@ -146,6 +158,7 @@ fn split_term(text: &str) -> Option<(i128, &str)> {
         "s" => 1_000_000_000,
         "m" => 60_000_000_000,
         "h" => 3_600_000_000_000,
+        "d" if allows_days => 86_400_000_000_000,
         _ => return None,
     };
     let (whole, fraction) = amount.split_once('.').unwrap_or((amount, ""));

@@ -33,10 +33,11 @@ const USAGE: &str = "Usage:
   kelson version             Print the version and commit.
   etcd [flags]               Invoked as etcd, etcdctl or etcdutl, the binary acts as that tool.
 
-  --help, -h                 List all flags and defaults. For a command: kelson COMMAND --help.
+  --help                     List all flags and defaults. For a command: kelson COMMAND --help.
   --version                  Print the version in etcd's format.
   --config-file FILE         Read settings from a YAML or JSON file, ignoring flags and environment.
                              Keys are flag names, and durations are integer nanoseconds.
+                             kelson's own durations also take a unit, as in 7d.
 
 Every flag has an environment variable, such as ETCD_LISTEN_CLIENT_URLS for --listen-client-urls.
 Flags specific to kelson use the prefix KELSON_, as in KELSON_ENABLE_UI. Setting both a flag and its
