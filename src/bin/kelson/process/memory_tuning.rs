@@ -1,5 +1,5 @@
 //! Process memory tuning: when to use transparent huge pages, and when to return free memory to the
-//! OS. Called by `main`.
+//! OS. Called at startup.
 //!
 //! Huge pages save about 14% of the CPU time of a put with a 500 MB heap, and nothing measurable at
 //! 90 or 150 MB. They also cost memory: the allocator's first huge pages are mostly empty (24 MB in
@@ -24,11 +24,6 @@ const LIMIT_DIVISOR: u64 = 4;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time by which a member has normally started and opened its backend, or is waiting for its peers.
 const STARTUP_DELAY: Duration = Duration::from_secs(10);
-/// A process is quiet that takes less of the processor than this in an [`INTERVAL`].
-const QUIET_TIME_MAX: Duration = Duration::from_millis(50);
-/// After so many such in a row it lets go of the program's pages, and again whenever they have become [`QUIET_TIMES`] as many.
-const QUIET_INTERVALS: u64 = 8;
-const QUIET_TIMES: u64 = 4;
 /// mimalloc's option for the delay before free memory is returned to the OS. The default of one
 /// second rarely elapses between calls, and after a burst no call may follow to trigger the purge,
 /// which would retain about 50 MB.
@@ -148,78 +143,16 @@ fn used_bytes_if_low() -> Option<u64> {
 /// longer well below the limit.
 pub async fn tune_huge_pages() {
     tokio::time::sleep(STARTUP_DELAY).await;
-    forget_program();
-    let (mut is_enabled, mut rest) = (false, Rest::default());
+    let mut is_enabled = false;
     // Check the limit each time: a member learns it only after importing etcd's data or discovering
     // its peers.
     while let Some(bytes) = used_bytes_if_low() {
         if bytes >= HUGE_PAGES_BYTES_MIN && !std::mem::replace(&mut is_enabled, true) {
             set_huge_pages(true);
         }
-        if rest.is_due(processor_time()) {
-            forget_program();
-        }
         tokio::time::sleep(INTERVAL).await;
     }
     set_huge_pages(false);
-}
-
-/// For how long the process has been quiet. A busy one keeps its pages, and one that stays quiet fetches those it needs ever more seldom.
-#[derive(Default)]
-struct Rest {
-    /// Of the processor, at the last look.
-    taken: Duration,
-    intervals: u64,
-}
-
-impl Rest {
-    /// To be told after each [`INTERVAL`] what the process has taken of the processor in all.
-    fn is_due(&mut self, taken: Duration) -> bool {
-        let is_quiet = taken.saturating_sub(std::mem::replace(&mut self.taken, taken)) < QUIET_TIME_MAX;
-        self.intervals = if is_quiet { self.intervals + 1 } else { 0 };
-        let mut due = std::iter::successors(Some(QUIET_INTERVALS), |due| due.checked_mul(QUIET_TIMES));
-        due.any(|due| due == self.intervals)
-    }
-}
-
-/// What all threads have taken of the processor.
-#[expect(unsafe_code, reason = "the standard library does not know")]
-fn processor_time() -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: it writes there and nowhere else, and does not fail for this clock.
-    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
-/// Lets go of the program's own pages, most of which were needed once, by the start, a first write or a snapshot: ten megabytes. What is
-/// called again is still in the system's cache.
-fn forget_program() {
-    if let Err(error) = unmap_program() {
-        tracing::debug!(%error, "the program's pages stay in memory");
-    }
-}
-
-#[expect(unsafe_code, reason = "memory is taken away")]
-fn unmap_program() -> std::io::Result<()> {
-    let program = std::fs::read_link("/proc/self/exe")?;
-    let maps = std::fs::read_to_string("/proc/self/maps")?;
-    for (start, end) in maps.lines().filter_map(|line| unchanged_part(line, &program)) {
-        let start = std::ptr::with_exposed_provenance_mut(start);
-        // SAFETY: the pages are as they are in the file, and are read from there again.
-        unsafe { rustix::mm::madvise(start, end - start.addr(), rustix::mm::Advice::LinuxDontNeed)? }
-    }
-    Ok(())
-}
-
-/// Where a line of the process's map has code or constants of the program. What the loader may have written to, also if nobody may
-/// any more, is none of these: it begins further on in the file.
-fn unchanged_part(line: &str, program: &std::path::Path) -> Option<(usize, usize)> {
-    let mut fields = line.split_ascii_whitespace();
-    let (range, rights, offset, path) = (fields.next()?, fields.next()?, fields.next()?, fields.nth(2)?);
-    let is_constant = rights == "r-xp" || rights == "r--p" && offset.bytes().all(|digit| digit == b'0');
-    let (start, end) = range.split_once('-')?;
-    let address = |text| usize::from_str_radix(text, 16).ok();
-    (is_constant && std::path::Path::new(path) == program).then_some((address(start)?, address(end)?))
 }
 
 fn set_huge_pages(is_enabled: bool) {
@@ -231,23 +164,6 @@ fn set_huge_pages(is_enabled: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn code_and_constants_are_let_go_of_and_nothing_else() {
-        let program = std::path::Path::new("/bin/k");
-        let part = |line| unchanged_part(line, program);
-        assert_eq!(part("1000-3000 r--p 00000000 fe:00 7                          /bin/k"), Some((0x1000, 0x3000)));
-        assert_eq!(part("3000-4000 r-xp 00002000 fe:00 7                          /bin/k"), Some((0x3000, 0x4000)));
-        for other in [
-            "4000-5000 r--p 00003000 fe:00 7   /bin/k",
-            "5000-6000 rw-p 00004000 fe:00 7   /bin/k",
-            "7000-8000 r-xp 00000000 fe:00 8   /lib/c",
-            "8000-9000 rw-p 00000000 00:00 0",
-        ] {
-            assert_eq!(part(other), None, "{other}");
-        }
-        unmap_program().unwrap();
-    }
 
     /// Maps one character per sample to state changes. Input: `w` heavy writes, `!` heavy writes
     /// near the memory limit, `.` light writes. Output: `+` becomes busy, `-` becomes idle.
@@ -264,22 +180,5 @@ mod tests {
     fn busy_state_requires_heavy_writes_and_headroom() {
         assert_eq!(transitions("..ww..w....."), "  +      -  ");
         assert_eq!(transitions("!!w!!.w"), "  +-  +");
-    }
-
-    #[test]
-    fn pages_are_let_go_of_soon_after_work_and_then_ever_more_seldom() {
-        let (mut rest, mut taken) = (Rest::default(), Duration::ZERO);
-        let mut due = |each: Duration| {
-            let due = (1..=600).filter(|_| {
-                taken += each;
-                rest.is_due(taken)
-            });
-            due.collect::<Vec<u32>>()
-        };
-        for _ in 0..2 {
-            assert!(due(QUIET_TIME_MAX).is_empty());
-            assert_eq!(due(QUIET_TIME_MAX / 2), [8, 32, 128, 512]);
-        }
-        assert!(processor_time() > Duration::ZERO);
     }
 }
