@@ -184,7 +184,7 @@ async fn no_plaintext_key_or_value_reaches_disk() {
         let again = directory.path().join("again");
         let (is_restored, said) =
             run(&["backup", "restore", "--from", from, "--data-dir", again.to_str().unwrap(), &flag]);
-        assert!(is_restored && said.contains("60 key(s)"), "{said}");
+        assert!(is_restored && said.contains("60 keys"), "{said}");
         assert_eq!(in_clear(&again), Vec::<PathBuf>::new());
     }
 }
@@ -218,7 +218,7 @@ async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
         assert!(is_saved && said.contains("The file is encrypted"), "{group}: {said}");
         let again = format!("{saved}/again");
         let (is_restored, said) = run(&["snapshot", "restore", &encrypted, "--data-dir", &again, &key]);
-        assert!(is_restored && said.contains("21 key(s)"), "{group}: {said}");
+        assert!(is_restored && said.contains("21 keys"), "{group}: {said}");
         assert_eq!(in_clear(Path::new(&saved)), Vec::<PathBuf>::new());
         let (is_read, said) = run(&["snapshot", "status", &encrypted]);
         assert!(!is_read && said.contains("--encryption-key-file"), "{group}: {said}");
@@ -403,7 +403,7 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     let (is_made, said) = recover("part");
     assert!(is_made && said.contains("LOST: every revision from "), "{said}");
     let left = starts("part").await;
-    assert!((1..=60).contains(&left) && said.contains(&format!(" {left} key(s)")), "{left}: {said}");
+    assert!((1..=60).contains(&left) && said.contains(&format!(" {left} key")), "{left}: {said}");
 }
 
 /// Returns the key named by the latest completed rotation since the member started.

@@ -25,6 +25,7 @@ mod audit;
 mod auth;
 mod backup;
 mod certificates;
+mod cli;
 mod cluster;
 mod cluster_guards;
 mod corrupt;

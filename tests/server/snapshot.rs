@@ -192,7 +192,7 @@ async fn users_and_roles_round_trip_through_snapshots() {
     assert!(etcdctl(&etcd, &[&root[..], &["snapshot", "save", &file]].concat()).0);
     drop(etcd);
     let restored = text(KELSON, &["snapshot", "restore", &file, "--data-dir", &ours]);
-    assert!(restored.contains("2 user(s), 2 role(s)"), "{restored}");
+    assert!(restored.contains("2 users, 2 roles"), "{restored}");
     let member = Member::start(KELSON, &ours, None).await;
     assert_eq!(see(&member), theirs);
     fs::remove_file(&file).unwrap();
@@ -386,7 +386,7 @@ fn failed_save_reports_cause_and_leaves_no_file() {
     assert!(refused.contains(&url) && refused.contains("check that a member is running"), "{refused}");
     assert_eq!(fs::read_dir(scratch.0.path()).unwrap().count(), 0);
     for (args, reason) in [
-        (&["save"][..], "which file?"),
+        (&["save"][..], "missing required argument FILE"),
         (&["save", &file, "--endpoints", "a:1,b:1"], "a single member"),
         (&["status", &file], "No such file"),
         (&["status", &file, "-w", "yaml"], "invalid value yaml for --write-out"),

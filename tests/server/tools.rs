@@ -115,9 +115,15 @@ fn typo_suggestions_appear_only_when_invoked_as_kelson() {
     }
     // kelson's own commands point to their help instead of printing it.
     for (words, all) in [
-        ("snapshot stauts", "unknown command: snapshot stauts (did you mean status?)\nsee: kelson snapshot --help\n"),
-        ("explain --bundel", "Error: unknown flag: --bundel (did you mean bundle?)\nsee: kelson explain --help\n"),
-        ("dev --member 3", "flag provided but not defined: -member (did you mean members?); see kelson dev --help\n"),
+        (
+            "snapshot stauts",
+            "error: unknown command: snapshot stauts (did you mean status?)\nsee: kelson snapshot --help\n",
+        ),
+        ("explain --bundel", "error: unknown flag: --bundel (did you mean bundle?)\nsee: kelson explain --help\n"),
+        (
+            "dev --member 3",
+            "error: flag provided but not defined: -member (did you mean members?)\nsee: kelson dev --help\n",
+        ),
     ] {
         assert_eq!(said(Path::new(KELSON), words), all);
     }

@@ -32,6 +32,8 @@ pub struct Flag {
     pub kind: Kind,
     /// The value used if the flag is not set.
     pub default: &'static str,
+    /// The name of the value in the help of kelson's own commands, such as `DIR`. May be empty.
+    pub value_name: &'static str,
     /// The description in the usage.
     pub help: &'static str,
     /// True if the usage omits the flag.
@@ -41,12 +43,17 @@ pub struct Flag {
 }
 
 const fn flag(kind: Kind, name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, help, is_hidden: false, is_required: false }
+    Flag { name, short: None, kind, default, value_name: "", help, is_hidden: false, is_required: false }
 }
 
 /// Defines a string flag.
 pub const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
     flag(Kind::Text, name, default, help)
+}
+
+/// Defines a string flag with a named value and no default. Read it with [`super::Matches::value`].
+pub const fn option(name: &'static str, value_name: &'static str, help: &'static str) -> Flag {
+    Flag { value_name, ..text(name, "", help) }
 }
 
 /// Defines a boolean flag that defaults to false.

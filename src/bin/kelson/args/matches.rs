@@ -9,9 +9,11 @@ use std::time::Duration;
 use std::vec;
 
 use bytes::Bytes;
+use kelson::config::endpoint;
+use kelson::config::go_parse::{parse_bool, parse_duration_with_days};
 
 use super::quote::quote;
-use super::{Command, ExitError, Flag, Kind, number, resolve};
+use super::{Command, ExitError, Flag, Kind, native, number, resolve};
 
 /// The parsed flags and arguments of a command.
 #[derive(Clone)]
@@ -45,8 +47,28 @@ impl Matches {
                 [b'-', _, ..] => matches.parse_short_flags(&arg.to_string_lossy(), &flags, &mut rest)?,
                 _ => matches.args.push(arg.into_vec().into()),
             }
+            if matches.is_lenient() && matches.is_on("help") {
+                break;
+            }
         }
         Ok(matches)
+    }
+
+    /// Wraps flag values that were parsed under other names or by another command.
+    pub fn from_values(values: impl IntoIterator<Item = (&'static str, String)>) -> Self {
+        let values = values.into_iter().map(|(name, value)| (name, vec![value])).collect();
+        Self { args: Vec::new(), args_before_dashes: None, path: Vec::new(), values }
+    }
+
+    fn is_native(&self) -> bool {
+        self.path.first().is_some_and(|root| root.name == native::ROOT.name)
+    }
+
+    /// Returns true for kelson's blocking commands and proxies. They ignore everything after
+    /// `--help` and validate only the values that they read, so they must use [`Self::value`] and
+    /// [`Self::try_is_on`].
+    fn is_lenient(&self) -> bool {
+        self.is_native() && self.command().run.is_none()
     }
 
     /// Parses `--name`, `--name=value` or `--name value`.
@@ -90,8 +112,18 @@ impl Matches {
         }
     }
 
-    fn set(&mut self, flag: &'static Flag, value: String) -> Result<(), String> {
-        flag.validate(&value)?;
+    fn set(&mut self, flag: &'static Flag, mut value: String) -> Result<(), String> {
+        // Flags that are inherited from etcdctl keep Go's syntax, which has no days.
+        let is_own = self.is_native() && self.command().flags.iter().any(|own| own.name == flag.name);
+        match flag.validate(&value) {
+            Err(_) if is_own && flag.kind == Kind::Duration => {
+                let duration = parse_duration_with_days(&value)
+                    .map_err(|reason| format!("invalid value {value:?} for --{}: {reason}", flag.name))?;
+                value = format!("{}ns", duration.as_nanos());
+            }
+            Err(_) if self.is_lenient() && flag.name != "help" => {}
+            checked => checked?,
+        }
         self.values.entry(flag.name).or_default().push(value);
         Ok(())
     }
@@ -117,6 +149,18 @@ impl Matches {
         names.try_into().map_err(|_| ExitError::args(message))
     }
 
+    /// Returns the only positional argument, which the usage calls `name`.
+    pub fn single_arg(&self, name: &str) -> Result<&str, String> {
+        self.reject_args_after(1)?;
+        let arg = self.args.first().ok_or_else(|| format!("missing required argument {name}"))?;
+        str::from_utf8(arg).map_err(|_| format!("argument {name} is not valid UTF-8"))
+    }
+
+    /// Fails if there are more than `count` positional arguments.
+    pub fn reject_args_after(&self, count: usize) -> Result<(), String> {
+        self.args.get(count).map_or(Ok(()), |arg| Err(format!("unexpected argument {}", String::from_utf8_lossy(arg))))
+    }
+
     fn command(&self) -> &'static Command {
         self.path.last().expect("the path contains the root")
     }
@@ -128,8 +172,23 @@ impl Matches {
 
     /// Returns the last value of a flag, or its default.
     pub fn text(&self, name: &str) -> &str {
-        let last = self.values.get(name).and_then(|values| values.last());
-        last.map_or_else(|| self.flag(name).map_or("", |flag| flag.default), String::as_str)
+        self.value(name).unwrap_or_else(|| self.flag(name).map_or("", |flag| flag.default))
+    }
+
+    /// Returns the last value of a flag, or `None` if the flag is not set.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.values.get(name)?.last().map(String::as_str)
+    }
+
+    /// Returns the trimmed and unquoted items of all occurrences of a flag, joined by commas.
+    pub fn joined(&self, name: &str) -> Option<String> {
+        Some(endpoint::split(&self.values.get(name)?.join(",")).join(","))
+    }
+
+    /// Returns the value of a boolean flag that defaults to false and has not been validated.
+    pub fn try_is_on(&self, name: &str) -> Result<bool, String> {
+        let value = self.value(name).unwrap_or("false");
+        parse_bool(value).map_err(|reason| format!("invalid value {value:?} for --{name}: {reason}"))
     }
 
     /// Returns all items of a list flag.
@@ -206,6 +265,31 @@ impl Matches {
             }
         }
         Ok(unknown)
+    }
+
+    /// Returns a copy with `flags` set from variables named `PREFIX_FLAG_NAME`. Unlike
+    /// [`Self::read_environment`], it keeps invalid values, and an empty variable never conflicts.
+    ///
+    /// # Errors
+    /// Fails if a flag is set in both places, or a value is not UTF-8.
+    pub fn with_environment(
+        &self,
+        prefix: &str,
+        flags: &[Flag],
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<Self, String> {
+        let mut matches = self.clone();
+        for (name, value) in environment.into_iter().filter(|(_, value)| !value.is_empty()) {
+            let name = name.to_string_lossy();
+            let has_name = |flag: &&Flag| name.strip_prefix(prefix) == Some(env_var_suffix(flag.name).as_str());
+            let Some(flag) = flags.iter().find(has_name) else { continue };
+            if matches.is_given(flag.name) {
+                return Err(format!("conflicting environment variable {name}: unset it or omit --{}", flag.name));
+            }
+            let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
+            matches.values.insert(flag.name, vec![value]);
+        }
+        Ok(matches)
     }
 }
 

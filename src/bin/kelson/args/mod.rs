@@ -1,6 +1,6 @@
 //! A command-line parser compatible with cobra and pflag, the Go libraries used by etcd's tools. A
-//! tool is a static tree of [`Command`]s. `etcdctl` and `etcdutl` each define one, and `explain`
-//! and `top` share a third.
+//! tool is a static tree of [`Command`]s. `etcdctl` and `etcdutl` each define one, and [`native`]
+//! runs kelson's own commands.
 //!
 //! The parser is our own because scripts depend on the exact behaviour of those libraries:
 //! abbreviated commands, flags in any position, the help layout and Go's error messages. Rust's
@@ -10,6 +10,7 @@ pub mod complete;
 mod flag;
 pub mod help;
 mod matches;
+pub mod native;
 pub mod number;
 pub mod quote;
 pub mod resolve;
@@ -19,17 +20,24 @@ use std::io::{self, IsTerminal, Write};
 use std::pin::Pin;
 use std::process::ExitCode;
 
-pub use flag::{Flag, Kind, duration, int, interval, list, switch, text, uint};
+pub use flag::{Flag, Kind, duration, int, interval, list, option, switch, text, uint};
 pub use matches::{Matches, env_var_suffix};
+pub use native::CommandError;
+
+use crate::console::print_error;
+use crate::process::startup::is_invoked_as;
 
 /// The function that executes a command.
 pub type Handler = fn(Matches) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;
+
+/// A handler that runs outside any runtime and returns the command's output.
+pub type BlockingHandler = fn(&Matches) -> Result<String, CommandError>;
 
 /// A node in a tool's command tree, modelled on `cobra.Command`.
 pub struct Command {
     /// The name typed on the command line.
     pub name: &'static str,
-    /// The argument synopsis for the usage line.
+    /// The argument synopsis for the usage line. kelson's own commands may have several lines.
     pub usage: &'static str,
     /// A one-line summary for the parent's command list.
     pub short: &'static str,
@@ -53,6 +61,10 @@ pub struct Command {
     pub args: Option<usize>,
     /// The handler, or `None` for a command group, which only prints its help.
     pub run: Option<Handler>,
+    /// [`native`] only: the alternative to `run`.
+    pub run_blocking: Option<BlockingHandler>,
+    /// [`native`] only: the exit code of a usage error. Scripts rely on each command's own code.
+    pub usage_exit_code: u8,
 }
 
 impl Command {
@@ -71,6 +83,8 @@ impl Command {
         choices: &[],
         args: None,
         run: None,
+        run_blocking: None,
+        usage_exit_code: exit::ERROR,
     };
 }
 
@@ -89,6 +103,8 @@ pub mod exit {
     pub const ERROR: u8 = 1;
     /// Connecting or authenticating failed.
     pub const CONNECTION: u8 = 2;
+    /// A usage error of the server and of some of kelson's own commands.
+    pub const USAGE: u8 = 2;
     /// The input on stdin is invalid.
     pub const INPUT: u8 = 3;
     /// A flag has an unsupported value.
@@ -123,23 +139,31 @@ impl ExitError {
 
 /// Resolves the command named by `args` and runs it.
 pub fn run(root: &'static Command, args: Vec<OsString>) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return crate::print_error(&format!("cannot start the runtime: {error}")),
-    };
     let outcome = match args.split_first() {
         Some((first, words)) if first == complete::COMPLETE_COMMAND => {
             print(complete::completions(root, words.to_vec()))
         }
-        _ => runtime.block_on(dispatch(root, args)),
+        _ => block_on(dispatch(root, args)),
     };
+    report(outcome, "Error")
+}
+
+fn block_on(command: impl Future<Output = Result<(), ExitError>>) -> Result<(), ExitError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| ExitError::error(format!("cannot start the runtime: {error}")))?;
+    let outcome = runtime.block_on(command);
     // Do not wait for blocking tasks, because a read from stdin may never return.
     runtime.shutdown_background();
+    outcome
+}
+
+/// Prints a failure after `label`, and returns the exit code.
+fn report(outcome: Result<(), ExitError>, label: &str) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(ExitError { code, text }) => {
             if let Some(text) = text {
-                crate::print_error(&format!("Error: {text}"));
+                print_error(&format!("{label}: {text}"));
             }
             ExitCode::from(code)
         }
@@ -152,10 +176,7 @@ async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), Exi
     let usage_error = |reason: String| {
         let suggestion = if are_hints_allowed() { resolve::suggest_flag(&path, &reason) } else { String::new() };
         // etcd's tools print the full usage after an error.
-        if root.name != "kelson" {
-            return ExitError::error(format!("{reason}{suggestion}\n{}", help::usage(&path)));
-        }
-        ExitError::error(format!("{reason}{suggestion}\nsee: kelson {} --help", command.name))
+        ExitError::error(format!("{reason}{suggestion}\n{}", help::usage(&path)))
     };
     let matches = Matches::parse(&path, args).map_err(usage_error)?;
     let Some(run) = command.run.filter(|_| !matches.is_on("help")) else {
@@ -173,8 +194,7 @@ async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), Exi
 /// invoked as one of those tools, hints go only to a terminal, because scripts may compare the
 /// exact output.
 fn are_hints_allowed() -> bool {
-    let program = std::env::args_os().next().unwrap_or_default();
-    io::stderr().is_terminal() || !["etcdctl", "etcdutl"].iter().any(|tool| crate::is_invoked_as(&program, tool))
+    io::stderr().is_terminal() || !["etcdctl", "etcdutl"].into_iter().any(is_invoked_as)
 }
 
 /// The status that a shell reports for SIGPIPE, which kills a Go program whose stdout is closed.
@@ -199,5 +219,5 @@ pub fn print_progress(text: &str) {
 
 /// Writes a line to standard error.
 pub fn print_stderr(text: &str) {
-    crate::print_error(text);
+    print_error(text);
 }

@@ -23,25 +23,28 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
+use crate::args::{Flag, Matches, option, switch};
 use crate::client::dial::Remote;
-use crate::flags::{Flag, Given};
 
 /// The connection flags. `--endpoints` must stay first.
 pub const FLAGS: &[Flag] = &[
-    Flag::text("endpoints", "URL", "Client URL of one member. Default: 127.0.0.1:2379"),
-    Flag::text("cacert", "FILE", "CA certificates (PEM) for verifying the member. Default: the system's CAs"),
-    Flag::text("cert", "FILE", "Client certificate (PEM) to present to the member."),
-    Flag::text("key", "FILE", "Private key for --cert."),
-    Flag::switch("insecure-skip-tls-verify", "Use TLS without verifying the member's certificate."),
-    Flag::switch("insecure-transport", "Set to false to use TLS for endpoints that have no scheme."),
-    Flag::text("user", "NAME[:PASSWORD]", "User to authenticate as. Prompts for the password if none is given."),
-    Flag::text("password", "PASSWORD", "Password for --user, instead of NAME:PASSWORD."),
-    Flag::text("auth-jwt-token", "TOKEN", "Auth token to use instead of a user and password."),
-    Flag::text("dial-timeout", "TIME", "Timeout for connecting. Default: 5s"),
-    Flag::text("command-timeout", "TIME", "Timeout for the whole command. Default: none"),
-    Flag::text("keepalive-time", "TIME", "Idle time before a keepalive ping is sent. Default and minimum: 10s"),
-    Flag::text("keepalive-timeout", "TIME", "Timeout for keepalive pings. Default: 6s"),
+    option("endpoints", "URL", "Client URL of one member. Default: 127.0.0.1:2379"),
+    option("cacert", "FILE", "CA certificates (PEM) for verifying the member. Default: the system's CAs"),
+    option("cert", "FILE", "Client certificate (PEM) to present to the member."),
+    option("key", "FILE", "Private key for --cert."),
+    switch("insecure-skip-tls-verify", "Use TLS without verifying the member's certificate."),
+    switch("insecure-transport", "Set to false to use TLS for endpoints that have no scheme."),
+    option("user", "NAME[:PASSWORD]", "User to authenticate as. Prompts for the password if none is given."),
+    option("password", "PASSWORD", "Password for --user, instead of NAME:PASSWORD."),
+    option("auth-jwt-token", "TOKEN", "Auth token to use instead of a user and password."),
+    option("dial-timeout", "TIME", "Timeout for connecting. Default: 5s"),
+    option("command-timeout", "TIME", "Timeout for the whole command. Default: none"),
+    option("keepalive-time", "TIME", "Idle time before a keepalive ping is sent. Default and minimum: 10s"),
+    option("keepalive-timeout", "TIME", "Timeout for keepalive pings. Default: 6s"),
 ];
+
+/// The connection flags of a command that has its own flag for the endpoints.
+pub const FLAGS_WITHOUT_ENDPOINTS: &[Flag] = FLAGS.split_at(1).1;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Servers disconnect clients that ping too often, so grpc-go also enforces this minimum.
@@ -120,16 +123,16 @@ pub enum Identity {
 }
 
 /// The value of a duration flag, if it was given.
-fn duration(given: &Given, name: &str) -> Result<Option<Duration>, String> {
+fn duration(matches: &Matches, name: &str) -> Result<Option<Duration>, String> {
     let parse =
         |text| parse_duration_or_zero(text).map_err(|error| format!("invalid value {text:?} for --{name}: {error}"));
-    given.value(name).map(parse).transpose()
+    matches.value(name).map(parse).transpose()
 }
 
 impl ConnectOptions {
     /// Reads the connection flags. Calls `read_password` if a user is given without a password.
-    pub fn new(given: &Given, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
-        let path = |name: &str| match given.value(name) {
+    pub fn new(matches: &Matches, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
+        let path = |name: &str| match matches.value(name) {
             Some("") => Err(format!("empty string is passed to --{name} option")),
             path => Ok(path.map(PathBuf::from)),
         };
@@ -137,19 +140,20 @@ impl ConnectOptions {
             cert_file: path("cert")?,
             key_file: path("key")?,
             ca_file: path("cacert")?,
-            insecure_skip_tls_verify: given.is_on("insecure-skip-tls-verify")?,
-            insecure_transport: given.value("insecure-transport").is_none() || given.is_on("insecure-transport")?,
+            insecure_skip_tls_verify: matches.try_is_on("insecure-skip-tls-verify")?,
+            insecure_transport: matches.value("insecure-transport").is_none()
+                || matches.try_is_on("insecure-transport")?,
             ..Discovery::default()
         };
         if discovery.cert_file.is_some() != discovery.key_file.is_some() {
             return Err("--cert and --key must be set together".to_owned());
         }
-        let duration_flag = |name: &str| duration(given, name);
+        let duration_flag = |name: &str| duration(matches, name);
         let transport = Endpoint::from_static("http://member")
             .max_frame_size(FRAME_BYTES_MAX)
             .http2_keep_alive_interval(keepalive_interval(duration_flag("keepalive-time")?))
             .keep_alive_timeout(duration_flag("keepalive-timeout")?.unwrap_or(KEEPALIVE_TIMEOUT));
-        let identity = Identity::new(given, read_password)?;
+        let identity = Identity::new(matches, read_password)?;
         // 0 disables the timeout.
         let dial_timeout = duration_flag("dial-timeout")?.unwrap_or(DIAL_TIMEOUT);
         let dial_timeout = if dial_timeout.is_zero() { Duration::MAX } else { dial_timeout };
@@ -159,18 +163,18 @@ impl ConnectOptions {
 
 impl Source {
     /// Creates a source for a single endpoint, configured by the flags.
-    pub fn new(given: &Given, endpoint: &str) -> Result<Self, String> {
+    pub fn new(matches: &Matches, endpoint: &str) -> Result<Self, String> {
         if endpoint::split(endpoint).len() > 1 {
             return Err(format!(
                 "a snapshot must be requested from a single member; specify one of the endpoints {endpoint}"
             ));
         }
-        Ok(Self::for_endpoints(given, endpoint)?.remove(0))
+        Ok(Self::for_endpoints(matches, endpoint)?.remove(0))
     }
 
     /// Creates a source for each item of a comma-separated list. Fails if the list is empty.
-    pub fn for_endpoints(given: &Given, endpoints: &str) -> Result<Vec<Self>, String> {
-        let (options, timeout) = Self::read_options(given)?;
+    pub fn for_endpoints(matches: &Matches, endpoints: &str) -> Result<Vec<Self>, String> {
+        let (options, timeout) = Self::read_options(matches)?;
         let list = endpoint::split(endpoints);
         if list.is_empty() {
             return Err(format!("no endpoint in {endpoints:?}: expected HOST:PORT or a URL"));
@@ -178,9 +182,9 @@ impl Source {
         list.iter().map(|endpoint| Self::with_options(options.clone(), endpoint, timeout)).collect()
     }
 
-    fn read_options(given: &Given) -> Result<(ConnectOptions, Option<Duration>), String> {
-        let options = ConnectOptions::new(given, || prompt_for_password(io::stderr(), "Password: "))?;
-        Ok((options, duration(given, "command-timeout")?))
+    fn read_options(matches: &Matches) -> Result<(ConnectOptions, Option<Duration>), String> {
+        let options = ConnectOptions::new(matches, || prompt_for_password(io::stderr(), "Password: "))?;
+        Ok((options, duration(matches, "command-timeout")?))
     }
 
     /// Creates a source from options that are already parsed.
@@ -281,8 +285,8 @@ impl Source {
 impl Identity {
     /// Reads the credentials by etcdctl's rules. Calls `read_password` if a user is given without a
     /// password.
-    fn new(given: &Given, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
-        let value = |name: &str| given.value(name).unwrap_or_default();
+    fn new(matches: &Matches, read_password: impl FnOnce() -> io::Result<String>) -> Result<Self, String> {
+        let value = |name: &str| matches.value(name).unwrap_or_default();
         let (user, password, token) = (value("user"), value("password"), value("auth-jwt-token"));
         if !token.is_empty() {
             return Ok(Self::Token(token.to_owned()));
@@ -433,9 +437,11 @@ mod tests {
     use std::ffi::OsString;
 
     use super::*;
+    use crate::args::Command;
 
-    fn parse_flags(args: &[&str]) -> Given {
-        Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap()
+    fn parse_flags(args: &[&str]) -> Matches {
+        const COMMAND: Command = Command { flags: FLAGS, ..Command::EMPTY };
+        Matches::parse(&[&COMMAND], args.iter().map(OsString::from).collect()).unwrap()
     }
 
     /// With more frequent pings, a member that is silent for a few seconds, as before a large

@@ -14,30 +14,35 @@ use kelson::internal::storage::encryption::key_provider::KeyProviders;
 use kelson::internal::tls::Transports;
 use rustix::fs::{Access, access};
 
-/// The output of `--help`.
-pub const HELP: &str = "Validates a member's configuration without starting it. Writes nothing to disk.
+use crate::args::{Command, exit, native};
+use crate::cmd::common::report_config_error;
+use crate::console::print;
 
-Usage:
-  kelson check-config [flags]
+/// The `check-config` command.
+pub const COMMAND: Command = Command {
+    name: "check-config",
+    long: "Validates a member's configuration without starting it. Writes nothing to disk.
 
-Accepts the server's flags, environment variables and --config-file; see kelson server --help.
-";
+Accepts the server's flags, environment variables and --config-file; see kelson server --help.",
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
-        Ok(Parsed::Help) => return crate::print(HELP),
-        Ok(Parsed::Print(text)) => return crate::print(&text),
-        Err(error) => return crate::report_config_error(&error),
+        Ok(Parsed::Help) => return print(&native::help(&[&native::ROOT, &COMMAND])),
+        Ok(Parsed::Print(text)) => return print(&text),
+        Err(error) => return report_config_error(&COMMAND, &error),
     };
     config.resolve_initial_cluster();
     match check(&config) {
         Ok(()) => {
             let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
-            crate::print(&format!("{warnings}The configuration is valid.\n"))
+            print(&format!("{warnings}The configuration is valid.\n"))
         }
-        Err(error) => crate::print_error(&error),
+        Err(error) => native::failure(&error),
     }
 }
 

@@ -16,55 +16,37 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::flags::{Flag, Given};
+use crate::args::{Command, Flag, Matches, option, switch};
+use crate::process::{notify, startup};
 
-/// Help text printed above the flag list.
-pub const HELP: &str = "Forwards TCP connections to the members of a cluster, round-robin.
+/// The `gateway` command.
+pub const COMMAND: Command = Command {
+    name: "gateway",
+    usage: "start --endpoints LIST [--listen-addr ADDRESS]",
+    long: "Forwards TCP connections to the members of a cluster, round-robin.
 
-Usage:
-  kelson gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379 [--listen-addr 127.0.0.1:23790]
-  etcd gateway start …         The same command when the binary is named etcd.
-";
+If the binary is invoked as etcd, `etcd gateway start` is the same command.",
+    example: "  kelson gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379",
+    flags: FLAGS,
+    ..Command::EMPTY
+};
 
 /// The flags of `etcd gateway start`.
 pub const FLAGS: &[Flag] = &[
-    Flag {
-        name: "endpoints",
-        short: None,
-        value: Some("LIST"),
-        help: "Comma-separated client addresses of the members. Default: 127.0.0.1:2379",
-    },
-    Flag {
-        name: "listen-addr",
-        short: None,
-        value: Some("ADDRESS"),
-        help: "Address to listen on. Default: 127.0.0.1:23790",
-    },
-    Flag {
-        name: "retry-delay",
-        short: None,
-        value: Some("TIME"),
-        help: "Delay before retrying a failed endpoint. Default: 1m0s",
-    },
-    Flag {
-        name: "discovery-srv",
-        short: None,
-        value: Some("DOMAIN"),
-        help: "Domain whose SRV records (_etcd-client-ssl._tcp, _etcd-client._tcp) list the endpoints.",
-    },
-    Flag { name: "discovery-srv-name", short: None, value: Some("NAME"), help: "Suffix of the SRV service names." },
-    Flag {
-        name: "insecure-discovery",
-        short: None,
-        value: None,
-        help: "Trust SRV records without verifying the endpoints' certificates. Required with --discovery-srv.",
-    },
-    Flag {
-        name: "trusted-ca-file",
-        short: None,
-        value: Some("FILE"),
-        help: "Not supported: rejected with --discovery-srv, ignored otherwise.",
-    },
+    option("endpoints", "LIST", "Comma-separated client addresses of the members. Default: 127.0.0.1:2379"),
+    option("listen-addr", "ADDRESS", "Address to listen on. Default: 127.0.0.1:23790"),
+    option("retry-delay", "TIME", "Delay before retrying a failed endpoint. Default: 1m0s"),
+    option(
+        "discovery-srv",
+        "DOMAIN",
+        "Domain whose SRV records (_etcd-client-ssl._tcp, _etcd-client._tcp) list the endpoints.",
+    ),
+    option("discovery-srv-name", "NAME", "Suffix of the SRV service names."),
+    switch(
+        "insecure-discovery",
+        "Trust SRV records without verifying the endpoints' certificates. Required with --discovery-srv.",
+    ),
+    option("trusted-ca-file", "FILE", "Not supported: rejected with --discovery-srv, ignored otherwise."),
 ];
 
 /// The upstream endpoints and their load-balancing state.
@@ -121,21 +103,21 @@ fn address(Srv { target, port, .. }: &Srv) -> String {
 }
 
 /// Runs the proxy until it receives a shutdown signal.
-pub fn run(matches: &Given) -> Result<ExitCode, String> {
+pub fn run(matches: &Matches) -> Result<ExitCode, String> {
     let retry_delay = matches.value("retry-delay").unwrap_or("1m0s");
     let retry_delay = parse_duration(retry_delay)
         .map_err(|error| format!("invalid value {retry_delay:?} for --retry-delay: {error}"))?;
     let listen = matches.value("listen-addr").unwrap_or("127.0.0.1:23790");
     // An empty host means all interfaces.
     let listen = format!("{}{listen}", if listen.starts_with(':') { "0.0.0.0" } else { "" });
-    crate::init_log(&Log { ..kelson::Config::default().log }).map_err(|error| error.to_string())?;
-    let matches = Given::clone(matches);
-    Ok(crate::block_on(async move {
+    startup::init_log(&Log { ..kelson::Config::default().log }).map_err(|error| error.to_string())?;
+    let matches = Matches::clone(matches);
+    Ok(startup::block_on(async move {
         let endpoints = Endpoints::new(resolve_endpoints(&matches).await?);
         let listener = TcpListener::bind(&listen).await.map_err(|error| format!("listen tcp {listen}: {error}"))?;
         let addresses: Vec<_> = endpoints.all.iter().map(address).collect();
         tracing::info!(fields = field_list(&[("endpoints", json!(addresses))]), "ready to proxy client requests");
-        crate::notify_service_manager("READY=1");
+        notify::notify_service_manager("READY=1");
         tokio::select! {
             error = serve(&listener, endpoints, retry_delay) => Err(error),
             signal = crate::process::signals::shutdown_requested() => {
@@ -146,9 +128,9 @@ pub fn run(matches: &Given) -> Result<ExitCode, String> {
     }))
 }
 
-async fn resolve_endpoints(matches: &Given) -> Result<Vec<Srv>, String> {
+async fn resolve_endpoints(matches: &Matches) -> Result<Vec<Srv>, String> {
     if let Some(domain) = matches.value("discovery-srv").filter(|domain| !domain.is_empty()) {
-        if !matches.is_on("insecure-discovery")? || matches.value("trusted-ca-file").is_some() {
+        if !matches.try_is_on("insecure-discovery")? || matches.value("trusted-ca-file").is_some() {
             return Err(
                 "--discovery-srv requires --insecure-discovery and no --trusted-ca-file: the gateway does not \
                  verify endpoint certificates"
@@ -157,7 +139,8 @@ async fn resolve_endpoints(matches: &Given) -> Result<Vec<Srv>, String> {
         }
         return discover(domain, matches.value("discovery-srv-name").unwrap_or_default()).await;
     }
-    let listed = matches.value("endpoints").unwrap_or("127.0.0.1:2379").split(',').map(str::trim);
+    let listed = matches.joined("endpoints");
+    let listed = listed.as_deref().unwrap_or("127.0.0.1:2379").split(',').map(str::trim);
     let endpoints: Vec<_> = listed.filter(|endpoint| !endpoint.is_empty()).map(parse).collect::<Result<_, _>>()?;
     if endpoints.is_empty() { Err("no endpoints found".into()) } else { Ok(endpoints) }
 }

@@ -1,125 +1,134 @@
 //! `kelson verify`: checks the integrity of a stopped member's data directory, or compares the
 //! hashes of running members.
 
-use std::ffi::OsString;
-use std::fmt::Write;
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use kelson::internal::offline::verify::{Finding, verify};
 use kelson::proto::etcdserverpb as pb;
 use pb::maintenance_client::MaintenanceClient;
+use serde_json::{Value, json};
+use tonic::Code;
 
+use crate::args::{Command, CommandError, Flag, Matches, option};
 use crate::client::session::{self, Session, Source};
-use crate::flags::{self, Flag, Given};
+use crate::cmd::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 
-const HELP: &str = "Verifies all checksums in the data directory of a stopped member, or compares the hashes of running
+/// The `verify` command.
+pub const COMMAND: Command = Command {
+    name: "verify",
+    usage: "DIRECTORY [--wal-dir DIR]\n--endpoints URL,URL,…",
+    long: "Verifies all checksums in the data directory of a stopped member, or compares the hashes of running
 members. Works with both kelson and etcd. Exits with status 1 if a check fails or the member would
 refuse to start. Nothing is written to the directory; the checkpoint is read from a temporary copy
-in $TMPDIR.
-
-Usage:
-  kelson verify DIRECTORY [--wal-dir DIR]
-  kelson verify --endpoints URL,URL,… [flags]
-
-Examples:
-  kelson verify /var/lib/kelson
-  kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379
-";
-
-const ENDPOINTS: Flag =
-    Flag { name: "endpoints", short: None, value: Some("URLS"), help: "Client URLs of the members to compare." };
-const WAL_DIR: Flag = Flag {
-    name: "wal-dir",
-    short: None,
-    value: Some("DIR"),
-    help: "WAL directory, if it is outside the data directory.",
+in $TMPDIR.",
+    example: "  kelson verify /var/lib/kelson
+  kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",
+    flags: &[ENDPOINTS, WAL_DIR, WRITE_OUT, KEY_FILE, KMS],
+    persistent_flags: session::FLAGS_WITHOUT_ENDPOINTS,
+    run_blocking: Some(run),
+    ..Command::EMPTY
 };
+
+const ENDPOINTS: Flag = option("endpoints", "URLS", "Client URLs of the members to compare.");
+const WAL_DIR: Flag = option("wal-dir", "DIR", "WAL directory, if it is outside the data directory.");
 
 /// Members under write load are rarely in step, so the comparison is retried.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Runs the command.
-pub fn run(args: Vec<OsString>) -> ExitCode {
-    let flags = [&[ENDPOINTS, WAL_DIR, flags::KEY_FILE, flags::KMS], &session::FLAGS[1..]].concat();
-    let result = Given::parse(args, &flags).and_then(|matches| match matches {
-        None => Ok((format!("{HELP}\nFlags:\n{}", flags::describe(&flags)), true)),
-        Some(matches) => match matches.value("endpoints") {
-            None => verify_dir(&matches),
-            Some(_) if !matches.positional.is_empty() => {
-                Err("a data directory and --endpoints are mutually exclusive".to_owned())
-            }
-            Some(endpoints) => verify_members(&matches, endpoints),
-        },
-    });
-    match result {
-        Ok((text, passed)) => match crate::print(&text) {
-            ExitCode::SUCCESS if passed => ExitCode::SUCCESS,
-            _ => ExitCode::FAILURE,
-        },
-        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson verify --help")),
+/// The outcome of a verification, in both output formats.
+struct Report {
+    is_ok: bool,
+    text: String,
+    json: Value,
+}
+
+fn run(matches: &Matches) -> Result<String, CommandError> {
+    let is_json = is_json(matches)?;
+    let report = match matches.value("endpoints") {
+        None => verify_dir(matches)?,
+        Some(_) if !matches.args.is_empty() => {
+            return Err(CommandError::usage("a data directory and --endpoints are mutually exclusive"));
+        }
+        Some(endpoints) => verify_members(matches, endpoints)?,
+    };
+    let output = if is_json { json_line(&report.json) } else { report.text };
+    if report.is_ok { Ok(output) } else { Err(CommandError::Findings(output)) }
+}
+
+fn verify_dir(matches: &Matches) -> Result<Report, CommandError> {
+    let dir = matches.single_arg("DIRECTORY").map_err(CommandError::Usage)?;
+    let findings = verify(Path::new(dir), matches.value("wal-dir").map(Path::new), &encryption(matches))?;
+    let (mut text, mut checks) = (String::new(), Vec::new());
+    for Finding { component, result } in &findings {
+        text += &match result {
+            Ok(summary) => format!("ok       {component}: {summary}\n"),
+            Err(reason) => format!("CORRUPT  {component}: {reason}\n"),
+        };
+        let (Ok(detail) | Err(detail)) = result;
+        checks.push(json!({ "component": component, "ok": result.is_ok(), "detail": detail }));
     }
+    let is_ok = findings.iter().all(|finding| finding.result.is_ok());
+    Ok(Report { is_ok, text, json: json!({ "ok": is_ok, "checks": checks }) })
 }
 
-/// Verifies a data directory. Returns the report, and true if every check passed.
-fn verify_dir(matches: &Given) -> Result<(String, bool), String> {
-    let findings = verify(Path::new(matches.file()?), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
-    let lines = findings.iter().map(|Finding { component: what, result: found }| match found {
-        Ok(summary) => format!("ok       {what}: {summary}\n"),
-        Err(reason) => format!("CORRUPT  {what}: {reason}\n"),
-    });
-    Ok((lines.collect(), findings.iter().all(|finding| finding.result.is_ok())))
-}
-
-fn verify_members(matches: &Given, endpoints: &str) -> Result<(String, bool), String> {
-    let sources = Source::for_endpoints(matches, endpoints)?;
+fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandError> {
+    let sources = Source::for_endpoints(matches, endpoints).map_err(CommandError::Usage)?;
     if sources.len() < 2 {
-        return Err("--endpoints must list at least two members to compare".to_owned());
+        return Err(CommandError::usage("--endpoints must list at least two members to compare"));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("cannot start the runtime: {error}"))?.block_on(compare_hashes(&sources))
+    let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
+    let (revision, hashes) = runtime.block_on(fetch_hashes(&sources))?;
+    let (mut text, mut members) = (String::new(), Vec::new());
+    for (Source { endpoint, .. }, pb::HashKvResponse { hash, compact_revision, .. }) in sources.iter().zip(&hashes) {
+        text += &format!("{endpoint}: hash {hash} at revision {revision}, compacted at {compact_revision}\n");
+        members.push(json!({ "endpoint": endpoint, "hash": hash, "compact_revision": compact_revision }));
+    }
+    let is_ok = hashes.iter().all(|response| response.hash == hashes[0].hash);
+    text += if is_ok { "all hashes match\n" } else { "DIFFERENT: at least one member has corrupt data\n" };
+    Ok(Report { is_ok, text, json: json!({ "ok": is_ok, "revision": revision, "members": members }) })
 }
 
-async fn compare_hashes(sources: &[Source]) -> Result<(String, bool), String> {
+/// Returns a common revision and each member's hash at it, all with the same compaction revision.
+async fn fetch_hashes(sources: &[Source]) -> Result<(i64, Vec<pb::HashKvResponse>), String> {
     let mut sessions = Vec::new();
     for source in sources {
         sessions.push((source, source.log_in().await?));
     }
+    let mut last_error = None;
     for _ in 0..ATTEMPTS_MAX {
         let mut revision = i64::MAX;
         for (source, session) in &sessions {
             revision = revision.min(fetch_revision(source, session).await?);
         }
         let mut hashes = Vec::new();
+        last_error = None;
         for (source, session) in &sessions {
             let request = session.request(pb::HashKvRequest { revision });
-            let hash = MaintenanceClient::new(session.channel.clone()).hash_kv(request).await;
-            hashes.push((source, hash.map(tonic::Response::into_inner)));
+            match MaintenanceClient::new(session.channel.clone()).hash_kv(request).await {
+                Ok(response) => hashes.push(response.into_inner()),
+                Err(status) => match status.code() {
+                    // The member has compacted the revision or has not reached it.
+                    Code::OutOfRange => {}
+                    Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument | Code::Unimplemented => {
+                        return Err(source.describe_error(&status));
+                    }
+                    _ => last_error = Some(source.describe_error(&status)),
+                },
+            }
         }
-        // Retry if some members have compacted or applied entries in the meantime. Any other error
-        // recurs until the attempts run out.
-        let compactions: Option<Vec<i64>> =
-            hashes.iter().map(|(_, hash)| Some(hash.as_ref().ok()?.compact_revision)).collect();
-        let is_comparable =
-            compactions.is_some_and(|compactions| compactions.iter().all(|compaction| *compaction == compactions[0]));
-        if !is_comparable {
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
+        if hashes.len() == sources.len()
+            && hashes.iter().all(|hash| hash.compact_revision == hashes[0].compact_revision)
+        {
+            return Ok((revision, hashes));
         }
-        let hashes: Vec<_> = hashes.iter().filter_map(|(source, hash)| Some((source, hash.as_ref().ok()?))).collect();
-        let is_same = hashes.iter().all(|(_, hash)| hash.hash == hashes[0].1.hash);
-        let mut out = String::new();
-        for (source, hash) in &hashes {
-            let (hash, compacted) = (hash.hash, hash.compact_revision);
-            writeln!(out, "{}: hash {hash} at revision {revision}, compacted at {compacted}", source.endpoint)
-                .map_err(|error| error.to_string())?;
-        }
-        out += if is_same { "all hashes match\n" } else { "DIFFERENT: at least one member has corrupt data\n" };
-        return Ok((out, is_same));
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    Err("the members did not reach a common revision and compaction revision; check for a lagging member".to_owned())
+    Err(last_error.unwrap_or_else(|| {
+        "the members did not reach a common revision and compaction revision; check for a lagging member".to_owned()
+    }))
 }
 
 /// Returns a member's current revision.

@@ -33,7 +33,6 @@ use super::print::Printer;
 use crate::args::{ExitError, Matches, env_var_suffix, exit, print_stderr};
 use crate::client::dial::{self, Remote};
 use crate::client::session::{self, ConnectOptions, Identity, Session, root_cause};
-use crate::flags;
 
 /// Prefix of the environment variables that set flags.
 const ENV_PREFIX: &str = "ETCDCTL_";
@@ -230,14 +229,14 @@ fn options_from_flags(matches: &Matches) -> Result<ConnectOptions, ExitError> {
     Ok(access)
 }
 
-/// Builds the connection options from flag values, named as in [`source::FLAGS`]. Shows `prompt` if
-/// a password is needed.
+/// Builds the connection options from flag values, named as in [`session::FLAGS`]. Shows `prompt`
+/// if a password is needed.
 pub fn connect_options(
     values: impl IntoIterator<Item = (&'static str, String)>,
     prompt: &str,
 ) -> Result<ConnectOptions, ExitError> {
     let read_password = || session::prompt_for_password(io::stdout(), prompt);
-    ConnectOptions::new(&flags::Given::of(values), read_password).map_err(ExitError::args)
+    ConnectOptions::new(&Matches::from_values(values), read_password).map_err(ExitError::args)
 }
 
 async fn resolve_endpoints(matches: &Matches) -> Result<Vec<String>, ExitError> {

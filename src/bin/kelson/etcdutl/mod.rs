@@ -19,8 +19,8 @@ use crate::args::{
     self, Command, ExitError, Flag, Matches, complete, duration, exit, int, print, print_stderr, switch, text, uint,
 };
 use crate::cmd::snapshot::output::{self, Item};
-use crate::cmd::snapshot::{self, hashkv, restore, status};
-use crate::{etcdctl, flags};
+use crate::cmd::snapshot::{hashkv, restore, status};
+use crate::etcdctl;
 
 const ROOT: Command = Command {
     name: "etcdutl",
@@ -207,8 +207,8 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
         // other `--name` is rejected, as in etcdutl.
         (matches.is_given(name) || *name == "initial-cluster") && *name != "write-out"
     });
-    let mut restore_args = flags::Given::of(names.map(|name| (name, matches.text(name).to_owned())));
-    restore_args.positional.push(file);
+    let mut restore_args = Matches::from_values(names.map(|name| (name, matches.text(name).to_owned())));
+    restore_args.args.push(file.clone().into());
     match restore::run(&restore_args) {
         // etcdutl prints nothing to stdout.
         Ok(restored) => {
@@ -218,9 +218,9 @@ async fn restore_snapshot(matches: Matches) -> Result<(), ExitError> {
             }
             print_stderr(restored.trim_end());
         }
-        Err(snapshot::CommandError::Usage(reason) | snapshot::CommandError::Failed(reason)) => {
-            let mismatch = restore_args.positional.first().filter(|_| !matches.is_on("skip-hash-check"));
-            return Err(ExitError::error(mismatch.and_then(|file| hash_mismatch(file)).unwrap_or(reason)));
+        Err(error) => {
+            let mismatch = if matches.is_on("skip-hash-check") { None } else { hash_mismatch(&file) };
+            return Err(ExitError::error(mismatch.unwrap_or_else(|| error.to_string())));
         }
     }
     Ok(())

@@ -8,3 +8,4 @@ pub mod parent_watch;
 pub mod sigbus;
 pub mod signals;
 pub mod sled_workaround;
+pub mod startup;

@@ -1,4 +1,5 @@
-//! Tells systemd (or whoever set `NOTIFY_SOCKET`) that the member is ready or stops: one datagram, no library.
+//! Reports readiness and shutdown to systemd with the `sd_notify` protocol: one datagram to
+//! `NOTIFY_SOCKET`. The `sd-notify` crate is not used because version 0.5 lacks abstract sockets.
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,15 +7,16 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends a state such as `READY=1`. Without `NOTIFY_SOCKET` nobody wants to know, and nothing happens.
-pub fn send(state: &str) -> io::Result<()> {
-    match std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) {
-        Some(name) => send_to(&name, state),
-        None => Ok(()),
+/// Sends a state such as `READY=1`, and logs a failure. Does nothing if `NOTIFY_SOCKET` is unset.
+pub fn notify_service_manager(state: &str) {
+    if let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty())
+        && let Err(error) = send_to(&name, state)
+    {
+        tracing::warn!(%error, state, "cannot notify the service manager");
     }
 }
 
-/// A name that begins with `@` is in the abstract namespace.
+/// Sends `state` to a Unix socket. A leading `@` in `name` selects the abstract namespace.
 fn send_to(name: &OsStr, state: &str) -> io::Result<()> {
     let address = match name.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -28,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_gets_the_state() {
+    fn state_is_sent_to_pathname_socket() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
@@ -39,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abstract_name_gets_the_state() {
+    fn state_is_sent_to_abstract_socket() {
         let name = format!("kelson-test-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         send_to(OsStr::new(&format!("@{name}")), "STOPPING=1").unwrap();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use kelson::internal::base::mutants::{Mutant, planted};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::notify_service_manager;
+use super::notify::notify_service_manager;
 
 /// Exit code after a second signal.
 const EXIT_SECOND_SIGNAL: i32 = 1;
@@ -82,7 +82,7 @@ pub fn shutdown_requested() -> impl Future<Output = &'static str> {
         let (mut terminate, mut interrupt) = match signals {
             Ok(signals) => signals,
             Err(error) => {
-                tracing::error!(%error, "failed to install signal handlers; only SIGKILL stops this member");
+                tracing::error!(%error, "failed to install signal handlers; shutdown will not be graceful");
                 return std::future::pending().await;
             }
         };

@@ -9,27 +9,33 @@ use kelson::internal::backup::restore::compare;
 use kelson::internal::storage::fs::{Disk, SimDisk};
 use kelson::{Config, Server};
 
-use super::{CommandError, Given, open};
+use super::{FROM, open};
+use crate::args::{Command, CommandError, Matches, exit};
+use crate::cmd::common::{KEY_FILE, KMS, encryption};
 
-/// The help text that precedes the flags.
-pub const HELP: &str =
-    "Tests the backups on this machine, without contacting the cluster. Restores the latest state into an
+/// The `drill` command.
+pub const COMMAND: Command = Command {
+    name: "drill",
+    usage: "--from LOCATION",
+    short: "Restore the latest state in memory and compare hashes",
+    long: "Tests the backups on this machine, without contacting the cluster. Restores the latest state into an
 in-memory member that has no listeners, and compares its hash with the backup's. If there are two
 snapshots, also replays the log on the older one and compares the result with the newer one.
 
 Needs two to three times the data size in memory. Nothing is written to disk, except that a snapshot
-in an object store is downloaded to TMPDIR. An encrypted snapshot stays encrypted there.
-
-Usage:
-  kelson backup drill --from LOCATION
-";
+in an object store is downloaded to TMPDIR. An encrypted snapshot stays encrypted there.",
+    flags: &[FROM, KEY_FILE, KMS],
+    run_blocking: Some(run),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
 
 /// Runs the command.
-pub fn run(given: &Given) -> Result<String, CommandError> {
-    let (backup_store, catalog) = open(given)?;
+pub fn run(matches: &Matches) -> Result<String, CommandError> {
+    let (backup_store, catalog) = open(matches)?;
     let comparison = compare(&*backup_store, &catalog).map_err(CommandError::Failed)?;
     let (disk, file): (Arc<dyn Disk>, _) = (Arc::new(SimDisk::new()), Path::new("/snapshot.db"));
-    let restored = backup::write_snapshot_on(super::location(given)?, None, &given.encryption(), &disk, file)
+    let restored = backup::write_snapshot_on(super::location(matches)?, None, &encryption(matches), &disk, file)
         .map_err(CommandError::Failed)?;
     let expected = restored.state.store().hash_kv(0).map_err(CommandError::failed)?;
     let restore_point = restored.to_string();
@@ -43,7 +49,7 @@ pub fn run(given: &Given) -> Result<String, CommandError> {
         let store = server.node().store();
         let actual = (store.hash_kv(0).map_err(CommandError::failed)?, store.sizes().keys);
         server.shutdown().await;
-        Ok((actual.0, actual.1))
+        Ok::<_, CommandError>(actual)
     })?;
     if hash != expected {
         return Err(CommandError::Failed(format!(

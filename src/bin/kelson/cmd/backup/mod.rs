@@ -4,112 +4,118 @@
 
 mod drill;
 
-use std::ffi::OsString;
 use std::fmt::Write;
 use std::path::Path;
-use std::process::ExitCode;
 
 use kelson::config::go_parse::byte_size;
 use kelson::internal::backup::catalog::{Catalog, Timeline};
 use kelson::internal::backup::store::BackupStore;
 use kelson::internal::backup::verify::{Report, verify};
 use kelson::internal::backup::{self, timestamp};
+use serde_json::{Value, json};
 
+use crate::args::{Command, CommandError, Flag, Matches, exit, option};
+use crate::cmd::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 use crate::cmd::snapshot::plaintext::{self, OutputMode};
-use crate::cmd::snapshot::{Command, CommandError, RESTORE, dispatch};
-use crate::flags::{self, Flag, Given};
+use crate::cmd::snapshot::restore;
 
-const HELP: &str = "Manages the backups created with --backup-dir or --backup-url. The cluster need not be running.
+/// The `backup` command group.
+pub const GROUP: Command = Command {
+    name: "backup",
+    usage: "COMMAND --from LOCATION",
+    long: "Manages the backups created with --backup-dir or --backup-url. The cluster need not be running.
 
-Usage:
-  kelson backup list --from LOCATION      List the points in time that can be restored.
-  kelson backup verify --from LOCATION    Read all backups and report corrupt or missing objects.
-  kelson backup drill --from LOCATION     Restore the latest state in memory and compare hashes.
-  kelson backup save FILE --from LOCATION [--at WHEN]
-                                          Save a point in time as a snapshot file in etcd's format.
-  kelson backup restore --from LOCATION [--at WHEN] --data-dir DIR
-                                          Restore a data directory. Same as kelson restore.
-
-  kelson backup COMMAND --help            List the flags of a command.
-
-WHEN is a revision, such as 1234, or a time, such as 2026-12-19T01:07:33Z. LOCATION is the value of
---backup-dir or --backup-url. If a restored cluster has reused revision numbers, select a timeline by
-appending its name, as printed by `list`.
-
-Examples:
-  Restore the state from just before an accidental delete:
-    kelson restore --from /backup/kelson --at 2026-12-19T01:07:31Z --data-dir /var/lib/kelson
-";
-
-const FROM: Flag = Flag {
-    name: "from",
-    short: None,
-    value: Some("LOCATION"),
-    help: "Backup location: the value of --backup-dir or --backup-url.",
-};
-const AT: Flag = Flag {
-    name: "at",
-    short: None,
-    value: Some("REVISION|TIME"),
-    help: "Revision or time to save, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
+LOCATION is the value of --backup-dir or --backup-url. If a restored cluster has reused revision
+numbers, select a timeline by appending its name, as printed by `list`.",
+    example: "  Restore the state from just before an accidental delete:
+    kelson restore --from /backup/kelson --at 2026-12-19T01:07:31Z --data-dir /var/lib/kelson",
+    commands: &[&LIST, &VERIFY, &drill::COMMAND, &SAVE, &restore::COMMAND],
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
 };
 
-const COMMANDS: [Command; 5] = [
-    Command {
-        name: "list",
-        help: "Lists the points in time that can be restored.\n\nUsage:\n  kelson backup list --from LOCATION\n",
-        flags: &[FROM, flags::KEY_FILE, flags::KMS],
-        run: |given| Ok(format_catalog(&open(given)?.1)),
-    },
-    Command {
-        name: "verify",
-        help: "Reads all backups and reports corrupt or missing objects. Exits with status 1 if there are \
-             any.\n\nUsage:\n  kelson backup verify --from LOCATION\n",
-        flags: &[FROM, flags::KEY_FILE, flags::KMS],
-        run: |given| {
-            let (store, catalog) = open(given)?;
-            summarize_report(&verify(&*store, &catalog))
-        },
-    },
-    Command { name: "drill", help: drill::HELP, flags: &[FROM, flags::KEY_FILE, flags::KMS], run: drill::run },
-    Command {
-        name: "save",
-        help: "Saves a point in time as a snapshot file in etcd's format. If encryption keys are given, the file \
-             is\nencrypted. Pass --in-clear for an unencrypted file that etcd's tools can read.\n\nUsage:\n  \
-             kelson backup save FILE --from LOCATION [--at REVISION|TIME]\n",
-        flags: &[FROM, AT, flags::KEY_FILE, flags::KMS, plaintext::FLAG],
-        run: save,
-    },
-    RESTORE,
-];
+const FROM: Flag = option("from", "LOCATION", "Backup location: the value of --backup-dir or --backup-url.");
+const AT: Flag = option(
+    "at",
+    "REVISION|TIME",
+    "Revision or time to save, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
+);
 
-/// Runs the subcommand named by the arguments after `backup`.
-pub fn run(args: Vec<OsString>) -> ExitCode {
-    dispatch("backup", HELP, &COMMANDS, args)
+const LIST: Command = Command {
+    name: "list",
+    usage: "--from LOCATION",
+    short: "List the points in time that can be restored",
+    flags: &[FROM, WRITE_OUT, KEY_FILE, KMS],
+    run_blocking: Some(list),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
+
+const VERIFY: Command = Command {
+    name: "verify",
+    usage: "--from LOCATION",
+    short: "Read all backups and report corrupt or missing objects",
+    long: "Reads all backups and reports corrupt or missing objects. Exits with status 1 if there are any.",
+    flags: &[FROM, WRITE_OUT, KEY_FILE, KMS],
+    run_blocking: Some(verify_backups),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
+
+const SAVE: Command = Command {
+    name: "save",
+    usage: "FILE --from LOCATION [--at REVISION|TIME]",
+    short: "Save a point in time as a snapshot file in etcd's format",
+    long: "Saves a point in time as a snapshot file in etcd's format. If encryption keys are given, the file is
+encrypted. Pass --in-clear for an unencrypted file that etcd's tools can read.",
+    flags: &[FROM, AT, KEY_FILE, KMS, plaintext::FLAG],
+    run_blocking: Some(save),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
+
+fn location(matches: &Matches) -> Result<&str, CommandError> {
+    matches.value("from").ok_or_else(|| CommandError::Usage("missing required flag --from".to_owned()))
 }
 
-fn location(given: &Given) -> Result<&str, CommandError> {
-    given.value("from").ok_or_else(|| CommandError::Usage("missing required flag --from".to_owned()))
+fn open(matches: &Matches) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog), CommandError> {
+    matches.reject_args_after(0).map_err(CommandError::Usage)?;
+    backup::open(location(matches)?, &encryption(matches)).map_err(CommandError::Failed)
 }
 
-fn open(given: &Given) -> Result<(std::sync::Arc<dyn BackupStore>, Catalog), CommandError> {
-    if let Some(extra) = given.positional.first() {
-        return Err(CommandError::Usage(format!("unexpected argument {extra}")));
-    }
-    backup::open(location(given)?, &given.encryption()).map_err(CommandError::Failed)
-}
-
-fn save(given: &Given) -> Result<String, CommandError> {
-    let file = given.file().map_err(CommandError::Usage)?;
+fn save(matches: &Matches) -> Result<String, CommandError> {
+    let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     if Path::new(file).exists() {
         return Err(CommandError::Failed(format!("{file} already exists: choose another name, or move the file")));
     }
     // An encrypted backup cannot be read without keys, so unencrypted output is the default only
     // for unencrypted backups.
-    let (from, at, output) = (location(given)?, given.value("at"), OutputMode::new(given)?);
-    let restored = backup::write_snapshot_on(from, at, &given.encryption(), &output.disk(), Path::new(file))
+    let (from, at, output) = (location(matches)?, matches.value("at"), OutputMode::new(matches)?);
+    let restored = backup::write_snapshot_on(from, at, &encryption(matches), &output.disk(), Path::new(file))
         .map_err(CommandError::Failed)?;
     Ok(format!("Found {restored}\nSnapshot saved at {file}\n{}", output.notice()))
+}
+
+fn list(matches: &Matches) -> Result<String, CommandError> {
+    let is_json = is_json(matches)?;
+    let (_, catalog) = open(matches)?;
+    if !is_json {
+        return Ok(format_catalog(&catalog));
+    }
+    let timelines: Value = catalog.timelines.iter().map(timeline_json).collect();
+    Ok(json_line(&json!({ "timelines": timelines })))
+}
+
+fn timeline_json(timeline: &Timeline) -> Value {
+    let point = |time: u64, revision: i64, bytes: u64| {
+        let time = timestamp::format(time);
+        json!({ "time": time, "revision": revision, "bytes": bytes })
+    };
+    let snapshots: Value =
+        timeline.bases.iter().map(|base| point(base.unix_millis, base.revision, base.bytes)).collect();
+    let log_bytes = timeline.segments.iter().map(|segment| segment.bytes).sum();
+    let log = timeline.segments.last().map(|last| point(last.unix_millis, last.revision, log_bytes));
+    json!({ "name": timeline.name, "snapshots": snapshots, "log_until": log })
 }
 
 fn format_catalog(catalog: &Catalog) -> String {
@@ -133,6 +139,19 @@ fn format_timeline(timeline: &Timeline) -> String {
         line("log until", last.unix_millis, last.revision, bytes);
     }
     text
+}
+
+fn verify_backups(matches: &Matches) -> Result<String, CommandError> {
+    let is_json = is_json(matches)?;
+    let (store, catalog) = open(matches)?;
+    let report = verify(&*store, &catalog);
+    if !is_json {
+        return summarize_report(&report);
+    }
+    let Report { objects, bytes, findings } = report;
+    let line =
+        json_line(&json!({ "ok": findings.is_empty(), "objects": objects, "bytes": bytes, "problems": findings }));
+    if findings.is_empty() { Ok(line) } else { Err(CommandError::Findings(line)) }
 }
 
 fn summarize_report(report: &Report) -> Result<String, CommandError> {

@@ -17,8 +17,12 @@ use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
 use writer::WriteStats;
 
+use crate::args::{Command, exit, native, option, switch};
+use crate::cmd::common::report_config_error;
+use crate::cmd::server::log_removal;
+use crate::console::{print, print_error, write_stdout};
+use crate::process::startup::{block_on, init_log};
 use crate::process::{parent_watch, signals};
-use crate::{block_on, init_log, log_removal, print, print_error, report_config_error_for, write_stdout};
 
 /// The largest cluster size that is practical in production.
 const MEMBERS_MAX: usize = 7;
@@ -29,22 +33,28 @@ const DEMO_MEMBERS: usize = 3;
 /// The prefix of the server's error for an unknown flag.
 const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
-/// The output of `--help`.
-pub const HELP: &str =
-    "Runs a local cluster for development and tests: in memory, on free ports, until the parent process
+/// The `dev` command.
+pub const COMMAND: Command = Command {
+    name: "dev",
+    usage: "[--members N] [--ui]",
+    long: "Runs a local cluster for development and tests: in memory, on free ports, until the parent process
 exits. Prints one line of JSON with the client endpoints and the URL of the fault injection API.
 
-Usage:
-  kelson dev [--members N] [--ui] [flags]
-
-  --members N     Number of members, at most 7. Default: 1, or 3 with --ui.
-  --ui            Write continuously, and print the URL of a page that tracks the writes while you
-                  kill, pause or partition members.
-  --data-dir DIR  Store the members' data in this directory instead of in memory.
-  --cors LIST     Web origins that may send requests, or * for all. Default: only the status page.
-
-Server flags are also accepted; see kelson server --help.
-";
+Server flags are also accepted; see kelson server --help.",
+    // For the help only: the arguments follow the server's syntax.
+    flags: &[
+        option("members", "N", "Number of members, at most 7. Default: 1, or 3 with --ui"),
+        switch(
+            "ui",
+            "Write continuously, and print the URL of a page that tracks the writes while you kill, pause or \
+             partition members.",
+        ),
+        option("data-dir", "DIR", "Store the members' data in this directory instead of in memory."),
+        option("cors", "LIST", "Web origins that may send requests, or * for all. Default: only the status page"),
+    ],
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
 
 /// Flags that are chosen automatically for each member when there is more than one.
 const PER_MEMBER_FLAGS: [&str; 7] = [
@@ -71,7 +81,7 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
     let is_inserted = insert_advertise_flag(&mut args);
     let (config, mut given) = match Config::from_args(args, []) {
         Ok(Parsed::Run { config, given, .. }) => (config, given),
-        Ok(Parsed::Help) => return print(HELP),
+        Ok(Parsed::Help) => return print(&native::help(&[&native::ROOT, &COMMAND])),
         Ok(Parsed::Print(text)) => return print(&text),
         Err(error) => return report_error(&error),
     };
@@ -83,7 +93,7 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
         Err(error) => return report_error(&error),
     };
     if let Err(error) = init_log(&config.log) {
-        return print_error(&error.to_string());
+        return native::failure(&error.to_string());
     }
     block_on(async {
         let (signal, parent_exit) = (signals::shutdown_requested(), parent_watch::exited());
@@ -103,12 +113,12 @@ fn report_error(error: &config::Error) -> ExitCode {
     if let config::Error::Usage(text) = error
         && let Some(name) = text.strip_prefix(UNKNOWN_FLAG).filter(|name| !name.contains(' '))
     {
-        return report_config_error_for(
-            "kelson dev",
+        return report_config_error(
+            &COMMAND,
             &config::Error::Usage(format!("{text}{}", suggest::did_you_mean(name, ["members", "ui"]))),
         );
     }
-    report_config_error_for("kelson dev", error)
+    report_config_error(&COMMAND, error)
 }
 
 /// Runs the cluster until `shutdown_signal` resolves or a member fails. If `is_demo` is set, also

@@ -38,84 +38,88 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use upstream::Upstream;
 
+use crate::args::{Command, Flag, Matches, option, switch};
 use crate::client::session::root_cause;
-use crate::flags::{Flag, Given};
+use crate::process::{notify, startup};
 
-/// The help text that precedes the flags.
-pub const HELP: &str = "Forwards gRPC requests to the members of a cluster.
-
-Usage:
-  kelson grpc-proxy start --endpoints=10.0.0.1:2379,10.0.0.2:2379 [--listen-addr 127.0.0.1:23790]
-  etcd grpc-proxy start …      Equivalent, if the binary is invoked as etcd.
+/// The `grpc-proxy` command.
+pub const COMMAND: Command = Command {
+    name: "grpc-proxy",
+    usage: "start --endpoints LIST [--listen-addr ADDRESS]",
+    long: "Forwards gRPC requests to the members of a cluster.
 
 Serves /metrics and /health for the cluster, and /proxy/metrics and /proxy/health for the proxy.
-";
+If the binary is invoked as etcd, `etcd grpc-proxy start` is the same command.",
+    example: "  kelson grpc-proxy start --endpoints=10.0.0.1:2379,10.0.0.2:2379",
+    flags: FLAGS,
+    ..Command::EMPTY
+};
 
 const NO_EFFECT: &str = "Accepted for compatibility; has no effect.";
 const UNSUPPORTED: &str = "Not supported: this proxy only forwards requests.";
 
 /// The flags of `etcd grpc-proxy start`.
 pub const FLAGS: &[Flag] = &[
-    Flag::text("endpoints", "LIST", "Comma-separated client endpoints of the members. Default: 127.0.0.1:2379"),
-    Flag::text(
+    option("endpoints", "LIST", "Comma-separated client endpoints of the members. Default: 127.0.0.1:2379"),
+    option(
         "endpoints-auto-sync-interval",
         "TIME",
         "Interval at which --endpoints is replaced with the cluster's current client URLs. Default: 0 (disabled)",
     ),
-    Flag::text("listen-addr", "ADDRESS", "Address to listen on. Default: 127.0.0.1:23790"),
-    Flag::text("metrics-addr", "URL", "An additional listener for the metrics and health endpoints only."),
-    Flag::text("namespace", "PREFIX", "Prefix to add to all keys. Clients do not see it."),
-    Flag::text("cert", "FILE", "Client certificate (PEM) to present to the members. Must have no common name."),
-    Flag::text("key", "FILE", "Private key for --cert."),
-    Flag::text(
+    option("listen-addr", "ADDRESS", "Address to listen on. Default: 127.0.0.1:23790"),
+    option("metrics-addr", "URL", "An additional listener for the metrics and health endpoints only."),
+    option("namespace", "PREFIX", "Prefix to add to all keys. Clients do not see it."),
+    option("cert", "FILE", "Client certificate (PEM) to present to the members. Must have no common name."),
+    option("key", "FILE", "Private key for --cert."),
+    option(
         "cacert",
         "FILE",
         "CA certificates (PEM) for verifying the members. --cacert, --cert or --key enables TLS for endpoints \
          without http://.",
     ),
-    Flag::switch("insecure-skip-tls-verify", "Connect to the members over TLS without verifying their certificates."),
-    Flag::text("cert-file", "FILE", "Server certificate (PEM) to present to clients."),
-    Flag::text("key-file", "FILE", "Private key for --cert-file."),
-    Flag::text(
+    switch("insecure-skip-tls-verify", "Connect to the members over TLS without verifying their certificates."),
+    option("cert-file", "FILE", "Server certificate (PEM) to present to clients."),
+    option("key-file", "FILE", "Private key for --cert-file."),
+    option(
         "trusted-ca-file",
         "FILE",
         "CA certificates (PEM) for verifying clients. If set, clients must present a certificate.",
     ),
-    Flag::text("client-crl-file", "FILE", "Certificate revocation list for clients."),
-    Flag::text("listen-cipher-suites", "LIST", "Comma-separated TLS 1.2 cipher suites that clients may use."),
-    Flag::text("tls-min-version", "VERSION", "Minimum TLS version: TLS1.2 or TLS1.3."),
-    Flag::text("tls-max-version", "VERSION", "Maximum TLS version: TLS1.2 or TLS1.3."),
-    Flag::switch("auto-tls", "Generate a self-signed certificate unless --cert-file is set."),
-    Flag::text("data-dir", "DIR", "Directory for the --auto-tls certificate. Default: default.proxy"),
-    Flag::switch("debug", "Enable debug logging."),
-    Flag::text(
+    option("client-crl-file", "FILE", "Certificate revocation list for clients."),
+    option("listen-cipher-suites", "LIST", "Comma-separated TLS 1.2 cipher suites that clients may use."),
+    option("tls-min-version", "VERSION", "Minimum TLS version: TLS1.2 or TLS1.3."),
+    option("tls-max-version", "VERSION", "Maximum TLS version: TLS1.2 or TLS1.3."),
+    switch("auto-tls", "Generate a self-signed certificate unless --cert-file is set."),
+    option("data-dir", "DIR", "Directory for the --auto-tls certificate. Default: default.proxy"),
+    switch("debug", "Enable debug logging."),
+    option(
         "advertise-client-url",
         "URL",
         "The address that MemberList returns. Default: the one that the client connected to. Empty lists the members.",
     ),
-    Flag::text("dial-keepalive-time", "TIME", "Interval of HTTP/2 pings to a member, at least 10s. Default: no pings"),
-    Flag::text(
+    option("dial-keepalive-time", "TIME", "Interval of HTTP/2 pings to a member, at least 10s. Default: no pings"),
+    option(
         "dial-keepalive-timeout",
         "TIME",
         "Timeout for a member's response to a health probe (default: 3s) or a ping (default: 20s).",
     ),
-    Flag::text("grpc-keepalive-interval", "TIME", NO_EFFECT),
-    Flag::text("grpc-keepalive-min-time", "TIME", NO_EFFECT),
-    Flag::text("grpc-keepalive-timeout", "TIME", NO_EFFECT),
-    Flag::text("max-concurrent-streams", "COUNT", NO_EFFECT),
-    Flag::text("max-recv-bytes", "BYTES", NO_EFFECT),
-    Flag::text("max-send-bytes", "BYTES", NO_EFFECT),
-    Flag::text("self-signed-cert-validity", "YEARS", NO_EFFECT),
-    Flag::switch("enable-pprof", NO_EFFECT),
-    Flag::switch("experimental-enable-grpc-logging", NO_EFFECT),
-    Flag::switch("permit-without-stream", NO_EFFECT),
-    Flag::text("discovery-srv", "DOMAIN", UNSUPPORTED),
-    Flag::text("discovery-srv-name", "NAME", UNSUPPORTED),
-    Flag::text("experimental-leasing-prefix", "PREFIX", UNSUPPORTED),
-    Flag::switch("experimental-serializable-ordering", UNSUPPORTED),
-    Flag::switch("insecure-discovery", UNSUPPORTED),
-    Flag::text("resolver-prefix", "PREFIX", UNSUPPORTED),
-    Flag::text("resolver-ttl", "SECONDS", UNSUPPORTED),
+    option("grpc-keepalive-interval", "TIME", NO_EFFECT),
+    option("grpc-keepalive-min-time", "TIME", NO_EFFECT),
+    option("grpc-keepalive-timeout", "TIME", NO_EFFECT),
+    option("max-concurrent-streams", "COUNT", NO_EFFECT),
+    option("max-recv-bytes", "BYTES", NO_EFFECT),
+    option("max-send-bytes", "BYTES", NO_EFFECT),
+    option("self-signed-cert-validity", "YEARS", NO_EFFECT),
+    switch("enable-pprof", NO_EFFECT),
+    switch("experimental-enable-grpc-logging", NO_EFFECT),
+    switch("permit-without-stream", NO_EFFECT),
+    option("discovery-srv", "DOMAIN", UNSUPPORTED),
+    option("discovery-srv-name", "NAME", UNSUPPORTED),
+    option("experimental-leasing-prefix", "PREFIX", UNSUPPORTED),
+    switch("experimental-serializable-ordering", UNSUPPORTED),
+    switch("insecure-discovery", UNSUPPORTED),
+    option("resolver-prefix", "PREFIX", UNSUPPORTED),
+    option("resolver-ttl", "SECONDS", UNSUPPORTED),
 ];
 
 /// The gRPC headers that declare and negotiate message compression.
@@ -147,21 +151,22 @@ struct Scope {
 }
 
 /// Runs the proxy until it receives a shutdown signal.
-pub fn run(given: &Given) -> Result<ExitCode, String> {
-    if let Some(unsupported) = FLAGS.iter().find(|flag| flag.help == UNSUPPORTED && given.value(flag.name).is_some()) {
+pub fn run(matches: &Matches) -> Result<ExitCode, String> {
+    if let Some(unsupported) = FLAGS.iter().find(|flag| flag.help == UNSUPPORTED && matches.value(flag.name).is_some())
+    {
         return Err(format!("--{} is not supported: this proxy only forwards requests", unsupported.name));
     }
-    let level = if given.is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
-    crate::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
-    let config = build_config(given)?;
-    let endpoints = given.value("endpoints").unwrap_or("127.0.0.1:2379").to_owned();
-    let metrics_url = given.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
-    let sync_interval = parse_duration(given.value("endpoints-auto-sync-interval").unwrap_or("0"))
+    let level = if matches.try_is_on("debug")? { LogLevel::Debug } else { LogLevel::Info };
+    startup::init_log(&Log { level, ..Config::default().log }).map_err(|error| error.to_string())?;
+    let config = build_config(matches)?;
+    let endpoints = matches.joined("endpoints").unwrap_or_else(|| "127.0.0.1:2379".to_owned());
+    let metrics_url = matches.value("metrics-addr").filter(|url| !url.is_empty()).map(Url::parse).transpose()?;
+    let sync_interval = parse_duration(matches.value("endpoints-auto-sync-interval").unwrap_or("0"))
         .map_err(|error| format!("invalid value for --endpoints-auto-sync-interval: {error}"))?;
-    let namespace = Namespace::new(given.value("namespace").unwrap_or_default());
-    let advertisement = Advertisement::new(given.value("advertise-client-url"));
-    let [time, timeout] = ["dial-keepalive-time", "dial-keepalive-timeout"].map(|name| keepalive_flag(given, name));
-    Ok(crate::block_on(async move {
+    let namespace = Namespace::new(matches.value("namespace").unwrap_or_default());
+    let advertisement = Advertisement::new(matches.value("advertise-client-url"));
+    let [time, timeout] = ["dial-keepalive-time", "dial-keepalive-timeout"].map(|name| keepalive_flag(matches, name));
+    Ok(startup::block_on(async move {
         let upstream = Upstream::new(&config, &endpoints, Keepalive { time, timeout })?;
         let proxy = Proxy { upstream, advertisement, namespace, metrics: Metrics::new(&config) };
         serve(config, Arc::new(proxy), metrics_url, sync_interval).await
@@ -170,8 +175,8 @@ pub fn run(given: &Given) -> Result<ExitCode, String> {
 
 /// Reads a duration; `None` selects the default. An invalid value is only a warning, because
 /// released versions start with any value.
-fn keepalive_flag(given: &Given, name: &str) -> Option<Duration> {
-    let value = given.value(name)?;
+fn keepalive_flag(matches: &Matches, name: &str) -> Option<Duration> {
+    let value = matches.value(name)?;
     let parsed = parse_duration(value).inspect_err(|_| {
         tracing::warn!("ignoring invalid value {value:?} for --{name}: expected a duration such as 10s");
     });
@@ -179,36 +184,39 @@ fn keepalive_flag(given: &Given, name: &str) -> Option<Duration> {
 }
 
 /// Translates the proxy's flags to a server [`Config`], which the TLS and metrics code expects.
-fn build_config(given: &Given) -> Result<Config, String> {
+fn build_config(matches: &Matches) -> Result<Config, String> {
     for [certificate, key] in [["cert", "key"], ["cert-file", "key-file"]] {
-        let [certificate, key] = [certificate, key].map(|name| given.value(name).unwrap_or_default());
+        let [certificate, key] = [certificate, key].map(|name| matches.value(name).unwrap_or_default());
         if certificate.is_empty() != key.is_empty() {
             return Err(format!("KeyFile and CertFile must both be present[key: {key}, cert: {certificate}]"));
         }
     }
-    if let Some(cert) = given.value("cert").filter(|path| !path.is_empty()) {
+    if let Some(cert) = matches.value("cert").filter(|path| !path.is_empty()) {
         require_empty_common_name(cert)?;
     }
-    let path = |name: &str| given.value(name).filter(|path| !path.is_empty()).map(Into::into);
+    let path = |name: &str| matches.value(name).filter(|path| !path.is_empty()).map(Into::into);
     let client_tls = TlsConfig {
         cert_file: path("cert-file"),
         key_file: path("key-file"),
         trusted_ca_file: path("trusted-ca-file"),
         crl_file: path("client-crl-file"),
-        auto_tls: given.is_on("auto-tls")?,
+        auto_tls: matches.try_is_on("auto-tls")?,
         ..TlsConfig::default()
     };
     let version = |name: &str| {
-        let version = given.value(name).filter(|version| !version.is_empty()).map(TlsVersion::parse).transpose();
+        let version = matches.value(name).filter(|version| !version.is_empty()).map(TlsVersion::parse).transpose();
         version.map_err(|error| format!("--{name}: {error}"))
     };
-    let suites = given.value("listen-cipher-suites").unwrap_or_default().split(',').filter(|suite| !suite.is_empty());
-    let (cipher_suites, warning) = tls::parse_suites(&suites.map(str::to_owned).collect::<Vec<_>>())?;
-    if let Some(warning) = warning {
+    let suites = matches.joined("listen-cipher-suites").unwrap_or_default();
+    let suites: Vec<_> = suites.split(',').filter(|suite| !suite.is_empty()).map(str::to_owned).collect();
+    // The parser's messages name the server's flag.
+    let rename_flag = |message: String| message.replacen("--cipher-suites", "--listen-cipher-suites", 1);
+    let (cipher_suites, warning) = tls::parse_suites(&suites).map_err(rename_flag)?;
+    if let Some(warning) = warning.map(rename_flag) {
         tracing::warn!("{warning}");
     }
     let scheme = if client_tls.has_certificate() { "https" } else { "http" };
-    let address = given.value("listen-addr").unwrap_or("127.0.0.1:23790");
+    let address = matches.value("listen-addr").unwrap_or("127.0.0.1:23790");
     Ok(Config {
         data_dir: Some(path("data-dir").unwrap_or_else(|| "default.proxy".into())),
         listen_client_urls: vec![Url::parse(&format!("{scheme}://{address}"))?],
@@ -221,7 +229,7 @@ fn build_config(given: &Given) -> Result<Config, String> {
             cert_file: path("cert"),
             key_file: path("key"),
             ca_file: path("cacert"),
-            insecure_skip_tls_verify: given.is_on("insecure-skip-tls-verify")?,
+            insecure_skip_tls_verify: matches.try_is_on("insecure-skip-tls-verify")?,
             ..Discovery::default()
         },
         ..Config::default()
@@ -261,7 +269,7 @@ async fn serve(
         tokio::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
     }
     tracing::info!(address = %url, "started gRPC proxy");
-    crate::notify_service_manager("READY=1");
+    notify::notify_service_manager("READY=1");
     tokio::select! {
         () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener stopped unexpectedly".into()),
         never = proxy.upstream.monitor() => match never {},
@@ -458,7 +466,7 @@ mod tests {
         params.distinguished_name.push(rcgen::DnType::CommonName, "root");
         let config_error = |pem: String| {
             std::fs::write(&cert, pem).unwrap();
-            build_config(&Given::of([("cert", cert.clone()), ("key", "key".to_owned())])).err()
+            build_config(&Matches::from_values([("cert", cert.clone()), ("key", "key".to_owned())])).err()
         };
         let message = format!("cert has non empty Common Name (root): {cert}");
         assert_eq!(config_error(params.self_signed(&pair).unwrap().pem()), Some(message));

@@ -11,31 +11,35 @@ use std::process::ExitCode;
 use kelson::config::go_parse::byte_size;
 use kelson::internal::base::escape;
 use kelson::internal::offline::inspect::{Inspection, inspect, usage_by_prefix};
+use serde_json::{Value, json};
 
-use crate::flags::{self, Flag, Given};
+use crate::args::{Command, CommandError, Flag, Matches, native, option};
+use crate::cmd::common::{CLIENT_ROOT, KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 
-const HELP: &str = "Summarizes the data directory of a stopped kelson or etcd member. Nothing is written to the
+/// The `inspect` command.
+pub const COMMAND: Command = Command {
+    name: "inspect",
+    usage: "DIRECTORY [--prefix PREFIX] [--depth N]\nURL",
+    long: "Summarizes the data directory of a stopped kelson or etcd member. Nothing is written to the
 directory; the checkpoint is read from a temporary copy in $TMPDIR.
 
 Given a URL, shows the memory usage of running members instead. This form takes the endpoint, TLS
-and authentication flags of kelson ctl.
-
-Usage:
-  kelson inspect DIRECTORY [--prefix PREFIX] [--depth N]
-  kelson inspect URL
-
-Examples:
-  kelson inspect /var/lib/etcd
+and authentication flags of kelson ctl.",
+    example: "  kelson inspect /var/lib/etcd
   kelson inspect /var/lib/etcd --prefix /registry/pods/ --depth 1
-  kelson inspect http://127.0.0.1:2379
-";
+  kelson inspect http://127.0.0.1:2379",
+    flags: FLAGS,
+    run_blocking: Some(inspect_dir),
+    ..Command::EMPTY
+};
 
 const FLAGS: &[Flag] = &[
-    Flag::text("prefix", "TEXT", "Limit the key breakdown to keys with this prefix."),
-    Flag::text("depth", "N", "Group keys by this many path segments. Default: 2"),
-    Flag::text("wal-dir", "DIR", "WAL directory, if it is outside the data directory."),
-    flags::KEY_FILE,
-    flags::KMS,
+    option("prefix", "TEXT", "Limit the key breakdown to keys with this prefix."),
+    option("depth", "N", "Group keys by this many path segments. Default: 2"),
+    option("wal-dir", "DIR", "WAL directory, if it is outside the data directory."),
+    WRITE_OUT,
+    KEY_FILE,
+    KMS,
 ];
 
 /// Maximum number of lines printed per list. Further entries are only counted.
@@ -43,40 +47,93 @@ const LINES_MAX: usize = 30;
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    if running::has_endpoints(&args) {
-        return running::run(args);
-    }
-    let result = Given::parse(args, FLAGS).and_then(|matches| match matches {
-        None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(FLAGS))),
-        Some(matches) => inspect_dir(&matches),
-    });
-    match result {
-        Ok(text) => crate::print(&text),
-        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson inspect --help")),
+    match running::has_endpoints(&args) {
+        true => native::run(&[&CLIENT_ROOT, &running::COMMAND], args),
+        false => native::run(&[&native::ROOT, &COMMAND], args),
     }
 }
 
-fn inspect_dir(matches: &Given) -> Result<String, String> {
-    let dir = matches.file()?;
+fn inspect_dir(matches: &Matches) -> Result<String, CommandError> {
+    let is_json = is_json(matches)?;
+    let dir = matches.single_arg("DIRECTORY").map_err(CommandError::Usage)?;
     let depth = matches.value("depth").unwrap_or("2");
-    let depth = depth.parse().map_err(|_| format!("invalid value \"{depth}\" for --depth: expected a number"))?;
-    let inspection = inspect(Path::new(dir), matches.value("wal-dir").map(Path::new), &matches.encryption())?;
-    let prefix = matches.value("prefix").unwrap_or_default();
+    let depth = depth
+        .parse()
+        .map_err(|_| CommandError::Usage(format!("invalid value \"{depth}\" for --depth: expected a number")))?;
+    let inspection = inspect(Path::new(dir), matches.value("wal-dir").map(Path::new), &encryption(matches))?;
+    let prefix = matches.text("prefix").as_bytes();
+    if is_json {
+        return Ok(json_line(&report_json(&inspection, prefix, depth)));
+    }
     let mut out = String::new();
-    write_report(&mut out, &inspection, prefix.as_bytes(), depth).map_err(|error| error.to_string())?;
+    write_report(&mut out, &inspection, prefix, depth).map_err(CommandError::failed)?;
     Ok(out)
 }
 
+/// Builds the JSON report, in which no list or key is shortened. IDs are hexadecimal strings,
+/// because many JSON parsers round 64-bit integers.
+fn report_json(inspection: &Inspection, prefix: &[u8], depth: usize) -> Value {
+    let Inspection { is_etcd, ids, positions, term, wal_bytes, members, store } = inspection;
+    let (sizes, hash, memory, auth) = (store.sizes(), store.hash_kv(0), store.memory_usage(), store.auth().load());
+    let hex = |id: u64| format!("{id:x}");
+    let entries: Value = positions.iter().map(|(label, index)| (label.replace(' ', "_"), *index)).collect();
+    let members: Value = members
+        .iter()
+        .map(|member| {
+            json!({
+                "id": hex(member.id),
+                "name": member.name,
+                "peer_urls": member.peer_ur_ls,
+                "is_learner": member.is_learner,
+            })
+        })
+        .collect();
+    let alarms: Value = store
+        .alarms()
+        .iter()
+        .map(|alarm| json!({ "alarm": alarm.alarm().as_str_name(), "member_id": hex(alarm.member_id) }))
+        .collect();
+    let leases: Value = store
+        .leases()
+        .iter()
+        .map(|&(id, ttl)| json!({ "id": format!("{id:016x}"), "ttl_seconds": ttl, "keys": store.lease_key_count(id) }))
+        .collect();
+    let prefixes: Value = usage_by_prefix(&store.view(), prefix, depth)
+        .iter()
+        .map(|usage| json!({ "prefix": escape::text(&usage.prefix), "keys": usage.keys, "bytes": usage.bytes }))
+        .collect();
+    json!({
+        "product": if *is_etcd { "etcd" } else { "kelson" },
+        "member_id": ids.map(|(member, _)| hex(member)),
+        "cluster_id": ids.map(|(_, cluster)| hex(cluster)),
+        "entries": entries,
+        "term": term,
+        "wal_bytes": wal_bytes,
+        "revision": store.revision(),
+        "compact_revision": store.compact_revision(),
+        "hash": hash.as_ref().ok().map(|hash| hash.hash),
+        "hash_error": hash.as_ref().err().map(ToString::to_string),
+        "keys": sizes.keys,
+        "live_bytes": sizes.live_bytes,
+        "history_bytes": sizes.history_bytes,
+        "memory": { "index_bytes": memory.index_bytes, "lease_bytes": memory.lease_bytes },
+        "auth": { "enabled": auth.is_enabled(), "users": auth.users().count(), "roles": auth.roles().count() },
+        "alarms": alarms,
+        "members": members,
+        "leases": leases,
+        "prefixes": prefixes,
+    })
+}
+
 fn write_report(out: &mut String, inspection: &Inspection, prefix: &[u8], depth: usize) -> std::fmt::Result {
-    let Inspection { is_etcd: is_etcds, ids, positions: places, term, wal_bytes: log_bytes, members, store } =
-        inspection;
-    let product = if *is_etcds { "etcd" } else { "kelson" };
+    let Inspection { is_etcd, ids, positions, term, wal_bytes, members, store } = inspection;
+    let product = if *is_etcd { "etcd" } else { "kelson" };
     match ids {
         Some((member, cluster)) => writeln!(out, "{product} member {member:x} of cluster {cluster:x}")?,
         None => writeln!(out, "{product} member")?,
     }
-    let indexes: Vec<_> = places.iter().map(|(label, index)| format!("{label} {index}")).collect();
-    writeln!(out, "entries    {}; term {term}; {} in the WAL", indexes.join(", "), byte_size(*log_bytes))?;
+    let indexes: Vec<_> = positions.iter().map(|(label, index)| format!("{label} {index}")).collect();
+    writeln!(out, "entries    {}; term {term}; {} in the WAL", indexes.join(", "), byte_size(*wal_bytes))?;
     let (sizes, hash) = (store.sizes(), store.hash_kv(0));
     let hash = hash.map_or_else(|error| error.to_string(), |hash| hash.hash.to_string());
     writeln!(out, "revision   {}, compacted at {}, hash {hash}", store.revision(), store.compact_revision())?;

@@ -2,24 +2,21 @@
 //! A data directory cannot provide these figures.
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use kelson::config::go_parse::byte_size;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::args::{self, Command, ExitError, Matches, exit, print};
+use crate::args::{Command, ExitError, Matches, exit, print};
 use crate::client::cluster_status::{MemberStatus, Poller};
-use crate::etcdctl;
+use crate::cmd::common::json_line;
 
-/// Inherits the endpoint, TLS and authentication flags of `kelson ctl`.
-const ROOT: Command =
-    Command { name: "kelson", persistent_flags: etcdctl::FLAGS, commands: &[&INSPECT], ..Command::EMPTY };
-
-const INSPECT: Command = Command {
+/// The form of `inspect` that takes URLs.
+pub const COMMAND: Command = Command {
     name: "inspect",
     usage: "[URL ...]",
     short: "Shows the memory usage of running members",
+    example: "  kelson inspect http://127.0.0.1:2379 --write-out json",
     run: Some(|matches| Box::pin(inspect(matches))),
     ..Command::EMPTY
 };
@@ -37,29 +34,36 @@ pub fn has_endpoints(args: &[OsString]) -> bool {
     })
 }
 
-/// Runs the command.
-pub fn run(mut args: Vec<OsString>) -> ExitCode {
-    args.insert(0, INSPECT.name.into());
-    args::run(&ROOT, args)
-}
-
 async fn inspect(matches: Matches) -> Result<(), ExitError> {
-    let mut observer = Poller::new(&matches, MEMBER_TIMEOUT).await?;
-    let mut any_succeeded = false;
-    for member in observer.poll().await.iter().flat_map(|cluster| &cluster.members) {
-        let report = fetch_memory_report(&observer, member).await;
+    let mut poller = Poller::new(&matches, MEMBER_TIMEOUT).await?;
+    let is_json = matches.text("write-out") == "json";
+    let (mut any_succeeded, mut members) = (false, Vec::new());
+    for member in poller.poll().await.iter().flat_map(|cluster| &cluster.members) {
+        let (name, report) = (member.name(), fetch_memory_report(&poller, member).await);
         any_succeeded |= report.is_ok();
-        print(format!("{}: {}\n", member.name(), report.unwrap_or_else(|reason| reason)))?;
+        if is_json {
+            let memory = report.as_ref().ok().map(|(memory, _)| memory);
+            let error = report.as_ref().err();
+            members.push(json!({ "name": name, "endpoint": member.endpoint, "memory": memory, "error": error }));
+        } else {
+            let (Ok((_, text)) | Err(text)) = report;
+            print(format!("{name}: {text}\n"))?;
+        }
+    }
+    if is_json {
+        print(json_line(&json!({ "members": members })))?;
     }
     if any_succeeded { Ok(()) } else { Err(ExitError::silent(exit::CONNECTION)) }
 }
 
-/// Fetches and formats one member's memory breakdown.
-async fn fetch_memory_report(observer: &Poller, member: &MemberStatus) -> Result<String, String> {
+/// Fetches one member's memory breakdown, and returns it as JSON and as text.
+async fn fetch_memory_report(poller: &Poller, member: &MemberStatus) -> Result<(Value, String), String> {
     let unsupported = || "no memory report available (only kelson serves /debug/memory)".to_owned();
     member.sample.as_ref().map_err(String::clone)?;
-    let response = observer.client(&member.endpoint).ok_or_else(unsupported)?.http_get("/debug/memory").await?;
-    serde_json::from_slice(response.body()).ok().as_ref().and_then(format_report).ok_or_else(unsupported)
+    let response = poller.client(&member.endpoint).ok_or_else(unsupported)?.http_get("/debug/memory").await?;
+    let report = serde_json::from_slice(response.body()).map_err(|_| unsupported())?;
+    let text = format_report(&report).ok_or_else(unsupported)?;
+    Ok((report, text))
 }
 
 fn format_report(report: &Value) -> Option<String> {

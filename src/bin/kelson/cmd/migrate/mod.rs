@@ -12,16 +12,15 @@ mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
 use kelson::internal::backup::timestamp;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::bootstrap;
 use kelson::internal::offline::standby::{SourceProgress, Standby};
 use kelson::internal::state::Store;
 use kelson::internal::state::auth::{Auth, ROOT};
@@ -35,10 +34,15 @@ use pb::watch_request::RequestUnion;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Status, Streaming};
 
+use crate::args::{Command, CommandError, Flag, Matches, option, switch};
 use crate::client::session::{self, Session, Source};
-use crate::flags::{self, Flag, Given};
+use crate::cmd::common::{KEY_FILE, KMS};
 
-const HELP: &str = "Migrates a running etcd or kelson cluster into a kelson data directory while the cluster keeps
+/// The `migrate` command.
+pub const COMMAND: Command = Command {
+    name: "migrate",
+    usage: "--from URLS --data-dir DIR\n--from URL --to URL",
+    long: "Migrates a running etcd or kelson cluster into a kelson data directory while the cluster keeps
 serving. The command copies a snapshot and then replicates every write, preserving revisions,
 versions and leases. It runs until stopped and resumes when restarted. No member can start on the
 directory before the migration is finished:
@@ -65,47 +69,46 @@ differences. If users exist, the comparison downloads a snapshot of each cluster
 
 The TLS and authentication flags are those of etcdctl and can be set through its environment
 variables. If authentication is enabled, connect as root. Password changes made during the
-migration cannot be detected on etcd 3.4. Add further members with `etcdctl member add`.
-
-Examples:
-  kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson
+migration cannot be detected on etcd 3.4. Add further members with `etcdctl member add`.",
+    example: "  kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson
   kelson migrate --from http://10.0.0.1:2379 --data-dir /var/lib/kelson --finish --fence --user root:secret
   kelson migrate --from http://10.0.0.1:2379,http://10.0.0.2:2379 --data-dir /var/lib/kelson --standby
   kelson migrate --data-dir /var/lib/kelson --finish --without-source
-  kelson migrate --from http://10.0.0.1:2379 --to http://10.0.0.9:2379
-";
+  kelson migrate --from http://10.0.0.1:2379 --to http://10.0.0.9:2379",
+    flags: FLAGS,
+    persistent_flags: session::FLAGS_WITHOUT_ENDPOINTS,
+    run_blocking: Some(run),
+    ..Command::EMPTY
+};
 
-const MIGRATE_FLAGS: &[Flag] = &[
-    Flag::text("from", "URLS", "Client URLs of the source cluster. If one fails, the next is tried."),
-    Flag::text("to", "URL", "Client URL of a running target cluster, used instead of --data-dir."),
-    Flag::text("data-dir", "DIR", "Data directory to create or resume. Default: NAME.etcd"),
-    Flag::text("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),
-    Flag::text("name", "NAME", "Name of the new member. Default: default"),
-    Flag::text("initial-advertise-peer-urls", "URLS", "Peer URLs of the new member. Default: http://localhost:2380"),
-    Flag::text(
+const FLAGS: &[Flag] = &[
+    option("from", "URLS", "Client URLs of the source cluster. If one fails, the next is tried."),
+    option("to", "URL", "Client URL of a running target cluster, used instead of --data-dir."),
+    option("data-dir", "DIR", "Data directory to create or resume. Default: NAME.etcd"),
+    option("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),
+    option("name", "NAME", "Name of the new member. Default: default"),
+    option("initial-advertise-peer-urls", "URLS", "Peer URLs of the new member. Default: http://localhost:2380"),
+    option(
         "initial-cluster-token",
         "TEXT",
         "Token from which the cluster and member IDs are derived. Default: etcd-cluster",
     ),
-    Flag::switch("standby", "Keep retrying until stopped, even if the source is unreachable at startup."),
-    Flag::text("listen-metrics-urls", "URL", "URL on which to serve progress metrics, such as http://127.0.0.1:2381"),
-    Flag::switch("finish", "Exit once writes to the source have stopped and all data is copied."),
-    Flag::switch(
+    switch("standby", "Keep retrying until stopped, even if the source is unreachable at startup."),
+    option("listen-metrics-urls", "URL", "URL on which to serve progress metrics, such as http://127.0.0.1:2381"),
+    switch("finish", "Exit once writes to the source have stopped and all data is copied."),
+    switch(
         "fence",
         "With --finish, for a source without users: once caught up, create the --user account on the source and \
          enable authentication, which locks out all other clients.",
     ),
-    Flag::switch(
-        "copy-passwords",
-        "With --to and --finish: give the target the source's password hashes where they differ.",
-    ),
-    Flag::switch("without-source", "With --finish: the source is lost; finish with the data received so far."),
-    flags::KEY_FILE,
-    flags::KMS,
+    switch("copy-passwords", "With --to and --finish: give the target the source's password hashes where they differ."),
+    switch("without-source", "With --finish: the source is lost; finish with the data received so far."),
+    KEY_FILE,
+    KMS,
 ];
 
 const FENCE_NEEDS_USER: &str = "--fence requires --user NAME:PASSWORD, the account that can remove the fence";
-const ENV_PREFIX: &str = "ETCDCTL";
+const ENV_PREFIX: &str = "ETCDCTL_";
 /// Delay before reconnecting after a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between updates of the progress file.
@@ -129,57 +132,48 @@ const EXPIRED_LEASE_TTL_SECONDS: i64 = 60;
 /// The revision that means "latest" in a request.
 const LATEST_REVISION: i64 = 0;
 
-/// Runs the command.
-pub fn run(args: Vec<OsString>) -> ExitCode {
-    let flags = [MIGRATE_FLAGS, &session::FLAGS[1..]].concat();
-    let result = Given::parse(args, &flags).and_then(|matches| match matches {
-        None => Ok(format!("{HELP}\nFlags:\n{}", flags::describe(&flags))),
-        Some(matches) => migrate(&matches.or_environment(ENV_PREFIX, &flags, std::env::vars_os())?),
-    });
-    match result {
-        Ok(text) => crate::print(&text),
-        Err(reason) => crate::print_error(&format!("error: {reason}\nsee: kelson migrate --help")),
-    }
-}
-
-fn migrate(matches: &Given) -> Result<String, String> {
-    if let [unknown, ..] = &matches.positional[..] {
-        return Err(format!("unexpected argument {unknown}"));
-    }
-    let (should_finish, is_standby) = (matches.is_on("finish")?, matches.is_on("standby")?);
-    let (is_fencing, without_source) = (matches.is_on("fence")?, matches.is_on("without-source")?);
+fn run(matches: &Matches) -> Result<String, CommandError> {
+    let flags = [FLAGS, session::FLAGS_WITHOUT_ENDPOINTS].concat();
+    let matches = &matches.with_environment(ENV_PREFIX, &flags, std::env::vars_os()).map_err(CommandError::Usage)?;
+    matches.reject_args_after(0).map_err(CommandError::Usage)?;
+    let is_on = |name| matches.try_is_on(name).map_err(CommandError::Usage);
+    let (should_finish, is_standby) = (is_on("finish")?, is_on("standby")?);
+    let (is_fencing, without_source) = (is_on("fence")?, is_on("without-source")?);
     if !should_finish && (is_fencing || without_source) {
-        return Err("--fence and --without-source require --finish".to_owned());
+        return Err(CommandError::usage("--fence and --without-source require --finish"));
     }
     if should_finish && is_standby {
-        return Err("--standby and --finish are mutually exclusive".to_owned());
+        return Err(CommandError::usage("--standby and --finish are mutually exclusive"));
     }
-    let copies_passwords = matches.is_on("copy-passwords")?;
+    let copies_passwords = is_on("copy-passwords")?;
     if copies_passwords && !(should_finish && matches.value("to").is_some()) {
-        return Err("--copy-passwords needs --to and --finish".to_owned());
+        return Err(CommandError::usage("--copy-passwords needs --to and --finish"));
     }
     if let Some(to) = matches.value("to") {
         if without_source || is_standby || matches.value("data-dir").is_some() {
             let reason = "--to cannot be combined with --data-dir, --without-source or --standby";
-            return Err(reason.to_owned());
+            return Err(CommandError::usage(reason));
         }
-        let from = matches.value("from").ok_or("missing required flag --from")?;
+        let from = matches.value("from").ok_or_else(|| CommandError::usage("missing required flag --from"))?;
         let (from, to) = (Source::new(matches, from)?, Source::new(matches, to)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the runtime: {error}"))?;
-        let fence = is_fencing.then(|| from.credentials().ok_or(FENCE_NEEDS_USER)).transpose()?;
-        return runtime.block_on(replay::follow(&from, &to, should_finish, fence, copies_passwords));
+        let fence =
+            is_fencing.then(|| from.credentials().ok_or_else(|| CommandError::usage(FENCE_NEEDS_USER))).transpose()?;
+        return runtime
+            .block_on(replay::follow(&from, &to, should_finish, fence, copies_passwords))
+            .map_err(CommandError::Failed);
     }
-    let config = crate::cmd::snapshot::config(matches)?;
+    let config = crate::cmd::snapshot::config(matches).map_err(CommandError::Usage)?;
     let dir = config.data_dir.clone().unwrap_or_default();
     let sources = match (matches.value("from"), without_source) {
         (Some(from), false) => Source::for_endpoints(matches, from)?,
         (None, true) => Vec::new(),
-        (None, false) => return Err("missing required flag --from".to_owned()),
-        (Some(_), true) => return Err("--without-source and --from are mutually exclusive".to_owned()),
+        (None, false) => return Err(CommandError::usage("missing required flag --from")),
+        (Some(_), true) => return Err(CommandError::usage("--without-source and --from are mutually exclusive")),
     };
     let fence = match (sources.first(), is_fencing) {
-        (Some(source), true) => Some(source.credentials().ok_or(FENCE_NEEDS_USER)?),
+        (Some(source), true) => Some(source.credentials().ok_or_else(|| CommandError::usage(FENCE_NEEDS_USER))?),
         _ => None,
     };
     let standby = Standby::open(&config).map_err(|error| error.to_string())?;
@@ -286,8 +280,8 @@ enum Interruption {
     Fatal(String),
 }
 
-impl From<kelson::Error> for Interruption {
-    fn from(error: kelson::Error) -> Self {
+impl From<bootstrap::Error> for Interruption {
+    fn from(error: bootstrap::Error) -> Self {
         Self::Fatal(error.to_string())
     }
 }

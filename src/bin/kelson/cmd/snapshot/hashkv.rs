@@ -9,36 +9,34 @@ use kelson::internal::storage::fs::encrypted::disk_for;
 use kelson::internal::storage::fs::progress;
 use parking_lot::Mutex;
 
-use super::CommandError;
-use super::flags::{self, Flag, Given};
 use super::output::{self, Item};
+use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::client::session::Progress;
+use crate::cmd::common::{KEY_FILE, KMS, encryption};
 
-/// Help text printed above the flag list.
-pub const HELP: &str =
-    "Hashes the keys and their history in a kelson or etcd snapshot file. The hash is the one printed by
+/// The `hashkv` command.
+pub const COMMAND: Command = Command {
+    name: "hashkv",
+    usage: "FILE [--rev N]",
+    short: "Print the KV hash of a snapshot file",
+    long: "Hashes the keys and their history in a kelson or etcd snapshot file. The hash is the one printed by
 `etcdutl hashkv` and `etcdctl endpoint hashkv`. Equal hashes at the same revision and compaction
-revision mean equal data.
-
-Usage:
-  kelson snapshot hashkv FILE [--rev N] [-w json|table|simple|fields]
-
-Examples:
-  kelson snapshot hashkv backup.db
-  kelson snapshot hashkv backup.db --rev 1234 -w json
-";
+revision mean equal data.",
+    example: "  kelson snapshot hashkv backup.db
+  kelson snapshot hashkv backup.db --rev 1234 -w json",
+    flags: FLAGS,
+    run_blocking: Some(run),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
 
 /// Flags of `snapshot hashkv`.
-pub const FLAGS: &[Flag] = &[
-    flags::KEY_FILE,
-    flags::KMS,
-    Flag { name: "rev", short: None, value: Some("N"), help: "Last revision to hash. Default: the latest" },
-    output::FLAG,
-];
+pub const FLAGS: &[Flag] =
+    &[KEY_FILE, KMS, option("rev", "N", "Last revision to hash. Default: the latest"), output::FLAG];
 
 /// Runs the command.
-pub fn run(matches: &Given) -> Result<String, CommandError> {
-    let file = matches.file().map_err(CommandError::Usage)?;
+pub fn run(matches: &Matches) -> Result<String, CommandError> {
+    let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let revision = matches.value("rev").unwrap_or("0");
     let revision = revision
         .parse()
@@ -46,7 +44,7 @@ pub fn run(matches: &Given) -> Result<String, CommandError> {
     let format = matches.value("write-out").unwrap_or("simple");
     output::render(format, &[]).map_err(CommandError::Usage)?;
     super::status::reject_stale_db(file).map_err(CommandError::Failed)?;
-    let disk = disk_for(&matches.encryption()).map_err(CommandError::failed)?;
+    let disk = disk_for(&encryption(matches)).map_err(CommandError::failed)?;
     output::render(format, &items(disk, Path::new(file), revision).map_err(CommandError::Failed)?)
         .map_err(CommandError::Usage)
 }

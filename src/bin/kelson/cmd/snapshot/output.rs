@@ -2,15 +2,12 @@
 
 use serde_json::Value;
 
-use super::flags::Flag;
+use crate::args::{Flag, option};
 
 /// The `--write-out` flag.
-pub const FLAG: Flag = Flag {
-    name: "write-out",
-    short: Some('w'),
-    value: Some("FORMAT"),
-    help: "Output format: simple (comma-separated), table, json or fields. Default: simple",
-};
+pub const FLAG: Flag =
+    option("write-out", "FORMAT", "Output format: simple (comma-separated), table, json or fields. Default: simple")
+        .short('w');
 
 /// One named value in the output.
 pub struct Item {

@@ -7,12 +7,12 @@ use kelson::internal::storage::encryption::Cipher;
 use kelson::internal::storage::fs::encrypted;
 use kelson::internal::storage::fs::{Disk, RealDisk};
 
-use super::CommandError;
-use super::flags::{Flag, Given};
+use crate::args::{CommandError, Flag, Matches, switch};
+use crate::cmd::common::encryption;
 
 /// The `--in-clear` flag.
 pub const FLAG: Flag =
-    Flag::switch("in-clear", "Write an unencrypted file, as etcd's tools require, even if the source is encrypted.");
+    switch("in-clear", "Write an unencrypted file, as etcd's tools require, even if the source is encrypted.");
 
 /// The encryption of the output file, as selected by the flags.
 pub enum OutputMode {
@@ -26,11 +26,11 @@ pub enum OutputMode {
 
 impl OutputMode {
     /// Derives the mode from [`FLAG`] and the key flags. Blocks while loading the keys.
-    pub fn new(matches: &Given) -> Result<Self, CommandError> {
-        if matches.is_on(FLAG.name).map_err(CommandError::Usage)? {
+    pub fn new(matches: &Matches) -> Result<Self, CommandError> {
+        if matches.try_is_on(FLAG.name).map_err(CommandError::Usage)? {
             return Ok(Self::Plaintext);
         }
-        match Cipher::for_files(&matches.encryption()).map_err(CommandError::failed)? {
+        match Cipher::for_files(&encryption(matches)).map_err(CommandError::failed)? {
             None => Ok(Self::Unspecified),
             Some(cipher) if cipher.current().is_some() => {
                 Ok(Self::Encrypted(encrypted::wrap(Arc::new(RealDisk), Some(&cipher))))

@@ -11,28 +11,25 @@ use kelson::internal::backup;
 use kelson::internal::storage::data_dir::TEMP_DIR_PREFIX;
 use kelson::restore::{self, Restored, Source};
 
-use super::CommandError;
-use super::flags::{self, Flag, Given};
+use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::client::session::Progress;
+use crate::cmd::common::{KEY_FILE, KMS, plural};
 use crate::process::memory_tuning;
 
-/// Help text printed above the flag list.
-pub const HELP: &str =
-    "Creates the data directory for a member of a new cluster from a kelson or etcd snapshot file. All
+/// The `restore` command.
+pub const COMMAND: Command = Command {
+    name: "restore",
+    usage: "FILE --data-dir DIR\n--from LOCATION [--at REVISION|TIME] --data-dir DIR",
+    short: "Create a data directory from a snapshot file or from backups",
+    long: "Creates the data directory for a member of a new cluster from a kelson or etcd snapshot file. All
 keys, revisions, leases (TTLs restart) and alarms are restored. The directory must not already hold
 a member. Start the member with the same --name and --initial-* flags as given here. For several
 members, restore each from the same file, with the same --initial-cluster and its own --name.
 
 With --from, performs a point-in-time restore from backups (see kelson --backup-dir).
 
-Usage:
-  kelson snapshot restore FILE --data-dir DIR [flags]
-  kelson restore --from LOCATION [--at REVISION|TIME] --data-dir DIR [flags]
-
-`kelson restore`, `kelson snapshot restore` and `kelson backup restore` are the same command.
-
-Examples:
-  kelson snapshot restore backup.db --data-dir /var/lib/kelson
+`kelson restore`, `kelson snapshot restore` and `kelson backup restore` are the same command.",
+    example: "  kelson snapshot restore backup.db --data-dir /var/lib/kelson
   kelson --data-dir /var/lib/kelson
 
   To a given revision:
@@ -47,53 +44,49 @@ Examples:
       --initial-advertise-peer-urls http://10.0.0.1:2380
 
   From a stopped etcd's database (kelson --migrate-from-etcd also keeps writes that are only in the WAL):
-  kelson snapshot restore /var/lib/etcd/member/snap/db --data-dir /var/lib/kelson --skip-hash-check
-";
+  kelson snapshot restore /var/lib/etcd/member/snap/db --data-dir /var/lib/kelson --skip-hash-check",
+    flags: FLAGS,
+    run_blocking: Some(run),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
 
 /// Flags of `restore`.
 pub const FLAGS: &[Flag] = &[
-    Flag::text(
-        "from",
-        "LOCATION",
-        "Restore from backups instead of a file: the member's --backup-dir or --backup-url.",
-    ),
-    Flag::text(
+    option("from", "LOCATION", "Restore from backups instead of a file: the member's --backup-dir or --backup-url."),
+    option(
         "at",
         "REVISION|TIME",
         "With --from: the point to restore, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
     ),
-    Flag::text("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
-    Flag::text("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),
-    Flag::text("name", "NAME", "The member's name. Default: default"),
-    Flag::text(
+    option("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
+    option("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),
+    option("name", "NAME", "The member's name. Default: default"),
+    option(
         "initial-cluster",
         "NAME=URL,…",
         "Member names and peer URLs. Default: from --name and --initial-advertise-peer-urls",
     ),
-    Flag::text(
+    option(
         "initial-cluster-token",
         "TEXT",
         "Token from which the cluster and member IDs are derived. Default: etcd-cluster",
     ),
-    Flag::text("initial-advertise-peer-urls", "URLS", "The member's peer URLs. Default: http://localhost:2380"),
-    Flag {
-        name: "skip-hash-check",
-        short: None,
-        value: None,
-        help: "Do not verify the SHA-256 trailer. Required for a copy of etcd's member/snap/db, which has none.",
-    },
-    Flag::text(BUMP, "N", "Increase the latest revision by N. Requires --mark-compacted. Default: 0"),
-    Flag {
-        name: MARK,
-        short: None,
-        value: None,
-        help: "Mark all revisions as compacted, so that old watches are canceled and clients relist. Requires \
+    option("initial-advertise-peer-urls", "URLS", "The member's peer URLs. Default: http://localhost:2380"),
+    switch(
+        "skip-hash-check",
+        "Do not verify the SHA-256 trailer. Required for a copy of etcd's member/snap/db, which has none.",
+    ),
+    option(BUMP, "N", "Increase the latest revision by N. Requires --mark-compacted. Default: 0"),
+    switch(
+        MARK,
+        "Mark all revisions as compacted, so that old watches are canceled and clients relist. Requires \
              --bump-revision.",
-    },
-    flags::KEY_FILE,
-    flags::KMS,
-    Flag::text("initial-memory-map-size", "BYTES", "Accepted for etcdutl compatibility; has no effect."),
-    Flag { name: "write-out", short: Some('w'), value: Some("FORMAT"), help: "Has no effect, as in etcdutl." },
+    ),
+    KEY_FILE,
+    KMS,
+    option("initial-memory-map-size", "BYTES", "Accepted for etcdutl compatibility; has no effect."),
+    option("write-out", "FORMAT", "Has no effect, as in etcdutl.").short('w'),
 ];
 
 const BUMP: &str = "bump-revision";
@@ -106,12 +99,12 @@ const SERVER_FLAGS: [&str; 8] = [
     "initial-cluster",
     "initial-cluster-token",
     "initial-advertise-peer-urls",
-    flags::KEY_FILE.name,
-    flags::KMS.name,
+    KEY_FILE.name,
+    KMS.name,
 ];
 
 /// Runs the command.
-pub fn run(matches: &Given) -> Result<String, CommandError> {
+pub fn run(matches: &Matches) -> Result<String, CommandError> {
     memory_tuning::tune_for_throughput();
     let mut source = parse_source(matches).map_err(CommandError::Usage)?;
     let config = config(matches).map_err(CommandError::Usage)?;
@@ -141,7 +134,7 @@ fn restore(config: &Config, source: &Source) -> Result<Restored, CommandError> {
 }
 
 /// Builds the new member's configuration from the flags.
-pub fn config(matches: &Given) -> Result<Config, String> {
+pub fn config(matches: &Matches) -> Result<Config, String> {
     let args =
         SERVER_FLAGS.iter().filter_map(|name| Some(OsString::from(format!("--{name}={}", matches.value(name)?))));
     // Like etcdutl, ignore the environment: its variables are meant for the server.
@@ -155,32 +148,39 @@ pub fn config(matches: &Given) -> Result<Config, String> {
     }
 }
 
-fn parse_source(matches: &Given) -> Result<Source, String> {
+fn parse_source(matches: &Matches) -> Result<Source, String> {
     let bump_revision = match matches.value(BUMP) {
         None => 0,
         Some(number) => number
             .parse()
             .map_err(|_| format!("invalid value \"{number}\" for --{BUMP}: expected a number of revisions"))?,
     };
-    if (bump_revision > 0) != matches.is_on(MARK)? {
+    if (bump_revision > 0) != matches.try_is_on(MARK)? {
         return Err(format!("--{BUMP} and --{MARK} must be used together"));
     }
-    let file = match (matches.value("from"), matches.value("at"), &matches.positional[..]) {
+    let file = match (matches.value("from"), matches.value("at"), &matches.args[..]) {
         (Some(_), _, []) => PathBuf::new(),
-        (Some(_), _, [file, ..]) => return Err(format!("--from and a snapshot file ({file}) are mutually exclusive")),
+        (Some(_), _, [file, ..]) => {
+            let file = String::from_utf8_lossy(file);
+            return Err(format!("--from and a snapshot file ({file}) are mutually exclusive"));
+        }
         (None, Some(_), _) => return Err("--at requires --from".to_owned()),
-        (None, None, _) => matches.file()?.into(),
+        (None, None, _) => matches.single_arg("FILE")?.into(),
     };
-    Ok(Source { file, skip_hash_check: matches.is_on("skip-hash-check")?, bump_revision })
+    Ok(Source { file, skip_hash_check: matches.try_is_on("skip-hash-check")?, bump_revision })
 }
 
 fn format_summary(restored: &Restored) -> String {
     let Restored { data_dir, revision, compact_revision, keys, leases, alarms, users, roles } = restored;
-    format!(
-        "Restored into {}: revision {revision}, compacted at {compact_revision}, {keys} key(s), {leases} \
-         lease(s), {alarms} alarm(s), {users} user(s), {roles} role(s)\n",
-        data_dir.display()
-    )
+    let counts = [
+        plural(keys, "key"),
+        plural(leases, "lease"),
+        plural(alarms, "alarm"),
+        plural(users, "user"),
+        plural(roles, "role"),
+    ]
+    .join(", ");
+    format!("Restored into {}: revision {revision}, compacted at {compact_revision}, {counts}\n", data_dir.display())
 }
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     fn source_of(args: &[&str]) -> Result<Source, String> {
-        parse_source(&Given::parse(args.iter().map(OsString::from).collect(), FLAGS).unwrap().unwrap())
+        parse_source(&Matches::parse(&[&COMMAND], args.iter().map(OsString::from).collect()).unwrap())
     }
 
     #[test]

@@ -8,60 +8,53 @@ use std::path::{Path, PathBuf};
 use kelson::config::Encryption;
 use kelson::internal::storage::fs::{Disk, parent_of};
 
-use super::CommandError;
-use super::flags::{self, Flag, Given};
 use super::plaintext::{self, OutputMode};
+use crate::args::{Command, CommandError, Matches, exit};
 use crate::client::session::{self, Source};
+use crate::cmd::common::{KEY_FILE, KMS, encryption};
 
-/// Help text printed above the flag list.
-pub const HELP: &str =
-    "Saves a consistent snapshot of a running kelson or etcd member while the member keeps serving. The
+/// The `save` command.
+pub const COMMAND: Command = Command {
+    name: "save",
+    usage: "FILE [--endpoints URL]",
+    short: "Save a running member's data to a file",
+    long: "Saves a consistent snapshot of a running kelson or etcd member while the member keeps serving. The
 file appears only once it is complete, verified and synced, and replaces any file of the same name.
 The flags are those of `etcdctl snapshot save` and can be set through its environment variables,
 such as ETCDCTL_CACERT.
 
 With --encryption-key-file or --encryption-kms the file is encrypted. etcd's tools need an
-unencrypted file; to save one from a member that encrypts its data, pass --in-clear.
-
-Usage:
-  kelson snapshot save FILE [--endpoints URL] [flags]
-
-Examples:
-  kelson snapshot save /backup/kelson-$(date +%Y%m%d-%H%M%S).db
+unencrypted file; to save one from a member that encrypts its data, pass --in-clear.",
+    example: "  kelson snapshot save /backup/kelson-$(date +%Y%m%d-%H%M%S).db
   kelson snapshot save backup.db --endpoints http://10.0.0.1:2379 --user root:secret
 
   On a kubeadm control plane:
   kelson snapshot save backup.db --endpoints https://127.0.0.1:2379 --cacert /etc/kubernetes/pki/etcd/ca.crt \\
-      --cert /etc/kubernetes/pki/etcd/server.crt --key /etc/kubernetes/pki/etcd/server.key
-";
-
-/// Flags of `snapshot save`: the connection flags, then the encryption flags.
-pub const FLAGS: &[Flag] = &{
-    const ENCRYPTION_FLAGS: [Flag; 3] = [flags::KEY_FILE, flags::KMS, plaintext::FLAG];
-    let mut all = [plaintext::FLAG; session::FLAGS.len() + ENCRYPTION_FLAGS.len()];
-    let (first, last) = all.split_at_mut(session::FLAGS.len());
-    first.copy_from_slice(session::FLAGS);
-    last.copy_from_slice(&ENCRYPTION_FLAGS);
-    all
+      --cert /etc/kubernetes/pki/etcd/server.crt --key /etc/kubernetes/pki/etcd/server.key",
+    flags: &[KEY_FILE, KMS, plaintext::FLAG],
+    persistent_flags: session::FLAGS,
+    run_blocking: Some(run),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
 };
 
 /// Prefix of etcdctl's environment variables.
-const ENV_PREFIX: &str = "ETCDCTL";
+const ENV_PREFIX: &str = "ETCDCTL_";
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:2379";
 const PART_SUFFIX: &str = ".part";
 
 /// Runs the command.
-pub fn run(matches: &Given) -> Result<String, CommandError> {
-    let matches = matches.clone().or_environment(ENV_PREFIX, session::FLAGS, std::env::vars_os());
-    let matches = matches.map_err(CommandError::Usage)?;
-    let file = matches.file().map_err(CommandError::Usage)?;
+pub fn run(matches: &Matches) -> Result<String, CommandError> {
+    let matches = matches.with_environment(ENV_PREFIX, session::FLAGS, std::env::vars_os());
+    let matches = &matches.map_err(CommandError::Usage)?;
+    let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let mut source =
-        Source::new(&matches, matches.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
-    let mode = OutputMode::new(&matches)?;
+        Source::new(matches, matches.value("endpoints").unwrap_or(ENDPOINT_DEFAULT)).map_err(CommandError::Usage)?;
+    let mode = OutputMode::new(matches)?;
     match mode {
         OutputMode::Unspecified => source.unless_encrypted = true,
         // This command decrypts nothing, so an operator who passes keys expects encrypted output.
-        OutputMode::Plaintext if matches.encryption() != Encryption::default() => {
+        OutputMode::Plaintext if encryption(matches) != Encryption::default() => {
             return Err(CommandError::Usage("--in-clear and encryption keys are mutually exclusive".to_owned()));
         }
         OutputMode::Plaintext | OutputMode::Encrypted(_) => {}

@@ -10,31 +10,33 @@ use kelson::internal::storage::fs::Disk;
 use kelson::internal::storage::fs::encrypted::disk_for;
 use kelson::proto::Fields;
 
-use super::CommandError;
-use super::flags::{self, Flag, Given};
 use super::output::{self, Item};
+use crate::args::{Command, CommandError, Flag, Matches, exit, switch};
 use crate::client::session::Progress;
+use crate::cmd::common::{KEY_FILE, KMS, encryption};
 
-/// Help text printed above the flag list.
-pub const HELP: &str =
-    "Prints the hash, revision, key count, size and version of a kelson or etcd snapshot file. The hash
+/// The `status` command.
+pub const COMMAND: Command = Command {
+    name: "status",
+    usage: "FILE",
+    short: "Summarize a snapshot file",
+    long: "Prints the hash, revision, key count, size and version of a kelson or etcd snapshot file. The hash
 is the one that `etcdutl snapshot status` prints; equal hashes mean equal content. Unlike etcdutl,
-this command also verifies the file's SHA-256 trailer, if any, unless --skip-hash-check is given.
-
-Usage:
-  kelson snapshot status FILE [-w json|table|simple|fields]
-
-Examples:
-  kelson snapshot status backup.db
-  kelson snapshot status backup.db -w table
-";
+this command also verifies the file's SHA-256 trailer, if any, unless --skip-hash-check is given.",
+    example: "  kelson snapshot status backup.db
+  kelson snapshot status backup.db -w table",
+    flags: FLAGS,
+    run_blocking: Some(run),
+    usage_exit_code: exit::USAGE,
+    ..Command::EMPTY
+};
 
 /// Flags of `snapshot status`.
 pub const FLAGS: &[Flag] = &[
     output::FLAG,
-    Flag::switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time."),
-    flags::KEY_FILE,
-    flags::KMS,
+    switch("skip-hash-check", "Skip verifying the SHA-256 trailer, which takes most of the time."),
+    KEY_FILE,
+    KMS,
 ];
 
 /// Summary of a snapshot file.
@@ -53,13 +55,13 @@ struct Status {
 }
 
 /// Runs the command.
-pub fn run(matches: &Given) -> Result<String, CommandError> {
-    let file = matches.file().map_err(CommandError::Usage)?;
+pub fn run(matches: &Matches) -> Result<String, CommandError> {
+    let file = matches.single_arg("FILE").map_err(CommandError::Usage)?;
     let format = matches.value("write-out").unwrap_or("simple");
     output::render(format, &[]).map_err(CommandError::Usage)?;
     reject_stale_db(file).map_err(CommandError::Failed)?;
-    let disk = disk_for(&matches.encryption()).map_err(CommandError::failed)?;
-    let skips_hash = matches.is_on("skip-hash-check").map_err(CommandError::Usage)?;
+    let disk = disk_for(&encryption(matches)).map_err(CommandError::failed)?;
+    let skips_hash = matches.try_is_on("skip-hash-check").map_err(CommandError::Usage)?;
     let status = read(&*disk, Path::new(file), skips_hash).map_err(CommandError::failed)?;
     output::render(format, &status.items()).map_err(CommandError::Usage)
 }

@@ -1,0 +1,62 @@
+//! Flags and output helpers that several subcommands share.
+
+use std::process::ExitCode;
+
+use kelson::config::{self, Encryption};
+use kelson::internal::base::escape;
+use serde_json::Value;
+
+use crate::args::{Command, CommandError, Flag, Matches, native, option};
+use crate::etcdctl;
+
+/// The parent of the commands that inherit the connection flags of `kelson ctl`.
+pub const CLIENT_ROOT: Command = Command {
+    footer: "\nEndpoints, TLS and credentials use the flags and ETCDCTL_ variables of kelson ctl; see\n\
+             kelson ctl options.\n",
+    persistent_flags: etcdctl::FLAGS,
+    ..native::ROOT
+};
+
+/// The `--encryption-key-file` flag.
+pub const KEY_FILE: Flag =
+    option("encryption-key-file", "FILE", "Encryption keys for data, backups and snapshots, as for the server.");
+/// The `--encryption-kms` flag.
+pub const KMS: Flag = option("encryption-kms", "unix:///SOCKET", "KMS plugin that holds the keys, as for the server.");
+/// The `--write-out` flag of commands that print text or JSON.
+pub const WRITE_OUT: Flag = option("write-out", "FORMAT", "Output format: simple or json. Default: simple").short('w');
+
+/// Reads [`KEY_FILE`] and [`KMS`].
+pub fn encryption(matches: &Matches) -> Encryption {
+    let key_file = matches.value(KEY_FILE.name).filter(|path| !path.is_empty()).map(Into::into);
+    Encryption { key_file, kms: matches.text(KMS.name).to_owned(), is_for_reading: false }
+}
+
+/// Returns true if [`WRITE_OUT`] selects JSON. Fails for an unknown format.
+pub fn is_json(matches: &Matches) -> Result<bool, CommandError> {
+    match matches.value(WRITE_OUT.name) {
+        None | Some("simple") => Ok(false),
+        Some("json") => Ok(true),
+        Some(other) => {
+            Err(CommandError::Usage(format!("invalid value {other:?} for --write-out: expected simple or json")))
+        }
+    }
+}
+
+/// Formats a document as one line that is safe to print on a terminal.
+pub fn json_line(document: &Value) -> String {
+    format!("{}\n", escape::json(&document.to_string()))
+}
+
+/// Formats a count with a regular noun: `1 key`, `2 keys`.
+pub fn plural(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
+/// Reports an error in the server flags that were passed to `command`.
+pub fn report_config_error(command: &'static Command, error: &config::Error) -> ExitCode {
+    match error {
+        config::Error::Usage(reason) => native::usage_error(&[&native::ROOT, command], reason),
+        config::Error::Invalid(reason) => native::failure(reason),
+    }
+}

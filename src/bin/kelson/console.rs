@@ -1,0 +1,29 @@
+//! Writes command output and errors without the logger, and without panicking on a closed pipe.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+/// Prints a line to stderr, without needing the logger, and returns a failure exit code.
+pub fn print_error(text: &str) -> ExitCode {
+    // If stderr is not writable, only the exit code can report the failure.
+    match writeln!(io::stderr(), "{text}") {
+        Ok(()) | Err(_) => ExitCode::FAILURE,
+    }
+}
+
+/// Prints a command's output and returns its exit code.
+pub fn print(text: &str) -> ExitCode {
+    match write_stdout(text) {
+        Ok(()) => ExitCode::SUCCESS,
+        // A reader that closes the pipe early, as in `kelson --help | head`, is not an error.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+/// Writes to stdout and flushes it.
+pub fn write_stdout(text: &str) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    out.write_all(text.as_bytes())?;
+    out.flush()
+}

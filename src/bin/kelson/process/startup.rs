@@ -1,0 +1,52 @@
+//! Process setup for the long-running commands: the server, `dev` and the proxies.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use kelson::config::{self, LogFormat};
+use kelson::internal::base::clock::Clock;
+use kelson::internal::logging;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::memory_tuning;
+use crate::console::print_error;
+
+/// Returns true if the binary was invoked under the file name `name`.
+pub fn is_invoked_as(name: &str) -> bool {
+    std::env::args_os().next().is_some_and(|program| Path::new(&program).file_name().is_some_and(|file| file == name))
+}
+
+/// Installs the global logger.
+pub fn init_log(log: &config::Log) -> Result<(), logging::Error> {
+    let (clock, mut log) = (Clock::system(), log.clone());
+    if is_invoked_as("etcd") {
+        // Default to JSON even on a terminal, because tools parse etcd's log there too.
+        log.format.get_or_insert(LogFormat::Json);
+    }
+    logging::init(&log, move || clock.now())
+}
+
+/// Raises the soft open file limit to the hard limit, because each connection needs a descriptor.
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!(%error, current = limit.current, maximum = limit.maximum, "cannot raise the open file limit");
+    }
+}
+
+/// Runs a member or proxy on a new runtime, and logs its failure.
+pub fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
+    raise_open_file_limit();
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return print_error(&format!("cannot start the runtime: {error}")),
+    };
+    runtime.spawn(memory_tuning::tune_huge_pages());
+    match runtime.block_on(member) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            tracing::error!(error, "the member failed");
+            ExitCode::FAILURE
+        }
+    }
+}
