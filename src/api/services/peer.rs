@@ -1,5 +1,10 @@
 //! Dispatches the gRPC calls of other members to the peer service.
 
+use futures_util::Stream;
+use tonic::codec::EncodeBody;
+use crate::proto::Codec;
+use ::http::Response;
+use ::http::header::CONTENT_TYPE;
 use super::call::{reject, serve};
 use std::net::SocketAddr;
 use ::http::Request;
@@ -9,7 +14,7 @@ use prost::Message;
 use tonic::body::Body;
 use tonic::codec::Codec as _;
 use tonic::codegen::Service;
-use crate::api::middleware::bidi;
+use crate::api::middleware::peer_stream;
 use crate::api::middleware::message_count::PeerBody;
 use crate::api::middleware::unary;
 use crate::api::middleware::unary::UnaryRequest;
@@ -120,10 +125,10 @@ impl PeerServices {
 
 /// Serves an AppendEntries stream.
 fn serve_appends(peer: grpc::peer::PeerService, request: Request<PeerBody<Incoming>>) -> ResponseFuture {
-    let requests = bidi::RequestStream::<LazyMessage, _>::new(request.into_body(), MESSAGE_BYTES_MAX);
+    let requests = peer_stream::RequestStream::<LazyMessage, _>::new(request.into_body(), MESSAGE_BYTES_MAX);
     Box::pin(async move {
         match peer.serve_appends(requests).await {
-            Ok(responses) => bidi::streaming_response(responses),
+            Ok(responses) => streaming_response(responses),
             Err(rejection) => rejection.into_http(),
         }
     })
@@ -131,7 +136,14 @@ fn serve_appends(peer: grpc::peer::PeerService, request: Request<PeerBody<Incomi
 
 /// Serves a peer's multiplexed request stream.
 fn serve_multiplexed(peer: &grpc::peer::PeerService, request: Request<PeerBody<Incoming>>) -> ResponseFuture {
-    let requests = bidi::RequestStream::<Question, _>::new(request.into_body(), MUX_REQUEST_BYTES_MAX);
-    Box::pin(std::future::ready(bidi::streaming_response(peer.serve_multiplexed(requests))))
+    let requests = peer_stream::RequestStream::<Question, _>::new(request.into_body(), MUX_REQUEST_BYTES_MAX);
+    Box::pin(std::future::ready(streaming_response(peer.serve_multiplexed(requests))))
 }
 
+
+fn streaming_response<A: Message + 'static>(messages: impl Stream<Item = Result<A, tonic::Status>> + Send + 'static) -> Response<Body> {
+    let body = EncodeBody::new_server(Codec::<A, ()>::default().encoder(), messages, None, Default::default(), None);
+    let mut response = Response::new(Body::new(body));
+    response.headers_mut().insert(CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    response
+}

@@ -1,9 +1,8 @@
-//! Fast path for bidirectional peer streams that bypasses tonic's streaming codec, as `unary` does
-//! for unary calls.
+//! Decodes the request streams of peers.
 //!
-//! A follower receives every write over such a stream. Under light load, its thread wakes with cold
-//! CPU caches for each message of a few dozen bytes, so the amount of code on this path dominates
-//! its cost.
+//! tonic's decoder reserves a message's declared length as soon as it has the five-byte header. A
+//! peer message may be 64 MiB long, and the sender is authenticated only by the message itself, so
+//! this decoder allocates only for bytes that have arrived.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -84,46 +83,8 @@ where
     }
 }
 
-/// Builds a gRPC response that streams `responses` and ends with status trailers.
-pub fn streaming_response<A: Message>(
-    responses: impl Stream<Item = Result<A, Status>> + Send + Unpin + 'static,
-) -> Response<Body> {
-    let mut response = Response::new(Body::new(ResponseBody { responses, is_finished: false }));
-    response.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-    response
-}
 
-/// Encodes a stream of messages as a gRPC body.
-struct ResponseBody<S> {
-    responses: S,
-    is_finished: bool,
-}
 
-impl<S, A> http_body::Body for ResponseBody<S>
-where
-    S: Stream<Item = Result<A, Status>> + Unpin,
-    A: Message,
-{
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.is_finished {
-            return Poll::Ready(None);
-        }
-        let status = match ready!(Pin::new(&mut self.responses).poll_next(cx)) {
-            Some(Ok(response)) => return Poll::Ready(Some(Ok(Frame::data(encode_frame(&response))))),
-            Some(Err(status)) => status,
-            None => Status::ok(""),
-        };
-        self.is_finished = true;
-        Poll::Ready(Some(Ok(Frame::trailers(trailers(&status)))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.is_finished
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -173,15 +134,4 @@ mod tests {
         assert_eq!(first_error(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, rejected, "malformed");
     }
 
-    #[tokio::test]
-    async fn response_ends_with_status_trailers() {
-        for (last, code) in [(None, "0"), (Some(Err(Status::unavailable("gone"))), "14")] {
-            let responses = [Ok(Number { index: 1 << 40 }), Ok(Number { index: 0 }), Ok(Number { index: 7 })];
-            let response = streaming_response(stream::iter(responses.into_iter().chain(last)));
-            assert_eq!(response.headers()["content-type"], "application/grpc");
-            let body = response.into_body().collect().await.unwrap();
-            assert_eq!(body.trailers().unwrap()["grpc-status"], code);
-            assert_eq!(body.to_bytes(), numbers());
-        }
-    }
 }
