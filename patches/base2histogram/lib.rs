@@ -10,30 +10,30 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Takes values and forgets them.
+/// A histogram that discards its samples.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()>(PhantomData<T>);
 
 impl<T> Histogram<T> {
-    /// An empty one.
+    /// Creates an empty value.
     #[allow(clippy::new_without_default)]
     pub const fn new() -> Self {
         Self(PhantomData)
     }
 
-    /// Forgets a value.
+    /// Discards a sample.
     pub const fn record(&mut self, _value: u64) {}
 
-    /// Forgets a value that came so often.
+    /// Discards a repeated sample.
     pub const fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// What is known of no values.
+    /// Returns all-zero statistics.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
     }
 }
 
-/// What is known of the values: openraft reads the fields.
+/// Percentiles of the samples. openraft reads the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct PercentileStats {
@@ -54,17 +54,17 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// A drawing of nothing.
+/// An empty chart.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// An empty one.
+    /// Creates an empty value.
     pub const fn new() -> Self {
         Self
     }
 
-    /// Draws no histogram.
+    /// Ignores the histogram.
     #[must_use]
     pub fn add(self, _name: impl Into<String>, _histogram: Histogram) -> Self {
         self

@@ -8,7 +8,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::mem::MaybeUninit;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
@@ -280,15 +279,6 @@ pub fn prefetch(bytes: &[u8]) {
     }
 }
 
-/// Releases the whole pages inside a buffer whose contents are no longer needed. Afterwards they
-/// are either zeroed or unchanged.
-#[expect(unsafe_code, reason = "MADV_DONTNEED discards memory contents")]
-pub fn discard(buffer: &mut [MaybeUninit<u8>]) {
-    let padding = buffer.as_ptr().addr().next_multiple_of(page_size()) - buffer.as_ptr().addr();
-    let Some(pages) = buffer.get_mut(padding..) else { return };
-    // SAFETY: the effect is that of overwriting the bytes, which the mutable borrow permits.
-    unsafe { libc::madvise(pages.as_mut_ptr().cast(), pages.len() / page_size() * page_size(), libc::MADV_DONTNEED) };
-}
 
 /// Touches every page of `bytes`, blocking on disk I/O if necessary.
 pub fn page_in(bytes: &[u8]) {

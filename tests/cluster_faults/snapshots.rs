@@ -10,7 +10,7 @@ async fn cluster() -> Cluster {
 }
 
 fn log_entries(cluster: &Cluster, member: usize) -> u64 {
-    cluster.member(member).server().node().wal().sizes().entries
+    cluster.member(member).server().node().storage().wal.sizes().entries
 }
 
 /// Makes every member except the unreachable `behind` take a snapshot and purge its log.

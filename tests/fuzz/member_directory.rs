@@ -45,7 +45,7 @@ impl MemberDirectory {
             }
             let put = pb::PutRequest { key: "last".into(), ..Default::default() };
             server.node().propose(Command::Put(put)).await.unwrap().response.unwrap();
-            assert!(server.node().checkpoint().flush().await);
+            assert!(server.node().storage().checkpoint.flush().await);
             let hash = server.node().store().hash_kv(0).unwrap();
             server.shutdown().await;
             hash
@@ -83,7 +83,7 @@ impl Target for MemberDirectory {
     const NAME: &'static str = "member_directory";
     const ITERATIONS: u64 = 12;
     /// kelson catches panics while opening sled.
-    const MAY_PANIC: &'static [&'static str] = &["sled-1.0.0", "/sled.rs", "marble", "concurrent-map", "cache-advisor"];
+    const MAY_PANIC: &'static [&'static str] = &["sled-1.0.0", "/backend/sled/", "marble", "concurrent-map", "cache-advisor"];
 
     fn seeds(&mut self) -> Vec<Vec<u8>> {
         vec![vec![0, 0, 0, 2, 7, 1], vec![1, 9, 0, 8, 0, 3], vec![2, 5, 5, 3, 7, 255]]

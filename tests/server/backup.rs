@@ -269,7 +269,7 @@ async fn store_outage_is_reported_and_backups_resume() {
     let mut moments = live_for(0..20, &channel, store).await;
     let before = store.revision();
     kept(server, before).await;
-    let kept_index = server.node().applied_index();
+    let kept_index = server.node().status().applied_index;
     assert_eq!(readyz(&cluster, "/backup").await, 200);
 
     // Replace the directory with a file so that uploads fail.
@@ -280,7 +280,7 @@ async fn store_outage_is_reported_and_backups_resume() {
     assert_eq!(readyz(&cluster, "/backup").await, 503);
     assert_eq!(readyz(&cluster, "").await, 200, "clients need not care");
     cluster.snapshot(0).await;
-    until("the log to forget what was not kept", async || server.node().wal().first_index() > kept_index + 1).await;
+    until("the log to forget what was not kept", async || server.node().storage().wal.first_index() > kept_index + 1).await;
     let lost = store.revision();
     fs::remove_file(&backups).unwrap();
     fs::rename(&away, &backups).unwrap();
@@ -613,7 +613,7 @@ async fn restore_by_time_excludes_writes_after_clock_stepped_back() {
         write(&server, value).await;
     }
     let hash = |server: &Server| server.node().store().hash_kv(0).unwrap();
-    let (before, index) = (hash(&server), server.node().applied_index());
+    let (before, index) = (hash(&server), server.node().status().applied_index);
     let time = server.node().meter().clock.unix_millis();
     write(&server, "behind").await;
     end(server).await;

@@ -227,7 +227,7 @@ async fn member_with_corrupt_state_fetches_it_from_a_peer() {
     let damaged = servers.pop().unwrap();
     until("it has everything", || async { damaged.node().store().revision() == 21 }).await;
     damaged.node().snapshot_now().await.unwrap();
-    until("its log is purged", || async { damaged.node().wal().state().first_index > 10 }).await;
+    until("its log is purged", || async { damaged.node().storage().wal.state().first_index > 10 }).await;
     damaged.shutdown().await;
     let state = dir.path().join(&configs[2].name).join("member/state");
     std::fs::remove_dir_all(state.join("checkpoint")).unwrap();

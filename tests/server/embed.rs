@@ -73,7 +73,7 @@ async fn stopped_member_writes_no_more_files() {
     for number in 0..32 {
         server.client().put(format!("k{number:02}"), value.clone()).await.unwrap();
     }
-    assert!(server.node().checkpoint().flush().await, "nothing else holds up the end");
+    assert!(server.node().storage().checkpoint.flush().await, "nothing else holds up the end");
     let is_writing = || {
         let files = data.path().join("member/state/snapshot").read_dir().unwrap();
         files.map(|file| file.unwrap().file_name()).any(|name| name.to_str().unwrap().ends_with(".tmp"))

@@ -421,7 +421,7 @@ async fn disk_usage_metrics_match_du() {
         getrandom::fill(&mut value).unwrap();
         kv.put(pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") }).await.unwrap();
     }
-    assert!(server.node().checkpoint().flush().await);
+    assert!(server.node().storage().checkpoint.flush().await);
     server.node().snapshot_now().await.unwrap();
     // `du` counts each file once, so listing the snapshots first excludes them from the state's
     // total.

@@ -158,7 +158,7 @@ async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
     let recorded = fs::read_to_string(directory.path().join(format!("{name}.jsonl"))).unwrap();
     let server = Server::start(config.clone()).await.unwrap();
     compare(&server.client_endpoint(), &recorded, &[]).await;
-    assert!(server.node().checkpoint().flush().await);
+    assert!(server.node().storage().checkpoint.flush().await);
     server.kill();
     // Restart from the files that this release has written.
     let server = Server::start(config).await.unwrap();

@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(decode_command(&request(None, None)), Ok(None));
         let v2_request = [&[0x12, 3][..], b"PUT", &[0x1a, 2], b"/0", &[0x22, 0]].concat();
         assert_eq!(decode_command(&v2_request.into()), Ok(None));
-        assert!(decode_command(&Bytes::from_static("not a valid etcd request")).unwrap_err().contains("no request"));
+        assert!(decode_command(&Bytes::from_static(b"\x22\x05x")).unwrap_err().contains("not a valid etcd request"));
     }
 
     #[test]

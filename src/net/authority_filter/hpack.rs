@@ -399,7 +399,7 @@ mod tests {
             assert_eq!(decode_huffman(&from_hex(hex)).unwrap(), text.as_bytes());
         }
         assert_eq!(decode_huffman(&[0xff; 4]), Err(DecodeError), "EOS is invalid in a string");
-        assert_eq!(decode_huffman(&from_hex("padding must be all ones")), Err(DecodeError), "padding is ones");
+        assert_eq!(decode_huffman(&from_hex("f1e3c2e5f23a6ba0ab90f400")), Err(DecodeError), "padding must be all ones");
         assert_eq!(HUFFMAN_COUNTS.iter().sum::<u32>(), EOS + 1);
     }
 

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// Starts a mock peer without `Mux` support that accepts all calls and never responds. Returns its
+/// Starts a mock peer without `Talk` support that accepts all calls and never responds. Returns its
 /// URL and the methods called.
 async fn spawn_hung_peer() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -591,7 +591,7 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     corrupt(&disk);
     Scrubber::new(member.storage().clone()).scrub().await;
     let corruptions = member.meter().metrics.disk.scrub_corruptions.get();
-    let corrupt_index = member.corrupt_index.load(Ordering::Acquire);
+    let corrupt_index = member.storage.corrupt_wal_index.load(Ordering::Acquire);
     assert!(corrupt_index > 0);
     wait_until("the corrupt entry is purged", || member.storage().wal.state().first_index > corrupt_index).await;
     assert!(snapshots.finished().is_some() && member.storage().wal.failure().is_none());

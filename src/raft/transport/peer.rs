@@ -560,7 +560,7 @@ mod tests {
         serve_fixed(server_io, Bytes::from_static(&[0; 5]), code).await;
     }
 
-    /// Responds to every request with `message` and `code`, like an older peer without `Mux`.
+    /// Responds to every request with `message` and `code`, like an older peer without `Talk`.
     async fn serve_fixed(server_io: DuplexStream, message: Bytes, code: &'static str) {
         let mut connection = h2::server::handshake(server_io).await.unwrap();
         while let Some(Ok((request, respond))) = connection.accept().await {

@@ -78,7 +78,7 @@ async fn single_member_recovers_from_snapshot_and_wal() {
         put(&cluster, 0, &format!("k{n}")).await.unwrap();
     }
     cluster.snapshot(0).await;
-    let wal_entries = || cluster.member(0).server().node().wal().sizes().entries;
+    let wal_entries = || cluster.member(0).server().node().storage().wal.sizes().entries;
     while wal_entries() > 5 {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -38,7 +38,7 @@ impl Quota {
     /// Returns [`state::Error::NoSpace`] if the disk is nearly full, or, after raising the alarm,
     /// if the quota is exceeded.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
-        if cost > 0 && self.node.disk_space().is_low() && !planted(Mutant::FullDiskFatal) {
+        if cost > 0 && self.node.storage().disk_space.is_low() && !planted(Mutant::FullDiskFatal) {
             return Err(state::Error::NoSpace.into());
         }
         let Some(bytes_max) = self.bytes_max else { return Ok(()) };

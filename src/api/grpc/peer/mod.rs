@@ -73,7 +73,7 @@ pub type SnapshotStream = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest
 /// Response stream of `Append`.
 pub type AppendResponses = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> + Send>>;
 
-/// Response stream of `Mux`, which multiplexes small RPCs.
+/// Response stream of `Talk`, which multiplexes small RPCs.
 pub type ReplyStream = Pin<Box<dyn Stream<Item = Result<Reply, Status>> + Send>>;
 
 impl PeerService {

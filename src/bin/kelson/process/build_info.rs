@@ -1,4 +1,4 @@
-//! The git commit from which the binary was built, read from the `PAGE_HEADER` reflog that
+//! The git commit from which the binary was built, read from the `HEAD` reflog that
 //! `build.rs` locates. Uncommitted changes are not reflected.
 
 /// Length of the abbreviated hash, the same as in release builds.

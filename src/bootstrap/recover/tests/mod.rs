@@ -107,7 +107,7 @@ fn run_checkpoint(storage: MemberStorage, applied_state: AppliedState) -> Checkp
     let batcher = Arc::new(Batcher::new(1));
     let applier =
         Applier::new(1, store.clone(), hub(&store), applied_state, [batcher.clone(), batcher], Box::new(|_| ()), meter);
-    storage.checkpoint.attach(Arc::new(applier));
+    storage.checkpoint.attach(applier.state);
     storage.checkpoint
 }
 
@@ -309,6 +309,7 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
         clock: Clock::system(),
     };
     let node = Node::start(options, session_id, parts).await.unwrap();
+crate::maintenance::start_storage_tasks(&node, false);
     node.ready().await.unwrap();
     node
 }
