@@ -1,17 +1,19 @@
-//! kelson: a replicated key-value store that speaks etcd's v3 API, as a library. The program is a thin shell around it.
+//! kelson is a replicated key-value store that implements etcd's v3 API. This crate is the library
+//! behind the `kelson` binary.
 //!
-//! - [`testing`] starts real clusters in tests, and puts faults between their members. Begin there.
-//! - [`client`] is what tests speak to them with.
-//! - A [`Server`] is one member, for a program that embeds it, and [`Config`] its settings.
+//! - [`testing`] starts real clusters inside a test and injects faults.
+//! - [`client`] is a small client for tests.
+//! - [`Server`] runs one member inside your program, configured by [`Config`].
 //!
-//! Members share nothing but [the limit of memory](Config::memory_limit_bytes), and never meet unless told to. [`Config::for_test`] keeps
-//! everything in memory, takes a free port and leaves nothing behind:
+//! Members in one process are independent, except that they share
+//! [the memory limit](Config::memory_limit_bytes). [`Config::for_test`] keeps all data in memory
+//! and picks a free port:
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 //! let server = kelson::Server::start(kelson::Config::for_test()).await?;
-//! println!("any client of etcd may connect to {}", server.client_endpoint());
+//! println!("etcd clients can connect to {}", server.client_endpoint());
 //! assert_eq!(server.client().put("greeting", "hello").await?, 2); // the revision
 //! server.shutdown().await;
 //! # Ok(())
@@ -19,11 +21,12 @@
 //! # }
 //! ```
 //!
-//! A test needs none of the default features: `default-features = false` leaves out TLS, the JSON gateway, object stores for backups
-//! and the checkpoint on disk, and with them half of the crates to build. Whoever asks for one of them is told so.
+//! Tests need none of the default features. `default-features = false` shortens the build by
+//! leaving out TLS, the JSON gateway, object stores and the on-disk checkpoint. Using one of those
+//! then returns an error that names the missing feature.
 //!
-//! Everything else that can be reached is for kelson's own program, tests and tools, and changes without notice.
-//! ARCHITECTURE.md walks through it.
+//! Items that are hidden from this documentation serve kelson's own binary and tests, and may
+//! change without notice. `ARCHITECTURE.md` describes the design.
 
 #![deny(unsafe_code)]
 

@@ -34,7 +34,7 @@ const INTERNAL_ERRORS: &[&str] = &[
     "raft/transport/codec.rs",
     "state/command.rs",
     "state/meta.rs",
-    "state/mvcc/store.rs",
+    "state/store/mod.rs",
     "storage/backend/mod.rs",
     "storage/etcd_snapshot/hash_kv.rs",
     "storage/etcd_snapshot/mod.rs",

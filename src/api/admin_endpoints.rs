@@ -13,11 +13,10 @@ use tonic::body::Body;
 
 use super::middleware::slow_log::SlowLog;
 use super::router::ResponseFuture;
-use crate::api::gateway;
 use crate::api::grpc::authn::{Authenticator, Credentials};
-use crate::api::http;
 use crate::api::middleware::conn_stats::ConnStats;
 use crate::api::router::format_remote_addr;
+use crate::api::{gateway, http};
 use crate::base::blocking::Pool;
 use crate::base::escape;
 use crate::config::Config;

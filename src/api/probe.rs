@@ -1,8 +1,6 @@
 //! Connects the HTTP endpoints to a running member: the listeners' request handlers, the [`Probe`]
 //! for health checks, and the gauges that are refreshed on each scrape.
 
-use crate::maintenance::disk_usage::db_file_bytes;
-use crate::maintenance::prefix_stats::prefix_usage;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,6 +20,8 @@ use crate::api::http::{self, CheckFuture, HashFuture, Probe, RaftStatus, key_nam
 use crate::backup;
 use crate::base::blocking::Pool;
 use crate::config::{Config, Url};
+use crate::maintenance::disk_usage::db_file_bytes;
+use crate::maintenance::prefix_stats::prefix_usage;
 use crate::metrics::{Metrics, SAMPLE_INTERVAL};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
@@ -190,7 +190,7 @@ impl Probe for NodeProbe {
 
     fn backup_status(&self) -> Result<String, String> {
         let now = self.node.meter().clock.unix_millis();
-        let backups = self.backups.as_ref().ok_or("there are none: give --backup-dir or --backup-url")?;
+        let backups = self.backups.as_ref().ok_or("there are none: set --backup-dir or --backup-url")?;
         backups.report(self.node.is_leader(), now)
     }
 

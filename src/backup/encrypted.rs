@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use super::store::{BackupStore, LocalFile, ObjectInfo};
 use crate::storage::encryption::{self, Cipher};
-use crate::storage::fs::encrypted;
-use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::fs::{Disk, RealDisk, encrypted};
 
 /// Encrypts new objects if there is a current key. Reads both encrypted and unencrypted objects.
 pub struct EncryptedStore {

@@ -30,16 +30,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use encrypted::EncryptedStore;
-pub use uploader::run;
-
+use crate::config::{Backup, Config, DiskReserve, Encryption};
+use crate::storage::encryption::Cipher;
+use crate::storage::fs::Disk;
 use catalog::{Catalog, RestorePoint, parse_timeline};
 use restore::{RestoredState, restore_to};
 use store::{BackupStore, DirectoryStore};
 
-use crate::config::{Backup, Config, DiskReserve, Encryption};
-use crate::storage::encryption::Cipher;
-use crate::storage::fs::Disk;
+pub use encrypted::EncryptedStore;
+pub use uploader::run;
 
 /// The member's snapshot directory, which also stages files for upload.
 const SNAPSHOT_DIR: &str = "member/state/snapshot";

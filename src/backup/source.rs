@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::persist::Storage;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush_policy::blob_sink;
 use crate::persist::snapshot::{self, StateView};
-use crate::persist::Storage;
 use crate::persist::wal_entry::is_proposal;
 use crate::state::{Command, ResponseMode, Store};
 use crate::storage::etcd_snapshot::FileSummary;

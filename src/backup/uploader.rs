@@ -6,7 +6,6 @@
 //! and a new timeline starts. Two members that both believe they are the leader do no harm, because
 //! applied entries are identical on all members.
 
-use super::source::BackupSource;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use super::BackupStatus;
 use super::catalog::{BaseBackup, Catalog, Segment};
 use super::encrypted::is_missing_key;
 use super::segment::{self, Record};
+use super::source::BackupSource;
 use super::store::BackupStore;
 use crate::backup::source::{TimeMark, has_commands};
 use crate::base::blocking;

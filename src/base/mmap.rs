@@ -279,7 +279,6 @@ pub fn prefetch(bytes: &[u8]) {
     }
 }
 
-
 /// Touches every page of `bytes`, blocking on disk I/O if necessary.
 pub fn page_in(bytes: &[u8]) {
     let ends = [bytes.first(), bytes.last()];

@@ -9,7 +9,7 @@ use super::recover::MemberStorage;
 use crate::bootstrap::Error;
 use crate::raft::Identity;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
-use crate::raft::guards::restore_digest::Origin;
+use crate::raft::transport::restore_digest::Origin;
 use crate::storage::fs::{Disk as _, RealDisk};
 
 /// Rejects a data directory that is marked as rolled back, without opening it.

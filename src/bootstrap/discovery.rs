@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use pb::auth_client::AuthClient;
+use pb::kv_client::KvClient;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
@@ -23,8 +25,6 @@ use crate::config::{Config, Discovery, Url, ids};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::transport::{self, Io};
 use crate::tls::Dialer;
-use pb::auth_client::AuthClient;
-use pb::kv_client::KvClient;
 
 /// Key prefix under which the discovery service stores each cluster's size and members.
 const REGISTRY: &str = "/_etcd/registry";

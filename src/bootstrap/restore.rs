@@ -30,8 +30,7 @@ use crate::state::{Revision, Store};
 use crate::storage::backend::RevisionKey;
 use crate::storage::data_dir::{self, DataDir};
 use crate::storage::etcd_snapshot::{self, Bucket, SnapshotReader};
-use crate::storage::fs::encrypted;
-use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::fs::{Disk, RealDisk, encrypted};
 use crate::storage::wal::{self, INDEX_MAX, Wal, WalOptions};
 
 /// The snapshot file to restore and the options for reading it.

@@ -35,8 +35,10 @@ use bytes::Bytes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-use crate::proto::Record;
-use crate::proto::etcdserverpb::{self as pb, kv_client::KvClient, lease_client::LeaseClient};
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::{Record, etcdserverpb as pb};
+
 pub(crate) use route::{ChannelPool, Route};
 pub use txn::{Compare, Op, Txn, TxnResponse};
 pub use watch::{Event, Watch};

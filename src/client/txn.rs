@@ -3,8 +3,10 @@
 use bytes::Bytes;
 
 use super::{KeyValue, revision};
+use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
 
 /// A transaction: comparisons, and the operations to run if they succeed or fail. See
 /// [`Client::txn`](super::Client::txn).

@@ -9,11 +9,10 @@ use futures_util::stream::{self, StreamExt};
 use tonic::{Status, Streaming};
 
 use super::{ChannelPool, Error, Route, revision};
-use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::mvccpb;
 use crate::proto::mvccpb::event::EventType;
+use crate::proto::{etcdserverpb as pb, mvccpb};
 
 /// Delay between attempts to reconnect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);

@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::Config;
 use super::builder::ConfigBuilder;
 use super::flag::Flag;
 use super::text::excerpt;
-use super::{file, flags, gates, help, suggest};
+use super::{Config, file, flags, gates, help, suggest};
 use crate::base::mutants::{Mutant, planted};
 
 /// The action that the command line requests.

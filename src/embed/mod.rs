@@ -4,8 +4,8 @@
 //! It owns every task and shuts down in reverse order. The binary runs one member. Tests and
 //! embedding programs can run any number of independent members.
 
-mod lifecycle_log;
 mod error;
+mod lifecycle_log;
 mod listeners;
 mod memory_report;
 mod pause;
@@ -18,49 +18,38 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use crate::api::grpc::authn::jwt;
 use crate::api::grpc::authn::token::Tokens;
 use crate::api::services::Services;
-use crate::{backup, bootstrap, maintenance};
-use tasks::Tasks;
-use storage_guard::StorageGuard;
+use crate::backup;
 use crate::base::clock::Clock;
-use crate::base::memory_budget;
-use crate::base::mmap;
-use crate::bootstrap::cluster_guards;
-use crate::bootstrap::discovery;
-use crate::bootstrap::etcd_import;
-use crate::bootstrap::force_new_cluster;
-use crate::bootstrap::identity;
-use crate::bootstrap::recover;
-pub(crate) use crate::bootstrap::recover::MemoryDisk;
-use crate::bootstrap::restore;
-use crate::bootstrap::resync;
-use crate::bootstrap::wait_leader;
+use crate::base::{memory_budget, mmap};
+use crate::bootstrap::{
+    self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, wait_leader,
+};
 use crate::client::Client;
 use crate::config::{Config, Url};
-use crate::maintenance::corrupt;
 use crate::maintenance::space_alarm::memory::set_limit;
+use crate::maintenance::{self, corrupt};
 use crate::metrics::Metrics;
 use crate::net::conn_limit::ConnLimits;
 use crate::net::io_threads::{IoThreads, RuntimeThread};
 use crate::persist::checkpoint::Checkpoint;
 use crate::persist::raft_types::MemberInfo;
-use crate::persist::snapshot::Snapshots;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::transport::{self, Dial, Io, Links};
 use crate::raft::{self, Node};
 use crate::state::{Command, Store};
-use crate::storage::data_dir::DataDir;
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::Disk;
-use crate::storage::wal::Wal;
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
 use listeners::Listeners;
+use storage_guard::StorageGuard;
+use tasks::Tasks;
+
+pub(crate) use crate::bootstrap::recover::MemoryDisk;
 pub use error::Error;
 pub(crate) use pause::PauseGuard;
 
@@ -116,8 +105,6 @@ impl Dial for PeerDial {
         self.election_timeout
     }
 }
-
-
 
 /// A running member.
 pub struct Server {
@@ -299,23 +286,24 @@ impl Server {
             #[cfg(feature = "simulation")]
             observer: None,
         };
-let files = StorageGuard::new(&parts, storage.data_dir);
+        let files = StorageGuard::new(&parts, storage.data_dir);
         let raft = RuntimeThread::start("raft")?;
         let node = {
             let (options, session_id) =
                 (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_session_id()?);
             let has_backups = backups.is_some();
-let start = async move {
-let node = Node::start(options, session_id, parts).await?;
-maintenance::start_storage_tasks(&node, has_backups);
-Ok::<_, raft::Error>(node)
-};
-raft.run(start).await??
+            let start = async move {
+                let node = Node::start(options, session_id, parts).await?;
+                maintenance::start_storage_tasks(&node, has_backups);
+                Ok::<_, raft::Error>(node)
+            };
+            raft.run(start).await??
         };
         let io_threads = Arc::new(IoThreads::start(io_thread_count(&config), raft.handle(), &clock)?);
         let tasks = Tasks::start(&config, &node, &lessor, backups, raft.handle());
-let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
-let services = Arc::new(Services::new(&config, tokens, backup_status, disk_usage, &node, &lessor, raft.handle())?);
+        let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
+        let services =
+            Arc::new(Services::new(&config, tokens, backup_status, disk_usage, &node, &lessor, raft.handle())?);
         let mut server = Self {
             config: config.clone(),
             endpoints: Vec::new(),
@@ -324,8 +312,8 @@ let services = Arc::new(Services::new(&config, tokens, backup_status, disk_usage
             hub,
             client_listeners: Listeners::default(),
             peer_listeners: Listeners::default(),
-services,
-tasks,
+            services,
+            tasks,
             io_threads,
             peer_io_threads: None,
             conn_limits: ConnLimits::new(config.max_connections),
@@ -515,7 +503,7 @@ tasks,
         lifecycle_log::log_closing(&config, false);
         self.client_listeners.close();
         self.services.stop();
-self.tasks.stop();
+        self.tasks.stop();
         self.hub.close(tonic::Status::unavailable("etcdserver: server stopped"));
         // Keep the peer listeners open. In-flight calls wait for entries from the leader, which may
         // need to open new streams.

@@ -20,10 +20,14 @@ pub(super) struct StorageGuard {
 }
 
 impl StorageGuard {
-pub fn new(parts: &NodeParts, data_dir: Option<DataDir>) -> Self {
-let writers = BackgroundWriters { checkpoint: parts.checkpoint.clone(), snapshots: parts.snapshots.clone(), wal: parts.wal.clone() };
-Self { writers, data_dir }
-}
+    pub fn new(parts: &NodeParts, data_dir: Option<DataDir>) -> Self {
+        let writers = BackgroundWriters {
+            checkpoint: parts.checkpoint.clone(),
+            snapshots: parts.snapshots.clone(),
+            wal: parts.wal.clone(),
+        };
+        Self { writers, data_dir }
+    }
 }
 
 /// Components that write files from their own threads or the blocking pool, and so outlive the
@@ -67,4 +71,3 @@ impl Drop for StorageGuard {
         }
     }
 }
-

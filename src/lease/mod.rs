@@ -19,11 +19,10 @@ use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::config::Config;
 use crate::state::{LeaseChange, TTL_SECONDS_MAX};
+use wheel::{Position, Wheel};
 
 mod expiry;
 mod wheel;
-
-use wheel::{Position, Wheel};
 
 /// Resolution and polling interval of the timing wheel.
 const TICK: Duration = Duration::from_millis(250);

@@ -30,9 +30,10 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::base::escape;
 use crate::config::{Log, LogFormat, LogLevel, LogOutput};
-pub use crate::config::{Recent, Rotation};
 use journal::Journal;
 use repeats::RepeatFilter;
+
+pub use crate::config::{Recent, Rotation};
 pub use rotation::RotatingFile;
 
 /// Libraries that log every request at `info`. They are filtered one level more strictly.

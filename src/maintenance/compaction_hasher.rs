@@ -9,10 +9,10 @@ use crate::persist::compaction_hash::{NO_HASH_MESSAGE, PendingCompaction};
 use crate::raft::Node;
 use crate::state::HashKv;
 
-    /// Hashes each compaction and logs its result, until the checkpoint thread exits.
+/// Hashes each compaction and logs its result, until the checkpoint thread exits.
 pub(super) async fn run(node: Arc<Node>) {
-let storage = node.storage();
-let compacted_keys = &storage.state.metrics.mvcc.db_compaction_keys;
+    let storage = node.storage();
+    let compacted_keys = &storage.state.metrics.mvcc.db_compaction_keys;
     loop {
         let (compaction, revision) = storage.state.compactions.next().await;
         let started = node.meter().clock.now();
@@ -49,4 +49,3 @@ let compacted_keys = &storage.state.metrics.mvcc.db_compaction_keys;
         }
     }
 }
-

@@ -7,11 +7,11 @@ use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use crate::persist::Storage;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 
+use crate::persist::Storage;
 use crate::raft::Node;
 use crate::storage::disk_usage::Usage;
 
@@ -21,14 +21,14 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// a large checkpoint.
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-    /// Returns the equivalent of etcd's database size: the last measured size of the checkpoint.
-    ///
-    /// Mapped copies of records are excluded, or etcd's alerts would report every member as
-    /// fragmented. The result is at least [`Node::db_bytes`], because the checkpoint may be
-    /// compressed or lagging, and an in-memory member has none.
-    pub fn db_file_bytes(node: &Node) -> u64 {
-        node.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(node.db_bytes())
-    }
+/// Returns the equivalent of etcd's database size: the last measured size of the checkpoint.
+///
+/// Mapped copies of records are excluded, or etcd's alerts would report every member as
+/// fragmented. The result is at least [`Node::db_bytes`], because the checkpoint may be
+/// compressed or lagging, and an in-memory member has none.
+pub fn db_file_bytes(node: &Node) -> u64 {
+    node.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(node.db_bytes())
+}
 
 /// Measures the files of a member that has a data directory.
 pub struct DiskUsage {
@@ -57,8 +57,7 @@ impl DiskUsage {
     /// not block other requests.
     pub async fn reclaim(&self) {
         let reclaimed = async {
-            if self.storage.checkpoint.compaction_done(self.storage.state.store.compact_revision()).await
-            {
+            if self.storage.checkpoint.compaction_done(self.storage.state.store.compact_revision()).await {
                 // The versions are gone from memory. The next commit ends once they are gone from
                 // the backend too.
                 self.storage.checkpoint.flush().await;

@@ -12,13 +12,12 @@
 //! work. Old keys are durably deleted once no file needs them.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use crate::persist::snapshot;
-use crate::persist::Storage;
-use std::sync::Arc;
+use crate::persist::{Storage, snapshot};
 use crate::storage::encryption::{self, Cipher};
 
 /// Interval for polling the key provider. Matches how often the Kubernetes API server polls an
@@ -58,9 +57,9 @@ impl StaleData {
 }
 
 impl KeyRotation {
-pub(super) fn new(storage: Arc<Storage>) -> Self {
-Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_progress: false, last_error: None }
-}
+    pub(super) fn new(storage: Arc<Storage>) -> Self {
+        Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_progress: false, last_error: None }
+    }
 
     /// Collects the result of the last key provider poll, and starts another one if it is due.
     async fn poll_key_provider(&mut self, cipher: &Cipher, now: Duration) {
@@ -83,7 +82,6 @@ Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_prog
             self.poll_task = Some(crate::base::blocking::spawn(move || cipher.refresh()));
         }
     }
-
 
     /// Advances key rotation by one step. Returns true if it needs a new snapshot.
     pub(super) async fn advance(&mut self) -> bool {
@@ -141,7 +139,8 @@ Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_prog
                 }
             }));
         }
-        let is_wal_uncovered = wal.last_index > self.storage.snapshot_index() && wal.last_index <= self.storage.state.applied_index();
+        let is_wal_uncovered =
+            wal.last_index > self.storage.snapshot_index() && wal.last_index <= self.storage.state.applied_index();
         let wants_snapshot = snapshot.needs_snapshot || is_wal_uncovered;
         let is_checkpoint_new = self.storage.checkpoint.uses_key(key);
         self.storage.checkpoint.allow_rekey(!is_checkpoint_new && !wants_snapshot);
@@ -153,5 +152,4 @@ Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_prog
         };
         (stale, wants_snapshot)
     }
-
 }

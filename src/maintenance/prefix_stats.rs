@@ -24,22 +24,22 @@ pub struct PrefixUsage {
     pub watchers: u64,
 }
 
-    /// Returns the statistics of all prefixes, largest first. Takes milliseconds, so do not call it
-    /// on a latency-sensitive thread.
-    pub fn prefix_usage(node: &Node) -> Vec<PrefixUsage> {
-        let mut by_name = BTreeMap::<Bytes, PrefixUsage>::new();
-        for PrefixStats { name, keys, bytes } in node.store().view().prefix_stats() {
-            by_name.insert(name.clone(), PrefixUsage { name, keys, bytes, ..PrefixUsage::default() });
-        }
-        let mut update = |name: &[u8], add: &dyn Fn(&mut PrefixUsage)| {
-            let name = Bytes::copy_from_slice(name);
-            add(by_name.entry(name.clone()).or_insert_with(|| PrefixUsage { name, ..PrefixUsage::default() }));
-        };
-node.storage().state.writes.for_each(|name, writes| update(name, &|usage| usage.writes = writes));
-        node.hub().for_each_range(|start, watchers| {
-            update(prefix_of(start), &|usage| usage.watchers += watchers as u64);
-        });
-        let mut usages: Vec<PrefixUsage> = by_name.into_values().collect();
-        usages.sort_by_key(|usage| std::cmp::Reverse((usage.bytes, usage.writes, usage.watchers)));
-        usages
+/// Returns the statistics of all prefixes, largest first. Takes milliseconds, so do not call it
+/// on a latency-sensitive thread.
+pub fn prefix_usage(node: &Node) -> Vec<PrefixUsage> {
+    let mut by_name = BTreeMap::<Bytes, PrefixUsage>::new();
+    for PrefixStats { name, keys, bytes } in node.store().view().prefix_stats() {
+        by_name.insert(name.clone(), PrefixUsage { name, keys, bytes, ..PrefixUsage::default() });
+    }
+    let mut update = |name: &[u8], add: &dyn Fn(&mut PrefixUsage)| {
+        let name = Bytes::copy_from_slice(name);
+        add(by_name.entry(name.clone()).or_insert_with(|| PrefixUsage { name, ..PrefixUsage::default() }));
+    };
+    node.storage().state.writes.for_each(|name, writes| update(name, &|usage| usage.writes = writes));
+    node.hub().for_each_range(|start, watchers| {
+        update(prefix_of(start), &|usage| usage.watchers += watchers as u64);
+    });
+    let mut usages: Vec<PrefixUsage> = by_name.into_values().collect();
+    usages.sort_by_key(|usage| std::cmp::Reverse((usage.bytes, usage.writes, usage.watchers)));
+    usages
 }

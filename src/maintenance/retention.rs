@@ -6,14 +6,13 @@
 //! so that the WAL cannot fill the disk.
 
 use std::io;
-use std::sync::atomic::Ordering;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-
-use crate::persist::Storage;
 use super::key_rotation::KeyRotation;
 use crate::base::mutants::{Mutant, planted};
+use crate::persist::Storage;
 use crate::persist::snapshot::StateView;
 use crate::raft::Node;
 use crate::storage::fs::compressed;
@@ -54,8 +53,6 @@ const STANDALONE_WAL_BYTES: u64 = 2 << 20;
 /// Number of samples, of `SAMPLE_BYTES` each, used to estimate how well the WAL compresses.
 const SAMPLES: u64 = 4;
 const SAMPLE_BYTES: usize = 1 << 20;
-
-
 
 /// Estimates the compressed size of the entries after `index` by sampling. Blocks.
 fn estimate_compressed_bytes(wal: &Wal, index: u64) -> io::Result<u64> {
@@ -123,9 +120,6 @@ impl Retention {
         }
     }
 
-
-
-
     /// Returns true if no other member and no backup reads the WAL.
     fn has_no_wal_readers(&self) -> bool {
         self.node.member_ids().len() == 1 && !self.has_backups
@@ -137,8 +131,6 @@ impl Retention {
         let is_standalone = self.has_no_wal_readers() && self.node.options().snapshot_log_bytes == 0;
         if is_standalone { self.storage.wal.purge_index_retaining(STANDALONE_WAL_BYTES) } else { 0 }
     }
-
-
 
     /// Returns the on-disk size of the newest snapshot and the estimated size of the next one.
     async fn snapshot_sizes(&self) -> io::Result<(u64, u64)> {
@@ -236,8 +228,6 @@ impl Retention {
         }
     }
 
-
-
     async fn is_snapshot_due(&mut self) -> bool {
         let is_missing = self.storage.snapshots.is_missing();
         self.storage.checkpoint.set_sole_copy(is_missing);
@@ -260,13 +250,18 @@ impl Retention {
         }
         // Take a snapshot while one still fits, but only if it frees space. For a store that only
         // grows, it would just use up the rest.
-        if wal_bytes >= threshold / 4 && !self.storage.snapshots.has_space(2 * self.storage.state.record_bytes() + threshold) {
+        if wal_bytes >= threshold / 4
+            && !self.storage.snapshots.has_space(2 * self.storage.state.record_bytes() + threshold)
+        {
             return self.snapshot_frees_space(wal_bytes).await;
         }
         // All members have the same log and would snapshot at the same time. Offsetting each one's
         // first snapshot keeps them staggered from then on.
-        let threshold =
-            if self.progress.written_index == Some(last) { threshold } else { threshold + self.stagger_offset(threshold) };
+        let threshold = if self.progress.written_index == Some(last) {
+            threshold
+        } else {
+            threshold + self.stagger_offset(threshold)
+        };
         // A few large batches can hold many bytes, so a low entry count alone must not delay a
         // snapshot.
         wal_bytes >= 2 * threshold
@@ -297,9 +292,9 @@ impl Retention {
 
     /// Returns this member's offset in `0..span`. Members are spread evenly in ID order.
     fn stagger_offset(&self, span: u64) -> u64 {
-let (ids, own_id) = (self.node.member_ids(), self.node.status().member_id);
-let rank = ids.partition_point(|&id| id < own_id);
-span / ids.len().max(1) as u64 * rank as u64
+        let (ids, own_id) = (self.node.member_ids(), self.node.status().member_id);
+        let rank = ids.partition_point(|&id| id < own_id);
+        span / ids.len().max(1) as u64 * rank as u64
     }
 
     /// Writes a snapshot of the current state and hands it to Raft. Returns its last index.
@@ -311,7 +306,7 @@ span / ids.len().max(1) as u64 * rank as u64
         let storage = self.storage.clone();
         let bytes = self.storage.state.record_bytes();
         let write = move || {
-let Storage { state, snapshots, checkpoint, .. } = &*storage;
+            let Storage { state, snapshots, checkpoint, .. } = &*storage;
             let started = state.clock.now();
             let saved = snapshots.save_throttled(&StateView::capture(state), bytes, &state.clock);
             let snapshot = saved.inspect_err(|error| {
@@ -361,7 +356,11 @@ let Storage { state, snapshots, checkpoint, .. } = &*storage;
     /// cover it. Also returns 0 while a snapshot is being sent, because the receiver needs the
     /// entries after it.
     fn rotation_purge_index(&self, snapshot: u64) -> u64 {
-        let old = self.storage.wal.cipher().map_or(0, |cipher| self.storage.wal.stale_segments(cipher.current_id()).last_index);
+        let old = self
+            .storage
+            .wal
+            .cipher()
+            .map_or(0, |cipher| self.storage.wal.stale_segments(cipher.current_id()).last_index);
         if old <= snapshot && !self.node.peers().is_sending_snapshot() { old } else { 0 }
     }
 
@@ -376,7 +375,10 @@ let Storage { state, snapshots, checkpoint, .. } = &*storage;
         let purge_target = self.purge_target(first, snapshot).max(standalone_purge_index);
         let is_space_low = self.storage.disk_space.is_low();
         let mut safe = purge_target.min(self.storage.checkpoint.index());
-        if safe < purge_target && purge_target >= first && (is_space_low || self.storage.checkpoint.last_error().is_some()) {
+        if safe < purge_target
+            && purge_target >= first
+            && (is_space_low || self.storage.checkpoint.last_error().is_some())
+        {
             if self.progress.verified_index != Some(snapshot) && self.is_snapshot_intact().await {
                 self.progress.verified_index = Some(snapshot);
             }
@@ -404,10 +406,13 @@ let Storage { state, snapshots, checkpoint, .. } = &*storage;
         }
         let lag_bytes_max = match self.storage.disk_space.is_low() {
             true => SNAPSHOT_LOG_BYTES_MIN,
-            false => self.snapshot_threshold_bytes().max(self.storage.state.record_bytes()).saturating_mul(LAG_SNAPSHOTS_MAX),
+            false => {
+                self.snapshot_threshold_bytes().max(self.storage.state.record_bytes()).saturating_mul(LAG_SNAPSHOTS_MAX)
+            }
         };
         for peer in self.node.peers().all() {
-            let is_lagging = |matched: u64| matched < purge_index && self.storage.wal.bytes_after(matched) > lag_bytes_max;
+            let is_lagging =
+                |matched: u64| matched < purge_index && self.storage.wal.bytes_after(matched) > lag_bytes_max;
             if self.node.replication_progress(peer.id).1.is_some_and(is_lagging) {
                 peer.needs_snapshot.store(true, Ordering::Relaxed);
             }

@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::base::blocking::DeferredDrop;
+use crate::base::clock::Clock;
 use crate::base::mmap;
 use crate::persist::Storage;
-use crate::base::clock::Clock;
 use crate::storage::etcd_snapshot::{self, HashCheck};
 use crate::storage::{backend, wal};
 
@@ -86,7 +86,9 @@ impl Scrubber {
                     self.report_corruption(&format!("WAL entry {next}: {error}"));
                     // The whole segment must go, because recovery also scans purged entries while
                     // their file exists.
-                    self.storage.corrupt_wal_index.fetch_max(self.storage.wal.last_index_in_same_segment(next), Ordering::AcqRel);
+                    self.storage
+                        .corrupt_wal_index
+                        .fetch_max(self.storage.wal.last_index_in_same_segment(next), Ordering::AcqRel);
                     (next, slice_bytes) = (next + 1, SLICE_BYTES);
                     // A bad sector may span many entries. Slow down, so that a snapshot can purge
                     // them in the meantime.

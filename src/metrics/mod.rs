@@ -26,17 +26,17 @@ use prometheus::{
     TextEncoder,
 };
 
+use crate::config::{Config, ETCD_VERSION, MetricsLevel, minor_of};
+use crate::proto::etcdserverpb as pb;
+use memory::Memory;
+use process::Process;
+
 pub use grpc::{Grpc, GrpcMethod, code_name};
 pub use history::{BucketCounts, History, INTERVAL as SAMPLE_INTERVAL};
 pub use memory::{MemoryPart, set_allocated};
 pub use peers::Peers;
 pub use prefixes::Prefixes;
 pub use requests::{ClientRequests, Op, OpLatencies};
-
-use crate::config::{Config, ETCD_VERSION, MetricsLevel, minor_of};
-use crate::proto::etcdserverpb as pb;
-use memory::Memory;
-use process::Process;
 
 /// All metrics of one server.
 pub struct Metrics {

@@ -1,9 +1,10 @@
 //! Tests of the Prometheus exposition against that of etcd 3.7.3. Also generates the metrics
 //! reference page.
 
-use super::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use super::*;
 
 /// Series that the etcd mixin and kube-prometheus query on a single member.
 const REQUIRED_SERIES: [&str; 23] = [

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use bytes::BytesMut;
+use pb::request_op::Request;
 
 use crate::base::clock::Clock;
-use crate::bootstrap::Error;
-use crate::bootstrap::identity;
 use crate::bootstrap::restore::{self, LogSuffix, Source};
+use crate::bootstrap::{Error, identity};
 use crate::config::Config;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::raft_types::{Entry, LogId, Payload, Proposal, log_id};
@@ -27,10 +27,8 @@ use crate::raft::{force_new_cluster, log_store};
 use crate::state::auth::Caller;
 use crate::state::{Command, HashKv, ResponseMode, Store};
 use crate::storage::data_dir::{self, DataDir};
-use crate::storage::fs::encrypted;
-use crate::storage::fs::{self, Disk, OpenMode, RealDisk};
+use crate::storage::fs::{self, Disk, OpenMode, RealDisk, encrypted};
 use crate::storage::wal::{Wal, WalOptions};
-use pb::request_op::Request;
 
 /// Stores the ID of the source cluster.
 const SOURCE_FILE: &str = "follows";

@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use crate::base::clock::Clock;
-use crate::bootstrap::Error;
-use crate::bootstrap::etcd_lineage;
 use crate::bootstrap::recover::{self, Probe, Purpose, Survey};
+use crate::bootstrap::{Error, etcd_lineage};
 use crate::config::Encryption;
 use crate::persist::applied_state::LoadedState;
 use crate::persist::flush_policy::blob_sink;
@@ -22,8 +21,7 @@ use crate::raft::force_new_cluster;
 use crate::storage::backend::open;
 use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
-use crate::storage::fs::encrypted;
-use crate::storage::fs::{Disk, ReadOnlyDisk, RealDisk};
+use crate::storage::fs::{Disk, ReadOnlyDisk, RealDisk, encrypted};
 use crate::storage::temp_dir::ScratchDir;
 use crate::storage::wal::{self, Wal, WalOptions};
 

@@ -131,7 +131,6 @@ impl CompactionHashes {
     }
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,8 +24,7 @@ use prost::Message;
 use super::applied_state::{AppliedState, DurablePosition, LoadedState};
 use crate::state::{Meta, Revision, Sizes, Store, StoreImage};
 use crate::storage::blob_store::{BlobMeta, BlobStore, IMAGE};
-use crate::storage::fs::File;
-use crate::storage::fs::compressed;
+use crate::storage::fs::{File, compressed};
 use crate::storage::wal::Wal;
 
 /// The format version. Increment it and add a fixture whenever the bytes written here or by

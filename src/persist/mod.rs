@@ -4,13 +4,13 @@
 
 pub mod applied_state;
 pub mod checkpoint;
+pub mod compaction_hash;
 pub mod flush_policy;
 pub mod index_image;
-pub mod raft_types;
-pub mod snapshot;
-pub mod compaction_hash;
 mod live_state;
 pub mod prefix_writes;
+pub mod raft_types;
+pub mod snapshot;
 mod storage;
 pub mod wal_entry;
 

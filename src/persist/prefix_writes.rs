@@ -61,4 +61,3 @@ impl WriteCounts {
         *self.by_prefix.entry(name.into()).or_default() += 1;
     }
 }
-

@@ -22,7 +22,9 @@ pub(crate) fn to_wal_entry(entry: Entry) -> io::Result<LogEntry> {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (KIND_BLANK, Bytes::new()),
         EntryPayload::Normal(proposal) => (KIND_PROPOSAL, proposal.bytes().clone()),
-        EntryPayload::Membership(membership) => (KIND_MEMBERSHIP, serde_json::to_vec(&membership).map_err(io::Error::other)?.into()),
+        EntryPayload::Membership(membership) => {
+            (KIND_MEMBERSHIP, serde_json::to_vec(&membership).map_err(io::Error::other)?.into())
+        }
     };
     Ok(LogEntry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload })
 }

@@ -23,10 +23,11 @@ use prost::encoding::{
 };
 
 use crate::base::mmap;
+use record_buf::RecordBuf;
+
 pub use block_checksum::BlockChecksums;
 pub use codec::Codec;
 pub use record_buf::Block;
-use record_buf::RecordBuf;
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].
 pub mod mvccpb {

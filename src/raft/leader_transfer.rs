@@ -9,9 +9,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::Node;
-use super::error;
 use super::membership::{AppliedChange, ChangeError, Error, HEALTH_INTERVAL};
+use super::{Node, error};
 
 /// Time limit for a transfer, in election timeouts.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;

@@ -4,7 +4,6 @@
 //! Appends return immediately, and the WAL thread reports when they are durable. Entries that are
 //! no longer in memory are read in chunks on the blocking pool.
 
-use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
@@ -19,13 +18,12 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::replication::lazy_replication::StreamTracker;
+use super::transport::lazy_replication::StreamTracker;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
-use crate::persist::raft_types::{Entry, LogId, Membership, Payload, Proposal, TypeConfig, Vote, log_id};
-use crate::storage::wal::{Completion, LogEntry, Wal, WalState};
-
-
+use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
+use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
+use crate::storage::wal::{Completion, Wal, WalState};
 
 /// Maximum bytes per read, except that the first entry is always returned. This also bounds each
 /// request to a lagging follower, so that catch-up does not delay heartbeats and other work.
@@ -191,8 +189,6 @@ impl LogStore {
     pub fn has_other_members(&self) -> bool {
         self.cache.lock().has_other_members
     }
-
-
 
     /// Returns the last purged log ID.
     pub fn purged(&self) -> Option<LogId> {
@@ -407,7 +403,6 @@ pub fn append(wal: &Wal, entries: Vec<Entry>) -> io::Result<()> {
     let entries = entries.into_iter().map(to_wal_entry).collect::<io::Result<Vec<_>>>()?;
     wait_for(|done| wal.append(entries, done))
 }
-
 
 fn wait_for(start: impl FnOnce(Completion)) -> io::Result<()> {
     let (sender, outcome) = sync_channel(1);

@@ -25,15 +25,13 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
 
-use super::error;
 use super::transport::CallError;
-use super::{Leadership, Node};
+use super::{Leadership, Node, error};
 use crate::base::mutants::{Mutant, planted};
 use crate::config::{Url, ids};
 use crate::logging::field_list;
 use crate::persist::raft_types::{LogId, MemberInfo, Membership};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::peer;
+use crate::proto::{etcdserverpb as pb, peer};
 
 /// Time for which a member must be continuously connected to count as healthy (etcd's
 /// `HealthInterval`).

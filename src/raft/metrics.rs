@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pb::alarm_request::AlarmAction;
 use prost::Message;
 
 use super::error::Error;
@@ -17,7 +18,6 @@ use crate::proto::etcdserverpb as pb;
 use crate::proto::redact::to_text;
 use crate::state::auth::Change;
 use crate::state::{ApplyResult, Command, Effects, LeaseChange, OpCounts, Response};
-use pb::alarm_request::AlarmAction;
 
 /// Threshold for a slow ReadIndex request. etcd retries after the same time.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
@@ -74,8 +74,6 @@ impl Meter {
             );
         }
     }
-
-
 
     /// Counts and logs a range request that took longer than `--warning-apply-duration`.
     pub fn record_range(&self, took: Duration, request: &pb::RangeRequest, response: Option<&pb::RangeResponse>) {

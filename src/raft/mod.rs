@@ -17,11 +17,11 @@ mod leadership;
 pub mod log_store;
 pub mod membership;
 pub mod metrics;
+pub mod network;
 mod options;
 pub mod peer_handler;
 pub mod quota;
 mod read_index;
-pub mod replication;
 pub mod resync;
 #[cfg(feature = "simulation")]
 pub mod sim_observer;
@@ -39,20 +39,14 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 
-pub use applier::LeaseObserver;
-pub use error::Error;
-pub use leadership::Leadership;
-pub use options::Options;
-
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted, triggers_once_in};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::checkpoint::Checkpoint;
-use crate::persist::{Storage, flush_policy};
-use crate::persist::raft_types;
-use crate::persist::raft_types::TypeConfig;
+use crate::persist::raft_types::{self, TypeConfig};
 use crate::persist::snapshot::Snapshots;
+use crate::persist::{Storage, flush_policy};
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
 use crate::state::command::FIRST_ENTRY_FORMAT;
@@ -64,17 +58,21 @@ use applier::Applier;
 use batcher::Batcher;
 use guards::divergence::DivergenceGuard;
 use guards::member_files::MemberFiles;
-use guards::restore_digest::Origin;
 use guards::restored_member::RestoreGuard;
 use log_store::LogStore;
 use metrics::Meter;
+use network::Network;
 use options::raft_config;
 use quota::Quota;
 use read_index::ReadIndex;
-use replication::network::Network;
 use state_machine::StateMachine;
-use transport::codec;
-use transport::{Dial, Links, Peers};
+use transport::restore_digest::Origin;
+use transport::{Dial, Links, Peers, codec};
+
+pub use applier::LeaseObserver;
+pub use error::Error;
+pub use leadership::Leadership;
+pub use options::Options;
 
 /// Handle to the openraft instance.
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -94,7 +92,6 @@ const TERM_JUMP_MAX: u64 = 1 << 32;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum delay that a write stall adds to a proposal.
 const WRITE_STALL_MAX: Duration = Duration::from_millis(100);
-
 
 /// This member's IDs and current term, as reported in every response header.
 #[derive(Debug)]
@@ -349,17 +346,17 @@ impl Node {
         self.spawn(async move { node.batcher.run(|sequence, proposal| node.deliver(sequence, proposal)).await });
         let node = self.clone();
         self.spawn(async move { node.leader_batcher.run(|_, proposal| node.deliver_as_leader(proposal)).await });
-self.spawn(self.clone().initialize());
-self.spawn(self.clone().run_leadership());
-self.spawn(self.clone().run_read_rounds(reads));
-self.spawn(self.clone().run_leader_checks(check_queue));
-self.spawn(self.clone().run_promotions());
-self.spawn(self.clone().run_removal_checks());
-self.spawn(self.clone().run_probes());
-self.spawn(self.clone().run_quota());
-self.spawn(self.clone().run_handshakes());
-self.spawn(self.clone().run_ack_reports());
-self.spawn(self.clone().run_rollbacks());
+        self.spawn(self.clone().initialize());
+        self.spawn(self.clone().run_leadership());
+        self.spawn(self.clone().run_read_rounds(reads));
+        self.spawn(self.clone().run_leader_checks(check_queue));
+        self.spawn(self.clone().run_promotions());
+        self.spawn(self.clone().run_removal_checks());
+        self.spawn(self.clone().run_probes());
+        self.spawn(self.clone().run_quota());
+        self.spawn(self.clone().run_handshakes());
+        self.spawn(self.clone().run_ack_reports());
+        self.spawn(self.clone().run_rollbacks());
     }
 
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
@@ -567,7 +564,6 @@ self.spawn(self.clone().run_rollbacks());
         members.collect()
     }
 
-
     /// Returns true if this member is the leader and has applied all entries of earlier terms.
     pub fn is_leader(&self) -> bool {
         self.leadership().is_leading
@@ -604,11 +600,6 @@ self.spawn(self.clone().run_rollbacks());
     pub fn db_bytes(&self) -> u64 {
         quota::used_bytes(self.store()).max(SIZE_BYTES_MIN)
     }
-
-
-
-
-
 
     /// Returns the member's storage.
     pub fn storage(&self) -> &Arc<Storage> {
@@ -700,4 +691,3 @@ self.spawn(self.clone().run_rollbacks());
         self.storage.checkpoint.close().await;
     }
 }
-

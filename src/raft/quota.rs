@@ -8,13 +8,13 @@
 
 use std::sync::Arc;
 
+use pb::request_op::Request;
 use tokio::sync::Notify;
 
 use super::Node;
 use crate::config::go_parse::byte_size;
 use crate::proto::etcdserverpb as pb;
 use crate::state::{self, Command, Store};
-use pb::request_op::Request;
 
 /// Cost of a put in addition to its key and value (etcd's `kvOverhead`).
 const PUT_OVERHEAD_BYTES: u64 = 256;

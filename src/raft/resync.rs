@@ -35,8 +35,8 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use super::error::Error;
+use super::network::stream_file;
 use super::peer_handler::confirm_secret;
-use super::replication::network::stream_file;
 use super::transport::{self, Dial, GROUP};
 use crate::base::blocking::DeferredDrop;
 use crate::persist::snapshot::Snapshots;

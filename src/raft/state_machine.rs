@@ -115,8 +115,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // If no thread can be spawned, apply takes the page faults itself.
                 drop(crate::base::blocking::run_on_thread("apply", move || Record::page_in(&cold_records)).await);
             }
-            let work =
-                commands.iter().map(|command| self.applier.state.store.estimate_cost(command)).fold(0, u64::saturating_add);
+            let work = commands
+                .iter()
+                .map(|command| self.applier.state.store.estimate_cost(command))
+                .fold(0, u64::saturating_add);
             let work_max = if mmap::is_oversubscribed() { COLD_INLINE_WORK_MAX } else { INLINE_WORK_MAX };
             let is_cheap = work <= work_max && !self.applier.is_widely_watched(&commands);
             if is_cheap || planted(Mutant::LongWorkInPlace) {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::proto::etcdserverpb as pb;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
+
+use crate::proto::etcdserverpb as pb;
 
 /// Active alarms, ordered by type and then by member ID.
 #[derive(Clone, Debug, Default)]

@@ -1,20 +1,19 @@
 //! Applies committed commands, which is the only way the state changes. Applying is deterministic
 //! and total: every command yields a result, and the same one on every member. Called by `raft`.
 
-use super::auth::permission;
+use pb::AlarmType;
+
 use super::auth::{self, Change, Login};
 use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
 use super::error::Error;
-use super::lease;
 use super::mvcc::key_index::{KeyRange, NEWEST};
-use super::mvcc::store::{Store, StoreData};
+use super::mvcc::response::{DeferredTxn, ResponseMode};
 use super::mvcc::txn;
 use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
-use super::response::{DeferredTxn, ResponseMode};
+use super::store::{Store, StoreData};
+use super::{lease, permission};
 use crate::base::mutants::{Mutant, planted};
-use crate::proto::Record;
-use crate::proto::etcdserverpb as pb;
-use pb::AlarmType;
+use crate::proto::{Record, etcdserverpb as pb};
 
 /// A command that costs more than this modifies a copy of the index and swaps it in, so that it
 /// does not block readers.

@@ -19,9 +19,9 @@ use prost::Message;
 
 use super::auth::{Caller, Change, Login};
 use super::error::Error;
-use super::mvcc::event::SharedBatch;
+use super::event::SharedBatch;
+use super::mvcc::response::DeferredTxn;
 use super::mvcc::write_txn::OpCounts;
-use super::response::DeferredTxn;
 use crate::proto::etcdserverpb as pb;
 
 /// Version of the batch format above.

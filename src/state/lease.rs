@@ -6,8 +6,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::image_codec::{ImageReader, ImageWriter};
 use super::meta::LeaseMeta;
-use super::mvcc::image_codec::{ImageReader, ImageWriter};
 use crate::proto::Record;
 
 /// The maximum TTL in seconds, as in etcd. TTLs from peers, the log, checkpoints and snapshots are

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::mvcc::event::Revision;
+use super::event::Revision;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::{authpb, etcdserverpb as pb};
 

@@ -8,33 +8,36 @@
 pub mod auth;
 pub mod command;
 pub mod error;
+pub mod event;
+pub mod image_codec;
 pub mod meta;
 pub mod mvcc;
+pub mod permission;
+pub mod store;
 
 mod alarm;
 mod apply;
 mod lease;
-mod response;
 
 #[cfg(test)]
 mod tests;
 
-pub use auth::permission::Authorizer;
 pub use command::{ApplyResult, Command, Effects, LeaseChange, Response};
 pub use error::Error;
+pub use event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 pub use lease::{LeaseInfo, TTL_SECONDS_MAX};
 pub use meta::{LeaseMeta, Meta, MetaError, RestoreError};
 pub use mvcc::blob_file::{BlobBuilder, BlobFile, BlobItem};
-pub use mvcc::compaction::CompactSlice;
-pub use mvcc::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 pub use mvcc::hash::HashKv;
-pub use mvcc::index_image::StoreImage;
-pub use mvcc::memory_usage::MemoryUsage;
 pub use mvcc::prefix_stats::{PrefixStats, prefix_of};
 pub use mvcc::read_budget::{ReadBudget, WaiterToken};
-pub use mvcc::restore::{FlushFn, StoreBuilder};
+pub use mvcc::response::{DeferredTxn, ResponseMode};
 pub use mvcc::revision_iter::{RecordAccess, VersionedRecord};
-pub use mvcc::store::{CompactedAt, Sizes, Store};
 pub use mvcc::view::{Page, View};
 pub use mvcc::write_txn::OpCounts;
-pub use response::{DeferredTxn, ResponseMode};
+pub use permission::Authorizer;
+pub use store::compaction::CompactSlice;
+pub use store::index_image::StoreImage;
+pub use store::memory_usage::MemoryUsage;
+pub use store::restore::{FlushFn, StoreBuilder};
+pub use store::{CompactedAt, Sizes, Store};

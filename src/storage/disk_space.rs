@@ -5,11 +5,10 @@
 //! (`maintenance::space_alarm` raises NOSPACE). If the disk fills up completely, the WAL waits for
 //! space instead of failing.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fmt, io};
 
 use super::fs::{Disk, Space};
 use crate::base::mutants::{Mutant, planted};

@@ -82,10 +82,6 @@ use std::time::Duration;
 use futures_util::future::{join_all, select_all, try_join_all};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub use builder::Builder;
-pub use member::Member;
-pub use port::Port;
-
 use crate::client::{Client, Route};
 use crate::config::ClusterState;
 use crate::embed::{self, Server};
@@ -93,6 +89,10 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::membership::{self, Change, ChangeError};
 use crate::raft::transport::Links;
 use crate::storage::temp_dir::ScratchDir;
+
+pub use builder::Builder;
+pub use member::Member;
+pub use port::Port;
 
 /// Interval for polling a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use sniff::Begun;
-
 use crate::base::clock::Clock;
 use crate::config::{self, Config, TlsConfig};
+
+pub use sniff::Begun;
 
 /// A TLS configuration error or a failed handshake.
 #[derive(Debug, thiserror::Error)]

@@ -29,17 +29,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use acceptor::{Acceptor, HandshakeInfo};
-pub use dialer::Dialer;
-pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
-pub use provider::provider;
 use rustls::AlertDescription;
-pub use sniff::SniffedStream;
-pub use tokio_rustls::server::TlsStream;
 
 use crate::base::clock::Clock;
 use crate::config::tls::Side;
 use crate::config::{self, Config};
+
+pub use acceptor::{Acceptor, HandshakeInfo};
+pub use dialer::Dialer;
+pub use identity::{ClientIdentity, Encrypted, leaf_common_name};
+pub use provider::provider;
+pub use sniff::SniffedStream;
+pub use tokio_rustls::server::TlsStream;
 
 /// Time limit for a handshake, as in etcd. It also disconnects clients that send nothing.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -31,10 +31,10 @@ mod watcher;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::state::EventBatch;
+
 pub use hub::{AccessPolicy, Hub, StreamOptions};
 pub use stream::WatchStream;
-
-use crate::state::EventBatch;
 
 /// The hub's interface to the store. Methods may be called from any thread, concurrently with the
 /// writer, and must not block the writer for long.

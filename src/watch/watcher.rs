@@ -8,11 +8,10 @@ use prost::Message;
 
 use super::group::Entry;
 use crate::base::mutants::{Mutant, planted};
-use crate::proto::Record;
-use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
+use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::{Change, ChangeKind, EventBatch};
 
 /// One watch on one stream.

@@ -280,7 +280,8 @@ async fn store_outage_is_reported_and_backups_resume() {
     assert_eq!(readyz(&cluster, "/backup").await, 503);
     assert_eq!(readyz(&cluster, "").await, 200, "clients need not care");
     cluster.snapshot(0).await;
-    until("the log to forget what was not kept", async || server.node().storage().wal.first_index() > kept_index + 1).await;
+    until("the log to forget what was not kept", async || server.node().storage().wal.first_index() > kept_index + 1)
+        .await;
     let lost = store.revision();
     fs::remove_file(&backups).unwrap();
     fs::rename(&away, &backups).unwrap();

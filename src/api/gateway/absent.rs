@@ -9,6 +9,7 @@ use http::{Request, Response, StatusCode};
 use tonic::body::Body;
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
+
 pub use errors::plain;
 
 /// The gRPC services that the full gateway would call.

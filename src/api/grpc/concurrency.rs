@@ -14,6 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use pb::compare::{CompareTarget, TargetUnion};
+use pb::range_request::{SortOrder, SortTarget};
+use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
+use pb::watch_request::RequestUnion;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -26,11 +31,6 @@ use crate::proto::{Record, etcdserverpb as pb, mvccpb};
 use crate::raft;
 use crate::state::{Command, Store, auth};
 use crate::watch::{Hub, StreamOptions, WatchStream};
-use pb::compare::{CompareTarget, TargetUnion};
-use pb::range_request::{SortOrder, SortTarget};
-use pb::request_op::Request as Op;
-use pb::response_op::Response as OpResponse;
-use pb::watch_request::RequestUnion;
 
 /// TTL of an implicit lease, which is granted when a request has no lease ID.
 const IMPLICIT_TTL_SECONDS: i64 = 60;

@@ -4,6 +4,7 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
+use etcdserverpb::request_op::Request as Op;
 use tokio_stream::Stream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
@@ -15,7 +16,6 @@ use crate::proto::etcdserverpb::{self, DeleteRangeRequest, WatchCreateRequest};
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::v3electionpb as pb;
 use crate::raft;
-use etcdserverpb::request_op::Request as Op;
 
 /// etcd's `Election` service.
 #[derive(Clone)]

@@ -9,9 +9,8 @@ use tonic::{Code, Status};
 
 use super::validate;
 use crate::base::blocking::PoolError;
-use crate::raft::membership;
-use crate::state::auth;
-use crate::{raft, state};
+use crate::raft::{self, membership};
+use crate::state::{self, auth};
 
 /// Prefix of nearly all of etcd's error messages.
 const PREFIX: &str = "etcdserver: ";

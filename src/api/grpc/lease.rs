@@ -18,11 +18,9 @@ use super::{Error, header, validate};
 use crate::base::blocking::Pool;
 use crate::base::mutants::{Mutant, planted};
 use crate::lease::Lessor;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::peer;
+use crate::proto::{etcdserverpb as pb, peer};
 use crate::raft::{self, Node};
-use crate::state::auth;
-use crate::state::{self, ApplyResult, Command, Response as StateResponse};
+use crate::state::{self, ApplyResult, Command, Response as StateResponse, auth};
 
 /// Delay between attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

@@ -30,6 +30,7 @@ use crate::config::{Config, ETCD_VERSION, without_passwords};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 use origin_check::OriginPolicy;
+
 pub use ui::Ui;
 
 /// A running health check. The error is the reason for the failure.

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use http::StatusCode;
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap,
     HeaderValue, ORIGIN, UPGRADE,
 };
-use http::{StatusCode, request::Parts};
+use http::request::Parts;
 
 use super::Probe;
 use super::response::{self, HttpResponse};

@@ -1,6 +1,7 @@
 //! etcd's HTTP endpoints on `--listen-peer-urls`. kelson members talk gRPC to each other; these
 //! endpoints exist for scripts and tools that inspect an etcd cluster.
 
+use bytes::Bytes;
 use http::header::{HeaderName, HeaderValue};
 use http::{Method, Request, StatusCode};
 use serde::Deserialize;
@@ -8,7 +9,6 @@ use serde_json::{Map, Value, json};
 
 use super::HttpEndpoints;
 use super::response::{self, HttpResponse};
-use bytes::Bytes;
 
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 

@@ -3,12 +3,13 @@
 //! The expected responses were recorded from etcd 3.7.3 with curl, without `Date`. etcd lists its
 //! health checks in random order.
 
-use super::*;
-use crate::logging::capture_logs;
 use futures_util::FutureExt;
 use http::header::{HOST, ORIGIN};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
+
+use super::*;
+use crate::logging::capture_logs;
 
 /// A [`Probe`] with canned results.
 #[derive(Default)]

@@ -10,16 +10,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
-use http::{Response, header};
-use http_body::Frame;
 use prost::Message;
 use tonic::Status;
-use tonic::body::Body;
 use tonic::codegen::StdError;
 
 use super::response_body::PREFIX_BYTES;
-use super::watch_body::trailers;
-use crate::raft::transport::connection::encode_frame;
 
 /// Decodes the messages of a request body. Rejects compressed messages, which peers never send.
 pub struct RequestStream<Q, B> {
@@ -83,19 +78,18 @@ where
     }
 }
 
-
-
-
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
 
     use futures_util::{StreamExt, stream};
-    use http_body_util::{BodyExt, StreamBody};
+    use http_body::Frame;
+    use http_body_util::StreamBody;
     use tonic::Code;
 
     use super::*;
     use crate::proto::peer::ReadIndexResponse as Number;
+    use crate::raft::transport::connection::encode_frame;
 
     const BYTES_MAX: usize = 100;
 
@@ -133,5 +127,4 @@ mod tests {
         assert_eq!(first_error(vec![vec![0, 0, 0, 0, BYTES_MAX as u8 + 1]]).await, rejected, "too long");
         assert_eq!(first_error(vec![vec![0, 0, 0, 0, 1, 0xff]]).await, rejected, "malformed");
     }
-
 }

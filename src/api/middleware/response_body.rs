@@ -13,17 +13,16 @@ use std::vec;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
+use pb::response_op::Response as Op;
 use prost::Message;
 use tonic::Status;
 
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
-use crate::base::blocking;
-use crate::base::mmap;
+use crate::base::{blocking, mmap};
 use crate::proto::txn::{self, len_with_header, put_field_header};
 use crate::proto::{Record, etcdserverpb as pb, peer};
-use pb::response_op::Response as Op;
 
 /// Size of the gRPC message prefix: a compression flag and a 4-byte length.
 pub const PREFIX_BYTES: usize = 5;

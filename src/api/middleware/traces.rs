@@ -9,6 +9,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use http::HeaderMap;
+use pb::any_value::Value;
+use pb::trace_service_client::TraceServiceClient;
 use tokio::sync::mpsc;
 use tonic::Code;
 use tonic::transport::Endpoint;
@@ -16,8 +18,6 @@ use tonic::transport::Endpoint;
 use crate::base::clock::Clock;
 use crate::config::{DistributedTracing, ETCD_VERSION};
 use crate::proto::traces as pb;
-use pb::any_value::Value;
-use pb::trace_service_client::TraceServiceClient;
 
 /// W3C Trace Context header, with the trace ID, the parent span and the sampling decision.
 const TRACEPARENT: &str = "traceparent";

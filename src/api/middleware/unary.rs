@@ -18,9 +18,10 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-pub use super::response_body::UnaryResponse;
 use super::response_body::{self, PREFIX_BYTES};
 use crate::api::grpc::limits::response_budget::ResponseBudget;
+
+pub use super::response_body::UnaryResponse;
 
 /// Smaller frames are coalesced, because each buffered frame has a fixed overhead.
 const SMALL_FRAME_BYTES: usize = 4 << 10;

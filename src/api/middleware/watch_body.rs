@@ -15,8 +15,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::response_body::PREFIX_BYTES;
-use crate::proto::Record;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{Record, etcdserverpb as pb};
 use crate::watch::WatchStream;
 
 /// Ready messages are coalesced into frames of about this size.

@@ -4,13 +4,10 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use ::http::HeaderMap;
-use ::http::HeaderValue;
-use ::http::Request;
-use ::http::Response;
+
+use ::http::{HeaderMap, HeaderValue, Request, Response};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body::Frame;
@@ -18,27 +15,19 @@ use prost::Message;
 use tokio::sync::watch as channel;
 use tonic::Code;
 use tonic::body::Body;
-use tonic::codec::Codec as _;
-use tonic::codegen::Service;
-use tonic::codegen::StdError as BoxError;
-use crate::api::middleware::gzip::Direction;
-use crate::api::middleware::gzip::GzipBody;
-use crate::api::middleware::headers;
-use crate::api::middleware::headers::GrpcHeaders;
-use crate::api::middleware::message_count;
-use crate::api::middleware::message_count::MessageCounter;
-use crate::api::middleware::slow_log::FinishedCall;
-use crate::api::middleware::slow_log::RequestStats;
-use crate::api::middleware::slow_log::SlowLog;
+use tonic::codegen::{Service, StdError as BoxError};
+
+use crate::api::grpc;
+use crate::api::grpc::limits::request_size::GRPC_STATUS;
+use crate::api::middleware::gzip::{Direction, GzipBody};
+use crate::api::middleware::headers::{self, GrpcHeaders};
+use crate::api::middleware::message_count::{self, MessageCounter};
+use crate::api::middleware::slow_log::{FinishedCall, RequestStats, SlowLog};
 use crate::api::middleware::traces::SpanContext;
 use crate::api::middleware::unary;
 use crate::api::middleware::watch_body::trailers;
 use crate::api::router::ResponseFuture;
-use crate::api::grpc::limits::request_size::GRPC_STATUS;
-use crate::api::grpc;
 use crate::metrics::GrpcMethod;
-use crate::proto::etcdserverpb::watch_server::Watch as _;
-use crate::proto::peer::peer_server::Peer as _;
 use crate::raft;
 
 /// Methods that wait for other clients by design, and so are excluded from the slow log.
@@ -119,7 +108,10 @@ where
 
 /// Drives a call's future and records its outcome. If the deadline passes first, the future is
 /// dropped, which cancels the work.
-pub(super) fn with_deadline(future: impl Future<Output = Response<Body>> + Send + 'static, call: Option<Call>) -> ResponseFuture {
+pub(super) fn with_deadline(
+    future: impl Future<Output = Response<Body>> + Send + 'static,
+    call: Option<Call>,
+) -> ResponseFuture {
     // Use combinators: an `async` block would store the inner future twice and make every move
     // larger.
     let Some(time_left) = call.as_ref().and_then(Call::time_left) else {
@@ -168,7 +160,6 @@ pub(super) fn finish_response(mut response: Response<Body>, call: Option<Call>) 
     call.finish(code.unwrap_or(Code::Ok));
     response
 }
-
 
 fn status_code(headers: &HeaderMap) -> Code {
     headers.get(GRPC_STATUS).map_or(Code::Unknown, |code| Code::from_bytes(code.as_bytes()))

@@ -4,55 +4,42 @@
 //! `hasleader` and rate limits), decompression and its service. A `Call` follows it to the end to
 //! enforce its deadline and record metrics.
 
-use super::call::{Call, counted_body, serve, with_deadline, request_stats, finish_response, reject};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
 use ::http::header::CONTENT_TYPE;
-use ::http::Request;
-use ::http::Response;
+use ::http::{Request, Response};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use prost::Message;
 use tokio::sync::watch as channel;
 use tonic::body::Body;
-use tonic::codec::Codec as _;
-use tonic::codec::Streaming;
-use tonic::codegen::Service;
-use tonic::codegen::StdError as BoxError;
+use tonic::codec::{Codec as _, Streaming};
+use tonic::codegen::{Service, StdError as BoxError};
 use tonic_health::pb::health_server::HealthServer;
-use crate::api::middleware::audit::Audit;
-use crate::api::middleware::gzip::Direction;
-use crate::api::middleware::gzip::GzipBody;
-use crate::api::middleware::headers;
-use crate::api::middleware::headers::GrpcHeaders;
-use crate::api::middleware::rate_limit::RateLimiter;
-use crate::api::middleware::slow_log::SlowLog;
-use crate::api::middleware::unary;
-use crate::api::middleware::unary::UnaryRequest;
-use crate::api::middleware::watch_body;
-use crate::api::middleware::watch_body::WatchBody;
-use crate::api::router::GrpcHandler;
-use crate::api::router::ResponseFuture;
-use crate::api::router::service_name;
-use crate::api::router::unknown_method;
-use crate::api::gateway;
+
+use super::call::{Call, counted_body, finish_response, reject, request_stats, serve, with_deadline};
 use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::RequestBudget;
-use crate::api::grpc;
+use crate::api::middleware::audit::Audit;
+use crate::api::middleware::gzip::{Direction, GzipBody};
+use crate::api::middleware::headers::{self, GrpcHeaders};
+use crate::api::middleware::rate_limit::RateLimiter;
+use crate::api::middleware::recv_backlog::{BIDI_METHODS, StreamSet};
+use crate::api::middleware::slow_log::SlowLog;
+use crate::api::middleware::unary::{self, UnaryRequest};
+use crate::api::middleware::watch_body::{self, WatchBody};
+use crate::api::router::{GrpcHandler, ResponseFuture, service_name, unknown_method};
+use crate::api::{gateway, grpc};
 use crate::metrics::Metrics;
-use crate::api::middleware::recv_backlog::BIDI_METHODS;
-use crate::api::middleware::recv_backlog::StreamSet;
-use crate::proto::Codec;
-use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_server::Watch as _;
-use crate::proto::peer::peer_server::Peer as _;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
-use crate::raft;
-use crate::raft::Node;
+use crate::proto::{Codec, etcdserverpb as pb};
+use crate::raft::{self, Node};
 
 const KV: &str = "etcdserverpb.KV";
 const REFLECTION: &str = "grpc.reflection.v1.ServerReflection";
@@ -68,7 +55,6 @@ const SERVICES: [&str; 9] = [
     "v3electionpb.Election",
     "grpc.health.v1.Health",
 ];
-
 
 /// Methods that a learner serves. The KV service further restricts `Range` to serializable reads.
 const LEARNER_METHODS: [&str; 6] = [
@@ -91,9 +77,6 @@ const STREAMING_METHODS: [&str; 6] = [
     "/v3electionpb.Election/Observe",
     "/grpc.health.v1.Health/Watch",
 ];
-
-
-
 
 /// The gRPC handler of the client listeners.
 pub(super) struct ClientServices {
@@ -154,7 +137,6 @@ impl<B> RequestBody for B where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError> + Send + Unpin> + Send + Unpin + 'static
 {
 }
-
 
 impl ClientServices {
     /// Dispatches a call, through the audit log if it is enabled.
@@ -368,4 +350,3 @@ impl ClientServices {
         Ok((is_streaming, needs_leader, started))
     }
 }
-

@@ -5,11 +5,9 @@ mod call;
 mod client;
 mod peer;
 
-use call::serve;
-use client::ClientServices;
-use peer::PeerServices;
 use std::io;
 use std::sync::Arc;
+
 use ::http::Request;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -17,45 +15,40 @@ use tokio::runtime::Handle;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 use tonic::body::Body;
-use tonic::codec::Codec as _;
-use tonic::codegen::Service;
 use tonic_health::pb::health_server::HealthServer;
+
 use crate::api::admin_endpoints::AdminEndpoints;
-use crate::api::middleware::audit::Audit;
-use crate::api::middleware::rate_limit::RateLimiter;
-use crate::api::middleware::require_leader;
-use crate::api::middleware::slow_log::SlowLog;
-use crate::api::middleware::slowest::SlowestCalls;
-use crate::api::middleware::traces::Tracer;
-use crate::api::probe;
-use crate::api::router::GrpcHandler;
-use crate::api::router::HttpHandler;
-use crate::api::router::ResponseFuture;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::authn::token::Tokens;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
-use crate::api::grpc::maintenance::snapshot::SnapshotExport;
-use crate::api::grpc::maintenance::snapshot::SnapshotSource;
-use crate::api::grpc;
-use crate::api::grpc::Limits;
-use crate::api::http;
+use crate::api::grpc::maintenance::snapshot::{SnapshotExport, SnapshotSource};
+use crate::api::grpc::{self, Limits};
+use crate::api::middleware::audit::Audit;
+use crate::api::middleware::conn_stats::ConnStats;
+use crate::api::middleware::rate_limit::RateLimiter;
+use crate::api::middleware::require_leader;
+use crate::api::middleware::slow_log::SlowLog;
+use crate::api::middleware::slowest::SlowestCalls;
+use crate::api::middleware::traces::Tracer;
+use crate::api::router::{GrpcHandler, HttpHandler, ResponseFuture};
+use crate::api::{http, probe};
 use crate::backup;
 use crate::base::memory_budget;
 use crate::config::Config;
 use crate::lease::Lessor;
 use crate::maintenance::disk_usage::DiskUsage;
-use crate::api::middleware::conn_stats::ConnStats;
 use crate::persist::snapshot::ClientSnapshot;
 use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::watch_server::Watch as _;
-use crate::proto::peer::peer_server::Peer as _;
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
+use crate::raft::Node;
 use crate::raft::metrics::Meter;
 use crate::raft::transport::MESSAGE_BYTES_MAX;
-use crate::raft::Node;
+use call::serve;
+use client::ClientServices;
+use peer::PeerServices;
 
 /// The request budget always fits at least this many requests of the maximum size.
 const LARGE_REQUESTS_MIN: usize = 8;
@@ -73,7 +66,6 @@ pub struct Services {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-
 impl Services {
     /// Builds the services for a running node and spawns their tasks on the `raft` runtime.
     ///
@@ -83,13 +75,13 @@ impl Services {
         config: &Arc<Config>,
         tokens: Tokens,
         backups: Option<Arc<backup::BackupStatus>>,
-disk_usage: Option<Arc<DiskUsage>>,
+        disk_usage: Option<Arc<DiskUsage>>,
         node: &Arc<Node>,
         lessor: &Arc<Lessor>,
         raft: &Handle,
     ) -> io::Result<Self> {
         let Meter { metrics, clock, .. } = node.meter();
-let hub = node.hub();
+        let hub = node.hub();
         let limits = Limits::from(&**config);
         let message_bytes_max = limits.message_bytes_max();
         let quota = Arc::new(grpc::limits::quota::Quota::new(node.clone(), limits.quota_bytes));
@@ -106,7 +98,8 @@ let hub = node.hub();
         let lease =
             grpc::lease::Lease::new(access.clone(), lessor.clone(), quota).with_shutdown_signal(serving_rx.clone());
         let sessions = grpc::concurrency::Sessions::new(kv.clone(), lease.clone(), hub.clone());
-        let maintenance = grpc::maintenance::Maintenance::new(access.clone(), limits, snapshot_source(node), disk_usage);
+        let maintenance =
+            grpc::maintenance::Maintenance::new(access.clone(), limits, snapshot_source(node), disk_usage);
         let auth = grpc::auth::Auth::new(access.clone(), config.bcrypt_cost, limits);
         let health = grpc::health::Health::new(serving_rx);
         macro_rules! sized {
@@ -234,7 +227,6 @@ let hub = node.hub();
     }
 }
 
-
 /// Returns the memory limit for unread responses, which also applies to partial requests.
 fn client_buffer_bytes(config: &Config) -> usize {
     match config.unread_answer_bytes {
@@ -248,7 +240,8 @@ fn client_buffer_bytes(config: &Config) -> usize {
 fn snapshot_source(node: &Arc<Node>) -> SnapshotSource {
     let node = node.clone();
     Arc::new(move || {
-        let ClientSnapshot { bytes, file, produce: fill } = node.storage().snapshot_file().map_err(|error| error.to_string())?;
+        let ClientSnapshot { bytes, file, produce: fill } =
+            node.storage().snapshot_file().map_err(|error| error.to_string())?;
         let fill = Box::new(move |to| fill(to).map_err(|error| error.to_string()));
         Ok(SnapshotExport { bytes, file, fill })
     })
@@ -259,7 +252,6 @@ impl Drop for Services {
         self.stop();
     }
 }
-
 
 fn reflection() -> Box<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync> {
     let service = tonic_reflection::server::Builder::configure()

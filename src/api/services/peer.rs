@@ -1,35 +1,27 @@
 //! Dispatches the gRPC calls of other members to the peer service.
 
-use futures_util::Stream;
-use tonic::codec::EncodeBody;
-use crate::proto::Codec;
-use ::http::Response;
-use ::http::header::CONTENT_TYPE;
-use super::call::{reject, serve};
 use std::net::SocketAddr;
-use ::http::Request;
-use futures_util::FutureExt;
+
+use ::http::header::CONTENT_TYPE;
+use ::http::{Request, Response};
+use futures_util::{FutureExt, Stream};
 use hyper::body::Incoming;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::Codec as _;
+use tonic::codec::{Codec as _, EncodeBody};
 use tonic::codegen::Service;
-use crate::api::middleware::peer_stream;
-use crate::api::middleware::message_count::PeerBody;
-use crate::api::middleware::unary;
-use crate::api::middleware::unary::UnaryRequest;
-use crate::api::router::GrpcHandler;
-use crate::api::router::ResponseFuture;
-use crate::api::router::service_name;
-use crate::api::router::unknown_method;
-use crate::api::grpc::limits::request_budget::RequestBudget;
-use crate::api::grpc::peer::LazyMessage;
-use crate::api::grpc::peer::PeerAuthFlag;
+
+use super::call::{reject, serve};
 use crate::api::grpc;
-use crate::proto::etcdserverpb::watch_server::Watch as _;
+use crate::api::grpc::limits::request_budget::RequestBudget;
+use crate::api::grpc::peer::{LazyMessage, PeerAuthFlag};
+use crate::api::middleware::message_count::PeerBody;
+use crate::api::middleware::peer_stream;
+use crate::api::middleware::unary::{self, UnaryRequest};
+use crate::api::router::{GrpcHandler, ResponseFuture, service_name, unknown_method};
+use crate::proto::Codec;
 use crate::proto::peer::Question;
-use crate::proto::peer::peer_server;
-use crate::proto::peer::peer_server::Peer as _;
+use crate::proto::peer::peer_server::{self, Peer as _};
 use crate::raft::transport::MESSAGE_BYTES_MAX;
 
 /// Size limit for a multiplexed peer request; enough to renew thousands of leases.
@@ -47,7 +39,6 @@ pub(super) struct PeerServices {
     /// Limits partial messages, which unauthenticated hosts can send too.
     request_budget: RequestBudget,
 }
-
 
 impl GrpcHandler for PeerServices {
     fn call(&self, mut request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
@@ -140,8 +131,9 @@ fn serve_multiplexed(peer: &grpc::peer::PeerService, request: Request<PeerBody<I
     Box::pin(std::future::ready(streaming_response(peer.serve_multiplexed(requests))))
 }
 
-
-fn streaming_response<A: Message + 'static>(messages: impl Stream<Item = Result<A, tonic::Status>> + Send + 'static) -> Response<Body> {
+fn streaming_response<A: Message + 'static>(
+    messages: impl Stream<Item = Result<A, tonic::Status>> + Send + 'static,
+) -> Response<Body> {
     let body = EncodeBody::new_server(Codec::<A, ()>::default().encoder(), messages, None, Default::default(), None);
     let mut response = Response::new(Body::new(body));
     response.headers_mut().insert(CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);

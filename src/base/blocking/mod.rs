@@ -16,11 +16,12 @@ mod threads;
 
 use std::sync::{Arc, OnceLock};
 
-#[cfg(not(feature = "simulation"))]
-use tokio::sync::oneshot;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
+
+#[cfg(not(feature = "simulation"))]
+use tokio::sync::oneshot;
 
 pub use deferred_drop::DropQueue;
 pub use single_flight::{SingleFlight, StartGuard};

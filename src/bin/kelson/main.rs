@@ -5,25 +5,27 @@
 mod args;
 mod client;
 mod cmd;
+mod common;
 mod console;
 mod etcdctl;
 mod etcdutl;
 mod printable;
 mod process;
+mod snapshot;
 mod table;
 mod terminal;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use args::native::{self, ROOT};
-use cmd::common::CLIENT_ROOT;
-use cmd::{
-    backup, check_config, dev, explain, grpc_proxy, inspect, migrate, proxy, recover, server, snapshot, tcp_proxy, top,
-    verify,
-};
 use kelson::config::{ETCD_VERSION, help, suggest};
 use kelson::internal::metrics;
+
+use args::native::{self, ROOT};
+use cmd::{
+    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, proxy, recover, server, tcp_proxy,
+    top, verify,
+};
 use process::startup::is_invoked_as;
 use process::{allocator, build_info, memory_tuning};
 

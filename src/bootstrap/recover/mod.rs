@@ -31,9 +31,7 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-pub use self::probe::Probe;
 use self::span::{Span, index_of};
-pub use self::survey::{Purpose, Survey, open_blobs, survey, uses_blob_files, watermark_path};
 use super::etcd_lineage;
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
@@ -45,13 +43,15 @@ use crate::persist::checkpoint::{self, BackendOpener, Checkpoint};
 use crate::persist::index_image::IndexImage;
 use crate::persist::snapshot::Snapshots;
 use crate::state::Store;
-use crate::storage::backend::open;
-use crate::storage::backend::{self, Backend};
+use crate::storage::backend::{self, Backend, open};
 use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::fs::{Disk, RealDisk, SimDisk, is_transient};
 use crate::storage::wal::{self, Wal, WalOptions, WalState};
+
+pub use self::probe::Probe;
+pub use self::survey::{Purpose, Survey, open_blobs, survey, uses_blob_files, watermark_path};
 
 /// Size of the checkpoint's read cache, in key and value bytes. Short entries use four times as
 /// much memory. The cache is small because few entries are read twice.

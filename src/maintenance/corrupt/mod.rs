@@ -13,10 +13,10 @@ mod peer_hashes;
 
 use std::collections::BTreeMap;
 
-pub use check::{initial_check, run_compaction, run_periodic};
-
 use crate::raft;
 use crate::state::{self, HashKv};
+
+pub use check::{initial_check, run_compaction, run_periodic};
 
 /// An error from a corruption check that failed or could not run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

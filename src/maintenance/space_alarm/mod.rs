@@ -17,6 +17,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pb::alarm_request::AlarmAction;
+
 use self::memory::MemoryGuard;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
@@ -24,7 +26,6 @@ use crate::raft::{Error, Node};
 use crate::state::Command;
 use crate::storage::fs::{Disk, OpenMode, parent_of};
 use crate::storage::write_gate::WriteGate;
-use pb::alarm_request::AlarmAction;
 
 /// Poll interval. Short enough for a disk that is being filled at full speed.
 const INTERVAL: Duration = Duration::from_millis(250);

@@ -47,6 +47,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch as channel};
 
+use self::image_policy::ImagePolicy;
+use self::record_group::DirtyGroups;
 use super::applied_state::DurablePosition;
 use super::index_image::{BackendState, ImageOrigin};
 use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority};
@@ -58,10 +60,8 @@ use crate::storage::backend::{self, Backend, WriteBatch};
 use crate::storage::blob_store::{BlobHandle, BlobStore};
 use crate::storage::wal::Wal;
 
-use self::image_policy::ImagePolicy;
 pub use self::image_policy::extra_shutdown_time;
 pub use self::load::{applied_state, load};
-use self::record_group::DirtyGroups;
 
 /// Maximum time between commits under a heavy write load.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,8 +3,7 @@
 
 use std::ops::ControlFlow;
 
-use super::record_group;
-use super::{APPLIED_STATE_KEY, CHUNK_BYTES, META_KEY, memory_budget_bytes};
+use super::{APPLIED_STATE_KEY, CHUNK_BYTES, META_KEY, memory_budget_bytes, record_group};
 use crate::base::memory_budget;
 use crate::base::tunable::Tunable;
 use crate::state::{RecordAccess, VersionedRecord, View};

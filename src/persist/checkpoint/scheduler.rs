@@ -123,8 +123,7 @@ impl Inner {
                 ControlFlow::Break(Interrupt::Close) => return,
                 ControlFlow::Break(Interrupt::Compact) => {
                     writer.compact_store_only(self);
-                    self.requests.lock().commit_soon |=
-                        *self.compacted.borrow() < writer.live.store.compact_revision();
+                    self.requests.lock().commit_soon |= *self.compacted.borrow() < writer.live.store.compact_revision();
                 }
                 ControlFlow::Continue(notified) => {
                     notified.await;
@@ -299,9 +298,8 @@ impl Writer {
         let entries = applied.saturating_sub(inner.index.load(Ordering::Acquire));
         // Opening reads the whole backend, which a new leader's no-op entry does not justify.
         let is_open = self.backend.is_some() || self.reopen.is_none() || inner.may_rekey.load(Ordering::Acquire);
-        let should_open = is_open
-            || entries >= ENTRIES_MIN
-            || self.live.store.revision() != inner.revision.load(Ordering::Acquire);
+        let should_open =
+            is_open || entries >= ENTRIES_MIN || self.live.store.revision() != inner.revision.load(Ordering::Acquire);
         self.needs_rekey(inner)
             || entries > 0 && should_open
             || !self.dropped.is_empty()

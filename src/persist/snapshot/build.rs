@@ -11,8 +11,8 @@ use openraft::storage::RaftSnapshotBuilder;
 use super::files::SnapshotFile;
 use super::{Snapshot, Snapshots, StateView};
 use crate::base::mutants::{Mutant, planted};
-use crate::persist::raft_types::TypeConfig;
 use crate::persist::LiveState;
+use crate::persist::raft_types::TypeConfig;
 
 /// Provides openraft with the newest finished snapshot, or writes one if openraft cannot proceed
 /// without it.

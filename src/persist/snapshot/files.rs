@@ -27,9 +27,7 @@ use crate::storage::blob_store::BlobStore;
 use crate::storage::disk_space::reserve_size_bytes;
 use crate::storage::encryption::Cipher;
 use crate::storage::etcd_snapshot::{self, HashCheck, WriteOptions};
-use crate::storage::fs::compressed;
-use crate::storage::fs::encrypted;
-use crate::storage::fs::{self, Disk, File, Kind, OpenMode, RealDisk, parent_of};
+use crate::storage::fs::{self, Disk, File, Kind, OpenMode, RealDisk, compressed, encrypted, parent_of};
 use crate::storage::temp_dir::ScratchDir;
 use crate::storage::write_gate::WriteGate;
 

@@ -18,9 +18,6 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-pub use build::SnapshotBuilder;
-pub use files::{IncomingSnapshot, SnapshotFile, Snapshots, StaleSnapshots};
-
 use super::applied_state::{AppliedState, LoadedState};
 use super::raft_types::TypeConfig;
 use crate::base::mutants::{Mutant, planted};
@@ -34,6 +31,9 @@ use crate::storage::etcd_snapshot::{
     self, Bucket, ConfState, FileSummary, Layout, SnapshotReader, SnapshotWriter, WriteOptions,
 };
 use crate::storage::fs::{Disk, File};
+
+pub use build::SnapshotBuilder;
+pub use files::{IncomingSnapshot, SnapshotFile, Snapshots, StaleSnapshots};
 
 /// A snapshot as openraft sees it: metadata and a handle to the file.
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;

@@ -1,12 +1,11 @@
 //! Checks of what Raft assumes but cannot verify: that a peer is the member it claims to be, that
 //! no member has lost acknowledged data, and that all members share one history and entry format.
 
-pub mod acks;
 pub mod divergence;
 pub mod entry_format;
 pub mod handshake;
 pub mod member_files;
 pub mod peer_auth;
-pub mod restore_digest;
+pub mod rejection;
 pub mod restored_member;
 pub mod rollback;

@@ -39,10 +39,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::rejection::Rejection;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::peer::{Envelope, MembersResponse};
 use crate::raft::Node;
-use crate::raft::peer_handler::Rejection;
 use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::{self, CallError, GROUP, Peer};
 

@@ -7,7 +7,8 @@ use prost::Message;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::raft::replication::{lazy_replication, network};
+use crate::raft::network;
+use crate::raft::transport::lazy_replication;
 
 /// Returns a client for the peer at `url`, and a snapshot in `dir` to send to it.
 async fn client_and_snapshot(url: String, dir: &Path) -> (network::RaftClient, snapshot::Snapshot) {

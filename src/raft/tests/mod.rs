@@ -2,10 +2,10 @@
 
 mod files;
 mod forward;
-mod retention;
 mod install;
 mod lagging_follower;
 mod read_index;
+mod retention;
 
 use std::io;
 use std::path::Path;
@@ -20,16 +20,14 @@ use super::batcher::Batcher;
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
 use super::*;
-use crate::maintenance::retention::Retention;
-use crate::maintenance::scrub::Scrubber;
-use crate::persist::snapshot;
-use crate::persist::raft_types::MemberInfo;
 use crate::base::clock::Clock;
 use crate::config::DiskReserve;
+use crate::maintenance::retention::Retention;
+use crate::maintenance::scrub::Scrubber;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::checkpoint::Checkpoint;
-use crate::persist::raft_types::TypeConfig;
-use crate::persist::snapshot::Snapshots;
+use crate::persist::raft_types::{MemberInfo, TypeConfig};
+use crate::persist::snapshot::{self, Snapshots};
 use crate::proto::peer;
 use crate::state::Response;
 use crate::storage::fs::{Disk as _, Faults, RealDisk, SimDisk};
@@ -200,9 +198,9 @@ async fn start_node_with_lease_observer(
         metrics: metrics(),
         clock: Clock::system(),
     };
-let node = Node::start(options, session, parts).await.unwrap();
-crate::maintenance::start_storage_tasks(&node, false);
-node
+    let node = Node::start(options, session, parts).await.unwrap();
+    crate::maintenance::start_storage_tasks(&node, false);
+    node
 }
 
 fn put(key: &str, value: &str) -> Command {
@@ -513,7 +511,11 @@ async fn snapshot_succeeds_after_disk_space_is_freed() {
     disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
     member.snapshot_now().await.unwrap();
     wait_until("the member warns", || !member.storage().warnings().is_empty()).await;
-    assert!(member.storage().warnings()[0].contains("disk full: the file system of /snapshots"), "{:?}", member.storage().warnings());
+    assert!(
+        member.storage().warnings()[0].contains("disk full: the file system of /snapshots"),
+        "{:?}",
+        member.storage().warnings()
+    );
     wait_until("the failure is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
     member.propose(put("k", "w")).await.unwrap();
 

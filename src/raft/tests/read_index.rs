@@ -1,9 +1,9 @@
 //! Checks the properties of openraft that `read_index` relies on.
 
+use std::collections::BTreeSet;
+
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
-
-use std::collections::BTreeSet;
 
 use super::*;
 use crate::persist::raft_types::{Membership, Vote};

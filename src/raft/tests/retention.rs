@@ -22,9 +22,6 @@ fn noise() -> impl FnMut() -> u8 {
     }
 }
 
-
-
-
 /// A snapshot of a store that only grows would fill the disk and free nothing.
 #[tokio::test]
 async fn nearly_full_disk_gets_a_snapshot_only_if_it_frees_space() {
@@ -42,7 +39,6 @@ async fn nearly_full_disk_gets_a_snapshot_only_if_it_frees_space() {
     member.shutdown().await;
 }
 
-
 /// All entries here are within `--snapshot-catchup-entries`.
 #[tokio::test]
 async fn wal_is_retained_for_backups_and_other_members() {
@@ -53,14 +49,14 @@ async fn wal_is_retained_for_backups_and_other_members() {
             let with_learner = raft_types::Membership::new(vec![[7].into()], both).unwrap();
             member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
         }
-fill(&member, 5, || b'v').await;
-let mut retention = Retention::new(member.clone(), !has_learner);
-retention.enforce(true).await;
-wait_until("Raft has the snapshot", || member.raft.metrics().borrow_watched().snapshot.is_some()).await;
-retention.purge().await;
-// The WAL handles requests in order, so a purge would precede this write.
-fill(&member, 1, || b'v').await;
-assert!(member.storage().wal.sizes().entry_bytes >= 6 * VALUE_BYTES as u64);
+        fill(&member, 5, || b'v').await;
+        let mut retention = Retention::new(member.clone(), !has_learner);
+        retention.enforce(true).await;
+        wait_until("Raft has the snapshot", || member.raft.metrics().borrow_watched().snapshot.is_some()).await;
+        retention.purge().await;
+        // The WAL handles requests in order, so a purge would precede this write.
+        fill(&member, 1, || b'v').await;
+        assert!(member.storage().wal.sizes().entry_bytes >= 6 * VALUE_BYTES as u64);
         member.shutdown().await;
     }
 }

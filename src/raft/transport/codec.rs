@@ -9,8 +9,8 @@ use openraft::vote::RaftLeaderId as _;
 
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
-use crate::proto::peer;
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
+use crate::proto::peer;
 use crate::storage::wal::{INDEX_MAX, LogEntry};
 
 /// The error for a peer message with a missing or invalid field.

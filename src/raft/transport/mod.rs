@@ -10,12 +10,16 @@
 //! `replication::network` uses it on behalf of openraft; `forward` and `read_index` use it for this
 //! member's own requests.
 
+pub mod acks;
 pub mod addresses;
 pub mod codec;
+pub mod commit_notify;
 pub mod conn_stats;
 pub mod connection;
 pub mod dial;
+pub mod lazy_replication;
 mod peer;
+pub mod restore_digest;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -28,13 +32,14 @@ use tokio::sync::watch as channel;
 use tonic::Code;
 
 use super::Identity;
-use super::guards::acks::Acks;
-use super::replication::lazy_replication::{LazyReplication, StreamTracker};
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::metrics::Metrics;
 use crate::persist::raft_types::{MemberInfo, Membership};
 use crate::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
+use acks::Acks;
+use lazy_replication::{LazyReplication, StreamTracker};
+
 pub use conn_stats::Io;
 pub use connection::{CallError, MESSAGE_BYTES_MAX};
 pub use dial::{

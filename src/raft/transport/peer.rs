@@ -18,15 +18,15 @@ use crate::persist::raft_types::{LogId, Vote};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::{self, Envelope};
 use crate::raft::Identity;
-use crate::raft::guards::acks::Acks;
-use crate::raft::guards::restore_digest::Origin;
-use crate::raft::replication::commit_notify::ClientActivity;
-use crate::raft::replication::lazy_replication::LazyReplication;
+use crate::raft::transport::acks::Acks;
 use crate::raft::transport::addresses::Addresses;
 use crate::raft::transport::codec::Malformed;
+use crate::raft::transport::commit_notify::ClientActivity;
 use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
+use crate::raft::transport::lazy_replication::LazyReplication;
+use crate::raft::transport::restore_digest::Origin;
 
 /// Minimum interval between redials while the peer's address reaches the wrong member.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);

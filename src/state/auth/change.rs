@@ -10,8 +10,7 @@ use prost::Message;
 
 use super::{Auth, Error, ROOT, User};
 use crate::base::mutants::{Mutant, planted};
-use crate::proto::authpb;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{authpb, etcdserverpb as pb};
 
 /// Generates [`Change`] from a table of variant, request type and tag. Tags are persisted and must
 /// never be reused.

@@ -10,20 +10,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use authpb::permission::Type;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 
 use super::meta::{AuthMeta, UserMeta};
 use crate::proto::authpb;
-use authpb::permission::Type;
+use ranges::RangeSet;
 
 mod change;
-pub mod permission;
 mod ranges;
 
 pub use change::Change;
-use ranges::RangeSet;
 
 /// The name of the superuser and of the superuser role.
 pub const ROOT: &str = "root";

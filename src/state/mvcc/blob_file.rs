@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::event::{Revision, SharedBatch};
-use super::image_codec::{ImageReader, ImageWriter};
 use crate::base::tunable::Tunable;
 use crate::proto::{Block, BlockChecksums, Record};
+use crate::state::event::{Revision, SharedBatch};
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Items between two entries of a blob file's sparse index.
 const ITEMS_PER_OFFSET: Tunable<usize> = Tunable::new(128, 3);

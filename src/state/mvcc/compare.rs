@@ -14,13 +14,13 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+
 use super::key_index::{KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::compare_steps;
 use crate::base::mutants::{Mutant, planted};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::{Fields, Record};
-use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::{Fields, Record, etcdserverpb as pb};
 
 /// All comparison targets.
 const TARGETS: [CompareTarget; 5] =

@@ -1,11 +1,11 @@
 //! etcd's `HashKV`: a checksum of the retained versions. For the same content, it is equal on every
 //! member and equal to etcd's.
 
-use super::event::Revision;
 use super::key_index::{KeyIndex, KeyRange, VersionRef};
 use super::revision_iter::{RecordAccess, VersionedRecord, iter_by_revision};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
+use crate::state::event::Revision;
 
 /// The result of a `HashKV` computation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::blob_file::BlobFile;
-use super::event::{Change, ChangeKind, EventBatch, SharedBatch};
-use super::image_codec::{ImageReader, ImageWriter};
 use super::key_index::KeyIndex;
 use crate::proto::Record;
+use crate::state::event::{Change, ChangeKind, EventBatch, SharedBatch};
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Batches per segment. With segments, growing the history never reallocates all of it under the
 /// lock.

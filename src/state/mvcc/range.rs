@@ -5,13 +5,13 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
+use pb::range_request::{SortOrder, SortTarget};
+
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::read_budget::{self, LOOKUP_STEPS, ReadBudget};
 use crate::base::mutants::{Mutant, planted};
-use crate::proto::Record;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::error::Error;
-use pb::range_request::{SortOrder, SortTarget};
 
 /// The records paged in between two cancellation checks, and the budget steps charged for such a
 /// batch.

@@ -9,11 +9,11 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::event::Revision;
 use super::evict_behind::EvictBehind;
 use super::key_index::{Entry, KeyIndex, PREFETCH_BATCH, VersionRef, prefetch_records};
 use crate::base::tunable::Tunable;
 use crate::proto::{Block, Record};
+use crate::state::event::Revision;
 
 /// The target number of versions per run, at 32 bytes each.
 const RUN_VERSIONS: Tunable<usize> = Tunable::new(1 << 19, 6);

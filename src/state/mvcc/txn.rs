@@ -6,17 +6,17 @@
 //!
 //! Called by `apply` and `view`.
 
+use pb::request_op::Request;
+use pb::response_op::Response;
+
 use super::compare;
 use super::key_index::{KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
 use super::write_txn::{INLINE_KEYS_READ_MAX, WriteTxn};
+use crate::base::tunable::Tunable;
 use crate::proto::etcdserverpb as pb;
 use crate::state::error::Error;
-use pb::request_op::Request;
-use pb::response_op::Response;
-
-use crate::base::tunable::Tunable;
 
 /// The number of keys that can be compared in the time of one write.
 const STEPS_PER_WRITE: u64 = 16;

@@ -4,7 +4,6 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::event::Revision;
 use super::hash::{self, HashKv};
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
@@ -12,9 +11,9 @@ use super::read_budget::ReadBudget;
 use super::revision_iter::{RecordAccess, VersionedRecord};
 use super::txn;
 use super::write_txn::WriteTxn;
-use crate::proto::Record;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::error::Error;
+use crate::state::event::Revision;
 
 /// One page of a range; see [`View::page`].
 #[derive(Clone, Debug, Default, PartialEq)]

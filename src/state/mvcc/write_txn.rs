@@ -6,17 +6,16 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 use super::key_index::{KeyIndex, KeyRange, NEWEST, Version};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
 use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::{Put, Record};
+use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::error::Error;
+use crate::state::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 use crate::state::lease::{LeaseMove, Leases};
-use crate::state::response::{DeferredRange, ResponseMode};
+use crate::state::mvcc::response::{DeferredRange, ResponseMode};
 
 /// The most keys that a transaction's ranges read while it is applied. Larger ranges are deferred.
 /// It is small in tests, so that they exercise both paths.

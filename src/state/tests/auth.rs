@@ -1,9 +1,10 @@
 //! Tests of users, roles and permission checks.
 
+use authpb::permission::Type;
+
 use super::*;
 use crate::proto::authpb;
 use crate::state::auth::{Access, Auth, Caller, Change, Error, Login, ROOT};
-use authpb::permission::Type;
 
 fn add_user(name: &str) -> Change {
     Change::UserAdd(pb::AuthUserAddRequest {

@@ -1,9 +1,10 @@
 //! One test per feature. Unless noted otherwise, the expected results were recorded from etcd
 //! 3.7.3.
 
-use super::*;
 use pb::request_op::Request;
 use pb::response_op::Response as OpResponse;
+
+use super::*;
 
 fn get(store: &Store, key: &str) -> String {
     format_records(&store.view().range(&range(key, "")).unwrap().kvs)

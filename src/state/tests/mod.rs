@@ -9,8 +9,7 @@ mod property;
 use bytes::Bytes;
 
 use super::*;
-use crate::proto::Record;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{Record, etcdserverpb as pb};
 
 fn put(key: &str, value: &str) -> Command {
     Command::Put(pb::PutRequest { key: bytes(key), value: bytes(value), ..pb::PutRequest::default() })

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::*;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 use pb::response_op::Response as OpResponse;
+
+use super::*;
 
 type Map = BTreeMap<Vec<u8>, Kv>;
 

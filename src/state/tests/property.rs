@@ -1,5 +1,7 @@
 //! Property tests that run random command sequences against both the store and the reference model.
 
+use pb::compare::TargetUnion;
+use pb::request_op::Request;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -7,8 +9,6 @@ use proptest::test_runner::TestRunner;
 
 use super::model::{Model, ModelEvent, in_range, record};
 use super::*;
-use pb::compare::TargetUnion;
-use pb::request_op::Request;
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
 /// prefixes of others, some contain zero bytes, and some are long.

@@ -1,12 +1,13 @@
 //! Opens the on-disk [`Backend`]. Only this module names the implementation. Startup, verification
-//! and salvage get their backend here and depend only on the trait, which `tests/tidy.rs` enforces.
+//! and salvage get their backend here and depend only on the trait, which `tests/tidy` enforces.
 
 use std::io;
 use std::path::Path;
 
 use super::sled::SledBackend;
-pub use super::sled::SledConfig as Options;
 use super::{Backend, Error};
+
+pub use super::sled::SledConfig as Options;
 
 /// The result of [`open`].
 pub struct OpenedBackend {

@@ -47,18 +47,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::error::Error;
 use self::error::io_error;
-pub use self::etcd_files::{EtcdFiles, frozen_database_note};
-pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant, is_vacant_for_wal};
 use self::keys::DeferredKeys;
 use self::locks::Locks;
-pub use self::survey::{Contents, classify, is_restoring};
 use self::survey::{Purpose, Survey};
 use super::etcd_wal;
 use super::fs::{self, Disk, Kind, OpenMode};
 use super::write_gate::WriteGate;
 use crate::storage::encryption::Cipher;
+
+pub use self::error::Error;
+pub use self::etcd_files::{EtcdFiles, frozen_database_note};
+pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant, is_vacant_for_wal};
+pub use self::survey::{Contents, classify, is_restoring};
 
 /// Layout version. Releases that kept `version` only next to `member/` read the same format.
 pub const FORMAT: u32 = 1;

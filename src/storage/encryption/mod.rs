@@ -21,14 +21,14 @@ use parking_lot::RwLock;
 use prost::Message;
 use ring::rand::{SecureRandom, SystemRandom};
 
-pub use data_key::{DataKey, OVERHEAD_BYTES};
-pub use error::Error;
-pub use key_provider::missing_key_error;
-
 use crate::config::Encryption;
 use crate::proto::keys::{WrappedKey, WrappedKeys};
 use data_key::KEY_BYTES;
 use key_provider::KeyProviders;
+
+pub use data_key::{DataKey, OVERHEAD_BYTES};
+pub use error::Error;
+pub use key_provider::missing_key_error;
 
 const MAGIC: &[u8; 8] = b"kelsonky";
 

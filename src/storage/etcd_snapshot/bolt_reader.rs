@@ -15,8 +15,7 @@ use super::layout::{
     u32_at, u64_at,
 };
 use super::{Error, io_error};
-use crate::storage::fs::compressed;
-use crate::storage::fs::{Disk, File, OpenMode, Stream};
+use crate::storage::fs::{Disk, File, OpenMode, Stream, compressed};
 
 /// Size limit for a page including its overflow pages. etcd's value limit is far lower.
 const NODE_BYTES_MAX: u64 = 1 << 30;

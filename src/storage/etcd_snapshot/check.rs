@@ -8,8 +8,7 @@ use ring::digest::{Context, SHA256};
 use super::bolt_writer::finish_hash;
 use super::layout::HASH_BYTES;
 use super::{Error, io_error};
-use crate::storage::fs::compressed;
-use crate::storage::fs::{Disk, File, OpenMode};
+use crate::storage::fs::{Disk, File, OpenMode, compressed};
 
 /// A hash verification in progress.
 pub struct HashCheck {

@@ -32,6 +32,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::proto::authpb;
+use crate::storage::backend::RevisionKey;
+
 pub use self::bolt_reader::{Cursor, Entry};
 pub use self::bolt_writer::Layout;
 pub use self::check::HashCheck;
@@ -40,8 +43,6 @@ pub use self::live_keys::{LiveKeySummary, LiveKeys};
 pub use self::reader::{Records, SnapshotReader};
 pub use self::rewrite::rewrite;
 pub use self::writer::{FileSummary, SnapshotWriter, WriteOptions};
-use crate::proto::authpb;
-use crate::storage::backend::RevisionKey;
 
 mod bolt_reader;
 mod bolt_writer;

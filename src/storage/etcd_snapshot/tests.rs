@@ -1,13 +1,12 @@
 //! Tests reading etcd's files, round trips through the writer, and handling of corrupt input.
 
-use proptest::prelude::*;
-
 use std::fs;
 use std::sync::Arc;
 
+use proptest::prelude::*;
+
 use super::*;
-use crate::proto::Put;
-use crate::proto::Record;
+use crate::proto::{Put, Record};
 use crate::storage::fs::RealDisk;
 
 /// Written by etcd 3.7.3: three puts, a delete, a leased key, a 9,000-byte value, a compaction at 3, a user, a role.

@@ -21,15 +21,16 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use prost::Message;
 
+use self::message::{CRC, ENTRY, METADATA, Metadata, Record, SNAPSHOT, STATE};
+use self::segment::Segment;
+use super::etcd_snapshot::{Error, io_error};
+use super::fs::{self, Disk};
+
 pub use self::members::Members;
 #[cfg(test)]
 pub use self::members::encode as encode_members;
-use self::message::{CRC, ENTRY, METADATA, Metadata, Record, SNAPSHOT, STATE};
 pub use self::message::{ConfChange, ConfState, Entry, HardState, Snapshot};
-use self::segment::Segment;
 pub use self::tail::{Tail, tail};
-use super::etcd_snapshot::{Error, io_error};
-use super::fs::{self, Disk};
 
 mod members;
 mod message;

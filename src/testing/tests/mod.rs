@@ -4,10 +4,9 @@
 mod stopping;
 
 use super::*;
-use crate::client;
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::raft;
 use crate::state::Command;
+use crate::{client, raft};
 
 async fn put(cluster: &Cluster, index: usize, key: &str) -> Result<i64, tonic::Status> {
     let request = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..pb::PutRequest::default() };

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use aws_lc_rs::signature::{self as lc, ParsedPublicKey, RsaPublicKeyComponents, UnparsedPublicKey};
+use aws_lc_rs::signature as lc;
+use aws_lc_rs::signature::{ParsedPublicKey, RsaPublicKeyComponents, UnparsedPublicKey};
 use rustls::SignatureScheme;
 
 use super::der::{INTEGER, NULL, Reader, constructed};

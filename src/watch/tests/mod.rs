@@ -18,9 +18,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{CompactedAt, History, Hub, Options, StreamOptions, WatchStream};
-use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::{Put, Record};
+use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::{Change, ChangeKind, EventBatch};
 
 /// An in-memory [`History`] that supports compaction and fault injection.

@@ -19,6 +19,9 @@ use crate::state::auth::{self, Auth, Caller, Login};
 use crate::state::{self, ApplyResult, Authorizer, Command, Store};
 use crate::tls::ClientIdentity;
 use crate::watch;
+use claims::UserClaims;
+use token::{SimpleTokens, Tokens};
+use verified::VerifiedLogin;
 
 mod claims;
 #[cfg_attr(not(feature = "full"), path = "jwt/absent.rs")]
@@ -27,10 +30,7 @@ pub mod password;
 pub mod token;
 mod verified;
 
-use claims::UserClaims;
-use token::{SimpleTokens, Tokens};
 pub use verified::ValidUntil;
-use verified::VerifiedLogin;
 
 /// The headers that carry a token. Browsers and scripts use `Authorization`.
 const TOKEN: HeaderName = HeaderName::from_static("token");

@@ -12,8 +12,7 @@ use sha2::Sha256;
 
 use crate::api::grpc::Error;
 use crate::base::blocking::Pool;
-use crate::state::Store;
-use crate::state::auth;
+use crate::state::{Store, auth};
 
 /// bcrypt ignores input beyond this length.
 const PASSWORD_BYTES_MAX: usize = 72;

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pb::request_op::Request as Op;
 use tonic::{Request, Response, Status};
 
 use super::authn::{Authenticator, Credentials};
@@ -19,7 +20,6 @@ use crate::metrics::Op as Kind;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
 use crate::state::{self, ApplyResult, Command, ReadBudget, Response as StateResponse, Store, View, WaiterToken};
-use pb::request_op::Request as Op;
 
 mod stream;
 

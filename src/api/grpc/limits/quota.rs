@@ -13,8 +13,9 @@ use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
 use crate::raft::quota::used_bytes;
-pub use crate::raft::quota::{lease_cost, put_cost, txn_cost};
 use crate::state::{self, Command};
+
+pub use crate::raft::quota::{lease_cost, put_cost, txn_cost};
 
 /// Rejects writes that would exceed the quota. Shared by the KV and Lease services.
 pub struct Quota {

@@ -1,7 +1,6 @@
 //! etcd's Maintenance service: status, alarms, hashes, snapshots, defragmentation, leadership
 //! transfer and downgrade.
 
-use crate::maintenance::disk_usage::{DiskUsage, db_file_bytes};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -16,6 +15,7 @@ use super::{Error, Limits, header};
 use crate::base::blocking::Pool;
 use crate::config::go_parse::byte_size;
 use crate::config::{ETCD_VERSION, minor_of};
+use crate::maintenance::disk_usage::{DiskUsage, db_file_bytes};
 use crate::metrics::Mvcc;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::membership::Change;
@@ -51,9 +51,21 @@ pub struct Maintenance {
 
 impl Maintenance {
     /// Creates the service. `snapshot` produces the data for the `Snapshot` RPC.
-    pub fn new(access: Arc<Authenticator>, limits: Limits, snapshot: SnapshotSource, disk_usage: Option<Arc<DiskUsage>>) -> Self {
+    pub fn new(
+        access: Arc<Authenticator>,
+        limits: Limits,
+        snapshot: SnapshotSource,
+        disk_usage: Option<Arc<DiskUsage>>,
+    ) -> Self {
         let exporter = Arc::new(SnapshotExporter::new(snapshot, snapshot::Timeouts::default()));
-        Self { node: access.node().clone(), access, limits, exporter, disk_usage, hash_pool: Pool::new(1, QUEUED_HASHES_MAX) }
+        Self {
+            node: access.node().clone(),
+            access,
+            limits,
+            exporter,
+            disk_usage,
+            hash_pool: Pool::new(1, QUEUED_HASHES_MAX),
+        }
     }
 
     /// Activates, deactivates or lists alarms. As in etcd, listing also goes through Raft.
@@ -104,10 +116,11 @@ impl Maintenance {
     /// # Errors
     /// Fails if the revision is compacted or in the future.
     pub async fn hash_kv(&self, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Error> {
-        let HashKv { hash, compact_revision, revision } = match self.node.storage().state.compactions.hash(request.revision).await {
-            Some(hash) => hash,
-            None => self.hash_at(request.revision, |mvcc| &mvcc.hash_rev_seconds).await?,
-        };
+        let HashKv { hash, compact_revision, revision } =
+            match self.node.storage().state.compactions.hash(request.revision).await {
+                Some(hash) => hash,
+                None => self.hash_at(request.revision, |mvcc| &mvcc.hash_rev_seconds).await?,
+            };
         let header = header::current(&self.node);
         Ok(pb::HashKvResponse { header, hash, compact_revision, hash_revision: revision })
     }
@@ -194,7 +207,9 @@ impl Maintenance {
         tracing::info!("starting defragment");
         let meter = self.node.meter();
         let started = meter.clock.now();
-        if let Some(disk_usage) = &self.disk_usage { disk_usage.reclaim().await; }
+        if let Some(disk_usage) = &self.disk_usage {
+            disk_usage.reclaim().await;
+        }
         meter.metrics.disk.backend_defrag_seconds.observe(meter.since(started).as_secs_f64());
         tracing::info!("finished defragment");
         pb::DefragmentResponse { header: None }

@@ -24,6 +24,7 @@ use crate::proto::peer::peer_server::{self, Peer as _};
 use crate::proto::peer::{self, Question, Reply};
 use crate::raft::peer_handler::{Rejection, RequestError};
 use crate::raft::{self, Node, resync};
+
 pub use lazy_decode::LazyMessage;
 
 /// Maximum number of queued hash requests.

@@ -15,9 +15,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use pb::request_op::Request;
+
 use super::Error;
 use crate::proto::etcdserverpb as pb;
-use pb::request_op::Request;
 
 /// The keys that a branch puts and the ranges that it deletes.
 #[derive(Default)]

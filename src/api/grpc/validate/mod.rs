@@ -4,6 +4,7 @@
 //! on the store's contents belong to the state machine.
 
 use http::{HeaderMap, HeaderName};
+use pb::request_op::Request;
 use prost::Message;
 use prost::encoding::encoded_len_varint;
 
@@ -12,7 +13,6 @@ use crate::base::mutants::{Mutant, planted};
 use crate::config::Url;
 use crate::proto::etcdserverpb as pb;
 use crate::state::TTL_SECONDS_MAX;
-use pb::request_op::Request;
 
 pub mod intervals;
 

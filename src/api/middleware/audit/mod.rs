@@ -32,6 +32,7 @@ use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
+use pb::watch_request::RequestUnion;
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use rustix::fs::OFlags;
@@ -48,7 +49,6 @@ use crate::config::{AuditFilter, AuditLog};
 use crate::logging::{RotatingFile, Rotation};
 use crate::metrics::code_name;
 use crate::proto::etcdserverpb as pb;
-use pb::watch_request::RequestUnion;
 use writer::{AuditEntry, Backlog, CapturedMessage, Writer, payload};
 
 /// Capacity of the writer's queue.

@@ -1,7 +1,8 @@
 //! Renders help and usage text in cobra's layout. A `path` lists the commands from the root to the
 //! selected command.
 
-use super::{Command, Flag, Kind, quote::quote};
+use super::quote::quote;
+use super::{Command, Flag, Kind};
 
 /// Returns the full name of a command, such as `etcdctl lease grant`.
 pub fn full_name(path: &[&'static Command]) -> String {

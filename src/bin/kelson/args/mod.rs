@@ -20,12 +20,12 @@ use std::io::{self, IsTerminal, Write};
 use std::pin::Pin;
 use std::process::ExitCode;
 
+use crate::console::print_error;
+use crate::process::startup::is_invoked_as;
+
 pub use flag::{Flag, Kind, duration, int, interval, list, option, switch, text, uint};
 pub use matches::{Matches, env_var_suffix};
 pub use native::CommandError;
-
-use crate::console::print_error;
-use crate::process::startup::is_invoked_as;
 
 /// The function that executes a command.
 pub type Handler = fn(Matches) -> Pin<Box<dyn Future<Output = Result<(), ExitError>>>>;

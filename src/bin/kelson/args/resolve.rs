@@ -5,7 +5,8 @@ use std::ffi::OsString;
 
 use kelson::config::suggest::{did_you_mean, is_similar};
 
-use super::{Command, ExitError, Flag, Kind, help, quote::quote};
+use super::quote::quote;
+use super::{Command, ExitError, Flag, Kind, help};
 
 /// The implicit `--help` flag of every command. It is unknown during resolution unless a command
 /// declares it, so the argument after it is skipped as its value.

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson::Config;
-use kelson::config::Discovery;
-use kelson::config::endpoint;
 use kelson::config::go_parse::{byte_size, parse_duration_or_zero};
+use kelson::config::{Discovery, endpoint};
 use kelson::internal::api::grpc::maintenance::UNLESS_ENCRYPTED;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;

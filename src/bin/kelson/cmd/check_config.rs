@@ -15,7 +15,7 @@ use kelson::internal::tls::Transports;
 use rustix::fs::{Access, access};
 
 use crate::args::{Command, exit, native};
-use crate::cmd::common::report_config_error;
+use crate::common::report_config_error;
 use crate::console::print;
 
 /// The `check-config` command.

@@ -9,7 +9,7 @@ use kelson::config::go_parse::byte_size;
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
-use crate::client::cluster_status::{Cluster, MemberStatus, Poller, Sample, require_status};
+use crate::cmd::cluster_status::{Cluster, MemberStatus, Poller, Sample, require_status};
 use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable, shorten};
 use crate::table::{compact_table, table};
 use crate::terminal::{self, Screen};

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::args::{Command, CommandError, Flag, Matches, option};
 use crate::client::session::{self, Session, Source};
-use crate::cmd::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
+use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
 
 /// The `verify` command.
 pub const COMMAND: Command = Command {

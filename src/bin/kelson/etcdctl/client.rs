@@ -6,12 +6,11 @@
 
 use std::cell::Cell;
 use std::error::Error as _;
-use std::fmt;
-use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::StreamExt;

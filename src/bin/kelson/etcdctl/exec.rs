@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::args::quote::quote;
 use crate::args::{ExitError, exit};
-use crate::etcdutl::go_error_text;
+use crate::common::go_error_text;
 
 /// Go's exit code for a child killed by a signal.
 const EXIT_SIGNALED: u8 = 255;

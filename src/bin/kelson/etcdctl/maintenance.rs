@@ -13,7 +13,7 @@ use super::print::Output;
 use super::refresh::{self, Report, WATCH};
 use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr};
 use crate::client::session::{ConnectOptions, Session, Source};
-use crate::cmd::snapshot;
+use crate::snapshot;
 
 /// The `alarm` command.
 pub const ALARM: Command = Command {

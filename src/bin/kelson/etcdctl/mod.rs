@@ -21,16 +21,15 @@ mod print;
 mod refresh;
 mod requests;
 mod resumable_watch;
-mod role;
 mod split;
 mod txn;
-mod user;
 mod watch;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use crate::args::{self, Command, ExitError, Flag, Matches, complete, duration, help, int, list, switch, text};
+use auth::{role, user};
 
 /// Group headings in the command list.
 const GROUP_KV: &str = "Key-value commands";

@@ -18,9 +18,10 @@ use kelson::internal::storage::fs::RealDisk;
 use crate::args::{
     self, Command, ExitError, Flag, Matches, complete, duration, exit, int, print, print_stderr, switch, text, uint,
 };
-use crate::cmd::snapshot::output::{self, Item};
-use crate::cmd::snapshot::{hashkv, restore, status};
+use crate::common::go_error_text;
 use crate::etcdctl;
+use crate::snapshot::output::{self, Item};
+use crate::snapshot::{hashkv, restore, status};
 
 const ROOT: Command = Command {
     name: "etcdutl",
@@ -162,13 +163,6 @@ fn require_exists(file: &str) -> Result<(), ExitError> {
         Ok(_) => Ok(()),
         Err(error) => Err(ExitError::error(format!("stat {file}: {}", go_error_text(&error)))),
     }
-}
-
-/// Formats an OS error like Go: with a lowercase initial and without the error number.
-pub fn go_error_text(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    text[..1].to_lowercase() + &text[1..]
 }
 
 fn check_format(matches: &Matches) -> Result<(), ExitError> {

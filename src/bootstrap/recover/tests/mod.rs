@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::logging::capture_logs;
-use crate::persist::index_image::{self as index_image, BackendState};
+use crate::persist::index_image;
+use crate::persist::index_image::BackendState;
 use crate::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
 use crate::persist::snapshot::StateView;
 use crate::proto::etcdserverpb as pb;
@@ -309,7 +310,7 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
         clock: Clock::system(),
     };
     let node = Node::start(options, session_id, parts).await.unwrap();
-crate::maintenance::start_storage_tasks(&node, false);
+    crate::maintenance::start_storage_tasks(&node, false);
     node.ready().await.unwrap();
     node
 }

@@ -57,7 +57,8 @@ impl Member {
         let Checkpoint(inner) =
             Checkpoint::new(None, reopen, Some(blob_store), durable, Clock::system(), Box::new(|_| ()))
                 .with_images(&wal, origin);
-        let writer = inner.take_writer(live_state(store.unwrap_or_else(Store::new), applied.unwrap_or_default())).unwrap();
+        let writer =
+            inner.take_writer(live_state(store.unwrap_or_else(Store::new), applied.unwrap_or_default())).unwrap();
         Self { inner, writer, wal, files, backend }
     }
 

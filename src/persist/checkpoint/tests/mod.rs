@@ -6,8 +6,6 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::sync_channel;
 use std::{io, thread};
 
-mod images;
-
 use super::compaction::{HASH_TIMEOUT, REMOVAL_STEP_RECORDS};
 use super::*;
 use crate::base::clock::Clock;
@@ -22,6 +20,8 @@ use crate::storage::backend::sled::{SledBackend, SledConfig};
 use crate::storage::backend::{Error, Visitor};
 use crate::storage::blob_store::BlobMeta;
 use crate::storage::fs::{RealDisk, SimDisk};
+
+mod images;
 
 /// A value size at which a few records fill a write batch.
 const LARGE_VALUE_BYTES: usize = 3 << 20;

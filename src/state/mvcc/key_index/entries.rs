@@ -11,7 +11,7 @@ use super::sparse::{SparseArray, bits_from, is_bit_set, mask, take_exact, with_g
 use super::versions::{Garbage, PACKED_UNDER_LOCK_MAX, Version, VersionRef, Versions, pack_flushed};
 use crate::base::tunable::Tunable;
 use crate::proto::Record;
-use crate::state::mvcc::event::Revision;
+use crate::state::event::Revision;
 
 /// While a key has more versions on the heap, its flushed versions are packed in batches of this
 /// size.

@@ -12,8 +12,8 @@ use super::list::List;
 use super::packed::PackedVersions;
 use super::versions::{IndexMemory, Version, VersionRef};
 use crate::proto::Record;
-use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::ImageWriter;
+use crate::state::event::Revision;
+use crate::state::image_codec::ImageWriter;
 
 /// A borrowed index entry. The key is not stored separately, but read from the newest record.
 #[derive(Clone, Copy, Debug)]

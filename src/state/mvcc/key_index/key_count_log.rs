@@ -11,7 +11,7 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::list::{HasRevision, List};
 use crate::base::tunable::Tunable;
-use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Items per run: few enough to copy cheaply when a view shares the run.
 const RUN_MAX: Tunable<usize> = Tunable::new(128, 4);

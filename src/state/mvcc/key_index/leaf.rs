@@ -10,8 +10,8 @@ use super::separators::shortest_separator;
 use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
 use super::versions::{Garbage, Version, Versions};
 use crate::base::tunable::Tunable;
-use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
+use crate::state::event::Revision;
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// The most entries per leaf. Tests use small nodes, so that a few keys make a deep tree.
 pub const LEAF_MAX: Tunable<usize> = Tunable::new(64, 8);

@@ -28,23 +28,23 @@ use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use crate::base::tunable::Tunable;
+use crate::proto::{Block, Record};
+use crate::state::event::Revision;
+use crate::state::image_codec::{ImageReader, ImageWriter};
 use blob_table::BlockTable;
 use branch::BRANCH_MAX;
 use entries::Entries;
-pub use entry::Entry;
 use key_count_log::KeyCountLog;
 use leaf::LEAF_MAX;
 use node::Subtree;
-pub use prefetch::{PREFETCH_BATCH, prefetch_records};
-pub use search::{HEAD_BYTES, head};
 use stats::{Bounds, Stats};
 use versions::IndexMemory;
-pub use versions::{Garbage, Version, VersionRef, Versions};
 
-use super::event::Revision;
-use super::image_codec::{ImageReader, ImageWriter};
-use crate::base::tunable::Tunable;
-use crate::proto::{Block, Record};
+pub use entry::Entry;
+pub use prefetch::{PREFETCH_BATCH, prefetch_records};
+pub use search::{HEAD_BYTES, head};
+pub use versions::{Garbage, Version, VersionRef, Versions};
 
 /// A sentinel main revision that selects the latest state.
 pub const NEWEST: i64 = i64::MAX;

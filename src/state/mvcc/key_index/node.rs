@@ -18,8 +18,8 @@ use super::sparse::mask;
 use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
 use super::versions::{Garbage, IndexMemory, Version};
 use crate::proto::Record;
-use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
+use crate::state::event::Revision;
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// A node with its statistics. All `blocks` parameters must be the owning index's table.
 #[derive(Clone, Debug)]

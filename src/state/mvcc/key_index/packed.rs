@@ -19,7 +19,7 @@ use triomphe::ThinArc;
 
 use super::list::{List, RemovedItems};
 use crate::base::tunable::Tunable;
-use crate::state::mvcc::event::Revision;
+use crate::state::event::Revision;
 
 /// The longest run that is stored inline. Tests use short runs, so that a few versions exercise
 /// every representation.

@@ -2,7 +2,7 @@
 //! view has pinned does not copy them.
 
 use super::search::{common_prefix_len, find, head};
-use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Sorted separators in one buffer. Child `i` of a branch holds the keys with
 /// `get(i - 1) <= key < get(i)`.

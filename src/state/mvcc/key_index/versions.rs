@@ -10,8 +10,8 @@ use super::list::{HasRevision, List, RemovedItems};
 use super::packed::{DroppedVersions, PackedVersion, PackedVersions};
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Block, Record};
-use crate::state::mvcc::event::Revision;
-use crate::state::mvcc::image_codec::{ImageReader, ImageWriter};
+use crate::state::event::Revision;
+use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// The most versions of one key that are packed at once under the store's lock. A version left on
 /// the heap can block millions of later ones. That backlog is packed as further versions are

@@ -14,9 +14,11 @@ use std::fs;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use super::entry::TAG_BLOB;
 use super::sync::{io_error, sync_dir};
 use crate::storage::backend::{BlobRef, Error, is_reserved};
+
+/// First byte of a sled entry that refers to a value in a blob file.
+pub(super) const TAG_BLOB: u8 = 2;
 
 /// Name of the blob directory inside sled's directory.
 pub const BLOB_DIR: &str = "values";

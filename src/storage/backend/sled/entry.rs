@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::blob_refs::{BLOB_REF_BYTES, decode_blob_ref};
+use super::blob_refs::{BLOB_REF_BYTES, TAG_BLOB, decode_blob_ref};
 use super::{Db, SledBackend};
 use crate::storage::backend::{Error, RESERVED};
 
@@ -10,7 +10,6 @@ use crate::storage::backend::{Error, RESERVED};
 pub(super) const CHUNK_BYTES: usize = 16 << 10;
 const TAG_INLINE: u8 = 0;
 const TAG_CHUNKED: u8 = 1;
-pub(super) const TAG_BLOB: u8 = 2;
 
 impl SledBackend {
     pub(super) fn encrypt<'a>(&self, key: &[u8], value: &'a [u8]) -> Cow<'a, [u8]> {

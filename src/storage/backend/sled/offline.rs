@@ -8,10 +8,9 @@
 //! `APPLIED` is a hint: it is written before a flush and never synced. Startup uses it only to
 //! decide whether a copy of the backend is worth examining.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::{fs, io};
 
 use super::SledBackend;
 use super::blob_refs::BLOB_DIR;

@@ -5,16 +5,17 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::time::Duration;
 use std::{fs, mem, thread};
 
 use super::blob_refs::BlobTracker;
 use super::hang_detector::{HangDetector, POLL_INTERVAL};
-use super::manifest::ContentChecksum;
-use super::quarantine::{advance_generation, discard_outdated, is_lock_leaked, quarantine, remove_other_generations};
+use super::manifest::{self, ContentChecksum};
+use super::quarantine::{
+    LOCK_RETRY_DELAY, advance_generation, discard_outdated, is_lock_leaked, quarantine, remove_other_generations,
+};
 use super::sync::{io_error, sync_dir, sync_tree};
 use super::write::Change;
-use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_free_space, manifest, sled_dir};
+use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_free_space, sled_dir};
 use crate::base::mutants::{Mutant, planted};
 use crate::storage::backend::{Backend, Error, RESERVED};
 use crate::storage::encryption::{Cipher, DataKey};
@@ -34,7 +35,6 @@ const FIRST_GENERATION: u32 = 1;
 /// Number of attempts to open a locked database. The threads of a closed instance release the lock
 /// after a short delay.
 const LOCK_ATTEMPTS: u32 = 100;
-pub(super) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl SledBackend {
     /// Opens the backend, or creates it if absent, and verifies its entries against the content

@@ -9,6 +9,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
@@ -17,6 +18,8 @@ use super::manifest::{self, Manifest};
 use super::sync::{io_error, sync_dir};
 use super::{SLED_DIR, sled_dir};
 use crate::storage::backend::Error;
+
+pub(super) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Number of quarantined directories kept for inspection. Older ones are deleted.
 const QUARANTINED_MAX: u32 = 3;
@@ -33,7 +36,7 @@ pub fn is_lock_leaked(dir: &Path) -> bool {
     (0..LOCK_PROBES).all(|_| {
         let is_held = flock(&current, FlockOperation::NonBlockingLockExclusive).is_err();
         if is_held {
-            std::thread::sleep(super::open::LOCK_RETRY_DELAY);
+            std::thread::sleep(LOCK_RETRY_DELAY);
         }
         is_held
     })

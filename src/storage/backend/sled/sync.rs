@@ -11,7 +11,8 @@
 //! has not synced.
 
 use std::fs::{self, File};
-use std::io::{self as std_io, ErrorKind};
+use std::io as std_io;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::storage::backend::Error;

@@ -7,8 +7,9 @@ use std::{fs, thread};
 
 use proptest::prelude::*;
 
+use super::blob_refs::TAG_BLOB;
 use super::cache::{SCAN_CACHE_BYTES_MAX, SMALL_ENTRIES_MAX, scaled_cache_limit};
-use super::entry::{CHUNK_BYTES, TAG_BLOB};
+use super::entry::CHUNK_BYTES;
 use super::open::{HANG_REASON, UNFINISHED};
 use super::*;
 use crate::base::memory_budget;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use pb::range_request::{SortOrder, SortTarget};
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -17,7 +18,6 @@ use super::{Error, INLINE_STEPS};
 use crate::base::blocking::{Pool, PoolError};
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::{self, ReadBudget, Store, View};
-use pb::range_request::{SortOrder, SortTarget};
 
 /// Target size of a message's records. A larger record is sent in a message of its own.
 const MESSAGE_BYTES: usize = 512 * 1024;

@@ -11,7 +11,7 @@ use kelson::{Config, Server};
 
 use super::{FROM, open};
 use crate::args::{Command, CommandError, Matches, exit};
-use crate::cmd::common::{KEY_FILE, KMS, encryption};
+use crate::common::{KEY_FILE, KMS, encryption};
 
 /// The `drill` command.
 pub const COMMAND: Command = Command {

@@ -15,9 +15,9 @@ use kelson::internal::backup::{self, timestamp};
 use serde_json::{Value, json};
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
-use crate::cmd::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
-use crate::cmd::snapshot::plaintext::{self, OutputMode};
-use crate::cmd::snapshot::restore;
+use crate::common::{KEY_FILE, KMS, WRITE_OUT, encryption, is_json, json_line};
+use crate::snapshot::plaintext::{self, OutputMode};
+use crate::snapshot::restore;
 
 /// The `backup` command group.
 pub const GROUP: Command = Command {

@@ -10,19 +10,19 @@ use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use control::ControlServer;
 use kelson::Config;
 use kelson::config::{self, LogLevel, Parsed, suggest};
 use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
-use writer::WriteStats;
 
 use crate::args::{Command, exit, native, option, switch};
-use crate::cmd::common::report_config_error;
 use crate::cmd::server::log_removal;
+use crate::common::report_config_error;
 use crate::console::{print, print_error, write_stdout};
 use crate::process::startup::{block_on, init_log};
 use crate::process::{parent_watch, signals};
+use control::ControlServer;
+use writer::WriteStats;
 
 /// The largest cluster size that is practical in production.
 const MEMBERS_MAX: usize = 7;

@@ -9,7 +9,7 @@ use kelson::config::go_parse::{byte_size, go_duration};
 use kelson::internal::base::clock::Clock;
 use serde_json::{Value, json};
 
-use crate::client::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER};
+use crate::cmd::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER};
 use crate::cmd::top::{format_millis, previous_sample};
 use crate::printable::{MESSAGE_CHARS_MAX, printable, shell_quote};
 
@@ -619,7 +619,7 @@ mod tests {
 
     #[test]
     fn disabled_backups_are_detected_without_settings() {
-        let backup = Some("[-]backup failed: there are none: give --backup-dir or --backup-url\n".to_owned());
+        let backup = Some("[-]backup failed: there are none: set --backup-dir or --backup-url\n".to_owned());
         let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report: Value::Null, backup })]);
         assert_eq!(summaries_with(|_| (), reports), ["backups are not configured"]);
     }

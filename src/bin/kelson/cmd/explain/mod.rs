@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, exit, print, text};
-use crate::client::cluster_status::{Cluster, Poller, Sample, require_status};
+use crate::cmd::cluster_status::{Cluster, Poller, Sample, require_status};
 use crate::cmd::top;
 use crate::etcdctl::json::message;
 use crate::printable::{MESSAGE_CHARS_MAX, printable};

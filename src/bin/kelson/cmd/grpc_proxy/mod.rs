@@ -15,7 +15,6 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use advertise::Advertisement;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -30,17 +29,18 @@ use kelson::internal::metrics::{Metrics, Prefixes};
 use kelson::internal::raft::transport::Io;
 use kelson::internal::tls::{HandshakeInfo, Transports, leaf_common_name};
 use kelson::proto::etcdserverpb as pb;
-use member::Keepalive;
-use namespace::Namespace;
 use pb::kv_client::KvClient;
 use tokio::net::{TcpListener, TcpStream};
 use tonic::body::Body;
 use tonic::{Code, Status};
-use upstream::Upstream;
 
 use crate::args::{Command, Flag, Matches, option, switch};
 use crate::client::session::root_cause;
 use crate::process::{notify, startup};
+use advertise::Advertisement;
+use member::Keepalive;
+use namespace::Namespace;
+use upstream::Upstream;
 
 /// The `grpc-proxy` command.
 pub const COMMAND: Command = Command {

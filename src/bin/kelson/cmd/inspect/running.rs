@@ -8,8 +8,8 @@ use kelson::config::go_parse::byte_size;
 use serde_json::{Value, json};
 
 use crate::args::{Command, ExitError, Matches, exit, print};
-use crate::client::cluster_status::{MemberStatus, Poller};
-use crate::cmd::common::json_line;
+use crate::cmd::cluster_status::{MemberStatus, Poller};
+use crate::common::json_line;
 
 /// The form of `inspect` that takes URLs.
 pub const COMMAND: Command = Command {

@@ -36,7 +36,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::args::{Command, CommandError, Flag, Matches, option, switch};
 use crate::client::session::{self, Session, Source};
-use crate::cmd::common::{KEY_FILE, KMS};
+use crate::common::{KEY_FILE, KMS};
 
 /// The `migrate` command.
 pub const COMMAND: Command = Command {
@@ -164,7 +164,7 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
             .block_on(replay::follow(&from, &to, should_finish, fence, copies_passwords))
             .map_err(CommandError::Failed);
     }
-    let config = crate::cmd::snapshot::config(matches).map_err(CommandError::Usage)?;
+    let config = crate::snapshot::config(matches).map_err(CommandError::Usage)?;
     let dir = config.data_dir.clone().unwrap_or_default();
     let sources = match (matches.value("from"), without_source) {
         (Some(from), false) => Source::for_endpoints(matches, from)?,

@@ -2,12 +2,12 @@
 //! unreachable. It works in short slices, so that it does not stall writes. Called by
 //! `maintenance::compactor`.
 
-use super::compaction_cursor::CompactionPass;
-use super::event::Revision;
-use super::history;
-use super::key_index::Garbage;
-use super::store::Store;
+use super::Store;
 use crate::base::mutants::{Mutant, planted};
+use crate::state::event::Revision;
+use crate::state::mvcc::compaction_cursor::CompactionPass;
+use crate::state::mvcc::history;
+use crate::state::mvcc::key_index::Garbage;
 
 /// The result of one slice of physical compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

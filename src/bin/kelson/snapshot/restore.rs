@@ -13,7 +13,7 @@ use kelson::restore::{self, Restored, Source};
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::client::session::Progress;
-use crate::cmd::common::{KEY_FILE, KMS, plural};
+use crate::common::{KEY_FILE, KMS, plural};
 use crate::process::memory_tuning;
 
 /// The `restore` command.

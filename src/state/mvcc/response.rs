@@ -7,11 +7,12 @@
 
 use std::collections::VecDeque;
 
-use super::mvcc::key_index::KeyIndex;
-use super::mvcc::range::Reader;
-use super::mvcc::read_budget::ReadBudget;
-use crate::proto::etcdserverpb as pb;
 use pb::response_op::Response;
+
+use super::key_index::KeyIndex;
+use super::range::Reader;
+use super::read_budget::ReadBudget;
+use crate::proto::etcdserverpb as pb;
 
 /// Selects how much of a command's response is built while it is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +49,7 @@ pub struct DeferredTxn {
 }
 
 impl DeferredTxn {
-    pub(super) fn new(response: pb::TxnResponse, deferred: Option<Vec<DeferredRange>>) -> Self {
+    pub(in crate::state) fn new(response: pb::TxnResponse, deferred: Option<Vec<DeferredRange>>) -> Self {
         Self { response, deferred: deferred.map(VecDeque::from) }
     }
 

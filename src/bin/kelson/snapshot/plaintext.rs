@@ -4,11 +4,10 @@
 use std::sync::Arc;
 
 use kelson::internal::storage::encryption::Cipher;
-use kelson::internal::storage::fs::encrypted;
-use kelson::internal::storage::fs::{Disk, RealDisk};
+use kelson::internal::storage::fs::{Disk, RealDisk, encrypted};
 
 use crate::args::{CommandError, Flag, Matches, switch};
-use crate::cmd::common::encryption;
+use crate::common::encryption;
 
 /// The `--in-clear` flag.
 pub const FLAG: Flag =

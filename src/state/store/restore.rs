@@ -7,18 +7,20 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::blob_file::{BlobBuilder, BlobFile, BlobItem};
-use super::event::Revision;
-use super::history::History;
-use super::key_index::{HEAD_BYTES, IndexBuilder, KeyIndex, PREFETCH_BATCH, Version, Versions, head, prefetch_records};
-use super::store::{Sizes, Store, StoreData};
+use super::{Sizes, Store, StoreData};
 use crate::base::memory_budget;
 use crate::base::tunable::Tunable;
 use crate::proto::Record;
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
+use crate::state::event::Revision;
 use crate::state::lease::{LeaseMove, Leases};
 use crate::state::meta::{Meta, RestoreError};
+use crate::state::mvcc::blob_file::{BlobBuilder, BlobFile, BlobItem};
+use crate::state::mvcc::history::History;
+use crate::state::mvcc::key_index::{
+    HEAD_BYTES, IndexBuilder, KeyIndex, PREFETCH_BATCH, Version, Versions, head, prefetch_records,
+};
 
 /// The target size of the blob files that a restore writes.
 const BLOB_FILE_BYTES: Tunable<usize> = Tunable::new(4 << 20, 64);

@@ -31,7 +31,7 @@ use tokio::time::{Instant, Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use super::lazy_replication::{LAZY_DELAY, StreamTracker};
+use super::transport::lazy_replication::{LAZY_DELAY, StreamTracker};
 use crate::base::blocking::DeferredDrop;
 use crate::base::memory_budget;
 use crate::persist::raft_types::{LogId, MemberInfo, TypeConfig, Vote};

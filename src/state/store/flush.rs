@@ -5,13 +5,12 @@
 //! the written file. Called by the checkpoint, which knows which revisions are durable and where to
 //! put the files.
 
-use super::blob_file::{BlobBuilder, BlobFile, BlobItem};
-use super::event::ChangeKind;
-use super::event::Revision;
-use super::evict_behind::EvictBehind;
-use super::history::ReadLimits;
-use super::key_index::{KeyIndex, VersionRef};
-use super::store::Store;
+use super::Store;
+use crate::state::event::{ChangeKind, Revision};
+use crate::state::mvcc::blob_file::{BlobBuilder, BlobFile, BlobItem};
+use crate::state::mvcc::evict_behind::EvictBehind;
+use crate::state::mvcc::history::ReadLimits;
+use crate::state::mvcc::key_index::{KeyIndex, VersionRef};
 
 /// Revisions read, and versions relocated, per lock acquisition.
 const REVISIONS_PER_LOCK: usize = 1024;
@@ -196,7 +195,7 @@ impl Store {
 
 /// Collects the selected heap records of `index` in revision order, in builders of about
 /// `blob_file_bytes` each.
-pub(super) fn prepare_heap_versions(
+pub(in crate::state) fn prepare_heap_versions(
     index: &KeyIndex,
     is_selected: &dyn Fn(Revision) -> bool,
     blob_file_bytes: usize,
@@ -223,7 +222,7 @@ pub(super) fn prepare_heap_versions(
     })
 }
 
-impl super::store::StoreData {
+impl super::StoreData {
     /// Removes and returns the unused blob files. The caller must hold the writer lock; otherwise a
     /// large command could swap in an index that still refers to them.
     fn take_empty_blob_files(&mut self) -> Vec<BlobFile> {

@@ -4,15 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kelson::internal::storage::etcd_snapshot::{HashKv, SnapshotReader};
-use kelson::internal::storage::fs::Disk;
 use kelson::internal::storage::fs::encrypted::disk_for;
-use kelson::internal::storage::fs::progress;
+use kelson::internal::storage::fs::{Disk, progress};
 use parking_lot::Mutex;
 
 use super::output::{self, Item};
 use crate::args::{Command, CommandError, Flag, Matches, exit, option};
 use crate::client::session::Progress;
-use crate::cmd::common::{KEY_FILE, KMS, encryption};
+use crate::common::{KEY_FILE, KMS, encryption};
 
 /// The `hashkv` command.
 pub const COMMAND: Command = Command {

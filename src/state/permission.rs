@@ -2,12 +2,12 @@
 //! checks every command. `api::grpc` checks reads, and also checks commands before proposing them.
 
 use parking_lot::RwLock;
+use pb::request_op::Request;
 
-use super::{Access, Auth, Caller, Error, User};
+use super::auth::{Access, Auth, Caller, Error, User};
 use crate::proto::etcdserverpb as pb;
 use crate::state::command::Command;
 use crate::state::lease::Leases;
-use pb::request_op::Request;
 
 /// Checks requests against a snapshot of one caller's permissions.
 #[derive(Clone, Copy)]

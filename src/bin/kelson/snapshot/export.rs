@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::args::{Command, CommandError, Flag, Matches, exit, option, switch};
 use crate::client::session::Progress;
-use crate::cmd::common::{KEY_FILE, KMS, plural};
+use crate::common::{KEY_FILE, KMS, plural};
 
 /// The `export` command group.
 pub const GROUP: Command = Command {

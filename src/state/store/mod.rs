@@ -11,28 +11,34 @@
 //!
 //! Only the holder of `writer` takes both other locks, so their order does not matter.
 
+pub mod compaction;
+pub mod flush;
+pub mod index_image;
+pub mod memory_usage;
+pub mod restore;
+
 use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::blob_file::BlobFile;
-use super::compaction_cursor::CompactionCursor;
 use super::event::SharedBatch;
-use super::hash::HashKv;
-use super::history::{self, History, ReadLimits};
-use super::key_index::KeyIndex;
-use super::range::Reader;
-use super::view::View;
-use super::write_txn::{ByteDelta, WriteOutcome};
+use super::mvcc::blob_file::BlobFile;
+use super::mvcc::compaction_cursor::CompactionCursor;
+use super::mvcc::hash::HashKv;
+use super::mvcc::history::{self, History, ReadLimits};
+use super::mvcc::key_index::KeyIndex;
+use super::mvcc::range::Reader;
+use super::mvcc::view::View;
+use super::mvcc::write_txn::{ByteDelta, WriteOutcome};
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::etcdserverpb as pb;
 use crate::state::alarm::Alarms;
-use crate::state::auth::permission;
 use crate::state::auth::{Auth, AuthStore, Caller};
 use crate::state::command::Command;
 use crate::state::error::Error;
 use crate::state::lease::{LeaseInfo, Leases};
 use crate::state::meta::{FORMAT, FORMAT_WITH_AUTH, Meta};
+use crate::state::permission;
 
 /// The requested history has been compacted. Holds the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -11,7 +11,7 @@ use kelson::internal::storage::fs::{Disk, parent_of};
 use super::plaintext::{self, OutputMode};
 use crate::args::{Command, CommandError, Matches, exit};
 use crate::client::session::{self, Source};
-use crate::cmd::common::{KEY_FILE, KMS, encryption};
+use crate::common::{KEY_FILE, KMS, encryption};
 
 /// The `save` command.
 pub const COMMAND: Command = Command {

@@ -8,18 +8,18 @@ use kelson::proto::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 
-use super::client;
-use super::print::Output;
 use super::role;
 use crate::args::{Command, ExitError, Matches, print, switch, text};
 use crate::client::session::prompt_for_password;
+use crate::etcdctl::client;
+use crate::etcdctl::print::Output;
 
 /// The `user` command.
 pub const USER: Command = Command {
     name: "user",
     short: "User related commands. Use `etcdctl user --help` to see subcommands",
     long: "User related commands",
-    group: super::GROUP_AUTH,
+    group: crate::etcdctl::GROUP_AUTH,
     commands: &[
         &Command {
             name: "add",

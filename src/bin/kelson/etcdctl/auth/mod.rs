@@ -1,5 +1,8 @@
 //! `etcdctl auth`: enables, disables and reports authentication.
 
+pub mod role;
+pub mod user;
+
 use kelson::proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserGrantRoleRequest,
 };

@@ -1,7 +1,7 @@
 //! Estimates the store's memory usage by component, for memory reports.
 
-use super::blob_file::BlobFile;
-use super::store::Store;
+use super::Store;
+use crate::state::mvcc::blob_file::BlobFile;
 
 /// Memory usage in bytes. Records in mapped files are excluded, because the kernel decides how many
 /// of them are resident.

@@ -10,18 +10,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::blob_file::{BlobBuilder, BlobFile};
-use super::event::Revision;
 use super::flush::prepare_heap_versions;
-use super::history::History;
-use super::image_codec::{ImageReader, ImageWriter, Sink, Source};
-use super::key_index::KeyIndex;
-use super::store::{Sizes, Store, StoreData};
+use super::{Sizes, Store, StoreData};
 use crate::proto::{Block, Record};
 use crate::state::alarm::Alarms;
 use crate::state::auth::Auth;
+use crate::state::event::Revision;
+use crate::state::image_codec::{ImageReader, ImageWriter, Sink, Source};
 use crate::state::lease::Leases;
 use crate::state::meta::Meta;
+use crate::state::mvcc::blob_file::{BlobBuilder, BlobFile};
+use crate::state::mvcc::history::History;
+use crate::state::mvcc::key_index::KeyIndex;
 
 /// A point-in-time copy of a store. As with a view, the writer copies the nodes it changes while
 /// the image exists.

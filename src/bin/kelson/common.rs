@@ -7,15 +7,6 @@ use kelson::internal::base::escape;
 use serde_json::Value;
 
 use crate::args::{Command, CommandError, Flag, Matches, native, option};
-use crate::etcdctl;
-
-/// The parent of the commands that inherit the connection flags of `kelson ctl`.
-pub const CLIENT_ROOT: Command = Command {
-    footer: "\nEndpoints, TLS and credentials use the flags and ETCDCTL_ variables of kelson ctl; see\n\
-             kelson ctl options.\n",
-    persistent_flags: etcdctl::FLAGS,
-    ..native::ROOT
-};
 
 /// The `--encryption-key-file` flag.
 pub const KEY_FILE: Flag =
@@ -59,4 +50,11 @@ pub fn report_config_error(command: &'static Command, error: &config::Error) -> 
         config::Error::Usage(reason) => native::usage_error(&[&native::ROOT, command], reason),
         config::Error::Invalid(reason) => native::failure(reason),
     }
+}
+
+/// Formats an OS error like Go: with a lowercase initial and without the error number.
+pub fn go_error_text(error: &std::io::Error) -> String {
+    let text = error.to_string();
+    let text = text.split(" (os error").next().unwrap_or_default();
+    text[..1].to_lowercase() + &text[1..]
 }

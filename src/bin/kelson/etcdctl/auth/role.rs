@@ -9,18 +9,18 @@ use kelson::proto::etcdserverpb::{
     AuthRoleListRequest, AuthRoleRevokePermissionRequest,
 };
 
-use super::client;
-use super::get::UNBOUNDED;
-use super::print::{Output, Printer};
 use crate::args::quote::quote;
 use crate::args::{Command, ExitError, Matches, switch};
+use crate::etcdctl::client;
+use crate::etcdctl::get::UNBOUNDED;
+use crate::etcdctl::print::{Output, Printer};
 
 /// The `role` command.
 pub const ROLE: Command = Command {
     name: "role",
     short: "Role related commands. Use `etcdctl role --help` to see subcommands",
     long: "Role related commands",
-    group: super::GROUP_AUTH,
+    group: crate::etcdctl::GROUP_AUTH,
     commands: &[
         &Command {
             name: "add",
