@@ -1,7 +1,8 @@
-//! Finds git's log of what was checked out here, from whose last line the program has its commit: see `src/bin/kelson/process/build_info.rs`.
+//! Locates git's `HEAD` reflog. The binary takes its commit hash from the last line; see
+//! `src/bin/kelson/process/build_info.rs`.
 //!
-//! The commit itself is not looked up here. Whenever this script runs again the library is compiled again, so it runs once; a file
-//! that the program includes is watched for the program alone.
+//! This script does not read the commit, because every rerun recompiles the library. The binary
+//! includes the reflog instead, so a new commit recompiles only the binary.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -11,7 +12,7 @@ fn main() -> io::Result<()> {
     let log = match checkout() {
         Some(Checkout { log, witness }) => {
             println!("cargo::rerun-if-changed={}", witness.display());
-            // As seen from the file that includes it, so that a checkout may be moved.
+            // Relative to `build_info.rs`, so that the checkout can be moved.
             Path::new("../../../..").join(log)
         }
         None => {
@@ -26,13 +27,14 @@ fn main() -> io::Result<()> {
 
 struct Checkout {
     log: PathBuf,
-    /// A file that git leaves alone, and that goes when the repository does.
+    /// A file that commits do not modify. Deleting the repository removes it and reruns this
+    /// script.
     witness: &'static Path,
 }
 
-/// Only one whose root is this package: a repository further up is somebody else's.
+/// Finds the checkout rooted at this package. An enclosing repository belongs to another project.
 fn checkout() -> Option<Checkout> {
-    // In a second working tree, and in a submodule, `.git` is a file that names the directory.
+    // In a linked worktree or a submodule, `.git` is a file that names the git directory.
     let named = fs::read_to_string(".git").unwrap_or_default();
     let log = Path::new(named.strip_prefix("gitdir: ").map_or(".git", str::trim_end)).join("logs/HEAD");
     let witness = [".git", ".git/description", ".git/config"].map(Path::new).into_iter().find(|path| path.is_file())?;

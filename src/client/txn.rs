@@ -14,7 +14,9 @@ use crate::proto::etcdserverpb::response_op::Response;
 /// ```
 /// use kelson::client::{Compare, Op, Txn};
 ///
-/// let take = Txn::when([Compare::absent("lock")]).then([Op::put("lock", "me")]).otherwise([Op::get("lock")]);
+/// let take = Txn::when([Compare::absent("lock")])
+///     .then([Op::put("lock", "me")])
+///     .otherwise([Op::get("lock")]);
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Txn(pb::TxnRequest);

@@ -201,8 +201,8 @@ impl ConfigBuilder {
             return Err(format!("expected one of {}", V2_DEPRECATIONS.join(", ")));
         }
         self.warn(
-            "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user \
-             input."
+            "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, \
+             ignoring user input."
                 .into(),
         );
         Ok(())
@@ -743,8 +743,8 @@ fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String
     let retention = if retention.is_empty() { "0" } else { retention };
     let invalid = |error: String| {
         format!(
-            "error parsing CompactionRetention: --auto-compaction-retention=\"{retention}\": {error}, or a whole number \
-             of hours or revisions"
+            "error parsing CompactionRetention: --auto-compaction-retention=\"{retention}\": {error}, or a \
+             whole number of hours or revisions"
         )
     };
     match mode {

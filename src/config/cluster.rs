@@ -45,7 +45,8 @@ pub fn check(config: &Config) -> Result<(), String> {
 
 impl Config {
     /// Clears `initial_refusal` if this member's URLs in `initial_cluster` resolve to the same
-    /// addresses as its advertised peer URLs, which etcd accepts. Blocks on DNS if their text differs.
+    /// addresses as its advertised peer URLs, which etcd accepts. Blocks on DNS if their text
+    /// differs.
     pub fn resolve_initial_cluster(&mut self) {
         let Some(listed) = self.initial_cluster.get(&self.name) else { return };
         let advertised = &self.initial_advertise_peer_urls;

@@ -69,7 +69,8 @@ struct Entry<'a> {
 #[derive(Default)]
 struct Entries<'a> {
     standard: BTreeMap<&'static str, Entry<'a>>,
-    /// Keys that etcd ignores. They never override a standard key, and an unreadable value only warns.
+    /// Keys that etcd ignores. They never override a standard key, and an unreadable value only
+    /// warns.
     legacy: BTreeMap<&'static str, Entry<'a>>,
 }
 

@@ -33,13 +33,14 @@
 //! Members are identified by index, starting at 0. `restart` brings back a killed or stopped
 //! member.
 //!
-//! | Fault | Methods |
-//! |---|---|
-//! | Crash | [`kill`](Cluster::kill), [`restart`](Cluster::restart), [`restart_all`](Cluster::restart_all) |
-//! | Hang | [`pause`](Cluster::pause), [`resume`](Cluster::resume) |
-//! | Network partition | [`partition`](Cluster::partition), [`cut`](Cluster::cut), [`heal`](Cluster::heal) |
-//! | Clock skew | [`skew`](Cluster::skew) |
-//! | Membership change | [`add_member`](Cluster::add_member), [`remove_member`](Cluster::remove_member), [`stop`](Cluster::stop) |
+//! - **Crash:** [`kill`](Cluster::kill), [`restart`](Cluster::restart),
+//!   [`restart_all`](Cluster::restart_all)
+//! - **Hang:** [`pause`](Cluster::pause), [`resume`](Cluster::resume)
+//! - **Network partition:** [`partition`](Cluster::partition), [`cut`](Cluster::cut),
+//!   [`heal`](Cluster::heal)
+//! - **Clock skew:** [`skew`](Cluster::skew)
+//! - **Membership change:** [`add_member`](Cluster::add_member),
+//!   [`remove_member`](Cluster::remove_member), [`stop`](Cluster::stop)
 //!
 //! To expire a lease without waiting, advance the leader's clock:
 //!

@@ -26,7 +26,7 @@ const SYSTEM_DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
 /// in the bundle, so those are skipped with a warning.
 ///
 /// # Errors
-/// A predicate to follow the file's name, if a certificate is corrupt or none is usable.
+/// Fails if a certificate is corrupt or none is usable. The message is phrased to follow the path.
 pub fn parse(path: &Path, file: &[u8]) -> Result<Vec<Certificate>, String> {
     let (mut anchors, mut skipped) = (Vec::new(), None);
     for (number, block) in (1_usize..).zip(pem::blocks(file)) {

@@ -1,4 +1,5 @@
-//! Serial numbers of revoked certificates, from the file of `--client-crl-file` or `--peer-crl-file`.
+//! Serial numbers of revoked certificates, from the file of `--client-crl-file` or
+//! `--peer-crl-file`.
 
 use std::collections::HashSet;
 

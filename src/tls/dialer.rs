@@ -111,7 +111,8 @@ impl Dialer {
     {
         let name = match ServerName::try_from(host.to_owned()) {
             Ok(name) => name,
-            // A name such as `etcd.1` is verified but not sent: for an IP address, rustls omits SNI.
+            // A name such as `etcd.1` is verified but not sent: for an IP address, rustls omits
+            // SNI.
             Err(_) if !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic()) => {
                 ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
             }

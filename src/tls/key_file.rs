@@ -2,7 +2,7 @@
 //! contents and not from its PEM label.
 //!
 //! If Go's PEM rules find nothing, rustls's decoder is tried, because released versions accept the
-//! sloppy framing that it tolerates. Errors are predicates that follow the file's name.
+//! sloppy framing that it tolerates. Error messages are phrased to follow the file's path.
 
 use std::sync::Arc;
 

@@ -236,8 +236,8 @@ impl Poller {
     }
 
     fn add_endpoint(&mut self, endpoint: String, is_seed: bool) -> Result<(), ExitError> {
-        let Settings { access, matches: given, .. } = &self.settings;
-        let mut client = Client::unconnected(std::slice::from_ref(&endpoint), access.clone(), given)?;
+        let Settings { access, matches, .. } = &self.settings;
+        let mut client = Client::unconnected(std::slice::from_ref(&endpoint), access.clone(), matches)?;
         (client.is_quiet, client.timeout) = (true, self.timeout);
         self.clients.insert(endpoint, PollTarget { client: Arc::new(client), is_seed });
         Ok(())
@@ -315,7 +315,9 @@ fn group_by_cluster(
     for (id, members) in lists {
         let mut cluster = Cluster { id, members: Vec::new() };
         for member in members {
-            let is_from_member = |(_, sample): &(&String, &Result<Sample, String>)| matches!(sample, Ok(sample) if sample.member_id() == member.id);
+            let is_from_member = |(_, sample): &(&String, &Result<Sample, String>)| {
+                sample.as_ref().is_ok_and(|sample| sample.member_id() == member.id)
+            };
             let responding = responses.iter().find(is_from_member).map(|(endpoint, _)| endpoint.clone());
             let has_error = |url: &&String| errors.contains_key(*url);
             let endpoint =

@@ -1,5 +1,5 @@
 //! `kelson top`: a live view with one table per cluster, redrawn every few seconds. The data comes
-//! from `client::cluster_status`.
+//! from `cluster_status`.
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal};
@@ -287,7 +287,8 @@ mod tests {
 
     #[test]
     fn nan_metric_does_not_panic() {
-        let metrics_text = "kelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_keys{prefix=\"b\"} 1\nkelson_prefix_bytes{prefix=\"a\"} NaN\n";
+        let metrics_text = "kelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_keys{prefix=\"b\"} 1\n\
+                            kelson_prefix_bytes{prefix=\"a\"} NaN\n";
         let text = render_frame(&cluster(Duration::ZERO, Ok(metrics_text)), &[], usize::MAX);
         assert!(text.contains(" a │") && text.contains(" b │"), "{text}");
     }
@@ -311,7 +312,8 @@ mod tests {
     /// rate.
     #[test]
     fn rates_require_metric_in_both_polls() {
-        let metrics_text = "etcd_mvcc_put_total 7000000\nkelson_prefix_keys{prefix=\"a\"} 1\nkelson_prefix_writes_total{prefix=\"a\"} 7000000\n";
+        let metrics_text = "etcd_mvcc_put_total 7000000\nkelson_prefix_keys{prefix=\"a\"} 1\n\
+                            kelson_prefix_writes_total{prefix=\"a\"} 7000000\n";
         let other = "etcd_mvcc_put_total 6999000\nkelson_prefix_keys{prefix=\"b\"} 1\n";
         let current = || cluster(Duration::from_secs(2), Ok(metrics_text));
         let rows = |current: &[Cluster], previous| {

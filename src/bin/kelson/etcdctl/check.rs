@@ -49,13 +49,14 @@ pub const CHECK: Command = Command {
             name: "datascale",
             usage: "[options]",
             short: "Check the memory usage of holding data for different workloads on a given server endpoint.",
-            long: "If no endpoint is provided, localhost will be used. If multiple endpoints are provided, first endpoint \
-                   will be used.",
+            long: "If no endpoint is provided, localhost will be used. If multiple endpoints are provided, first \
+                   endpoint will be used.",
             flags: &[
                 text(
                     "load",
                     "s",
-                    "The datascale check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge)",
+                    "The datascale check's workload model. Accepted workloads: \
+                     s(small), m(medium), l(large), xl(xLarge)",
                 ),
                 text("prefix", "/etcdctl-check-datascale/", "The prefix for writing the datascale check's keys."),
                 AUTO_COMPACT,
@@ -341,7 +342,8 @@ mod tests {
             "PASS: Throughput is 101 writes/s\nPASS: Slowest request took 0.010000s\nPASS: Stddev is 0.000000s\n";
         assert_eq!((text.as_str(), passed), (expected, true));
         let (text, passed) = evaluate(&[0.0, 1.0], 1.0, 100.0);
-        let expected = "FAIL: Throughput too low: 3 writes/s\nSlowest request took too long: 1.000000s\nStddev too high: 0.500000s\n";
+        let expected = "FAIL: Throughput too low: 3 writes/s\nSlowest request took too long: 1.000000s\n\
+                        Stddev too high: 0.500000s\n";
         assert_eq!((text.as_str(), passed), (expected, false));
     }
 }

@@ -100,7 +100,8 @@ const SNAPSHOT_EXAMPLES: &str = "  # Save snapshot to a given file
   etcdctl snapshot save --endpoints=127.0.0.1:3000 /backup/etcd-snapshot.db
   
   # Get snapshot from given address with certificates
-  etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/etcd/ca.crt --cert=/etc/etcd/etcd.crt --key=/etc/etcd/etcd.key snapshot save /backup/etcd-snapshot.db
+  etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/etcd/ca.crt --cert=/etc/etcd/etcd.crt \
+    --key=/etc/etcd/etcd.key snapshot save /backup/etcd-snapshot.db
   
   # Get snapshot with certain user and password
   etcdctl --user=root --password=password123 snapshot save /backup/etcd-snapshot.db

@@ -50,7 +50,8 @@ pub const MAKE_MIRROR: Command = Command {
         text(
             "dest-password",
             "",
-            "Destination password for authentication (if this option is used, --user option shouldn't include password)",
+            "Destination password for authentication (if this option is used, --user option shouldn't include \
+             password)",
         ),
     ],
     run: Some(|matches| Box::pin(make_mirror(matches))),

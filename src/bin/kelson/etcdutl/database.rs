@@ -136,8 +136,8 @@ async fn migrate(matches: Matches) -> Result<(), ExitError> {
         let required = min_version_for_wal(Path::new(directory), meta.consistent_index)?;
         required.filter(|required| target_version < *required).map(|(major, minor)| {
             format!(
-                "cannot downgrade storage, WAL contains newer entries, as the target version ({target}.0) is lower than the \
-                 version ({major}.{minor}.0) detected from WAL logs"
+                "cannot downgrade storage, WAL contains newer entries, as the target version ({target}.0) is lower \
+                 than the version ({major}.{minor}.0) detected from WAL logs"
             )
         })
     } else {

@@ -107,8 +107,8 @@ const SNAPSHOT: Command = Command {
                 uint(
                     "initial-memory-map-size",
                     "10737418240",
-                    "Initial memory map size of the database in bytes. It uses the default value if not defined or defined \
-                     to 0",
+                    "Initial memory map size of the database in bytes. It uses the default value if not defined \
+                     or defined to 0",
                 ),
                 uint("bump-revision", "0", "How much to increase the latest revision after restore"),
                 switch(

@@ -1,4 +1,5 @@
-//! SIGBUS handler of a member's process. Called by `main`; the library installs no signal handlers.
+//! SIGBUS handler of a member's process. Installed by `cmd::server`; the library installs no signal
+//! handlers.
 //!
 //! The kernel raises SIGBUS when a mapped page cannot be read: a blob file was truncated, or the
 //! disk failed. The handler writes one line to stderr and deletes the index image, so that the next

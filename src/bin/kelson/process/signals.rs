@@ -43,7 +43,9 @@ pub fn spawn_watchdog() {
     if planted(Mutant::DeafUntilReady) {
         return;
     }
-    let warn = |error: io::Error| tracing::warn!(%error, "failed to start the shutdown watchdog; shutdown may take longer than two seconds");
+    let warn = |error: io::Error| {
+        tracing::warn!(%error, "failed to start the shutdown watchdog; shutdown may take longer than two seconds");
+    };
     let watchdog = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime

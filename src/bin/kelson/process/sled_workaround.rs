@@ -1,4 +1,4 @@
-//! Prevents sled from running external programs. `main` calls this before starting a member.
+//! Prevents sled from running external programs. `cmd::server` calls this before starting a member.
 //!
 //! sled runs `sync` twice on every open, which blocks until all dirty pages on the machine are
 //! written, on every disk. `storage::backend::sled` performs the syncs that sled needs, and sled

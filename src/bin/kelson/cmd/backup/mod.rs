@@ -1,6 +1,6 @@
 //! `kelson backup list|verify|drill|save|restore`: lists, checks and restores a cluster's backups.
 //!
-//! This module handles arguments and output. `kelson::backup` does the work.
+//! This module handles arguments and output. The library's `backup` module does the work.
 
 mod drill;
 

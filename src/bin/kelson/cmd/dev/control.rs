@@ -38,8 +38,9 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 /// form a quorum. Other requests are served during the wait.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
-const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's number or a list, /skew \
-                     with {\"member\":0,\"seconds\":60}, /partition with groups as [[0],[1,2]], /cut with [from,to], /heal";
+const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's \
+                     number or a list, /skew with {\"member\":0,\"seconds\":60}, /partition with groups as \
+                     [[0],[1,2]], /cut with [from,to], /heal";
 
 /// The HTTP server for fault injection.
 pub struct ControlServer(TcpListener);
@@ -90,8 +91,11 @@ impl ControlServer {
                     action => {
                         let members = action.members();
                         if action.cancels_restart() {
-                            for cancelled in restarts.extract_if(.., |restart| restart.members.iter().any(|number| members.contains(number))) {
-                                respond(cancelled.responder, Err(conflict("the member was killed before it became ready".to_owned())));
+                            let is_targeted =
+                                |restart: &mut Restart| restart.members.iter().any(|number| members.contains(number));
+                            for cancelled in restarts.extract_if(.., is_targeted) {
+                                let error = conflict("the member was killed before it became ready".to_owned());
+                                respond(cancelled.responder, Err(error));
                             }
                         }
                         match action.apply(cluster, &restarts).await {

@@ -135,7 +135,8 @@ async fn serve(
     let (url, control) = listening.map_err(|error| format!("cannot bind the control port: {error}"))?;
     config.control_url = Some(url.clone());
     if !has_cors_flag {
-        // With the server's default, any site open in the developer's browser could read and write keys.
+        // With the server's default, any site open in the developer's browser could read and write
+        // keys.
         config.cors = vec![url.clone()];
     }
     let data_dir = config.data_dir.clone();

@@ -218,8 +218,9 @@ fn check_alarms(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fin
     }
 }
 
-const NOSPACE_ADVICE: &str = "Writes are rejected. Delete keys and compact. If the member's log reports low disk space or memory, the \
-     alarm then clears automatically. If the quota is exhausted, also run: kelson ctl alarm disarm";
+const NOSPACE_ADVICE: &str = "Writes are rejected. Delete keys and compact. If the member's log reports low disk \
+     space or memory, the alarm then clears automatically. If the quota is exhausted, also run: \
+     kelson ctl alarm disarm";
 
 /// Returns the advice for a NOSPACE alarm. etcd raises it only for the quota; kelson also raises it
 /// for low disk space or memory.

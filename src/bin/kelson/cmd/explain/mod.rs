@@ -219,7 +219,9 @@ fn write_bundle(
             "endpoint": entry.endpoint,
             "error": entry.sample.as_ref().err(),
             "status": status.and_then(|status| serde_json::from_str::<Value>(&status).ok()),
-            "metrics": entry.sample.as_ref().ok().and_then(|sample| sample.metrics.as_ref().ok()).map(ToString::to_string),
+            "metrics": entry.sample.as_ref().ok()
+                .and_then(|sample| sample.metrics.as_ref().ok())
+                .map(ToString::to_string),
             "backup": member_report.and_then(|member| member.backup.as_ref()),
             "report": member_report.map(|member| &member.report),
         })

@@ -271,9 +271,13 @@ async fn serve(
     tracing::info!(address = %url, "started gRPC proxy");
     notify::notify_service_manager("READY=1");
     tokio::select! {
-        () = proxy.clone().accept(listener, transports.client, scope) => Err("the listener stopped unexpectedly".into()),
+        () = proxy.clone().accept(listener, transports.client, scope) => {
+            Err("the listener stopped unexpectedly".into())
+        }
         never = proxy.upstream.monitor() => match never {},
-        () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => Err("endpoint synchronization stopped unexpectedly".into()),
+        () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => {
+            Err("endpoint synchronization stopped unexpectedly".into())
+        }
         signal = crate::process::signals::shutdown_requested() => {
             tracing::info!(signal, "received signal; shutting down");
             tracing::info!(address = %url, "stop listening gRPC proxy client requests");
@@ -330,7 +334,8 @@ impl Proxy {
                 match tls.accept(stream, &mut visitor).await {
                     Ok(stream) => Box::new(stream),
                     Err(error) => {
-                        return tracing::warn!("remote-addr" = %address, %error, "rejected connection on client endpoint");
+                        tracing::warn!("remote-addr" = %address, %error, "rejected connection on client endpoint");
+                        return;
                     }
                 }
             }

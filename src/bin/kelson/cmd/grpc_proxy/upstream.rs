@@ -58,8 +58,8 @@ impl Upstream {
         self.current.compare_exchange(current, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
-    /// Probes the members and leaves those that fail. Failed calls do not reveal a frozen member,
-    /// because its kernel still accepts connections.
+    /// Probes the members and fails over from unhealthy ones. Failed calls do not reveal a frozen
+    /// member, because its kernel still accepts connections.
     pub async fn monitor(&self) -> Infallible {
         loop {
             let members = self.members.load_full();

@@ -353,7 +353,8 @@ impl Migration<'_> {
         let position = self.fetch_position(&session).await?;
         if let Some(expected_id) = self.standby.source().filter(|expected_id| *expected_id != position.cluster_id) {
             return Err(Interruption::Fatal(format!(
-                "{} belongs to cluster {:x}, and the directory follows cluster {expected_id:x}: choose a new --data-dir",
+                "{} belongs to cluster {:x}, and the directory follows cluster {expected_id:x}: \
+                 choose a new --data-dir",
                 self.source.endpoint, position.cluster_id
             )));
         }

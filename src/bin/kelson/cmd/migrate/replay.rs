@@ -137,7 +137,8 @@ impl Replayer<'_> {
                     while !rest.is_empty() {
                         let sent = batch_len(rest, self.window);
                         let applied = self.replay_batch(&source, &target, &rest[..sent]).await?;
-                        self.window = IN_FLIGHT_REVISIONS_MAX.min(if applied < sent { 2 * applied } else { self.window.max(2 * applied) });
+                        self.window = IN_FLIGHT_REVISIONS_MAX
+                            .min(if applied < sent { 2 * applied } else { self.window.max(2 * applied) });
                         (renewal.replayed, rest) = (revision_of(&rest[applied - 1][0]), &rest[applied..]);
                         self.renew_if_due(&mut renewal, &source, &target).await?;
                     }
@@ -161,7 +162,8 @@ impl Replayer<'_> {
                         if !self.is_quiet(&source, replayed).await? {
                             continue;
                         }
-                        let summary = format!("{} has everything up to revision {replayed}, {method}", self.to.endpoint);
+                        let summary =
+                            format!("{} has everything up to revision {replayed}, {method}", self.to.endpoint);
                         if let Some(differences) = self.compare_users(&source, &target, &mut renewal).await? {
                             return Err(Interruption::Fatal(format!(
                                 "{summary}, but users or roles have changed since its snapshot: {differences}"

@@ -180,7 +180,8 @@ fn mismatched_passwords(source: &Passwords, target: &Passwords, login: Option<(&
     source.iter().filter(|(name, hash)| !is_same(name, hash)).map(|(name, _)| name.clone()).collect()
 }
 
-/// Reads the password hashes on another thread, so that disk I/O does not delay the renewal of leases.
+/// Reads the password hashes on another thread, so that disk I/O does not delay the renewal of
+/// leases.
 async fn fetch_passwords(source: &Source) -> Result<Passwords, AuthError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let owned = source.clone();
@@ -207,7 +208,8 @@ fn read_passwords(source: &Source) -> Result<Passwords, Box<dyn std::error::Erro
     Ok(users.into_iter().map(|user| (String::from_utf8_lossy(&user.name).into_owned(), user.password)).collect())
 }
 
-/// Encrypts with a random key that is not kept, because the cluster's data may be encrypted at rest.
+/// Encrypts with a random key that is not kept, because the cluster's data may be encrypted at
+/// rest.
 fn ephemeral_disk() -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
     let (reader, mut writer) = std::io::pipe()?;
     writer.write_all(BASE64_STANDARD.encode(encryption::random_bytes::<32>()).as_bytes())?;
