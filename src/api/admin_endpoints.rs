@@ -179,13 +179,7 @@ impl AdminEndpoints {
 /// Formats a JSON array with one element per line.
 fn json_array(values: impl Iterator<Item = Value>) -> String {
     let lines: Vec<_> = values.map(|value| value.to_string()).collect();
-    format!(
-        "[{}]",
-        lines.join(
-            ",
-"
-        )
-    )
+    format!("[{}]", lines.join(",\n"))
 }
 
 fn json_response(json: &str) -> Response<Body> {

@@ -100,7 +100,7 @@ impl HttpHandler for ListenerHandler {
 pub struct ClientHandler {
     /// The public endpoints. They also provide the host and origin checks.
     pub endpoints: Arc<http::HttpEndpoints>,
-    /// `None` without `--enable-grpc-gateway`.
+    /// `None` if `--enable-grpc-gateway` is false.
     pub gateway: Option<Arc<Gateway>>,
     /// Endpoints that expose names, and so require a login when authentication is enabled.
     pub admin: Arc<AdminEndpoints>,

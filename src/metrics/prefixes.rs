@@ -17,7 +17,7 @@ pub struct Prefixes {
 }
 
 impl Prefixes {
-    /// The common beginning of the metric names. No other metric has key names in its labels.
+    /// The common prefix of the metric names. No other metric has key names in its labels.
     pub const FAMILY: &str = "kelson_prefix_";
 
     pub(super) fn new(registrar: &Registrar) -> Self {

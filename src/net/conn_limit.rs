@@ -148,8 +148,11 @@ fn network_of(address: Option<IpAddr>) -> Option<IpAddr> {
 
 /// The connection limits of one member.
 pub struct ConnLimits {
+    /// Shared by the client listeners.
     pub clients: ConnLimit,
+    /// Shared by the peer listeners.
     pub peers: ConnLimit,
+    /// For health probes and metrics scrapes.
     pub probes: ConnLimit,
 }
 

@@ -1,5 +1,5 @@
 //! Binds TCP and Unix sockets and accepts connections on them, with the same socket options as Go.
-//! Used by `ports` and `listener`.
+//! Used by `embed::listeners` and `listener`.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

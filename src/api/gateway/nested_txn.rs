@@ -1,5 +1,6 @@
 //! Writes responses whose transactions are nested more deeply than `prost-reflect` decodes. Each
-//! message is converted separately, which needs little stack. [`super::json`] uses it as a fallback.
+//! message is converted separately, which needs little stack. [`super::json`] uses it as a
+//! fallback.
 
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};

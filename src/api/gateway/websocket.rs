@@ -86,7 +86,8 @@ fn reject(status: StatusCode, text: &'static str) -> Response<Body> {
     response
 }
 
-/// Validates the handshake (RFC 6455, section 4.2.1) and accepts it. The call starts after the upgrade.
+/// Validates the handshake (RFC 6455, section 4.2.1) and accepts it. The call starts after the
+/// upgrade.
 pub fn accept(gateway: Arc<Gateway>, mut parts: Parts) -> Response<Body> {
     if parts.method != Verb::GET {
         return reject(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");

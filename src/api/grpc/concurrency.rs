@@ -241,7 +241,8 @@ impl Sessions {
         }
     }
 
-    /// Reads a waiter's key when its turn has come. Fails if the waiter may no longer write the key.
+    /// Reads a waiter's key once it is first in the queue. Fails if the waiter may no longer write
+    /// the key.
     pub async fn read_key(&self, waiter: &Waiter) -> Result<pb::RangeResponse, SessionError> {
         // Another call in the same session may have deleted the key and recreated it at the back of
         // the queue.

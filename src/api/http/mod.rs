@@ -152,7 +152,7 @@ impl HttpEndpoints {
     /// CORS preflight or a redirect to the canonical path. Also used for the JSON gateway.
     pub fn intercept(&self, request: &http::request::Parts) -> Option<Response<Full<Bytes>>> {
         let mut response = match &self.listener {
-            ListenerKind::Clients(access) => match access.rejection(request, &*self.probe) {
+            ListenerKind::Clients(policy) => match policy.rejection(request, &*self.probe) {
                 Some(rejection) => return Some(rejection),
                 None if request.method == Method::OPTIONS => response::empty(),
                 None => response::redirect(path::redirect_location(&request.uri)?),
@@ -166,7 +166,7 @@ impl HttpEndpoints {
     /// Returns the CORS headers to add to the response.
     pub fn cors_headers(&self, request: &http::request::Parts) -> HeaderMap {
         match &self.listener {
-            ListenerKind::Clients(access) => access.cors_headers(request, &*self.probe),
+            ListenerKind::Clients(policy) => policy.cors_headers(request, &*self.probe),
             ListenerKind::Metrics | ListenerKind::Peers => HeaderMap::new(),
         }
     }

@@ -14,7 +14,7 @@ use crate::base::mutants::{Mutant, planted};
 
 /// Header size above which unused headers are dropped at the start of a call.
 const RETAINED_HEADER_BYTES_MAX: usize = 1024;
-/// Upper bound on a token's size; enough for a JWT with many claims.
+/// Size limit for a header that [`strip_unused`] keeps; enough for a JWT with many claims.
 const CREDENTIAL_BYTES_MAX: usize = 16 << 10;
 /// Header that names the compression of a request's or response's messages.
 pub const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");

@@ -1,4 +1,5 @@
-//! Slow request log. `services` reports every finished unary call here.
+//! Slow request log. `services` reports finished unary calls here, except `Lock` and `Campaign`,
+//! which wait by design.
 //!
 //! A slow call is logged with etcd's message and fields, at most once per second. At debug level,
 //! fast calls are logged too. Calls also feed the status page's list of the slowest, which has no

@@ -67,7 +67,7 @@ impl Tracer {
     /// Begins a span for a call, or returns `None` if the call is not sampled.
     pub fn begin(&self, headers: &HeaderMap) -> Option<SpanContext> {
         let parent = headers.get(TRACEPARENT).and_then(|value| parse_traceparent(value.to_str().ok()?));
-        let (trace, parent) = match parent {
+        let (trace_id, parent) = match parent {
             Some((_, _, false)) => return None,
             Some((trace, parent, true)) => (trace, Some(parent)),
             None if self.samples_per_million == 0 => return None,
@@ -75,11 +75,11 @@ impl Tracer {
         };
         // As in OpenTelemetry's ratio sampler, the decision depends only on the trace ID, so all
         // members agree.
-        let [.., a, b, c, d, e, f, g, h] = trace;
+        let [.., a, b, c, d, e, f, g, h] = trace_id;
         let draw = u64::from_be_bytes([a, b, c, d, e, f, g, h]) >> 1;
         let is_sampled = parent.is_some()
             || u128::from(draw) * u128::from(SAMPLING_SCALE) < u128::from(self.samples_per_million) << 63;
-        is_sampled.then(|| SpanContext { trace_id: trace, span_id: random(), parent })
+        is_sampled.then(|| SpanContext { trace_id, span_id: random(), parent })
     }
 
     /// Ends a span and queues it for export. Drops it if the queue is full.

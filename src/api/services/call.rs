@@ -185,7 +185,7 @@ fn abort_signal(call: &mut Call) -> Option<AbortSignal> {
 /// Waits until the grace period without a leader expires.
 async fn wait_for_leader_loss(leader_lost: Option<channel::Receiver<bool>>) {
     if let Some(mut leader_lost) = leader_lost
-        && leader_lost.wait_for(|&leader_lost_tx| leader_lost_tx).await.is_ok()
+        && leader_lost.wait_for(|&is_lost| is_lost).await.is_ok()
     {
         return;
     }

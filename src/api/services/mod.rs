@@ -115,7 +115,7 @@ impl Services {
         });
         slow_log.slowest = config.enable_ui.then(SlowestCalls::default);
         let slow_log = Arc::new(slow_log);
-        let load = config.enable_ui.then(|| Arc::new(ConnStats::new(clock.clone())));
+        let conn_stats = config.enable_ui.then(|| Arc::new(ConnStats::new(clock.clone())));
         let grpc = ClientServices {
             node: node.clone(),
             metrics: metrics.clone(),
@@ -168,7 +168,7 @@ impl Services {
             client_http: probe::ClientHandler {
                 endpoints: client_http,
                 gateway,
-                admin: Arc::new(AdminEndpoints::new(shared_access, config.clone(), load, slow_log)),
+                admin: Arc::new(AdminEndpoints::new(shared_access, config.clone(), conn_stats, slow_log)),
             },
             metrics_http: Arc::new(http::HttpEndpoints::for_metrics(probe.clone(), metrics.clone())),
             probe: probe.clone(),

@@ -161,7 +161,9 @@ pub async fn accept<H: Handler>(
                     let Some(evicted) = evicted else { return connection.await };
                     tokio::select! {
                         () = connection => {}
-                        _ = evicted => tracing::warn!(max, "too many connections; evicted one from the address with the most"),
+                        _ = evicted => {
+                            tracing::warn!(max, "too many connections; evicted one from the address with the most");
+                        }
                     }
                 });
             }

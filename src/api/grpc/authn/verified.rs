@@ -15,7 +15,7 @@ pub enum ValidUntil {
     UserDeletion,
 }
 
-/// The owner of a token that was valid.
+/// The user whose token was valid when the call began.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct VerifiedLogin {
     user: Arc<str>,

@@ -25,8 +25,8 @@ mod stream;
 
 pub use stream::RangeStream;
 
-/// [`Budget`] for a read on the I/O thread, where it delays other requests: about 0.5 ms, or 10,000
-/// keys. A read that exceeds it is restarted on the blocking pool.
+/// [`ReadBudget`] for a read on the I/O thread, where it delays other requests: about 0.5 ms, or
+/// 10,000 keys. A read that exceeds it is restarted on the blocking pool.
 const INLINE_STEPS: u64 = 11_000;
 /// Replaces [`INLINE_STEPS`] while the response budget is exhausted, so that larger reads wait.
 const THROTTLED_STEPS: u64 = 1_000;

@@ -1,8 +1,8 @@
 //! Translates tonic's error for an oversized request into grpc-go's, which etcd clients expect.
 //!
 //! tonic rejects the request before any service sees it, with a different code and message.
-//! Streaming handlers call [`translate_status`]. For unary calls, the router passes all response
-//! headers through [`translate_headers`].
+//! Streaming handlers call [`translate_status`]. For unary calls, `api::services` passes all
+//! response headers through [`translate_headers`].
 
 use std::borrow::Cow;
 

@@ -1,6 +1,6 @@
 //! Translates the decode error for a transaction that is nested too deeply (see
-//! [`crate::proto::txn`]) into etcd's "too many operations" error. The router passes all response
-//! headers through [`translate_headers`].
+//! [`crate::proto::txn`]) into etcd's "too many operations" error. `api::services` passes all
+//! response headers through [`translate_headers`].
 //!
 //! etcd allows `--max-txn-ops` levels, 128 by default. kelson's depth limit matches that default
 //! but does not grow with the flag.

@@ -31,8 +31,8 @@ pub use snapshot::{ChunkStream, SnapshotExport, SnapshotExporter, SnapshotSource
 /// snapshot. etcd ignores the key.
 pub const UNLESS_ENCRYPTED: &str = "kelson-unless-encrypted";
 /// Error message for a request rejected because of [`UNLESS_ENCRYPTED`].
-const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to encrypt the snapshot, or \
-     --in-clear to save it unencrypted";
+const ENCRYPTED_MESSAGE: &str = "the member's data is encrypted: pass --encryption-key-file or --encryption-kms to \
+     encrypt the snapshot, or --in-clear to save it unencrypted";
 
 /// Maximum number of queued hash requests. One hash is computed at a time.
 const QUEUED_HASHES_MAX: usize = 64;

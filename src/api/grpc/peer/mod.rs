@@ -201,14 +201,14 @@ impl PeerService {
 }
 
 /// Decodes a request, calls its handler and encodes the response.
-async fn call_encoded<Q, A, R>(message: Bytes, response: impl FnOnce(Request<Q>) -> R) -> Result<Bytes, Status>
+async fn call_encoded<Q, A, R>(message: Bytes, handler: impl FnOnce(Request<Q>) -> R) -> Result<Bytes, Status>
 where
     Q: Message + Default,
     A: Message,
     R: Future<Output = Result<Response<A>, Status>>,
 {
     let request = Q::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    Ok(response(Request::new(request)).await?.into_inner().encode_to_vec().into())
+    Ok(handler(Request::new(request)).await?.into_inner().encode_to_vec().into())
 }
 
 /// Wraps a snapshot stream so that a stalled peer releases the only transfer slot.

@@ -8,8 +8,7 @@
 //! order:
 //!
 //! - A nested transaction's deletes conflict only with puts that are checked later, so it may
-//!   delete
-//!   a key that an earlier nested transaction puts.
+//!   delete a key that an earlier nested transaction puts.
 //! - An open-ended delete (`range_end` is a single zero byte) conflicts with nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +111,7 @@ fn collect_writes(ops: &[pb::RequestOp]) -> Result<WriteSet<'_>, Error> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            writes.merge_nested(self::collect_writes(&nested.success)?, self::collect_writes(&nested.failure)?)?;
+            writes.merge_nested(collect_writes(&nested.success)?, collect_writes(&nested.failure)?)?;
         }
     }
     for op in ops {
@@ -214,7 +213,11 @@ mod tests {
         ) {
             let mut joined = DeletedRanges::default();
             for (start, end) in &ranges {
-                let end = if end.is_empty() { RangeEnd::Inclusive(start.as_bytes()) } else { RangeEnd::Exclusive(end.as_bytes()) };
+                let end = if end.is_empty() {
+                    RangeEnd::Inclusive(start.as_bytes())
+                } else {
+                    RangeEnd::Exclusive(end.as_bytes())
+                };
                 joined.insert(start.as_bytes(), end);
             }
             for key in &keys {

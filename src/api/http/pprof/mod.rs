@@ -28,8 +28,9 @@ const SECONDS_MAX: u64 = 600;
 /// hold.
 const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
 
-const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n<a href=\"profile?seconds=30\">profile</a>: CPU \
-     profile, for go tool pprof<br>\n<a href=\"cmdline\">cmdline</a>: the command line<br>\n</body></html>\n";
+const INDEX: &str = "<html><head><title>/debug/pprof/</title></head><body>\n\
+     <a href=\"profile?seconds=30\">profile</a>: CPU profile, for go tool pprof<br>\n\
+     <a href=\"cmdline\">cmdline</a>: the command line<br>\n</body></html>\n";
 
 /// Handles a path under [`PATH`].
 pub async fn handle(path: &str, query: &Query) -> HttpResponse {

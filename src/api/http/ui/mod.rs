@@ -40,8 +40,8 @@ impl Ui {
     pub fn new(control_url: Option<&str>) -> Self {
         let hash = BASE64_STANDARD.encode(Sha256::digest(STYLE));
         let policy = format!(
-            "default-src 'none'; script-src 'self'; style-src 'sha256-{hash}'; font-src 'self'; img-src data:; connect-src *; base-uri 'none'; \
-             form-action 'none'; frame-ancestors 'none'"
+            "default-src 'none'; script-src 'self'; style-src 'sha256-{hash}'; font-src 'self'; img-src data:; \
+             connect-src *; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
         );
         let index = include_str!("index.html").replace("/* ui.css */", STYLE).replace(
             "name=\"control\" content=\"\"",

@@ -100,9 +100,13 @@ impl Drop for CapturedMessage {
 
 /// State of the writer thread.
 pub struct Writer {
+    /// The log file, pipe or standard output.
     pub out: Box<dyn Write + Send>,
+    /// Selects the entries to log.
     pub filter: Arc<AuditFilter>,
+    /// Holds the count of dropped entries.
     pub backlog: Arc<Backlog>,
+    /// Timestamps the notices of dropped entries.
     pub clock: Clock,
     /// One in this many successful calls is logged.
     pub sample_interval: u64,
@@ -146,7 +150,10 @@ impl Writer {
         self.has_partial_line = written.is_err();
         if let Err(error) = written {
             self.backlog.dropped.fetch_add(dropped + count, Ordering::Relaxed);
-            tracing::warn!(%error, "failed to write the audit log; the number of dropped entries is recorded once writes succeed");
+            tracing::warn!(
+                %error,
+                "failed to write the audit log; the number of dropped entries is recorded once writes succeed"
+            );
         }
     }
 
@@ -165,7 +172,9 @@ impl Writer {
         let matches_filter = self.filter.admits_user(entry.user.as_deref())
             && (!self.filter.is_for_failures || entry.result != code_name(Code::Ok))
             // The missing part of a truncated request could name any key.
-            && (self.filter.prefixes.is_empty() || is_truncated || keys.iter().any(|(key, end)| self.filter.admits_keys(key, end)));
+            && (self.filter.prefixes.is_empty()
+                || is_truncated
+                || keys.iter().any(|(key, end)| self.filter.admits_keys(key, end)));
         if !matches_filter || entry.result == code_name(Code::Ok) && !self.is_sampled() {
             return None;
         }

@@ -53,7 +53,11 @@ pub enum Error {
         reason: String,
     },
     /// The signing method is unknown.
-    #[error("--auth-token: auth: invalid auth signature method: sign-method={:?}; expected one of {}", .0, method_names())]
+    #[error(
+        "--auth-token: auth: invalid auth signature method: sign-method={:?}; expected one of {}",
+        .0,
+        method_names()
+    )]
     Method(String),
     /// A required key file is not configured or is empty.
     #[error("--auth-token: auth: missing key data: sign-method={} needs {}", .0, required_files(.0))]
