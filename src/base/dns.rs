@@ -47,7 +47,7 @@ fn configure(resolv_conf: &[u8]) -> Result<(ResolverConfig, ResolverOpts)> {
     if !config.search.is_empty() {
         config.domain = None;
     }
-    // hickory counts retries.
+    // hickory counts retries, whereas resolv.conf counts attempts.
     options.attempts = options.attempts.saturating_sub(1);
     Ok((config, options))
 }

@@ -180,7 +180,8 @@ mutants! {
     FullUnsaid = "full-unsaid",
     /// A start accepts a WAL that has lost its end, and discards the state that is ahead of it.
     LostWalTailAccepted = "lost-wal-tail-accepted",
-    /// Only the `version` beside `member/` marks an import as done, so a moved member is imported again.
+    /// Only the `version` beside `member/` marks an import as done, so a moved member is imported
+    /// again.
     MovedMemberReimported = "moved-member-reimported",
     /// A start does not compare etcd's files with the ones that it imported.
     EtcdRerunIgnored = "etcd-rerun-ignored",

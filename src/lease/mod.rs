@@ -6,8 +6,8 @@
 //! TTL but never expires early. Expiry is an ordinary proposal: a lease exists until its revocation
 //! is applied.
 //!
-//! `api::grpc::lease` renews and queries leases, the apply thread reports grants and revocations,
-//! and `embed` runs [`Lessor::run`].
+//! `api::grpc::lease` renews and queries leases, the applier reports grants and revocations, and
+//! `embed` runs [`Lessor::run`].
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -40,8 +40,8 @@ pub struct NotLeader;
 pub struct Lessor {
     clock: Clock,
     ttl_seconds_min: i64,
-    /// Shared by renewals on the I/O threads, the apply thread and the expiry task. A mutex
-    /// suffices because nearly every access writes and takes only a few lookups.
+    /// Shared by renewals on the I/O threads, the applier and the expiry task. A mutex suffices
+    /// because nearly every access writes and takes only a few lookups.
     timers: Mutex<Timers>,
 }
 

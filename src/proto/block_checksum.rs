@@ -142,7 +142,8 @@ mod tests {
             reads in prop::collection::vec((0..BYTES, prop_oneof![1..600_usize, 1..BYTES]), 1..60),
         ) {
             let mut block = block();
-            let checksums = BlockChecksums::decode(&BlockChecksums::compute(&block, record_bytes).encode(), BYTES).unwrap();
+            let checksums =
+                BlockChecksums::decode(&BlockChecksums::compute(&block, record_bytes).encode(), BYTES).unwrap();
             prop_assert!(read_succeeds(&checksums, &block, 0..BYTES, 1, true));
             block[flipped] ^= 4;
             let chunk_of = |offset: usize| offset >> checksums.chunk_bits;

@@ -515,7 +515,8 @@ mod tests {
             ints in proptest::array::uniform4(proptest::prelude::any::<i64>()),
         ) {
             let [create_revision, mod_revision, version, lease] = ints;
-            let plain = ProstKeyValue { key: key.clone(), create_revision, mod_revision, version, value: value.clone(), lease };
+            let plain =
+                ProstKeyValue { key: key.clone(), create_revision, mod_revision, version, value: value.clone(), lease };
             let record = Record::put(Put { key: &key, value: &value, create_revision, mod_revision, version, lease });
             proptest::prop_assert_eq!(record.as_bytes(), plain.encode_to_vec());
             proptest::prop_assert_eq!(record.key(), &key[..]);

@@ -1,5 +1,5 @@
 //! The encoding of integers, byte strings and record locations in an [index
-//! image](super::index_image). Key heads, offsets and revisions are delta-encoded, because
+//! image](super::store::index_image). Key heads, offsets and revisions are delta-encoded, because
 //! neighbouring values are often close.
 
 use std::collections::BTreeMap;

@@ -32,8 +32,8 @@ pub struct LeaseInfo {
 const LEASE_BYTES: usize = 128;
 const KEY_BYTES: usize = 96;
 
-/// All leases. Invariant: a key is attached to a lease if and only if its newest record is live and names a lease that
-/// exists.
+/// All leases. Invariant: a key is attached to a lease if and only if its newest record is live and
+/// names a lease that exists.
 #[derive(Debug, Default)]
 pub struct Leases {
     leases: BTreeMap<i64, Lease>,

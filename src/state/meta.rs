@@ -18,7 +18,8 @@ pub const FORMAT_WITH_AUTH: u32 = 2;
 /// reach it, and as long again to overflow.
 pub const REVISION_MAX: i64 = 1 << 62;
 
-/// Everything that is not a record: revision, compacted revision, leases, alarms, members, users and roles.
+/// All replicated state other than records: revision, compacted revision, leases, alarms, members,
+/// users and roles.
 #[derive(Clone, PartialEq, Message)]
 pub struct Meta {
     /// Version of this encoding.

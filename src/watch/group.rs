@@ -22,15 +22,20 @@ use crate::state::EventBatch;
 /// Counters for the metrics. They synchronize nothing, so relaxed ordering suffices.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
+    /// Watchers across all streams.
     pub watchers: AtomicUsize,
+    /// Watchers that are reading the history.
     pub unsynced: AtomicUsize,
+    /// Batches buffered in groups.
     pub pending: AtomicI64,
+    /// Events sent since the hub was created.
     pub events_sent: AtomicUsize,
 }
 
 /// A batch buffered in a group.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
+    /// The whole batch, including changes outside the range.
     pub batch: Arc<EventBatch>,
     /// The ascending index ranges of the changes that match the group, or `None` if all match.
     pub matched: Option<Arc<[Range<u32>]>>,
@@ -149,6 +154,7 @@ impl Inbox {
 /// All watchers of one key range, across streams.
 #[derive(Debug)]
 pub(super) struct Group {
+    /// The watched keys.
     pub range: KeyRange,
     /// The writer locks this to append an entry and notify the subscribers. A stream locks it to
     /// take entries.
@@ -185,7 +191,7 @@ struct Subscriber {
     has_pending: bool,
     /// The first pending revision. The stream has taken everything before it.
     pending_from: i64,
-    /// The stream-local ID of this group.
+    /// The stream-local ID of this group, which is its subscription ID in the `WatchSet`.
     group_id: u32,
 }
 
@@ -197,7 +203,9 @@ pub(super) struct GroupSlice {
     /// The group had nothing buffered up to this revision. `after` is the greater of this and the
     /// last revision that the stream had seen.
     pub base: i64,
+    /// The exclusive lower bound of the revisions in `entries`.
     pub after: i64,
+    /// The revision through which `entries` is complete.
     pub last: i64,
     /// A synced watcher needs nothing from before this revision.
     pub first: i64,

@@ -448,7 +448,10 @@ mod tests {
     proptest! {
         #[test]
         fn matches_agree_with_a_linear_scan(
-            steps in prop::collection::vec((any::<bool>(), prop::collection::vec(0_u8..4, 0..3), prop::collection::vec(0_u8..4, 0..3)), 1..120),
+            steps in prop::collection::vec(
+                (any::<bool>(), prop::collection::vec(0_u8..4, 0..3), prop::collection::vec(0_u8..4, 0..3)),
+                1..120,
+            ),
         ) {
             let mut index = RangeIndex::default();
             let mut list: Vec<(KeyRange, usize)> = Vec::new();
@@ -469,7 +472,8 @@ mod tests {
                 }
                 check(&index.ranges, index.ranges.root);
                 prop_assert_eq!(index.is_empty(), list.is_empty());
-                let expected: BTreeSet<usize> = list.iter().filter(|(range, _)| range.contains(&key)).map(|(_, n)| *n).collect();
+                let expected: BTreeSet<usize> =
+                    list.iter().filter(|(range, _)| range.contains(&key)).map(|(_, n)| *n).collect();
                 prop_assert_eq!(sorted_matches(&index, &key), expected.into_iter().collect::<Vec<_>>());
             }
         }

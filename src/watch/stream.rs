@@ -84,7 +84,7 @@ struct StreamState {
     unsynced: UnsyncedQueue,
     /// True if unsynced watchers go next when both kinds of watcher have work.
     unsynced_next: bool,
-    /// Responses that are built but not yet polled: replies to requests, or the fragments of one
+    /// Responses that are built but not yet polled: responses to requests, or the fragments of one
     /// batch.
     ready: ResponseQueue,
     /// Highest header revision so far. Progress is never reported below this revision.
@@ -167,7 +167,7 @@ impl<S> WatchStream<S> {
         Self { inbound: Some(inbound), request_waker: state.inbox.clone().into(), state }
     }
 
-    /// Restricts the stream to the key ranges that `guard` permits.
+    /// Restricts the stream to the key ranges that the [`AccessPolicy`] permits.
     #[must_use]
     pub fn with_guard(mut self, guard: Box<dyn AccessPolicy>) -> Self {
         let version = guard.change_counter();

@@ -1,4 +1,4 @@
-//! Delivers events to the synced watchers of one stream, one watcher group at a time. Driven by
+//! Delivers events to the synced watchers of one stream, one group at a time. Driven by
 //! `watch::stream`.
 //!
 //! Responses are built one by one, as the client is able to receive them. Between responses the

@@ -12,16 +12,18 @@ use super::hub::Hub;
 use super::range_index::KeyRange;
 use super::watcher::{Watcher, Watchers};
 
-/// A stream's membership in a group, with the stream's watchers on that key range.
+/// A stream's subscription to a group, with the stream's watchers on that key range.
 #[derive(Debug)]
 pub(super) struct Subscription {
     /// Distinguishes this subscription from earlier ones that had the same ID.
     pub serial: u32,
-    /// The stream's member slot in the group.
+    /// The stream's subscriber slot in the group.
     pub slot: u32,
+    /// The group of the key range.
     pub group: triomphe::Arc<Group>,
     /// Entries through this revision have already been taken from the group.
     pub taken_revision: i64,
+    /// The stream's watchers on the key range.
     pub watchers: Watchers,
 }
 
@@ -38,6 +40,8 @@ pub(super) struct DuplicateId;
 #[derive(Debug)]
 pub(super) struct WatchSet {
     hub: Arc<Hub>,
+    /// One subscription per watched range. Its slab key is the subscription ID, which the group and
+    /// the inbox call `group_id`.
     pub subscriptions: Slab<Subscription>,
     subscription_ids: HashMap<KeyRange, u32>,
     /// Maps a watch ID to `(subscription ID, index in the subscription's watchers)`.
@@ -55,6 +59,7 @@ pub(super) struct WatchSet {
 }
 
 impl WatchSet {
+    /// Creates an empty set whose watchers subscribe through `hub`.
     pub fn new(hub: Arc<Hub>) -> Self {
         Self {
             hub,
@@ -74,6 +79,7 @@ impl WatchSet {
         self.positions.len() + self.terminated.len()
     }
 
+    /// Returns true if there are no watchers. Terminated IDs do not count.
     pub fn is_empty(&self) -> bool {
         self.positions.is_empty()
     }
@@ -93,14 +99,17 @@ impl WatchSet {
         self.progress_from.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
+    /// Iterates over all watchers in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &Watcher> {
         self.subscriptions.iter().flat_map(|(_, subscription)| subscription.watchers.iter())
     }
 
+    /// Like [`WatchSet::iter`], with mutable access.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Watcher> {
         self.subscriptions.iter_mut().flat_map(|(_, subscription)| subscription.watchers.iter_mut())
     }
 
+    /// Returns the watcher with watch ID `id`.
     pub fn get(&self, id: i64) -> Option<&Watcher> {
         let (subscription_id, index) = self.position(id)?;
         Some(&self.subscriptions[subscription_id].watchers[index])
@@ -214,7 +223,7 @@ impl Drop for WatchSet {
         let subscriptions = std::mem::take(&mut self.subscriptions);
         let hub = self.hub.clone();
         let count = subscriptions.len();
-        let mut remaining = subscriptions.into_iter().map(|(_, remaining)| (remaining.group, remaining.slot));
+        let mut remaining = subscriptions.into_iter().map(|(_, subscription)| (subscription.group, subscription.slot));
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) if count > LEAVE_BATCH_SIZE => drop(runtime.spawn(async move {
                 loop {

@@ -17,6 +17,7 @@ use crate::state::{Change, ChangeKind, EventBatch};
 /// One watch on one stream.
 #[derive(Debug)]
 pub(super) struct Watcher {
+    /// The watch ID, unique within the stream.
     pub id: i64,
     /// Distinguishes this watcher from earlier ones that had the same ID. Wraps after 2^32
     /// watchers, long after any stale reference is gone.
@@ -30,6 +31,7 @@ pub(super) struct Watcher {
     /// Lowest revision that may be reported as progress: the requested start revision, or else the
     /// revision of the created response.
     pub progress_from: i64,
+    /// The state of periodic progress notifications.
     pub progress: Progress,
     /// Bit set of request options: [`PREV_KV`], [`FRAGMENT`], [`NO_PUT`], [`NO_DELETE`].
     flags: u8,
@@ -61,6 +63,8 @@ pub(super) enum Progress {
 }
 
 impl Watcher {
+    /// Creates the watcher for a create request. `revision` is the store's current revision. A
+    /// watcher that starts at or before it is unsynced.
     pub fn new(request: &pb::WatchCreateRequest, id: i64, serial: u32, revision: i64) -> Self {
         let (next_revision, progress_from) = match request.start_revision {
             0 => (revision + 1, revision),

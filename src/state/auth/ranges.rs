@@ -149,13 +149,15 @@ mod tests {
             permitted in proptest::collection::vec((keys(3), proptest::option::of(keys(3))), 0..6),
             requested in (keys(3), proptest::option::of(keys(3))),
         ) {
-            let to_request = |(key, end): (Vec<u8>, Option<Vec<u8>>)| (Bytes::from(key), Bytes::from(end.unwrap_or_default()));
+            let to_request =
+                |(key, end): (Vec<u8>, Option<Vec<u8>>)| (Bytes::from(key), Bytes::from(end.unwrap_or_default()));
             let permitted: Vec<_> =
                 permitted.into_iter().map(to_request).filter(|(key, end)| end.len() < 2 || key < end).collect();
             let ranges = RangeSet::union(permitted.iter().map(|(key, end)| (key, end)));
             let requested = to_request(requested);
             // Every gap starts at a key of at most four bytes.
-            let all = (1..=4).flat_map(|len| (0..1u8 << len).map(move |bits| (0..len).map(|at| bits >> at & 1).collect()));
+            let all =
+                (1..=4).flat_map(|len| (0..1u8 << len).map(move |bits| (0..len).map(|at| bits >> at & 1).collect()));
             let all: Vec<Vec<u8>> = all.filter(|key: &Vec<u8>| contains(&requested, key)).collect();
             proptest::prop_assume!(!all.is_empty());
             let expected = all.iter().all(|key| permitted.iter().any(|range| contains(range, key)))

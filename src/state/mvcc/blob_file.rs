@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! blob_file := item*                                       ascending by revision
-//! item      := main:i64le  sub:u32le  bytes:u32le  record  the top bit of `bytes` marks a tombstone
+//! item      := main:i64le  sub:u32le  bytes:u32le  record  top bit of `bytes`: tombstone
 //! ```
 
 use std::ops::Range;

@@ -1,5 +1,5 @@
-//! The progress of physical compaction. The store keeps it under the writer lock, and `compaction`
-//! advances it.
+//! The progress of physical compaction. The store keeps it under the writer lock, and
+//! `store::compaction` advances it.
 
 /// Tracks compaction across slices. A pass is one scan of the whole index.
 #[derive(Debug, Default)]

@@ -93,8 +93,8 @@ pub fn evaluate_batch(reader: Reader<'_>, compares: &[&pb::Compare]) -> Vec<bool
     compares.iter().map(|compare| summary.evaluate(reader, &intervals, compare)).collect()
 }
 
-fn condition(goes_on: bool) -> ControlFlow<()> {
-    if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+fn condition(should_continue: bool) -> ControlFlow<()> {
+    if should_continue { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
 fn evaluate_missing(compare: &pb::Compare) -> bool {

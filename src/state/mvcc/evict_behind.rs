@@ -1,7 +1,8 @@
 //! Evicts mapped pages that a sequential scan has finished with.
 //!
 //! Mapped pages count towards the resident set until they are evicted. Evicting as it goes limits a
-//! hash or snapshot to a few megabytes, however much it reads. Used by `revision_iter` and `flush`.
+//! hash or snapshot to a few megabytes, however much it reads. Used by `revision_iter` and
+//! `store::flush`.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Physical compaction: drops the versions and history that the compacted revision has made
 //! unreachable. It works in short slices, so that it does not stall writes. Called by
-//! `maintenance::compactor`.
+//! `persist::checkpoint`, and by the backup and standby code for their own stores.
 
 use super::Store;
 use crate::base::mutants::{Mutant, planted};

@@ -72,6 +72,7 @@ pub struct Store {
 /// The state that readers share with the writer.
 #[derive(Debug)]
 pub(crate) struct StoreData {
+    /// All keys and their retained versions.
     pub index: KeyIndex,
     /// The newest revision; 1 before the first change.
     pub revision: i64,
@@ -83,7 +84,9 @@ pub(crate) struct StoreData {
     pub blob_files: Vec<BlobFile>,
     /// `sizes.keys` is not maintained here; it comes from the index.
     pub sizes: Sizes,
+    /// The active alarms.
     pub alarms: Alarms,
+    /// The published member attributes, by member ID.
     pub members: BTreeMap<u64, pb::Member>,
     /// The downgrade target version, if a downgrade is enabled.
     pub downgrade: Option<String>,

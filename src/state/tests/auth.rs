@@ -269,7 +269,8 @@ fn auth_encoding_is_stable() {
         ],
     );
     let meta = Meta { format: 2, revision: 1, auth: auth.meta(), ..Meta::default() };
-    let expected = b"\x08\x02\x10\x01:%\x10\x05\"\x12\n\x0e\n\x01u\x12\x04$2a$\x1a\x01r\"\x00\x10\x02*\r\n\x01r\x12\x08\x08\x01\x12\x01a\x1a\x01b";
+    let expected = b"\x08\x02\x10\x01:%\x10\x05\"\x12\n\x0e\n\x01u\x12\x04$2a$\x1a\x01r\"\x00\x10\x02\
+        *\r\n\x01r\x12\x08\x08\x01\x12\x01a\x1a\x01b";
     let encoded = meta.encode();
     assert_eq!(encoded.escape_ascii().to_string(), expected.escape_ascii().to_string());
     assert_eq!(Auth::new(Meta::decode(&encoded).unwrap().auth).meta(), auth.meta());

@@ -495,7 +495,8 @@ fn unvalidated_commands_preserve_invariants() {
     store.view().index.check_invariants();
 }
 
-/// `etcdutl snapshot restore --bump-revision` writes such a record at the bumped revision and compacts there.
+/// `etcdutl snapshot restore --bump-revision` writes such a record at the bumped revision and
+/// compacts there.
 #[test]
 fn a_record_without_key_and_value_is_restored() {
     let first = Record::put(crate::proto::Put {

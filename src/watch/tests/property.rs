@@ -81,7 +81,9 @@ fn action() -> impl Strategy<Value = Action> {
         // `start` is 0 for the current revision, positive for a distance into the past, and
         // negative for a distance into the future or, rarely, an invalid revision.
         6 => (stream.clone(), 0..RANGES.len(), -3_i64..20, -2_i64..4, any::<u8>(), 1_usize..5)
-            .prop_map(|(stream, range, start, id, flags, times)| Action::Create { times, stream, range, start, id: id.max(0), flags }),
+            .prop_map(|(stream, range, start, id, flags, times)| {
+                Action::Create { times, stream, range, start, id: id.max(0), flags }
+            }),
         1 => (stream.clone(), 0_usize..8).prop_map(|(stream, nth)| Action::Cancel { stream, nth }),
         2 => stream.clone().prop_map(|stream| Action::RequestProgress { stream }),
         2 => stream.clone().prop_map(|stream| Action::Tick { stream }),

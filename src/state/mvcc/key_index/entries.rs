@@ -446,7 +446,10 @@ mod tests {
     proptest! {
         #[test]
         fn entries_match_the_model(
-            ops in proptest::collection::vec((prop_oneof![0..KEYS, KEYS - 2..KEYS], 0..5_usize, any::<bool>(), 0..10_u8), 1..60),
+            ops in proptest::collection::vec(
+                (prop_oneof![0..KEYS, KEYS - 2..KEYS], 0..5_usize, any::<bool>(), 0..10_u8),
+                1..60,
+            ),
             first in prop_oneof![Just(2), Just((i64::MAX >> SUB_BITS) - 20)],
         ) {
             let (mut entries, mut blocks) = (Entries::default(), BlockTable::default());
@@ -470,7 +473,8 @@ mod tests {
                         let kept = entries.compact(main - 10, &mut blocks, &mut Garbage::default());
                         model.values_mut().for_each(|history| compact(history, main - 10));
                         let expected =
-                            model.values().rev().fold(0_u64, |bits, history| bits << 1 | u64::from(!history.is_empty()));
+                            model.values().rev()
+                                .fold(0_u64, |bits, history| bits << 1 | u64::from(!history.is_empty()));
                         prop_assert_eq!(kept, expected);
                         model.retain(|_, history| !history.is_empty());
                     }
@@ -485,7 +489,10 @@ mod tests {
                         }
                         if model.contains_key(&key) {
                             let record = copy_to_block(version(key, revision, false).record());
-                            prop_assert!(is_same(&entries.relocate(pos, revision, record.clone(), &mut blocks), &record));
+                            prop_assert!(is_same(
+                                &entries.relocate(pos, revision, record.clone(), &mut blocks),
+                                &record
+                            ));
                         }
                     }
                     _ => {
@@ -499,7 +506,8 @@ mod tests {
                     }
                 }
                 entries.check_invariants();
-                let actual: Vec<_> = entries.iter(&blocks).map(|entry| (entry.key().to_vec(), history_of(entry))).collect();
+                let actual: Vec<_> =
+                    entries.iter(&blocks).map(|entry| (entry.key().to_vec(), history_of(entry))).collect();
                 let expected: Vec<_> = model.iter().map(|(key, history)| (key_bytes(*key), history.clone())).collect();
                 prop_assert_eq!(actual, expected);
                 let live = model.values().rev().fold(0_u64, |bits, history| bits << 1 | u64::from(!history[0].1));

@@ -185,7 +185,10 @@ mod tests {
     proptest! {
         #[test]
         fn net_creations_match_the_model(
-            items in proptest::collection::vec((any::<[bool; 3]>(), 0..3_i64, any::<bool>()), 0..3 * RUN_MAX.get() + 28),
+            items in proptest::collection::vec(
+                (any::<[bool; 3]>(), 0..3_i64, any::<bool>()),
+                0..3 * RUN_MAX.get() + 28,
+            ),
             at_rev in 0..3 * RUN_MAX.get() as i64 + 48,
             pruned_at in 0..3 * RUN_MAX.get() as i64 + 48,
         ) {
@@ -218,7 +221,10 @@ mod tests {
                 prop_assert!(newer > 7, "{newer} are newer than {at_rev}");
             }
             drop(log.prune(pruned_at));
-            prop_assert_eq!(log.net_created_since(at_rev.max(pruned_at), is_selected), expected(&all, at_rev.max(pruned_at)));
+            prop_assert_eq!(
+                log.net_created_since(at_rev.max(pruned_at), is_selected),
+                expected(&all, at_rev.max(pruned_at))
+            );
         }
     }
 }

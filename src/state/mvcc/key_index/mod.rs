@@ -3,7 +3,8 @@
 //!
 //! A clone costs a few reference counts and pins the current state; the writer then copies only the
 //! nodes it changes. Readers therefore scan a clone without locks. The index knows about revisions,
-//! but not about leases or requests. Called by `apply`, `view`, `compaction` and `restore`.
+//! but not about leases or requests. Called by `apply`, `view`, `store::compaction` and
+//! `store::restore`.
 
 mod blob_table;
 mod branch;

@@ -389,7 +389,8 @@ mod tests {
             first in prop_oneof![Just(0), Just(i64::MAX - (1 << 40))],
         ) {
             // The model has the oldest first.
-            let (mut packed, mut model, mut pinned) = (PackedVersions::default(), Vec::<PackedVersion>::new(), Vec::new());
+            let (mut packed, mut model, mut pinned) =
+                (PackedVersions::default(), Vec::<PackedVersion>::new(), Vec::new());
             let mut last = Revision { main: first, sub: -1 };
             for (op_kind, chosen, [main_delta, block, start, len]) in ops {
                 let pos = chosen % (model.len() + 1);
