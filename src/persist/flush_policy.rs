@@ -106,7 +106,7 @@ pub fn write_blob_file(blob_store: &BlobStore, builder: BlobBuilder) -> Result<B
 pub struct BacklogFlusher<'a> {
     store: &'a Store,
     blob_store: Option<&'a BlobStore>,
-    /// The store's replacement count when the commit began.
+    /// The store's generation when the commit began.
     replacements: u64,
     /// Bytes that the checkpoint has written since the last flush.
     bytes: usize,

@@ -66,7 +66,8 @@ struct StoredHeader {
     /// The boot during which the file was written.
     #[prost(string, optional, tag = "9")]
     boot: Option<String>,
-    /// [`BackendState::dropped`]: main revisions, and twice each sub revision plus one for a tombstone.
+    /// [`BackendState::dropped`]: main revisions, and twice each sub revision plus one for a
+    /// tombstone.
     #[prost(int64, repeated, tag = "10")]
     dropped_mains: Vec<i64>,
     #[prost(int64, repeated, tag = "11")]
@@ -99,8 +100,8 @@ pub struct BackendState {
     /// The backend's removal counter. A backend with a lower value holds compacted versions that
     /// are in neither the state nor `dropped`, so it must be rebuilt.
     pub removals: u64,
-    /// The end of the WAL at the last start, if the backend has not been opened since. Later entries
-    /// in the backend did not come from this WAL.
+    /// The end of the WAL at the last start, if the backend has not been opened since. Later
+    /// entries in the backend did not come from this WAL.
     pub ahead_max: Option<u64>,
 }
 
@@ -179,7 +180,7 @@ impl IndexImage {
 }
 
 /// Durably replaces the image and returns its uncompressed size in bytes. The heap records of
-/// `store` must already have been gathered into blob files. Memory-only blob files are written to
+/// `store` must already have been flushed to blob files. Memory-only blob files are written to
 /// disk.
 ///
 /// # Errors
@@ -252,7 +253,7 @@ fn write_parts(
 /// Reads only the header of the image that was there when the blob store was opened, if any.
 ///
 /// # Errors
-/// The image is unreadable, corrupt or of an unknown format.
+/// Fails if the image is unreadable, corrupt or of an unknown format.
 pub fn read_header(blob_store: &BlobStore) -> io::Result<Option<Header>> {
     open(blob_store)?.map(|(_, _, stored)| stored.decode_header()).transpose()
 }
@@ -261,7 +262,8 @@ pub fn read_header(blob_store: &BlobStore) -> io::Result<Option<Header>> {
 /// dropping its result changes the directory.
 ///
 /// # Errors
-/// The image or one of its blob files is missing, unreadable, corrupt or of an unknown format.
+/// Fails if the image or one of its blob files is missing, unreadable, corrupt or of an unknown
+/// format.
 pub fn read(blob_store: &BlobStore, verify: VerifyMode) -> io::Result<Option<IndexImage>> {
     let Some((name, mut parts, stored)) = open(blob_store)? else { return Ok(None) };
     let Header { format, applied_state, backend_state } = stored.decode_header()?;

@@ -34,8 +34,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Writes the state to a temporary snapshot file, which is deleted after it has been read.
-    /// Blocks.
+    /// Captures the state and prepares it for streaming to clients. See
+    /// [`Snapshots::prepare_for_client`]. Blocks.
     ///
     /// # Errors
     /// Fails on I/O errors.

@@ -173,7 +173,11 @@ impl BlobDir {
     fn discard(&self, name: &str) {
         match self.disk.remove(&self.dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::debug!(%error, name, "cannot delete a file of the blob store; it remains until the next start");
+                tracing::debug!(
+                    %error,
+                    name,
+                    "cannot delete a file of the blob store; it remains until the next start"
+                );
             }
             _ => {}
         }
@@ -313,7 +317,7 @@ impl BlobStore {
             // The blob files' directory entries must be durable before the image is.
             disk.sync_dir(dir)?;
             disk.rename(&dir.join(NEW_IMAGE), &dir.join(IMAGE))?;
-            // Until the next sync, a power cut may leave either image.
+            // Until the next sync, a power failure may leave either image.
             self.blob_dir.retention.lock().pinned.extend(&numbers);
             disk.sync_dir(dir).map(|()| written)
         });
@@ -395,7 +399,10 @@ impl BlobStore {
         let crc = file_crc(&*file)?;
         let map = match file.map() {
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
-                tracing::warn!(%error, "cannot map more files; keeping records on the heap. Consider raising vm.max_map_count");
+                tracing::warn!(
+                    %error,
+                    "cannot map more files; keeping records on the heap. Consider raising vm.max_map_count"
+                );
                 return fs::read(&*self.blob_dir.disk, path).map(Bytes::from);
             }
             map => map?,

@@ -1,8 +1,8 @@
 //! On-disk storage: the WAL, the backend, blob files, the data directory, encryption at rest and
 //! etcd's file formats.
 //!
-//! This layer is independent of clients and of the Raft protocol. It is used by `state`, `persist`
-//! and `raft`.
+//! This layer is independent of clients and of the Raft protocol. Its main users are `persist`,
+//! `raft` and `bootstrap`.
 
 pub mod backend;
 pub mod blob_store;

@@ -38,6 +38,8 @@ pub(super) struct CommitTarget {
 }
 
 impl Writer {
+    /// Opens the backend if necessary and runs one commit. If the backend fails, the store is still
+    /// compacted.
     pub(super) fn commit(&mut self, inner: &Inner) -> Result<(), backend::Error> {
         if self.pending_open.is_some() || inner.is_corrupt.load(Ordering::Acquire) {
             return Err(backend::Error::Ending);
@@ -210,7 +212,7 @@ impl Writer {
         let (Some(backend), Some(blob_store)) = (self.backend.as_deref_mut(), &self.blob_store) else { return Ok(()) };
         let (store, up_to) = (&self.live.store, target.meta.revision);
         if store.has_flushed_after(self.written_revision) {
-            // These revisions have left the heap, so packing would skip them.
+            // These revisions have left the heap, so `prepare_flush_after` would skip them.
             return Ok(());
         }
         while needs_blob_file(&store.prepare_flush_after(
@@ -274,7 +276,11 @@ fn write_blob_file(
 ) -> Result<Option<(u32, Bytes)>, backend::Error> {
     let Some((file, path)) = backend.allocate_blob_file(builder.as_bytes().len())? else { return Ok(None) };
     let written = blob_store.put_at(&path, builder.as_bytes()).inspect_err(|error| {
-        tracing::warn!(%error, path = %path.display(), "cannot write a blob file; storing its records inline in the checkpoint");
+        tracing::warn!(
+            %error,
+            path = %path.display(),
+            "cannot write a blob file; storing its records inline in the checkpoint"
+        );
     });
     Ok(written.ok().map(|bytes| (file, bytes)))
 }

@@ -21,7 +21,7 @@ impl Writer {
             // Garbage collection frees no disk space while the image retains the old files.
             self.maintain_image(inner);
             let replacements = store.generation();
-            // Without a blob store, all history stays on the heap and is only repacked.
+            // Without a blob store, all history stays on the heap and only garbage collection runs.
             let blob_store = self.blob_store.as_ref().filter(|_| self.staged_files.is_empty());
             let on_heap =
                 blob_store.and_then(|_| store.prepare_flush(durable, retained_heap_bytes(), blob_file_bytes()));

@@ -1,4 +1,5 @@
-//! Decides when the checkpoint thread writes an [index image](image), and when it deletes one.
+//! Decides when the checkpoint thread writes an [index image](index_image), and when it deletes
+//! one.
 //!
 //! The thread polls about once a second, also while it opens, rebuilds or fills the backend,
 //! collects blob garbage or removes compacted records. No other thread moves or drops records, so
@@ -79,7 +80,7 @@ struct CurrentImage {
     is_outdated: bool,
     /// Size of the blob files written only for this image. They do not count as garbage.
     copied_bytes: u64,
-    /// The store's count of installed snapshots.
+    /// The store's generation, which each installed snapshot increments.
     replacements: u64,
 }
 

@@ -89,8 +89,8 @@ fn scan(
     mut emit: impl FnMut(ScanChunk) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut chunk = ScanChunk::default();
-    let mut visit = |key: &[u8], scan_value: LazyValue<'_>| {
-        chunk.push(backend, key, scan_value);
+    let mut visit = |key: &[u8], lazy_value: LazyValue<'_>| {
+        chunk.push(backend, key, lazy_value);
         if chunk.bytes.len() >= SCAN_CHUNK_BYTES.get() {
             let next = ScanChunk { bytes: Vec::with_capacity(2 * SCAN_CHUNK_BYTES.get()), ..ScanChunk::default() };
             emit(std::mem::replace(&mut chunk, next)).map_err(|error| backend::Error::Visitor(Box::new(error)))?;
@@ -118,8 +118,8 @@ struct ScanChunk {
 }
 
 impl ScanChunk {
-    fn push(&mut self, backend: &dyn Backend, key: &[u8], scan_value: LazyValue<'_>) {
-        let (value, blob_ref) = match scan_value {
+    fn push(&mut self, backend: &dyn Backend, key: &[u8], lazy_value: LazyValue<'_>) {
+        let (value, blob_ref) = match lazy_value {
             LazyValue::Inline(value) => (value, None),
             LazyValue::Blob(blob_ref) => {
                 self.files.entry(blob_ref.file).or_insert_with(|| backend.blob_path(blob_ref.file));

@@ -252,8 +252,8 @@ impl Checkpoint {
         self.0.index.load(Ordering::Acquire)
     }
 
-    /// The last entry that the WAL may lose without invalidating the index image. An image that is
-    /// older than `snapshot_index` is replaced or deleted at the thread's next poll.
+    /// Returns the last entry that the WAL may purge without invalidating the index image. An image
+    /// that is older than `snapshot_index` is replaced or deleted at the thread's next poll.
     pub fn image_index(&self, snapshot_index: u64) -> u64 {
         self.0.snapshot_index.store(snapshot_index, Ordering::Release);
         self.0.image_index.load(Ordering::Acquire)
@@ -408,19 +408,19 @@ impl Checkpoint {
 /// The state of the checkpoint thread.
 struct Writer {
     live: Arc<LiveState>,
-    /// `None` for an in-memory member, before a new member's first commit, and after a failure.
+    /// `None` for an in-memory member, until the thread has opened it, and after a failure.
     backend: Option<Box<dyn Backend>>,
     /// `None` for an in-memory member, which never has a backend.
     reopen: Option<BackendOpener>,
     /// The destination of checkpointed records that are flushed from the heap. `None` for an
-    /// in-memory member.
+    /// in-memory or encrypted member.
     blob_store: Option<Arc<BlobStore>>,
     /// The last revision written to the backend. It may not be durable yet.
     written_revision: i64,
     /// True if the backend must be rebuilt, because its contents are not a prefix of the store's
     /// history.
     needs_rebuild: bool,
-    /// The store's replacement count at the last commit.
+    /// The store's generation at the last commit.
     replacements: u64,
     /// Versions that compaction has dropped from memory but that are still in the backend.
     dropped: Vec<(Revision, bool)>,

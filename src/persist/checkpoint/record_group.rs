@@ -1,7 +1,8 @@
 //! The layout of records in the backend. Used by checkpoint commits, rebuilds and loading.
 //!
 //! A backend entry has a high fixed cost, so the small records of 16 consecutive main revisions
-//! share one entry, a *record group*. Every other record has its own entry.
+//! share one entry, a *record group*, stored under a [`PageKey`]. Every other record has its own
+//! entry.
 //!
 //! ```text
 //! group := item*                                     in revision order

@@ -83,6 +83,7 @@ impl Inner {
         false
     }
 
+    /// Runs commits until the checkpoint is closed or abandoned.
     pub(super) async fn run(&self, writer: &mut Writer) {
         let mut backoff = RETRY_INTERVAL;
         loop {
@@ -219,6 +220,8 @@ impl Inner {
         writer.has_work(self) && (intervals >= INTERVALS_MAX || writer.has_urgent_work(self))
     }
 
+    /// Waits until a commit is due. Returns a flag that is true for the final commit, and the
+    /// waiters to notify.
     pub(super) async fn wait(&self, writer: &mut Writer) -> (bool, Vec<oneshot::Sender<bool>>) {
         let mut intervals = 0;
         loop {

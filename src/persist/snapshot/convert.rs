@@ -68,8 +68,8 @@ impl<'a> Conversion<'a> {
             })
         })?;
         let mut layout = measured.finish_stream()?;
-        let LiveKeySummary { keys, superseded: are_superseded } = keys.finish();
-        keep_mask.iter_mut().zip(are_superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
+        let LiveKeySummary { keys, superseded } = keys.finish();
+        keep_mask.iter_mut().zip(superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
         // A keyless record only marks a revision, and the new marker replaces it.
         if let Some(marker_index) = marker_index.filter(|_| records.marker_revision.is_some()) {
             keep_mask[marker_index] = false;

@@ -35,7 +35,7 @@ use crate::storage::write_gate::WriteGate;
 const SUFFIX: &str = ".db";
 /// Prefix of files being received from a peer.
 const RECEIVING_PREFIX: &str = "receiving-";
-/// Suffix of files being written by [`etcd_file::SnapshotWriter`].
+/// Suffix of files being written by [`etcd_snapshot::SnapshotWriter`].
 const WRITING_SUFFIX: &str = ".db.tmp";
 /// Prefix of the temporary directories for snapshots sent to clients.
 const SENDING_PREFIX: &str = "sending-";
@@ -665,7 +665,12 @@ impl Snapshots {
         let finished = state.write_with(&dir.disk, &path, options, on_record)?;
         self.verify_written(&dir, &path).inspect_err(|error| self.discard_unverified(&dir, &path, error))?;
         let index = state.applied_state.log_id.map_or(0, |id| id.index);
-        tracing::info!("snapshot-index" = index, path = %path.display(), bytes = finished.bytes, "saved snapshot to disk");
+        tracing::info!(
+            "snapshot-index" = index,
+            path = %path.display(),
+            bytes = finished.bytes,
+            "saved snapshot to disk"
+        );
         Ok(self.set_current(&dir, meta_of(&state.applied_state), path))
     }
 

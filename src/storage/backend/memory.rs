@@ -1,5 +1,5 @@
-//! In-memory [`Backend`] for diskless members and for tests. It tracks unflushed writes so that
-//! [`MemoryBackend::crash`] can simulate a power failure.
+//! In-memory [`Backend`] for tests and for builds without the `full` feature. It tracks unflushed
+//! writes so that [`MemoryBackend::crash`] can simulate a power failure.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

@@ -24,8 +24,8 @@ pub mod sled;
 use std::ops::{ControlFlow, Range};
 use std::path::PathBuf;
 
-/// A backend failure. Any error other than [`Error::Visitor`] and [`Error::NoSpace`] poisons the
-/// backend: its content is unknown, and every call returns [`Error::Poisoned`] until the owner
+/// A backend failure. Any error other than [`Error::Visitor`] and [`Error::NoRoom`] poisons the
+/// backend: its content is unknown, and every call returns [`Error::Failed`] until the owner
 /// reopens it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -419,8 +419,9 @@ impl std::ops::Deref for EncodedKey {
 /// Number of main revisions per page. Must be a power of two.
 pub const PAGE_REVISIONS: i64 = 16;
 
-/// Key of a page: one entry that packs the small records of consecutive revisions. The key sorts
-/// after the page's last revision, so it is never below [`REVISIONS_START`].
+/// Key of a page: one entry that packs the small records of consecutive revisions (a record group
+/// in `persist::checkpoint`). The key sorts after the page's last revision, so it is never below
+/// [`REVISIONS_START`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageKey(i64);
 

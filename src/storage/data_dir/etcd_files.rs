@@ -187,7 +187,10 @@ pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
             disk.rename(&db, &frozen).map_err(io_error("rename", &db))?;
         }
         disk.sync_dir(&snap).map_err(io_error("sync", &snap))?;
-        tracing::info!(file = %frozen.display(), "renamed member/snap/db, which is no longer updated and must not be used as a backup");
+        tracing::info!(
+            file = %frozen.display(),
+            "renamed member/snap/db, which is no longer updated and must not be used as a backup"
+        );
         // Restoring the same snapshot again gives the same files, and must not be ignored.
         if tail.is_some_and(|tail| tail.is_fresh_restore()) {
             record.database = None;

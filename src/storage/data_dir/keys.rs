@@ -85,7 +85,11 @@ impl DataDir {
                 Ok(()) => tracing::info!(path = %path.display(), "repaired a copy of the data key list"),
                 // The disk may be full. The next startup retries.
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot repair a copy of the data key list; only one copy remains");
+                    tracing::warn!(
+                        path = %path.display(),
+                        %error,
+                        "cannot repair a copy of the data key list; only one copy remains"
+                    );
                 }
             }
         }

@@ -95,7 +95,10 @@ impl Locks {
             }
             if attempts == SILENT_ATTEMPTS {
                 // A process in another container can have the same PID.
-                tracing::info!(dir = %dir.display(), "waiting for the lock, which is held by a process with the same PID");
+                tracing::info!(
+                    dir = %dir.display(),
+                    "waiting for the lock, which is held by a process with the same PID"
+                );
             }
             attempts += 1;
             std::thread::sleep(RETRY_DELAY);

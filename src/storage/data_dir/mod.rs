@@ -227,7 +227,10 @@ impl DataDir {
         self.set_marker(UNSTARTED, false)?;
         match self.write_layout() {
             Err(error) if error.is_disk_full() && !self.is_new => {
-                tracing::warn!(%error, "the disk is full; postponing the upgrade of the data directory layout to a later start");
+                tracing::warn!(
+                    %error,
+                    "the disk is full; postponing the upgrade of the data directory layout to a later start"
+                );
             }
             written => written?,
         }
@@ -259,7 +262,11 @@ impl DataDir {
     fn guard_against_etcd(&self) {
         for dir in self.paths.etcd_wal_dirs() {
             if let Err(error) = etcd_wal::write_guard(&*self.disk, &dir) {
-                tracing::warn!(%error, dir = %dir.display(), "cannot write the guard file that keeps etcd from starting on this data directory");
+                tracing::warn!(
+                    %error,
+                    dir = %dir.display(),
+                    "cannot write the guard file that keeps etcd from starting on this data directory"
+                );
             }
         }
         if let Err(error) = etcd_files::freeze(&*self.disk, &self.paths) {
@@ -273,7 +280,11 @@ impl DataDir {
         if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text.as_bytes())
             && let Err(error) = fs::replace(&*self.disk, &path, text.as_bytes())
         {
-            tracing::info!(%error, file = %path.display(), "cannot write the version file; only earlier releases need it");
+            tracing::info!(
+                %error,
+                file = %path.display(),
+                "cannot write the version file; only earlier releases need it"
+            );
         }
     }
 

@@ -259,7 +259,8 @@ impl<'a> Survey<'a> {
         let reason = match &self.comparison {
             _ if planted(Mutant::EtcdRerunIgnored) => return Ok(()),
             Comparison::Changed(reason) => reason.clone(),
-            // With `version` inside `member/`, an import has been recorded and its database renamed.
+            // With `version` inside `member/`, an import has been recorded and its database
+            // renamed.
             Comparison::Unrecorded if self.etcd.has_database() && (self.has(VERSION) || self.etcd.wals.is_empty()) => {
                 format!("nothing shows that kelson imported {ETCD_DB}, so a restore was copied in or etcd ran here")
             }
@@ -270,20 +271,20 @@ impl<'a> Survey<'a> {
 
     fn check_wal(&self, purpose: Purpose) -> Result<(), Error> {
         let Paths { root, wal, has_wal_dir, .. } = self.paths;
-        let (own, wal_dir) = (wal_path(root, None), wal.clone());
+        let (own, log_dir) = (wal_path(root, None), wal.clone());
         let has_unused_wal = has_segment(&self.unused_wal);
         if !self.has_wal() {
             return match kind(self.disk, wal)? {
-                _ if has_unused_wal => Err(Error::WalElsewhere { own, log_dir: wal_dir }),
+                _ if has_unused_wal => Err(Error::WalElsewhere { own, log_dir }),
                 _ if purpose == Purpose::Salvage || self.has(RESYNCING) => Ok(()),
-                Some(_) => Err(Error::EmptyLog(wal_dir)),
-                None => Err(Error::NoLog { data_dir: root.clone(), log_dir: wal_dir }),
+                Some(_) => Err(Error::EmptyLog(log_dir)),
+                None => Err(Error::NoLog { data_dir: root.clone(), log_dir }),
             };
         }
         match self.labels.check_wal(self.paths) {
             Ok(true) => Ok(()),
             Ok(false) if !has_unused_wal || self.wals_share_a_segment()? => Ok(()),
-            Ok(false) | Err(_) if has_unused_wal => Err(Error::TwoWals { own, log_dir: wal_dir }),
+            Ok(false) | Err(_) if has_unused_wal => Err(Error::TwoWals { own, log_dir }),
             // A resync quarantines the WAL without reading it.
             Err(Error::Unpaired(_)) if purpose == Purpose::Resync && !has_wal_dir => Ok(()),
             checked => checked.map(drop),

@@ -115,7 +115,7 @@ impl KeyProviders {
     /// Unwraps a data key.
     ///
     /// # Errors
-    /// Returns [`Error::MissingKey`], [`Error::WrongKey`] or [`Error::Kms`].
+    /// Returns [`Error::Missing`], [`Error::Wrong`] or [`Error::Kms`].
     pub fn unwrap(&self, wrapped: &WrappedKey) -> Result<[u8; KEY_BYTES], Error> {
         let id = wrapped.wrapped_by.clone();
         if wrapped.keeper() == Kind::File {

@@ -122,7 +122,7 @@ impl Cipher {
     /// a provider, which may block.
     ///
     /// # Errors
-    /// Returns [`Error::MissingKey`] or another provider error.
+    /// Returns [`Error::Missing`] or another provider error.
     pub fn unwrap_key(&self, wrapped: &WrappedKey) -> Result<Arc<DataKey>, Error> {
         let known = |keys: &Keys| keys.all.iter().chain(&keys.foreign).find(|key| key.wrapped() == wrapped).cloned();
         if let Some(key) = known(&self.0.keys.read()) {

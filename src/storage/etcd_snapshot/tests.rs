@@ -9,7 +9,8 @@ use super::*;
 use crate::proto::{Put, Record};
 use crate::storage::fs::RealDisk;
 
-/// Written by etcd 3.7.3: three puts, a delete, a leased key, a 9,000-byte value, a compaction at 3, a user, a role.
+/// Written by etcd 3.7.3: three puts, a delete, a leased key, a 9,000-byte value, a compaction at
+/// 3, a user, a role.
 const ETCD_SNAPSHOT: &[u8] = include_bytes!("../../../tests/fixtures/etcd-3.7.3.snapshot");
 
 fn temp_file(bytes: &[u8]) -> (tempfile::TempDir, PathBuf) {

@@ -4,11 +4,15 @@
 use bytes::Bytes;
 use prost::Message;
 
-/// Values of [`Record::kind`].
+/// Record kind: the data is a [`Metadata`].
 pub const METADATA: i64 = 1;
+/// Record kind: the data is an [`Entry`].
 pub const ENTRY: i64 = 2;
+/// Record kind: the data is a [`HardState`].
 pub const STATE: i64 = 3;
+/// Record kind: carries the previous segment's final CRC.
 pub const CRC: i64 = 4;
+/// Record kind: the data is a [`Snapshot`].
 pub const SNAPSHOT: i64 = 5;
 
 /// `walpb.Record`: the payload of a frame.

@@ -45,7 +45,8 @@ pub const FIRST_FILE: &str = "0000000000000000-0000000000000000.wal";
 pub const GUARD_FILE: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const GUARD_TEXT: &str = "\n\n\
     The data in this directory is kelson's, and this file keeps etcd from starting beside it with older data or none.\n\
-    To go back to etcd with everything: `kelson snapshot export DIRECTORY --data-dir NEW_DIRECTORY`, then start etcd on\n\
+    To go back to etcd with everything: `kelson snapshot export DIRECTORY --data-dir NEW_DIRECTORY`, then start \
+    etcd on\n\
     the new one.\n\
     If there was an etcd here before, its data is kept: without this file it starts with what it had then. Leave the\n\
     files in member/snap as they are, also an empty `db`.\n\n";

@@ -404,7 +404,8 @@ impl Wal {
     }
 
     /// Reads and checks an existing WAL without changing any file. Entries can be read at once;
-    /// writes need [`Repair::run`] first. Where there is no WAL and none must exist, creates one.
+    /// writes need [`Repair::run`] first. Creates a missing WAL unless [`WalOptions::must_exist`]
+    /// is set.
     pub fn scan(disk: Arc<dyn Disk>, dir: &Path, options: WalOptions) -> Result<(Self, WalState, Repair), Error> {
         let scan = match recover::scan(&*disk, dir, &options)? {
             Some(scan) => scan,

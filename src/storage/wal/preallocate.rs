@@ -250,7 +250,11 @@ impl SegmentPool {
         for Spare { path, .. } in stale {
             // If this fails, the next start removes the file.
             if let Err(error) = self.disk.remove(&path) {
-                tracing::warn!(%error, file = %path.display(), "cannot remove a spare WAL segment that uses an old key");
+                tracing::warn!(
+                    %error,
+                    file = %path.display(),
+                    "cannot remove a spare WAL segment that uses an old key"
+                );
             }
         }
         let header = SegmentHeader::new(number, epoch, bytes, key_id);

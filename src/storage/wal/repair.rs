@@ -111,7 +111,11 @@ fn repair_tail(
         match rewritten {
             Ok(rewritten) => tail.segment = Arc::new(rewritten),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(%error, file = %segment.path.display(), "not enough disk space to copy the last WAL segment; repairing it in place");
+                tracing::warn!(
+                    %error,
+                    file = %segment.path.display(),
+                    "not enough disk space to copy the last WAL segment; repairing it in place"
+                );
                 repair_in_place(disk, &segment, &bytes, tail.recorded_durable)
                     .map_err(io_error("write", &segment.path))?;
             }
@@ -216,7 +220,10 @@ fn clean_up_segments(
             continue;
         }
         if has_records {
-            tracing::warn!(file = %segment.path.display(), "discarding the torn tail of the WAL: removing an unacknowledged segment");
+            tracing::warn!(
+                file = %segment.path.display(),
+                "discarding the torn tail of the WAL: removing an unacknowledged segment"
+            );
         }
         disk.remove(&segment.path).map_err(io_error("remove", &segment.path))?;
     }

@@ -118,7 +118,13 @@ fn associated_data(kind: u8, index: u64, term: u64) -> [u8; 17] {
 /// Opens a file for direct I/O. Returns `None` if that is not possible.
 pub(super) fn open_direct(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
     disk.open(path, OpenMode::Direct)
-        .inspect_err(|error| tracing::debug!(%error, file = %path.display(), "direct I/O is unavailable; writing the WAL through the page cache"))
+        .inspect_err(|error| {
+            tracing::debug!(
+                %error,
+                file = %path.display(),
+                "direct I/O is unavailable; writing the WAL through the page cache"
+            );
+        })
         .ok()
 }
 

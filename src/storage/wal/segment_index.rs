@@ -97,7 +97,11 @@ impl SegmentIndexBuilder {
         self.bytes.extend_from_slice(&crc.to_le_bytes());
         let path = segment.path.with_extension(SEGMENT_INDEX);
         if let Err(error) = disk.open(&path, OpenMode::Create).and_then(|file| file.write_at(0, &self.bytes)) {
-            tracing::debug!(%error, file = %path.display(), "cannot write a WAL segment index; the next start will scan the segment");
+            tracing::debug!(
+                %error,
+                file = %path.display(),
+                "cannot write a WAL segment index; the next start will scan the segment"
+            );
         }
     }
 

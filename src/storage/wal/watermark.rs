@@ -1,11 +1,12 @@
-//! The WAL watermark: a small file outside the WAL directory that records how far the WAL is durable.
+//! The WAL watermark: a small file outside the WAL directory that records how far the WAL is
+//! durable.
 //!
 //! A WAL that lost its newest segment, or was replaced by an older copy, is consistent in itself.
 //! Recovery compares it with the watermark to notice that acknowledged records are missing.
 //!
-//! The writer updates the file after each fsync of the WAL and before it acknowledges anything.
-//! The file itself is never synced. So it is exact after a stop or a kill, and a lower bound after
-//! a power cut. A missing or corrupt file proves nothing and is ignored.
+//! The writer updates the file after each fsync of the WAL and before it acknowledges anything. The
+//! file itself is never synced. So it is exact after a stop or a kill, and a lower bound after a
+//! power failure. A missing or corrupt file proves nothing and is ignored.
 //!
 //! ```text
 //! watermark, little endian
@@ -43,7 +44,8 @@ impl Watermark {
     /// Reads the file; `None` if it is missing or corrupt.
     ///
     /// # Errors
-    /// Only transient ones, such as too many open files: the check must not be skipped for them.
+    /// Fails only on a transient error, such as too many open files, which must not disable the
+    /// check.
     pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Self>> {
         let mut bytes = [0; FILE_BYTES];
         match disk.open(path, OpenMode::Read).and_then(|file| file.read_at(0, &mut bytes)) {
@@ -91,6 +93,7 @@ pub(super) struct WatermarkFile {
 }
 
 impl WatermarkFile {
+    /// Creates a handle. The first [`WatermarkFile::advance`] opens the file.
     pub fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         Self { disk, path, file: None, has_warned: false }
     }

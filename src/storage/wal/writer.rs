@@ -121,6 +121,8 @@ pub(super) struct Writer {
 }
 
 impl Writer {
+    /// Creates a writer that resumes at the repaired `tail`, and updates the watermark. Fails if
+    /// the preallocation thread cannot be started.
     pub fn new(disk: Arc<dyn Disk>, tail: ResumeState, shared: Arc<Shared>, options: WalOptions) -> io::Result<Self> {
         let preallocator = Preallocator::start(disk.clone(), tail.inventory, options.preallocate)?;
         let direct_file = open_direct(&*disk, &tail.segment, &options);
@@ -157,7 +159,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Runs until the last handle is dropped or the disk fails.
+    /// Runs until the WAL is closed or the disk fails.
     pub async fn run(mut self) {
         self.retire();
         loop {
@@ -487,7 +489,11 @@ impl Writer {
             self.pages.shrink_to(BUFFER_RETAINED_BYTES);
             match written {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    tracing::debug!(%error, file = %self.segment.path.display(), "direct I/O is unavailable; writing the WAL through the page cache");
+                    tracing::debug!(
+                        %error,
+                        file = %self.segment.path.display(),
+                        "direct I/O is unavailable; writing the WAL through the page cache"
+                    );
                     self.direct_file = None;
                 }
                 written => written?,
@@ -565,7 +571,11 @@ impl Writer {
         if self.disk.boot_id().zip(self.boot_id.as_ref()).is_some_and(|(now, then)| now != *then) {
             tracing::debug!(file = %self.segment.path.display(), "WAL writer stopped by a simulated power failure");
         } else {
-            tracing::error!(file = %self.segment.path.display(), %error, "the WAL has failed and accepts no more writes");
+            tracing::error!(
+                file = %self.segment.path.display(),
+                %error,
+                "the WAL has failed and accepts no more writes"
+            );
         }
         let queued = {
             let mut state = self.shared.state.lock();

@@ -152,7 +152,10 @@ impl BlobTracker {
             false => self.shrunk.iter().copied().filter(|file| self.is_unused(*file)).collect(),
             true => {
                 let on_disk = list(sled_dir).unwrap_or_else(|error| {
-                    tracing::warn!(%error, "cannot list the checkpoint's blob files; unused files remain until the next open");
+                    tracing::warn!(
+                        %error,
+                        "cannot list the checkpoint's blob files; unused files remain until the next open"
+                    );
                     Vec::new()
                 });
                 // The references cover every file in use, even if the listing failed.

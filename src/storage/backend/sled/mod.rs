@@ -18,11 +18,11 @@
 //! | A full disk is a permanent failure | `check_free_space` before calling sled |
 //! | Accessed data stays in memory despite the cache limit | [`SledBackend::reopen_if_over`] |
 //! | A bounded range also reads the leaves past its end | Ranges have no upper bound |
-//! | A 128-entry leaf is rewritten in full | Large values are chunked; meta keys get their own leaf |
+//! | A 128-entry leaf is rewritten in full | Chunked large values; a separate leaf for meta keys |
 //!
 //! ```text
 //! <dir>/MANIFEST               checksum of the last flush, see `manifest`
-//! <dir>/APPLIED                hint of the last applied WAL entry
+//! <dir>/APPLIED                hint of the last applied WAL entry, see `offline`
 //! <dir>/UNFINISHED             present and locked during creation; without a MANIFEST next to
 //!                              it, the backend never held data
 //! <dir>/sled-<generation>/...  sled's files, in the format of version 1.0.0-alpha.124

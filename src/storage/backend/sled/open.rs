@@ -39,7 +39,7 @@ const LOCK_ATTEMPTS: u32 = 100;
 impl SledBackend {
     /// Opens the backend, or creates it if absent, and verifies its entries against the content
     /// checksum and the manifest. Runs on the calling thread, which a corrupt database can block
-    /// forever. Servers use [`SledBackend::open_or_quarantine`].
+    /// forever. Servers use [`SledBackend::reopen_or_quarantine`].
     ///
     /// sled runs the `sync` command twice on open, which waits for all dirty pages on the machine.
     /// If `sync` is not on the `PATH`, sled continues without it, and durability is unaffected. The
@@ -137,7 +137,11 @@ impl SledBackend {
             if let Err(error) = advance_generation(&config.dir) {
                 let (path, generation) = quarantine(&config.dir)?;
                 let reason = error.to_string();
-                tracing::error!(moved_to = %path.display(), %reason, "quarantined the checkpoint after a failure; rebuilding it");
+                tracing::error!(
+                    moved_to = %path.display(),
+                    %reason,
+                    "quarantined the checkpoint after a failure; rebuilding it"
+                );
                 return Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })));
             }
         }

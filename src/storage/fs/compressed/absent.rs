@@ -30,8 +30,8 @@ pub fn compressed_len(data: &[u8]) -> io::Result<usize> {
 /// Fails if the file is compressed or unreadable.
 pub fn reader(file: Arc<dyn File>) -> io::Result<Arc<dyn File>> {
     let mut header = [0; MAGIC.len()];
-    let reader = file.read_at(0, &mut header)?;
-    match header[..reader] == *MAGIC {
+    let read = file.read_at(0, &mut header)?;
+    match header[..read] == *MAGIC {
         true => Err(io::Error::new(io::ErrorKind::Unsupported, crate::config::missing_feature("compressed snapshots"))),
         false => Ok(file),
     }

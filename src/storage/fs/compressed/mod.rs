@@ -1,5 +1,6 @@
-//! Transparent zstd compression for a member's own large snapshots. The previous snapshot stays on
-//! disk while the next one is written, and each can be as large as the member's data.
+//! Transparent zstd compression for index images and a member's own large snapshots. The previous
+//! snapshot stays on disk while the next one is written, and each can be as large as the member's
+//! data.
 //!
 //! A compressed file is written once, sequentially, and supports random reads. The readers in
 //! `storage::etcd_snapshot` accept both compressed and plain files.

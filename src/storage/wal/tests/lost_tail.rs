@@ -1,4 +1,5 @@
-//! A WAL whose end was removed or replaced by an older copy is rejected, and a scan changes nothing.
+//! A WAL whose end was removed or replaced by an older copy is rejected, and a scan changes
+//! nothing.
 
 use super::*;
 use crate::storage::fs::{self, OpenMode, ReadOnlyDisk};
