@@ -476,11 +476,17 @@ mod tests {
             for second in since..1150 {
                 let target = RestorePoint::Time(second * 1000);
                 match (full.plan(target), kept.plan(target)) {
-                    (Ok(full), Ok(kept)) => prop_assert_eq!(simulate_restore(&full, target), simulate_restore(&kept, target)),
+                    (Ok(full), Ok(kept)) => prop_assert_eq!(
+                        simulate_restore(&full, target),
+                        simulate_restore(&kept, target)
+                    ),
                     (full, kept) => prop_assert!(full.is_err() && kept.is_err(), "{:?} {:?}", full, kept),
                 }
             }
-            prop_assert_eq!(kept.newest(7).map(|last| last.segments.last()), full.newest(7).map(|last| last.segments.last()));
+            prop_assert_eq!(
+                kept.newest(7).map(|last| last.segments.last()),
+                full.newest(7).map(|last| last.segments.last())
+            );
         }
     }
 

@@ -1,13 +1,13 @@
 //! Continuous backups with point-in-time restore.
 //!
-//! The leader uploads periodic snapshots in etcd's format, and the committed entries between them,
-//! to a backup store. A restore replays entries on top of a snapshot. It reproduces the cluster's
-//! exact state, including users, leases and compactions.
+//! The leader uploads periodic base backups (snapshots in etcd's format), and the committed entries
+//! between them, to a backup store. A restore replays entries on top of a base backup. It
+//! reproduces the cluster's exact state, including users, leases and compactions.
 //!
 //! A failing backup does not affect the member. Backups run on low-priority threads and leave the
 //! disk reserve untouched. A failure is logged once, counted, and retried with backoff. The WAL
-//! does not wait for backups: if entries are purged before their upload, a new snapshot closes the
-//! gap.
+//! does not wait for backups: if entries are purged before their upload, a new base backup closes
+//! the gap.
 //!
 //! The server spawns [`run`]. The `backup` commands use [`open`] and [`write_snapshot`].
 
@@ -43,7 +43,7 @@ pub use uploader::run;
 /// The member's snapshot directory, which also stages files for upload.
 const SNAPSHOT_DIR: &str = "member/state/snapshot";
 
-/// Maximum age of the last successful snapshot, in backup intervals.
+/// Maximum age of the last successful base backup, in backup intervals.
 const INTERVALS_MAX: u64 = 2;
 
 /// Returns the member's backup store, or `None` if backups are disabled. Makes no network requests.
@@ -102,7 +102,8 @@ pub fn open(from: &str, encryption: &Encryption) -> Result<(Arc<dyn BackupStore>
     for (name, error) in store.unreadable_groups().map_err(|error| error.to_string())? {
         if timeline.map_or_else(|| may_supersede(&name, &catalog), |chosen| chosen == name) {
             return Err(format!(
-                "{error}; this timeline may hold newer backups: fix its permissions, or add the name of another timeline to --from"
+                "{error}; this timeline may hold newer backups: fix its permissions, or add the name of another \
+                 timeline to --from"
             ));
         }
     }
@@ -180,7 +181,7 @@ struct StatusState {
 }
 
 impl BackupStatus {
-    /// Creates an empty status for backups with the given snapshot interval.
+    /// Creates an empty status for base backups that are `interval` apart.
     pub fn new(interval: Duration) -> Self {
         Self { interval, state: Mutex::default() }
     }

@@ -151,7 +151,7 @@ impl RestoredState {
 
     fn describe_early_end(&self, reason: &str) -> String {
         let revision = self.state.store().revision();
-        let corruptions: String = self.corruptions.iter().map(|corruptions| format!(" ({corruptions})")).collect();
+        let corruptions: String = self.corruptions.iter().map(|corruption| format!(" ({corruption})")).collect();
         format!(
             "replay from {} stops at revision {revision} ({}): {reason}{corruptions}; use --at {revision} to \
              restore that revision",

@@ -1,6 +1,6 @@
 //! Startup checks of a member against its cluster's history: the rollback marker
 //! (`raft::guards::rollback`) and the origin of a restored cluster
-//! (`raft::guards::restore_digest`).
+//! (`raft::transport::restore_digest`).
 
 use std::io;
 use std::path::Path;
@@ -20,9 +20,10 @@ pub fn reject_rolled_back(data_dir: &Path) -> Result<(), Error> {
     let marker = data_dir.join(ROLLED_BACK_FILE);
     match RealDisk.exists(&marker) {
         Ok(true) => Err(Error::Recovery(format!(
-            "this member was rolled back and must not vote: it has lost votes or log entries that it acknowledged, as {} \
-             records. Start it with --resync-from-peers, or remove it from the cluster and add it again without data. Remove \
-             that file only if the member's newest files are back in place, or before --force-new-cluster on the last member",
+            "this member was rolled back and must not vote: it has lost votes or log entries that it acknowledged, \
+             as {} records. Start it with --resync-from-peers, or remove it from the cluster and add it again \
+             without data. Remove that file only if the member's newest files are back in place, or before \
+             --force-new-cluster on the last member",
             marker.display()
         ))),
         // Opening the directory reports these with their remedy.
@@ -63,7 +64,10 @@ pub async fn attach(identity: Identity, opened: &MemberStorage) -> Result<Identi
             let origin = Origin::from_file(&stored);
             if origin.is_none() {
                 let file = data_dir.root().join(ORIGIN_FILE);
-                tracing::warn!(file = %file.display(), "ignoring a corrupt origin file; the leader's origin replaces it");
+                tracing::warn!(
+                    file = %file.display(),
+                    "ignoring a corrupt origin file; the leader's origin replaces it"
+                );
             }
             origin
         }),

@@ -1,5 +1,6 @@
 //! Everything that happens before Raft starts: recovery from the data directory, member identity,
-//! discovery, restore from a snapshot, import from etcd and resync from peers. Called by `embed`.
+//! discovery, restore from a snapshot, import from etcd and resync from peers. Called by `embed`,
+//! `offline` and the binary.
 
 pub mod cluster_guards;
 pub mod discovery;

@@ -110,7 +110,7 @@ impl Dial for PeerDial {
 pub struct Server {
     config: Arc<Config>,
     endpoints: Vec<String>,
-    /// The scope and address of each client listener.
+    /// The traffic kind and address of each client listener.
     serving: Vec<(lifecycle_log::TrafficKind, String)>,
     node: Arc<Node>,
     hub: Arc<Hub>,

@@ -1,5 +1,6 @@
-//! The background tasks that act on the cluster or on external systems: lease expiry, automatic
-//! compaction, alarms, corruption checks and backups. The server stops them first at shutdown.
+//! The background tasks that the server owns: lease expiry, automatic
+//! compaction, disk usage, alarms, corruption checks and backups. They stop before calls drain at
+//! shutdown, unlike the tasks of `maintenance::start_storage_tasks`.
 
 use std::convert::Infallible;
 use std::sync::Arc;

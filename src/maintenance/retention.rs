@@ -315,8 +315,11 @@ impl Retention {
                 let is_corrupt = error.kind() == io::ErrorKind::InvalidData;
                 if is_corrupt && checkpoint.live_blob_files().iter().any(|file| file.verify().is_err()) {
                     state.metrics.disk.scrub_corruptions.inc();
-                    tracing::error!(%error, "checksum mismatch in a blob file; exiting. The next start rebuilds the state without \
-                         this file.");
+                    tracing::error!(
+                        %error,
+                        "checksum mismatch in a blob file; exiting. The next start rebuilds the state without this \
+                         file."
+                    );
                     checkpoint.mark_corrupt();
                 }
             })?;

@@ -106,8 +106,11 @@ impl Scrubber {
                 Ok(Ok(bytes)) => self.throttle(bytes).await,
                 Ok(Err(error)) => {
                     self.storage.state.metrics.disk.scrub_corruptions.inc();
-                    tracing::error!(%error, "checksum mismatch in a blob file; exiting. The next start rebuilds the state without \
-                         this file.");
+                    tracing::error!(
+                        %error,
+                        "checksum mismatch in a blob file; exiting. The next start rebuilds the state without this \
+                         file."
+                    );
                     return self.storage.checkpoint.mark_corrupt();
                 }
                 Err(error) => return tracing::debug!(%error, "blob file scrub aborted"),

@@ -86,7 +86,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         None => (Store::new(), AppliedState::default()),
     };
     let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
-    let SalvageResult { mut entries, undecryptable: sealed, corruption: wal_corruptions } =
+    let SalvageResult { mut entries, undecryptable, corruption: wal_corruptions } =
         salvage(&**dir.disk(), dir.wal_dir(), next_index(&applied_state), dir.cipher())
             .map_err(|error| to_message(&error))?;
     while let Some(entry) = entries.remove(&next_index(&applied_state)) {
@@ -102,7 +102,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     };
     let first = next_index(&applied_state);
     let synced = last_synced(&**dir.disk(), &recover::watermark_path(dir)).map_err(|error| to_message(&error))?;
-    let last = entries.keys().chain(&sealed).chain(&synced).copied().max().filter(|&last| last >= first);
+    let last = entries.keys().chain(&undecryptable).chain(&synced).copied().max().filter(|&last| last >= first);
     let lost = last.map(|last| (first, last));
     let (revision, keys) = (store.revision(), store.view().count(&[0], &[0]));
     // Alarms and members belong to the old cluster.

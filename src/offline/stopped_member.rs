@@ -58,16 +58,17 @@ impl StoppedMember {
         Ok(Self::new(dir, temp_dir))
     }
 
+    /// Wraps a directory that is already open read-only. Temporary files go to `temp_dir`.
     pub fn new(dir: DataDir, temp_dir: ScratchDir) -> Self {
         Self { dir, temp_dir }
     }
 
-    /// Returns the options for scanning the WAL. With `long_bytes`, the scan matches that of
-    /// startup.
-    pub fn wal_options(&self, long_bytes: Option<u64>) -> WalOptions {
+    /// Returns the options for scanning the WAL. With `indexed_scan_min_bytes`, the scan matches
+    /// that of startup.
+    pub fn wal_options(&self, indexed_scan_min_bytes: Option<u64>) -> WalOptions {
         WalOptions {
             must_exist: true,
-            indexed_scan_min_bytes: long_bytes,
+            indexed_scan_min_bytes,
             watermark: Some(recover::watermark_path(&self.dir)),
             cipher: self.dir.cipher().cloned(),
             ..WalOptions::new(Clock::system())

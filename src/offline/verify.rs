@@ -31,9 +31,9 @@ pub struct Finding {
 pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Vec<Finding>, String> {
     if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
         etcd_import::expect_etcd(dir)?;
-        let result = etcd_import::inspect_etcd(dir, wal_dir).map(|result| {
-            let hash = result.store.hash_kv(0).map_or(0, |hash| hash.hash);
-            format!("entries up to {}, revision {}, hash {hash}", result.last, result.store.revision())
+        let result = etcd_import::inspect_etcd(dir, wal_dir).map(|etcd| {
+            let hash = etcd.store.hash_kv(0).map_or(0, |hash| hash.hash);
+            format!("entries up to {}, revision {}, hash {hash}", etcd.last, etcd.store.revision())
         });
         return Ok(vec![Finding { component: "etcd's database and log".to_owned(), result }]);
     }

@@ -1,4 +1,4 @@
-//! The applier: owns this member's state and is the only place where a running member applies log
+//! The applier: the only place where a running member applies log
 //! entries. Called by `state_machine`.
 //!
 //! Events go to the watch hub before responses go to the proposer. A client that has its response
@@ -6,7 +6,7 @@
 //!
 //! An expensive entry must not block the threads that serve heartbeats and connections. Those
 //! threads use [`Applier::cluster_members`] and the atomic fields. Only threads that may block take
-//! the `applied_state` lock.
+//! the `LiveState::applied_state` lock.
 
 use std::io;
 use std::sync::Arc;

@@ -45,8 +45,8 @@ const SMALL_BYTES_MAX: usize = 2 << 20;
 /// Small commands may always use the budget divided by this, however much large commands hold.
 const SMALL_BUDGET_DIVISOR: usize = 4;
 
-/// Maximum estimated work queued or in flight (see `Store::work`). Applying this much occupies
-/// every member for about half a minute.
+/// Maximum estimated work queued or in flight (see `Store::estimate_cost`). Applying this much
+/// occupies every member for about half a minute.
 const WAITING_WORK_MAX: u64 = 30_000_000;
 
 /// Number of in-flight batches above which batches without waiters are dropped.

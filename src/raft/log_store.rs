@@ -157,8 +157,9 @@ impl LogStore {
         if self.committed().is_some_and(|committed| committed.index >= index) {
             let (wal_term, applied_term) = (own.leader_id.term, applied.leader_id.term);
             return Err(invalid(format!(
-                "the WAL has committed entry {index} in term {wal_term}, the state has applied it in term {applied_term}: they are not \
-                 of the same cluster history. Restore this member from a backup, or replace it"
+                "the WAL has committed entry {index} in term {wal_term}, the state has applied it in term \
+                 {applied_term}: they are not of the same cluster history. Restore this member from a backup, or \
+                 replace it"
             )));
         }
         let before = match self.purged().filter(|purged| purged.index == index - 1) {

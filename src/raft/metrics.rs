@@ -1,4 +1,4 @@
-//! Records metrics and slow-request warnings for proposals, applied entries, reads and compactions.
+//! Records metrics and slow-request warnings for proposals, applied entries and reads.
 //! Called by the rest of `raft` and by the gRPC layer.
 //!
 //! A put costs two clock reads for the proposal and one when it is applied. All other counters are

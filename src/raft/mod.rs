@@ -664,8 +664,8 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until Raft fails, and returns the reason. The member must then stop, because its
-    /// storage can no longer be trusted.
+    /// Waits until this member must exit, and returns the reason: Raft or its storage has failed, a
+    /// guard has tripped, or the cluster has removed the member.
     pub async fn failed(&self) -> String {
         let mut exit_reason = self.exit_reason.subscribe();
         match exit_reason.wait_for(Option::is_some).await.map(|reason| reason.clone()) {

@@ -3,8 +3,8 @@
 //! Entries are pipelined over one stream per follower, with a limit on the bytes in flight (Raft
 //! thesis, §10.2.2). This keeps the link and the follower's disk busy, and a slow follower delays
 //! no other. Followers that the quorum does not need get their entries in batches (see
-//! `lazy_replication`). Heartbeats use the control connection, so that they never queue behind a
-//! megabyte of entries.
+//! `transport::lazy_replication`). Heartbeats use the control connection, so that they never queue
+//! behind a megabyte of entries.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending, poll_fn, ready};
@@ -64,7 +64,8 @@ const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Creates a [`RaftClient`] for each peer. The clients report acknowledgements to the log store.
+/// Creates a [`RaftClient`] for each peer. The clients read the vote, the last index and the commit
+/// position from the log store.
 pub struct Network(pub Arc<Peers>, pub LogStore);
 
 /// openraft's client for one peer. openraft creates several clients per peer.

@@ -303,10 +303,10 @@ impl Node {
                     Error::Fatal(format!("snapshot: {error}"))
                 })?;
             }
-            // The leader takes the response as an acknowledgement of the snapshot's last entry. If the
-            // log has that entry, this waits until it is durable. If the log conflicts there, this
-            // truncates it from there on; openraft's install would truncate acknowledged entries too,
-            // before the snapshot is durable.
+            // The leader takes the response as an acknowledgement of the snapshot's last entry. If
+            // the log has that entry, this waits until it is durable. If the log conflicts there,
+            // this truncates it from there on; openraft's install would truncate acknowledged
+            // entries too, before the snapshot is durable.
             let prev_log_id = snapshot.meta.last_log_id;
             let probe = AppendEntriesRequest { vote, prev_log_id, leader_commit: None, entries: Vec::new() };
             raft.append_entries(probe).await.map_err(|error| Error::Fatal(error.to_string()))?;

@@ -1,4 +1,4 @@
-//! Resync from peers (`--resync-from-peers`): a member with corrupt storage fetches another
+//! Resync from peers: a member with corrupt storage fetches another
 //! member's snapshot before it rejoins. This module has the serving side, and the client that
 //! `bootstrap::resync` uses.
 //!
@@ -6,9 +6,9 @@
 //!
 //! The intact WAL still holds the member's votes and unpurged entries. Only the state up to the
 //! purge point is missing. That state is committed and identical on all members, so any snapshot
-//! that reaches the purge point will do.
+//! that reaches the purge point will do. This repair needs no flag.
 //!
-//! # Corrupt WAL
+//! # Corrupt WAL (`--resync-from-peers`)
 //!
 //! The member, X, has lost votes and entries that it acknowledged. It stays out of Raft until the
 //! others commit a barrier entry D, proposed after the corruption. X then starts from a state that

@@ -20,8 +20,8 @@ use crate::persist::snapshot::{Snapshot, SnapshotBuilder, SnapshotFile, Snapshot
 use crate::proto::Record;
 use crate::state::Command;
 
-/// An entry with more work than this (see `Store::work`) takes several milliseconds, and is applied
-/// off the thread that sends heartbeats.
+/// An entry with more work than this (see `Store::estimate_cost`) takes several milliseconds, and
+/// is applied off the thread that sends heartbeats.
 const INLINE_WORK_MAX: u64 = 5000;
 /// Replaces `INLINE_WORK_MAX` under memory pressure, when each key may need a disk read.
 const COLD_INLINE_WORK_MAX: u64 = 100;

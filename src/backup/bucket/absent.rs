@@ -1,4 +1,4 @@
-//! In place of object stores where they are left out.
+//! Replaces object store support in builds without the `full` feature.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::store::BackupStore;
 use crate::config::{self, DiskReserve};
 
-/// None can be had.
+/// Rejects the URL, because this build has no object store support.
 ///
 /// # Errors
 /// Always.

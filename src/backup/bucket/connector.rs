@@ -50,7 +50,8 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// `prefix` starts the names of the cloud's variables. `ca_variable` names its CA bundle.
+    /// Creates a connector. `prefix` starts the names of the cloud's variables. `ca_variable` names
+    /// its CA bundle.
     ///
     /// # Errors
     /// Names the CA or proxy variable that is invalid.
@@ -131,7 +132,8 @@ fn roots(env: &Environment, prefix: &str, ca_variable: &str) -> Result<RootCertS
     Ok(roots)
 }
 
-/// Keeps metadata requests away from the proxy, where they would yield the proxy machine's identity.
+/// Keeps metadata requests away from the proxy, where they would yield the proxy machine's
+/// identity.
 #[derive(Clone, Debug)]
 struct Router {
     proxied: Client,

@@ -168,7 +168,10 @@ impl Bucket {
         if sent.is_err()
             && let Err(error) = self.block_on(name, upload.abort())
         {
-            tracing::warn!(%error, "backup: cannot abort a multipart upload; its parts remain until a lifecycle rule removes them");
+            tracing::warn!(
+                %error,
+                "backup: cannot abort a multipart upload; its parts remain until a lifecycle rule removes them"
+            );
         }
         sent
     }

@@ -13,7 +13,7 @@ use super::error::permanent;
 
 const REDIRECTS_MAX: usize = 10;
 
-/// See the module.
+/// An HTTP layer that follows up to `REDIRECTS_MAX` redirects.
 #[derive(Debug)]
 pub struct Redirects {
     /// The next layer.

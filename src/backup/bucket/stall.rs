@@ -15,7 +15,7 @@ use super::error::permanent;
 const CHUNK_BYTES: usize = 16 << 10;
 /// Bytes that may wait in socket buffers, where their progress is invisible: Linux's default limit.
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
-/// The timeout is extended by its own length for every so many bytes that may be buffered.
+/// The timeout is extended by its own length for each multiple of this that may be buffered.
 const BUFFERED_BYTES_PER_TIMEOUT: f64 = (2 << 20) as f64;
 
 /// Calls `send` with a request body that reports its progress.

@@ -87,7 +87,8 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     let files = match EtcdSource::open(&*disk, data_dir, &wal_dir) {
         Ok(files) => Ok(files),
         Err(OpenError::Unreadable(reason)) => Err(reason),
-        // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the restore.
+        // `Error::Migration` advises starting etcd, which would replay a stale WAL onto the
+        // restore.
         Err(error) => return Err(Error::Recovery(error.to_string())),
     };
     if !config.migrate_from_etcd && !files.as_ref().is_ok_and(EtcdSource::is_fresh_restore) {
@@ -260,7 +261,8 @@ impl EtcdSource {
         let file = SnapshotReader::open_on(disk, &db).map_err(|error| error.to_string())?;
         let meta = file.meta().map_err(|error| error.to_string())?;
         let wal = etcd_wal::read(disk, wal_dir, meta.consistent_index).map_err(|error| error.to_string())?;
-        // Only a restore puts keys into a database of term 1, and etcd leaves that term with its first entry.
+        // Only a restore puts keys into a database of term 1, and etcd leaves that term with its
+        // first entry.
         let is_restored = meta.term == 1 && file.last_key(Bucket::Key).map_err(|error| error.to_string())?.is_some();
         if is_restored && (wal.after != meta.consistent_index || !wal.entries.is_empty()) {
             let wal_dir = wal_dir.to_owned();
@@ -444,7 +446,10 @@ impl EtcdMembership {
         let history = match etcd_wal::Members::read(disk, snap_dir, wal_dir, meta.consistent_index) {
             Ok(history) => history,
             Err(error) => {
-                tracing::warn!(%error, "cannot read the membership from etcd's WAL; using the membership in its database");
+                tracing::warn!(
+                    %error,
+                    "cannot read the membership from etcd's WAL; using the membership in its database"
+                );
                 return Ok(cluster);
             }
         };

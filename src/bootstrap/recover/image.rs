@@ -1,4 +1,5 @@
-//! Decides whether recovery can use the [index image](image). Only [`commit`] changes the disk.
+//! Decides whether recovery can use the [index image](index_image). Only [`commit`] changes the
+//! disk.
 
 use std::io;
 

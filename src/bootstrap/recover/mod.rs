@@ -1,8 +1,9 @@
 //! Startup recovery: opens a member's WAL, index image, checkpoint and snapshots.
 //!
 //! A start either serves every acknowledged write, or fails without changing anything. Recovery
-//! therefore has two phases. The [`survey`] only reads, and decides whether the start can proceed.
-//! The second phase, in this module, repairs the WAL's tail, removes leftovers and loads the state.
+//! therefore has two phases. The [`survey()`] only reads, and decides whether the start can
+//! proceed. The second phase, in this module, repairs the WAL's tail, removes leftovers and loads
+//! the state.
 //!
 //! The state comes from the index image if the WAL continues it, otherwise from the checkpoint,
 //! otherwise from the newest snapshot. The WAL is replayed on top and is never discarded. A corrupt
@@ -183,7 +184,10 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
 fn warn_about_plaintext_etcd_files(dir: &Path) {
     let snap_dir = dir.join("member/snap");
     if snap_dir.read_dir().is_ok_and(|mut files| files.next().is_some()) {
-        tracing::warn!(file = %snap_dir.display(), "etcd's unencrypted files are still present; remove the files in member/snap and the .wal files");
+        tracing::warn!(
+            file = %snap_dir.display(),
+            "etcd's unencrypted files are still present; remove the files in member/snap and the .wal files"
+        );
     }
 }
 
@@ -287,6 +291,7 @@ pub fn open_simulated(
     Ok(MemberStorage { data_dir: Some(data_dir), ..opened })
 }
 
+/// A backend, and true if no state was loaded from it.
 type OpenedBackend = (Box<dyn Backend>, bool);
 
 fn open_checkpoint(
@@ -311,7 +316,10 @@ fn open_checkpoint(
     });
     let open::OpenedBackend { backend, is_replaced } = match opened {
         Err(error) if error.is_disk_full() => {
-            tracing::warn!(%error, "cannot open the checkpoint on a full disk; recovering from the snapshot and the WAL");
+            tracing::warn!(
+                %error,
+                "cannot open the checkpoint on a full disk; recovering from the snapshot and the WAL"
+            );
             return Ok((None, None));
         }
         opened => opened?,

@@ -1,5 +1,5 @@
 //! Examines a checkpoint without changing it. Opening the backend rewrites its files, so the probe
-//! opens a temporary copy. Called by the [survey](super::survey) when the checkpoint decides
+//! opens a temporary copy. Called by the [survey](super::survey()) when the checkpoint decides
 //! whether a start may go ahead.
 
 use std::io;

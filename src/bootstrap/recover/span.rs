@@ -15,7 +15,9 @@ use crate::storage::wal::{Wal, WalState};
 pub(super) struct Span {
     /// The last entry that was purged; 0 if none was.
     pub purged: u64,
+    /// Index of the last entry; 0 if there is none.
     pub last: u64,
+    /// Log ID of the last purged entry.
     pub purged_id: Option<LogId>,
     /// `None` if the data directory stores no member ID.
     pub member_id: Option<u64>,
@@ -29,6 +31,7 @@ pub(super) fn index_of(state: &AppliedState) -> u64 {
 }
 
 impl Span {
+    /// Returns the span of a scanned WAL. Fails if its vote or log IDs cannot be decoded.
     pub fn new(wal: &Arc<Wal>, recovered: &WalState, member_id: Option<u64>) -> Result<Self, Error> {
         // Only to decode the log ids; the node creates its own.
         let log_store = LogStore::new(wal.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;

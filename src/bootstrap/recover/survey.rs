@@ -40,9 +40,11 @@ pub enum Purpose {
 pub struct Survey {
     /// Read-only until `repair` has run.
     pub wal: Arc<Wal>,
+    /// The result of scanning the WAL.
     pub recovered: WalState,
     pub(super) repair: Repair,
     pub(super) span: Span,
+    /// The snapshot files.
     pub snapshots: Snapshots,
     /// The last entry of the newest usable snapshot; 0 without one.
     pub snapshot_index: u64,

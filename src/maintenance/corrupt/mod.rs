@@ -281,8 +281,8 @@ mod tests {
     fn inconsistency_error_names_members_and_revision() {
         let error = Error::Inconsistent { me: 0xa, differing: vec![0xb, 0xc], revision: 7, compact_revision: -1 };
         let text = error.to_string();
-        let start = "member a found data inconsistency with peers: at revision 7, compacted at -1, its hash differs from \
-             that of b, c;";
+        let start = "member a found data inconsistency with peers: at revision 7, compacted at -1, its hash differs \
+            from that of b, c;";
         assert!(text.starts_with(start), "{text}");
     }
 }

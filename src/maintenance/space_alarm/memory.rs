@@ -36,7 +36,7 @@ impl Limits {
     fn publish(self) {
         let limit = self.process_bytes();
         mmap::set_memory_limit(limit);
-        // The kernel evicts mapped pages to keep its own limit, and chooses them better than we can.
+        // The kernel evicts mapped pages to enforce its own limit, and chooses them better.
         let must_evict = self.system_bytes.is_some_and(|system| limit < system);
         mmap::set_resident_bytes_max(if must_evict {
             limit - memory_budget::MMAP_HEADROOM.for_limit(limit)
@@ -101,7 +101,7 @@ impl fmt::Display for Shortage {
 }
 
 impl MemoryGuard {
-    /// Creates the guard for a member with this `--memory-limit` (0 if unset) and these directories.
+    /// Creates the guard for this `--memory-limit` (0 if unset) and these directories.
     pub fn new(configured_bytes: u64, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Self {
         let limits = Limits { configured_bytes, system_bytes: None };
         Self { limits, data_dir, wal_dir, polls: 0, tmpfs_bytes: 0, is_low: false, spare_bytes: u64::MAX }

@@ -56,7 +56,11 @@ impl AlarmMarker {
         let marker = self.clone();
         let result = crate::base::blocking::spawn(move || marker.set_blocking(present)).await;
         if let Err(error) = result.map_err(io::Error::other).and_then(|result| result) {
-            tracing::warn!(%error, path = %self.path.display(), "cannot update the NOSPACE marker file; after a restart, the alarm may have to be disarmed manually");
+            tracing::warn!(
+                %error,
+                path = %self.path.display(),
+                "cannot update the NOSPACE marker file; after a restart, the alarm may have to be disarmed manually"
+            );
         }
     }
 

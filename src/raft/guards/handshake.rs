@@ -1,5 +1,5 @@
 //! The handshake between members: a `Confirm` call whose response carries the responder's origin
-//! (`restore_digest`) and the acknowledgements that it knows of (`acks`).
+//! (`transport::restore_digest`) and the acknowledgements that it knows of (`transport::acks`).
 //!
 //! A member makes that call to authenticate each new peer process (`peer_auth`), so it has both
 //! before it acts on any message from that process. It also calls all members at startup, before
@@ -60,9 +60,10 @@ impl Node {
         let me = self.identity.member_id;
         let others = others.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ");
         Some(format!(
-            "member {me:x} was not restored from the same snapshot as {others}, and has no quorum without them. Restore every \
-             member from one file, with the same --bump-revision. If the others serve already, restore only this member from \
-             their file, or remove it from the cluster (etcdctl member remove {me:x}) and add it again without data"
+            "member {me:x} was not restored from the same snapshot as {others}, and has no quorum without them. \
+             Restore every member from one file, with the same --bump-revision. If the others serve already, restore \
+             only this member from their file, or remove it from the cluster (etcdctl member remove {me:x}) and add \
+             it again without data"
         ))
     }
 }

@@ -12,7 +12,8 @@ use crate::storage::write_gate::WriteGate;
 /// Exists from the detection of a rollback until its repair. Only its existence counts; it holds
 /// the evidence as text for the operator.
 pub const ROLLED_BACK_FILE: &str = "member/rolled-back";
-/// Holds the origin (see `restore_digest`) of a cluster that was restored from a snapshot.
+/// Holds the origin (see `transport::restore_digest`) of a cluster that was restored from a
+/// snapshot.
 pub const ORIGIN_FILE: &str = "member/origin";
 
 /// Access to the member files in an open data directory.

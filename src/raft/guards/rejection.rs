@@ -6,8 +6,8 @@ use crate::raft::transport;
 use crate::raft::transport::codec::Malformed;
 
 /// Likely causes of a cluster ID mismatch.
-const CLUSTER_MISMATCH_HINT: &str = "the two members were not started with the same --initial-cluster and --initial-cluster-token, or one of them \
-     has the data of another cluster";
+const CLUSTER_MISMATCH_HINT: &str = "the two members were not started with the same --initial-cluster and \
+    --initial-cluster-token, or one of them has the data of another cluster";
 
 /// The reason why a peer's message is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

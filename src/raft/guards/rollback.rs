@@ -4,8 +4,8 @@
 //! Raft is not safe with such a member: it may elect a leader that lacks committed entries (Raft
 //! thesis, §3.8). The member cannot see the loss by itself, so the others tell it:
 //!
-//! 1. The leader records every acknowledgement (`acks`), and its own durable position. It sends
-//!    the records to the followers, so that they outlive its term and its process.
+//! 1. The leader records every acknowledgement (`transport::acks`), and its own durable position.
+//!    It sends the records to the followers, so that they outlive its term and its process.
 //! 2. A member receives the records in each handshake (`handshake`), and compares its log with
 //!    them before it admits any message.
 //! 3. If something is missing, it rejects all messages and stops campaigning. It writes a marker
@@ -15,7 +15,7 @@
 //!
 //! A member of an older release ignores the records. The leader sees its loss as a conflict at an
 //! acknowledged entry, and treats it as unreachable for the rest of the term
-//! (`replication::network`).
+//! (`raft::network`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -134,8 +134,9 @@ impl Node {
         };
         tokio::join!(marked, self.send_acks(true, |_| true));
         self.fail_with(format!(
-            "{cause}. Its data directory is an older copy, or its WAL has lost its tail, so it must not vote. Start it with \
-             --resync-from-peers, or remove it from the cluster (etcdctl member remove {me:x}) and add it again without data"
+            "{cause}. Its data directory is an older copy, or its WAL has lost its tail, so it must not vote. Start \
+             it with --resync-from-peers, or remove it from the cluster (etcdctl member remove {me:x}) and add it \
+             again without data"
         ));
     }
 

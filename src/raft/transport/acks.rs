@@ -179,8 +179,8 @@ impl Acks {
         if self.state.lock().rolled_back.insert(member) {
             tracing::error!(
                 member = format!("{member:x}"),
-                "a member has lost log entries or votes that it acknowledged; restart that member with --resync-from-peers, \
-                 or replace it"
+                "a member has lost log entries or votes that it acknowledged; restart that member with \
+                 --resync-from-peers, or replace it"
             );
             self.detected.notify_one();
         }

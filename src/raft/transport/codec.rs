@@ -1,5 +1,5 @@
 //! Converts between openraft's messages and their protobuf form in `proto::peer`. Used by
-//! `replication::network` and `peer_handler`. Decoding validates its input, because peer messages
+//! `raft::network` and `peer_handler`. Decoding validates its input, because peer messages
 //! are untrusted.
 
 use openraft::raft::{
@@ -18,11 +18,13 @@ use crate::storage::wal::{INDEX_MAX, LogEntry};
 #[error("malformed peer message: {0}")]
 pub struct Malformed(pub String);
 
+/// Encodes a vote.
 pub fn encode_vote(vote: &Vote) -> peer::Ballot {
     let leader = vote.leader_id();
     peer::Ballot { term: leader.term(), member_id: *leader.node_id(), committed: vote.is_committed() }
 }
 
+/// Decodes a vote. Fails if it is missing or its term is out of range.
 pub fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
     let ballot = ballot.ok_or_else(|| Malformed("no vote".to_owned()))?;
     if ballot.term > INDEX_MAX && !planted(Mutant::TermUnbounded) {
@@ -35,10 +37,12 @@ pub fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
     })
 }
 
+/// Encodes a log ID.
 pub fn encode_log_id(id: LogId) -> peer::LogId {
     peer::LogId { term: id.leader_id.term, index: id.index }
 }
 
+/// Decodes a log ID. Does not check its range.
 pub fn decode_log_id(id: peer::LogId) -> LogId {
     log_id(id.term, id.index)
 }
@@ -52,6 +56,7 @@ fn check_ids(ids: impl IntoIterator<Item = Option<LogId>>) -> Result<(), Malform
     }
 }
 
+/// Encodes an AppendEntries request. On a stream, only the first request has an envelope.
 pub fn encode_append(
     envelope: Option<peer::Envelope>,
     request: AppendEntriesRequest<TypeConfig>,
@@ -71,6 +76,8 @@ fn encode_entry(entry: Entry) -> peer::Entry {
     peer::Entry { term, index, kind: u32::from(kind), payload }
 }
 
+/// Decodes an AppendEntries request. Fails on an invalid vote, log ID or entry, or if the entries
+/// are not consecutive.
 pub fn decode_append(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
     let entries = request.entries.into_iter().map(decode_entry).collect::<Result<Vec<_>, _>>()?;
     let (previous, committed) = (request.previous.map(decode_log_id), request.committed.map(decode_log_id));
@@ -111,6 +118,7 @@ pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
     request.entries.iter().map(|entry| entry.payload.len()).sum()
 }
 
+/// Encodes an AppendEntries response. `watched` is true if this member has watchers.
 pub fn encode_append_response(result: StreamAppendResult<TypeConfig>, watched: bool) -> peer::AppendResponse {
     let response = peer::AppendResponse { watched, ..Default::default() };
     match result {
@@ -122,6 +130,7 @@ pub fn encode_append_response(result: StreamAppendResult<TypeConfig>, watched: b
     }
 }
 
+/// Decodes an AppendEntries response. Fails on an invalid vote.
 pub fn decode_append_response(response: peer::AppendResponse) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
     Ok(match (response.conflict, response.higher) {
         (Some(at), _) => Err(StreamAppendError::Conflict(decode_log_id(at))),
@@ -130,6 +139,7 @@ pub fn decode_append_response(response: peer::AppendResponse) -> Result<StreamAp
     })
 }
 
+/// Encodes a vote or pre-vote request.
 pub fn encode_vote_request(
     envelope: Option<peer::Envelope>,
     request: VoteRequest<TypeConfig>,
@@ -144,6 +154,7 @@ pub fn encode_vote_request(
     }
 }
 
+/// Decodes a vote or pre-vote request. Fails on an invalid vote or log ID.
 pub fn decode_vote_request(request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malformed> {
     check_ids([request.last.map(decode_log_id)])?;
     let mut vote_request = VoteRequest::new(decode_vote(request.vote)?, request.last.map(decode_log_id));
@@ -151,6 +162,7 @@ pub fn decode_vote_request(request: peer::VoteRequest) -> Result<VoteRequest<Typ
     Ok(vote_request)
 }
 
+/// Encodes a vote response.
 pub fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> peer::VoteResponse {
     peer::VoteResponse {
         vote: Some(encode_vote(&response.vote)),
@@ -159,10 +171,12 @@ pub fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> peer::VoteRe
     }
 }
 
+/// Decodes a vote response. Fails on an invalid vote.
 pub fn decode_vote_response(response: peer::VoteResponse) -> Result<VoteResponse<TypeConfig>, Malformed> {
     Ok(VoteResponse::new(decode_vote(response.vote)?, response.last.map(decode_log_id), response.granted))
 }
 
+/// Encodes a leadership transfer request.
 pub fn encode_transfer(
     envelope: Option<peer::Envelope>,
     request: &TransferLeaderRequest<TypeConfig>,
@@ -175,6 +189,7 @@ pub fn encode_transfer(
     }
 }
 
+/// Decodes a leadership transfer request. Fails on an invalid vote.
 pub fn decode_transfer(request: peer::TransferLeaderRequest) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
     let from = decode_vote(request.from_leader)?;
     Ok(TransferLeaderRequest::new(from, request.to_member, request.last.map(decode_log_id)))

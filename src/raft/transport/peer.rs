@@ -229,8 +229,8 @@ impl Peer {
         } else if has_changed {
             tracing::error!(
                 member = format!("{:x}", self.id),
-                "a member was not restored from the same snapshot as this one, and its messages are rejected; restore every \
-                 member from one file, with the same --bump-revision"
+                "a member was not restored from the same snapshot as this one, and its messages are rejected; \
+                 restore every member from one file, with the same --bump-revision"
             );
         }
     }

@@ -31,7 +31,8 @@ use mux::Mux;
 /// Interval between keepalive pings. The peer must respond within `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Flow-control windows, so that a batch of entries need not wait for the receiver's window at every 64 KiB.
+/// Flow-control windows, so that a batch of entries need not wait for the receiver's window at
+/// every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// Disables h2's lifetime budget for responses to cancelled calls, each counted as 256 bytes. Reads
@@ -235,7 +236,9 @@ impl Connection {
             tokio::spawn(async move {
                 let result = tokio::select! {
                     result = connection => result.map_err(|error| error.to_string()),
-                    () = async { if let Some(keepalive) = keepalive { keepalive.await } } => Err("keepalive timed out".to_owned()),
+                    () = async { if let Some(keepalive) = keepalive { keepalive.await } } => {
+                        Err("keepalive timed out".to_owned())
+                    }
                 };
                 if let Err(error) = result {
                     tracing::debug!(error, "peer connection failed");
