@@ -76,7 +76,12 @@ impl Lessor {
                 .collect()
                 .await;
             if let Some(error) = failures.first() {
-                tracing::warn!(found, unsettled = failures.len(), error, "failed to revoke expired leases; retrying");
+                tracing::warn!(
+                    expired = found,
+                    failed = failures.len(),
+                    error,
+                    "failed to revoke expired leases; retrying"
+                );
                 break;
             }
             // If the batch had no expired lease, nothing above has yielded to other tasks.

@@ -172,7 +172,7 @@ impl IoThreads {
         if handles.is_empty() {
             handles.push(raft.clone());
         }
-        let offload = RuntimeThread::start("io-aside")?;
+        let offload = RuntimeThread::start("io-offload")?;
         drop(offload.handle().spawn(async { lower_priority(BACKGROUND_NICE) }));
         let schedulers = handles.iter().map(|handle| Scheduler::start(handle, offload.handle(), clock)).collect();
         let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);

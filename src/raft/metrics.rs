@@ -263,7 +263,7 @@ pub fn op(command: &Command) -> Op {
             Change::RoleGrantPermission(_) => Op::AuthRoleGrantPermission,
             Change::RoleRevokePermission(_) => Op::AuthRoleRevokePermission,
         },
-        Command::WithCaller(_) => unreachable!("`parts` unwraps the caller"),
+        Command::WithCaller(_) => unreachable!("`split_caller` unwraps the caller"),
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::base::clock::Clock;
 use crate::config::{self, Config, TlsConfig};
 
-pub use sniff::Begun;
+pub use sniff::SniffedStream;
 
 /// A TLS configuration error or a failed handshake.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// None.
-    pub async fn accept<S>(&self, _: S, _: &mut HandshakeInfo) -> Result<TlsStream<Begun<S>>, Error> {
+    pub async fn accept<S>(&self, _: S, _: &mut HandshakeInfo) -> Result<TlsStream<SniffedStream<S>>, Error> {
         match *self {}
     }
 
@@ -62,7 +62,11 @@ impl Acceptor {
     ///
     /// # Errors
     /// None.
-    pub async fn accept_sniffed<S>(&self, _: Begun<S>, _: &mut HandshakeInfo) -> Result<TlsStream<Begun<S>>, Error> {
+    pub async fn accept_sniffed<S>(
+        &self,
+        _: SniffedStream<S>,
+        _: &mut HandshakeInfo,
+    ) -> Result<TlsStream<SniffedStream<S>>, Error> {
         match *self {}
     }
 }
@@ -108,7 +112,7 @@ impl ClientIdentity {
 
 /// A member's TLS acceptors, which are always `None`, and its dialer.
 #[derive(Clone)]
-#[expect(missing_docs, reason = "stubs for the fields documented in tls.rs")]
+#[expect(missing_docs, reason = "stubs for the fields documented in tls/mod.rs")]
 pub struct Transports {
     pub client: Option<Arc<Acceptor>>,
     pub peer: Option<Arc<Acceptor>>,

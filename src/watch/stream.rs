@@ -169,7 +169,7 @@ impl<S> WatchStream<S> {
 
     /// Restricts the stream to the key ranges that the [`AccessPolicy`] permits.
     #[must_use]
-    pub fn with_guard(mut self, guard: Box<dyn AccessPolicy>) -> Self {
+    pub fn with_access_policy(mut self, guard: Box<dyn AccessPolicy>) -> Self {
         let version = guard.change_counter();
         self.state.permissions = Some(Permissions { checked_version: version.load(Ordering::Acquire), version, guard });
         self

@@ -10,7 +10,7 @@ use tonic::body::Body;
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
 
-pub use errors::plain;
+pub use errors::text_error;
 
 /// The gRPC services that the full gateway would call.
 pub trait GrpcHandler: Send + Sync + 'static {
@@ -34,7 +34,7 @@ impl Gateway {
 
     /// Responds with 404 and an explanation.
     pub async fn serve<B>(self: Arc<Self>, _: Request<B>) -> Response<Body> {
-        plain(StatusCode::NOT_FOUND, "this build has no JSON gateway: enable kelson's `full` feature\n")
+        text_error(StatusCode::NOT_FOUND, "this build has no JSON gateway: enable kelson's `full` feature\n")
     }
 }
 

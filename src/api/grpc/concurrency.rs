@@ -302,7 +302,8 @@ impl Sessions {
     pub fn watch(&self, request: pb::WatchCreateRequest) -> EventStream {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
         let guard = Box::new(self.kv.access().watch_authorizer(self.credentials.clone()));
-        let responses = self.hub.stream(stream::iter([Ok(request)]), StreamOptions::default()).with_guard(guard);
+        let responses =
+            self.hub.stream(stream::iter([Ok(request)]), StreamOptions::default()).with_access_policy(guard);
         EventStream { responses, buffered: Vec::new().into_iter(), header: None }
     }
 }

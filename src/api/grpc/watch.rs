@@ -40,7 +40,7 @@ impl pb::watch_server::Watch for WatchService {
         // Catch up first, in case this member has not applied the client's login yet. The result is
         // ignored because each watch is authorized when it is created.
         drop(access.require_user(&credentials).await);
-        Ok(Response::new(stream.with_guard(Box::new(access.watch_authorizer(credentials)))))
+        Ok(Response::new(stream.with_access_policy(Box::new(access.watch_authorizer(credentials)))))
     }
 }
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 use ::http::header::CONTENT_TYPE;
 use ::http::{Request, Response};
 use bytes::Bytes;
-use futures_util::FutureExt;
 use hyper::body::Incoming;
 use prost::Message;
 use tokio::sync::watch as channel;

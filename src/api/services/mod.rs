@@ -9,7 +9,6 @@ use std::io;
 use std::sync::Arc;
 
 use ::http::Request;
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch as channel;

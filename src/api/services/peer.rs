@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use ::http::header::CONTENT_TYPE;
 use ::http::{Request, Response};
-use futures_util::{FutureExt, Stream};
+use futures_util::Stream;
 use hyper::body::Incoming;
 use prost::Message;
 use tonic::body::Body;

@@ -186,7 +186,7 @@ impl Peers {
         } else if removal_reports > 0 {
             tracing::warn!(
                 removal_reports,
-                asked = others.len(),
+                peers = others.len(),
                 "some peers report that this member was removed from the cluster; waiting for a majority to confirm"
             );
         }

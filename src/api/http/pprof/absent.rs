@@ -2,12 +2,12 @@
 
 use http::StatusCode;
 
-use super::response::{self, Page, Query};
+use super::response::{self, HttpResponse, Query};
 
 /// Path prefix of the endpoints.
 pub const PATH: &str = "/debug/pprof";
 
 /// Returns a 404 that explains that this build has no profiler.
-pub async fn handle(_: &str, _: &Query) -> Page {
+pub async fn handle(_: &str, _: &Query) -> HttpResponse {
     response::error(StatusCode::NOT_FOUND, &crate::config::missing_feature("profiles"))
 }

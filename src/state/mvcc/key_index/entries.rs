@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::blob_table::BlockTable;
+use super::block_table::BlockTable;
 use super::list::List;
 use super::packed::PackedVersions;
 use super::prefetch::prefetch_records;

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::blob_table::BlockTable;
+use super::block_table::BlockTable;
 use super::entries::Entries;
 use super::list::List;
 use super::packed::PackedVersions;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::blob_table::BlockTable;
+use super::block_table::BlockTable;
 use super::entries::Entries;
 use super::entry::Entry;
 use super::search::{common_prefix_len, find, head};

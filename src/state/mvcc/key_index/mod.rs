@@ -6,7 +6,7 @@
 //! but not about leases or requests. Called by `apply`, `view`, `store::compaction` and
 //! `store::restore`.
 
-mod blob_table;
+mod block_table;
 mod branch;
 mod entries;
 mod entry;
@@ -33,7 +33,7 @@ use crate::base::tunable::Tunable;
 use crate::proto::{Block, Record};
 use crate::state::event::Revision;
 use crate::state::image_codec::{ImageReader, ImageWriter};
-use blob_table::BlockTable;
+use block_table::BlockTable;
 use branch::BRANCH_MAX;
 use entries::Entries;
 use key_count_log::KeyCountLog;

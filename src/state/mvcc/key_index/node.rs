@@ -7,7 +7,7 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use super::blob_table::BlockTable;
+use super::block_table::BlockTable;
 use super::branch::{BRANCH_MAX, Branch, merged_branch_max};
 use super::entries::Entries;
 use super::entry::Entry;

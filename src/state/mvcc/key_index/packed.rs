@@ -8,7 +8,7 @@
 //! ```
 //!
 //! In the first item, `main` is the main revision. In later items it is the distance from the
-//! previous item's. `block` is an ID from the [`BlockTable`](super::blob_table::BlockTable).
+//! previous item's. `block` is an ID from the [`BlockTable`](super::block_table::BlockTable).
 //! Because `len > 0`, no item ends in a zero byte.
 
 use std::sync::Arc;

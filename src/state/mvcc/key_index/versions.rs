@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::blob_table::BlockTable;
+use super::block_table::BlockTable;
 use super::list::{HasRevision, List, RemovedItems};
 use super::packed::{DroppedVersions, PackedVersion, PackedVersions};
 use crate::base::mutants::{Mutant, planted};

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use super::claims::Found;
+use super::claims::UserClaims;
 use crate::base::clock::Clock;
 use crate::config::{self, Config, JwtOptions};
 
@@ -29,7 +29,7 @@ impl Jwt {
     }
 
     /// Never called.
-    pub fn validate(&self, _: &str) -> Option<Found> {
+    pub fn validate(&self, _: &str) -> Option<UserClaims> {
         match self.0 {}
     }
 }
