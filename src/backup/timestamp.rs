@@ -3,15 +3,13 @@
 
 use std::sync::LazyLock;
 
-use time::format_description::{BorrowedFormatItem, parse_borrowed};
+use time::format_description::{OwnedFormatItem, parse_owned};
 use time::parsing::Parsed;
 use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset};
 
-type Layout = Vec<BorrowedFormatItem<'static>>;
-
-static RFC_3339: LazyLock<Layout> =
+static RFC_3339: LazyLock<OwnedFormatItem> =
     LazyLock::new(|| layout("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z"));
-static COMPACT: LazyLock<Layout> =
+static COMPACT: LazyLock<OwnedFormatItem> =
     LazyLock::new(|| layout("[year][month][day]T[hour][minute][second].[subsecond digits:3]Z"));
 
 // The parts of a timestamp that a user types. Leading zeros are optional.
@@ -20,8 +18,8 @@ const TIME: &str = "[hour padding:none]:[minute padding:none][optional [:[second
                     [optional [.[optional [[subsecond]]]]]";
 const OFFSET: &str = "[offset_hour padding:none]:[offset_minute padding:none]";
 
-fn layout(description: &'static str) -> Layout {
-    parse_borrowed::<2>(description).expect("the format descriptions are constants")
+fn layout(description: &'static str) -> OwnedFormatItem {
+    parse_owned::<2>(description).expect("the format descriptions are constants")
 }
 
 /// Formats a time as in RFC 3339: `2026-12-19T01:07:33.123Z`.
@@ -34,14 +32,14 @@ pub fn format_compact(unix_millis: u64) -> String {
     format_as(unix_millis, &COMPACT)
 }
 
-fn format_as(unix_millis: u64, layout: &[BorrowedFormatItem<'_>]) -> String {
+fn format_as(unix_millis: u64, layout: &OwnedFormatItem) -> String {
     let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_millis) * 1_000_000).ok();
     at.and_then(|at| at.format(layout).ok()).unwrap_or_else(|| format!("{unix_millis} ms"))
 }
 
 /// Parses the output of [`format_compact`].
 pub fn parse_compact(text: &str) -> Option<u64> {
-    let at = PrimitiveDateTime::parse(text, COMPACT.as_slice()).ok()?;
+    let at = PrimitiveDateTime::parse(text, &*COMPACT).ok()?;
     to_unix_millis(at.assume_utc()).filter(|millis| format_compact(*millis) == text)
 }
 
@@ -57,7 +55,7 @@ pub fn parse(text: &str) -> Option<u64> {
         _ => UtcOffset::parse(offset, &layout(OFFSET)).ok()?,
     };
     let mut fields = Parsed::new().with_second(0)?;
-    if !fields.parse_items(time.trim().as_bytes(), &layout(TIME)).ok()?.is_empty() {
+    if !fields.parse_item(time.trim().as_bytes(), &layout(TIME)).ok()?.is_empty() {
         return None;
     }
     let date = Date::parse(date, &layout(DATE)).ok()?;
