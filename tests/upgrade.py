@@ -226,7 +226,7 @@ class Cluster:
             try:
                 self.write_deeply(member)
             except Refusal as refusal:
-                if "of an older build" not in str(refusal):
+                if "an older build" not in str(refusal):
                     raise
                 return True
             raise Failure(f"{member.name} has proposed what a former member may not read")

@@ -312,7 +312,7 @@ fn file_errors_fail_startup_and_name_the_flag() {
             start(&|files| drop(files.write("peer.key", files.authority.issue("x", &[]).key))),
             ["does not belong to the certificate", "(--peer-cert-file)"],
         ),
-        (start(&|files| files.tls.key_file = None), ["--peer-cert-file=", "needs --peer-key-file too"]),
+        (start(&|files| files.tls.key_file = None), ["--peer-cert-file=", "requires --peer-key-file"]),
     ] {
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
     }

@@ -114,7 +114,7 @@ fn watcher_bursts() -> impl Strategy<Value = Vec<Action>> {
 /// An injected bug that the checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    NoFault,
+    Disabled,
     /// The history omits some batches.
     LostInHistory,
     /// Published batches lack their last change.
@@ -472,7 +472,7 @@ proptest! {
 
     #[test]
     fn events_are_delivered_once_in_order_and_atomically(actions in prop::collection::vec(action(), 1..160)) {
-        if let Err(violation) = run(&actions, small_limits(), Fault::NoFault) {
+        if let Err(violation) = run(&actions, small_limits(), Fault::Disabled) {
             return Err(TestCaseError::fail(violation));
         }
     }
@@ -483,7 +483,7 @@ proptest! {
 
     #[test]
     fn mixed_synced_and_unsynced_watchers_miss_nothing(actions in watcher_bursts()) {
-        if let Err(violation) = run(&actions, large_limits(), Fault::NoFault) {
+        if let Err(violation) = run(&actions, large_limits(), Fault::Disabled) {
             return Err(TestCaseError::fail(violation));
         }
     }

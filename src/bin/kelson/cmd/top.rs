@@ -242,7 +242,7 @@ mod tests {
         let metrics = metrics.map(Scrape::parse).map_err(str::to_owned);
         let sample =
             Ok(Sample { status: StatusResponse::default(), taken_at: at, metrics, clock_offset_seconds: None });
-        let observed = MemberStatus { member: Member::default(), endpoint: "here".to_owned(), sample: sample };
+        let observed = MemberStatus { member: Member::default(), endpoint: "here".to_owned(), sample };
         [Cluster { id: 9, members: vec![observed] }]
     }
 
