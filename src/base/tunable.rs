@@ -29,7 +29,7 @@ impl<T: Copy> Tunable<T> {
         if is_small { self.small } else { self.production }
     }
 
-    /// Returns the production value at any scale, for array sizes and compile-time assertions.
+    /// Returns the production value at any scale, for compile-time assertions.
     pub const fn production(self) -> T {
         self.production
     }

@@ -15,11 +15,9 @@ pub use errors::text_error;
 /// The gRPC services that the full gateway would call.
 pub trait GrpcHandler: Send + Sync + 'static {
     /// Handles a call. The request and response use gRPC's HTTP/2 encoding.
-    #[expect(dead_code, reason = "only the full gateway calls this")]
     fn call(&self, request: Request<Body>) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
     /// Records a call whose request could not be parsed.
-    #[expect(dead_code, reason = "only the full gateway calls this")]
     fn record_rejection(&self, call: Request<()>, status: &tonic::Status);
 }
 

@@ -23,9 +23,11 @@ use crate::state::event::Revision;
 
 /// The longest run that is stored inline. Tests use short runs, so that a few versions exercise
 /// every representation.
-const INLINE_BYTES: Tunable<usize> = Tunable::new(15, 6);
+const INLINE_BYTES: Tunable<usize> = Tunable::new(INLINE_CAPACITY, 6);
+const INLINE_CAPACITY: usize = 15;
 /// The length at which a run is full. Runs are decoded from the start and copied on every change.
-const RUN_BYTES: Tunable<usize> = Tunable::new(336, 9);
+const RUN_BYTES: Tunable<usize> = Tunable::new(RUN_CAPACITY, 9);
+const RUN_CAPACITY: usize = 336;
 /// The most that one item adds to a run: its own encoding, and the re-encoded `main` of the next
 /// item.
 const GROWTH_BYTES_MAX: usize = 10 + 4 * 5 + 10;
@@ -54,7 +56,7 @@ pub struct PackedVersion {
 #[derive(Clone, Debug)]
 pub enum PackedVersions {
     /// A short, zero-padded run, typically of one item. The default is empty.
-    Inline([u8; INLINE_BYTES.production()]),
+    Inline([u8; INLINE_CAPACITY]),
     /// A single heap-allocated run.
     One(Run),
     /// Several runs.
@@ -111,7 +113,7 @@ impl PackedVersion {
 
 impl Default for PackedVersions {
     fn default() -> Self {
-        Self::Inline([0; INLINE_BYTES.production()])
+        Self::Inline([0; INLINE_CAPACITY])
     }
 }
 
@@ -154,7 +156,7 @@ impl PackedVersions {
         let mut items = items.into_iter().fuse().peekable();
         while items.peek().is_some() {
             let is_full = self.newest_run().len() >= RUN_BYTES.get();
-            let mut run = RunBuilder { bytes: [0; _], start: RUN_BYTES.production() + GROWTH_BYTES_MAX };
+            let mut run = RunBuilder { bytes: [0; _], start: RUN_CAPACITY + GROWTH_BYTES_MAX };
             run.prepend(if is_full { &[] } else { self.newest_run() });
             while run.as_bytes().len() < RUN_BYTES.get()
                 && let Some(item) = items.next()
@@ -207,7 +209,7 @@ impl PackedVersions {
     }
 
     fn from_run(run: &[u8]) -> Self {
-        let mut inline = [0; INLINE_BYTES.production()];
+        let mut inline = [0; INLINE_CAPACITY];
         let Some(prefix) = inline[..INLINE_BYTES.get()].get_mut(..run.len()) else { return Self::One(alloc_run(run)) };
         prefix.copy_from_slice(run);
         Self::Inline(inline)
@@ -271,7 +273,7 @@ impl DroppedVersions {
 
 /// Builds a run backwards from the end of a buffer, because the newest item comes first.
 struct RunBuilder {
-    bytes: [u8; RUN_BYTES.production() + GROWTH_BYTES_MAX],
+    bytes: [u8; RUN_CAPACITY + GROWTH_BYTES_MAX],
     start: usize,
 }
 
