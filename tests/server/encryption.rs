@@ -238,7 +238,7 @@ async fn snapshot_of_encrypted_data_is_plaintext_only_on_request() {
     // A drill needs no temporary files, so it works with a nonexistent TMPDIR.
     let mut drill = Command::new(KELSON);
     let drill = drill.args(["backup", "drill", "--from", &from, &key]).env("TMPDIR", path("absent")).output().unwrap();
-    assert!(String::from_utf8_lossy(&drill.stdout).contains("21 keys"), "{drill:?}");
+    assert!(String::from_utf8_lossy(&drill.stdout).contains("keys: 21,"), "{drill:?}");
 }
 
 #[tokio::test]
@@ -483,7 +483,9 @@ async fn snapshot_transfer_works_between_members_with_different_keys() {
     let other = (away + 1) % members.len();
     write(&members[other], 0..80).await;
     for member in members.iter().filter(|member| member.name != members[away].name) {
-        until("the log to be purged", async || member.log().contains("compacted Raft logs")).await;
+        // An early purge may cover only entries that the stopped member already has.
+        let purged = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["compact-index"].as_u64();
+        until("the log to be purged", async || member.log().lines().any(|line| purged(line) > Some(40))).await;
     }
     members[away].restart();
     members[away].ready().await;

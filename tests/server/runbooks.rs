@@ -308,7 +308,7 @@ async fn the_offline_tools_work_on_a_read_only_mount() {
 async fn the_state_of_another_member_is_refused() {
     let site = Site::new().with_snapshot().await;
     site.sh("$K snapshot restore s.db --data-dir r; rm -rf d/member/state; mv r/member/state d/member/");
-    site.refuses("state belongs to another member").await;
+    site.refuses("state belongs to a different member").await;
 }
 
 #[tokio::test]
