@@ -17,7 +17,7 @@ const MIGRATION_HINT: &str = "this member was imported from etcd, and kelson and
     If the missing members still run etcd, this member stays unready until a majority is switched to kelson. \
     Switching the member that completes that majority causes an outage until kelson elects a leader";
 
-/// Logs a warning every [`INTERVAL`] while there is no leader. Runs until it is dropped.
+/// Logs a warning every `INTERVAL` while there is no leader. Runs until it is dropped.
 pub async fn log_missing_peers(node: &Node, config: &Config) -> Infallible {
     let mut waited = Duration::ZERO;
     loop {

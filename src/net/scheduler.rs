@@ -10,8 +10,8 @@
 //! # Rounds and turns
 //!
 //! All client tasks run inside a single tokio task. It polls them for a *round* of at most
-//! [`ROUND_MAX`], then yields until the other tasks, sockets and timers have been serviced. Within
-//! a round each connection gets a *turn* of at most [`TURN_MAX`], however many streams it has.
+//! `ROUND_MAX`, then yields until the other tasks, sockets and timers have been serviced. Within
+//! a round each connection gets a *turn* of at most `TURN_MAX`, however many streams it has.
 //!
 //! The scheduler cannot preempt a poll. `write_coalesce` bounds the polls of a connection, and
 //! `api::grpc` offloads long reads. A connection whose polls still *overrun* whole turns, such as a
@@ -28,7 +28,7 @@
 //! # Unauthenticated peer connections
 //!
 //! Any host can open connections to the peer port. Until they authenticate, they use a separate
-//! scheduler on the Raft thread, and together get 1/[`THROTTLE_FACTOR`] of its time.
+//! scheduler on the Raft thread, and together get 1/`THROTTLE_FACTOR` of its time.
 
 use std::collections::VecDeque;
 use std::future::Future;

@@ -12,7 +12,7 @@
 //! its address.
 //!
 //! The wrapper also bounds a turn, because `h2` keeps running while the socket is ready. Reads
-//! return `Pending` after [`TURN_MAX`], and writes after [`WRITTEN_BYTES_MAX`]. Input that is
+//! return `Pending` after `TURN_MAX`, and writes after `WRITTEN_BYTES_MAX`. Input that is
 //! expensive to process is read in small chunks; a SETTINGS frame, for example, visits every open
 //! stream. Reading stops soon after the client stops accepting writes, so that responses do not
 //! pile up.

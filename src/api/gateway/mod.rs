@@ -2,7 +2,7 @@
 //!
 //! Each request is translated into a gRPC call and passed to the regular services, so the same
 //! checks, metrics and limits apply. The response is translated back as it streams. The gateway
-//! opens no port of its own, and knows the API only through the table in [`paths`].
+//! opens no port of its own, and knows the API only through the table in `paths`.
 
 pub(super) mod errors;
 mod json;

@@ -1,7 +1,7 @@
 //! Response body for the `unary` fast path, encoded incrementally as the client reads it.
 //!
 //! A small response is a single buffer. A large one, such as a range of 100,000 keys, keeps
-//! references to the store's records and encodes [`FRAME_BYTES`] each time HTTP/2 polls. A stalled
+//! references to the store's records and encodes `FRAME_BYTES` each time HTTP/2 polls. A stalled
 //! client therefore pins no encoded copy, and encoding never blocks the thread for long. The output
 //! is identical to prost's.
 

@@ -1,7 +1,7 @@
 //! Accepts and serves connections. One port carries HTTP/2 for gRPC and HTTP/1.1 for the HTTP
 //! endpoints, in plaintext or over TLS. The protocol is detected from the first bytes.
 //!
-//! `embed` starts an [`accept`] loop for each socket, and [`serve`] wires up the per-connection
+//! `embed` starts an [`accept`] loop for each socket, and `serve` wires up the per-connection
 //! limits of this directory.
 
 use std::convert::Infallible;

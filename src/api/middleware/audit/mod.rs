@@ -6,7 +6,7 @@
 //! without changing them. A background thread decodes, hashes and writes them, and calls never wait
 //! for it:
 //!
-//! - When [`QUEUED_ENTRIES_MAX`] entries are queued, new ones are dropped and their count is
+//! - When `QUEUED_ENTRIES_MAX` entries are queued, new ones are dropped and their count is
 //!   logged.
 //! - When too many bytes are buffered, requests are truncated to the part that holds the key. A
 //!   client that stalls its own requests therefore cannot hide those of others.
