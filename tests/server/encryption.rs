@@ -439,7 +439,7 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
     member.restart();
     member.ready().await;
     write(&member, 50..60).await;
-    until("nothing in clear", async || in_clear(&member.data).is_empty()).await;
+    until("no plaintext file", async || in_clear(&member.data).is_empty()).await;
     until("no bytes to be left", async || metric(&member, "kelson_encryption_outdated_bytes").await == Some(0.0)).await;
     holds(&member, 60).await;
 
@@ -458,7 +458,7 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
 
     file.set(&["none", KEYS[1]]);
     member.restart();
-    until("everything in clear", async || renewed_with(&member).as_deref() == Some("none")).await;
+    until("all files to be decrypted", async || renewed_with(&member).as_deref() == Some("none")).await;
     write(&member, 60..65).await;
     member.stop().await;
     let (is_whole, said) = run(&["verify", member.data.to_str().unwrap()]);
@@ -481,11 +481,16 @@ async fn snapshot_transfer_works_between_members_with_different_keys() {
     let away = (leader(&members).await + 1) % members.len();
     members[away].kill();
     let other = (away + 1) % members.len();
-    write(&members[other], 0..80).await;
-    for member in members.iter().filter(|member| member.name != members[away].name) {
-        // An early purge may cover only entries that the stopped member already has.
-        let purged = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["compact-index"].as_u64();
-        until("the log to be purged", async || member.log().lines().any(|line| purged(line) > Some(40))).await;
+    // Each snapshot is followed by a purge up to the previous one at least, so four snapshots pass
+    // the stopped member's last entry. The log does not show this, because it suppresses repeats.
+    let snapshots = async |member| metric(member, "etcd_debugging_snap_save_total_duration_seconds_count").await;
+    let running = [&members[other], &members[(other + 1) % members.len()]];
+    for round in 0..4 {
+        let before = [snapshots(running[0]).await, snapshots(running[1]).await];
+        write(running[0], round * 20..round * 20 + 20).await;
+        for (member, before) in running.into_iter().zip(before) {
+            until("a new snapshot", async || snapshots(member).await > before).await;
+        }
     }
     members[away].restart();
     members[away].ready().await;

@@ -512,7 +512,7 @@ async fn mutual_tls_is_enforced_and_ca_rotates_under_load() {
         ("a stranger", shows(&Authority::new("theirs").issue("b", &["127.0.0.1"]))),
         ("one whose time is over", shows(&old.issue_expired("b", &["127.0.0.1"]))),
         ("one that is revoked", shows(&revoked)),
-        ("one in clear", Route::default()),
+        ("a plaintext client", Route::default()),
     ];
     for (who, route) in &refused {
         assert!(ask_peer(route, peer_url).await.is_err(), "a peer: {who}");
@@ -556,7 +556,7 @@ async fn peer_auto_tls_forms_a_cluster() {
     let mut members: Vec<_> =
         ["a", "b", "c"].iter().map(|name| Member::at(directory.path(), name, "http", "https").with(&auto)).collect();
     processes::start_all(&mut members).await;
-    assert!(ask_peer(&Route::default(), &members[0].peer_url).await.is_err(), "in clear");
+    assert!(ask_peer(&Route::default(), &members[0].peer_url).await.is_err(), "plaintext");
     let client = Client::of(&members);
     client.put("k", "v").await;
     members[1].stop().await;

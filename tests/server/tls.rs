@@ -228,7 +228,7 @@ async fn tls_port_serves_grpc_and_http_and_rejects_plaintext() {
         Ok(channel) => KvClient::new(channel).range(pb::RangeRequest::default()).await.is_err(),
         Err(_) => true,
     };
-    assert!(refused, "gRPC in clear");
+    assert!(refused, "plaintext gRPC");
     server.shutdown().await;
 }
 

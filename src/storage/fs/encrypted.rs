@@ -410,13 +410,13 @@ mod tests {
     fn plaintext_passes_through_and_bit_flips_are_detected() {
         let raw_disk: Arc<dyn Disk> = Arc::new(SimDisk::new());
         let (path, cipher) = (Path::new("/file"), cipher(KEY));
-        raw_disk.open(path, OpenMode::Create).unwrap().write_at(0, b"in clear").unwrap();
+        raw_disk.open(path, OpenMode::Create).unwrap().write_at(0, b"raw text").unwrap();
         let disk = wrap(raw_disk.clone(), Some(&cipher));
-        assert_eq!(crate::storage::fs::read(&*disk, path).unwrap(), b"in clear");
+        assert_eq!(crate::storage::fs::read(&*disk, path).unwrap(), b"raw text");
         assert_eq!(key_id(&*raw_disk, path).unwrap(), 0);
         let good = encode(&cipher.current().unwrap(), b"secret");
         assert_eq!(decode(Some(&cipher), good.clone()).unwrap(), b"secret");
-        assert_eq!(decode(None, b"in clear".to_vec()).unwrap(), b"in clear");
+        assert_eq!(decode(None, b"raw text".to_vec()).unwrap(), b"in clear");
         let error = decode(None, good.clone()).unwrap_err().to_string();
         assert!(error.contains("--encryption-key-file"), "{error}");
         let body_offset = good.len() - 6 - OVERHEAD_BYTES;

@@ -339,10 +339,10 @@ mod tests {
     #[test]
     fn uncompressed_file_passes_through() {
         let disk = SimDisk::new();
-        disk.open(Path::new(PATH), OpenMode::Create).unwrap().write_at(0, b"in clear").unwrap();
+        disk.open(Path::new(PATH), OpenMode::Create).unwrap().write_at(0, b"raw text").unwrap();
         let mut buffer = [0; 20];
         assert_eq!(open(&disk).unwrap().read_at(3, &mut buffer).unwrap(), 5);
-        assert_eq!(buffer[..5], *b"clear");
+        assert_eq!(buffer[..5], *b" text");
     }
 
     #[test]
