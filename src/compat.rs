@@ -51,6 +51,12 @@ impl Discovery {
 }
 
 impl Flag {
+    /// Marks the flag as accepted but ignored.
+    #[deprecated(note = "renamed to `ignored`")]
+    pub const fn without(self, reason: &'static str) -> Self {
+        self.ignored(reason)
+    }
+
     /// Returns the name of the flag's environment variable.
     #[deprecated(note = "renamed to `env_var`")]
     pub fn variable(&self) -> String {

@@ -10,7 +10,7 @@ use crate::base::mutants;
 const WIDTH: usize = 100;
 
 /// The part of `kelson --help` that precedes the flags.
-const USAGE: &str = "Usage:
+pub const USAGE: &str = "Usage:
   kelson [server] [flags]    Run a member.
   kelson dev                 Run an in-memory member or cluster for development and tests.
   kelson dev --ui            Run three members, with a web page to kill, pause and partition them.
@@ -92,11 +92,12 @@ pub fn set_commit(commit: Option<&'static str>) {
 
 /// Returns kelson's version, with the commit only for a release. All binaries that link the same
 /// build of the library return the same value.
-pub fn build_version() -> String {
+#[deprecated(note = "use `display_version`")]
+pub fn build() -> String {
     with_commit(RELEASE_COMMIT)
 }
 
-/// Like [`build_version`], but also includes the commit of a development build. For display only.
+/// Returns kelson's version and commit, also for a development build. For display only.
 pub fn display_version() -> String {
     with_commit(RELEASE_COMMIT.or(CHECKOUT_COMMIT.get().copied().flatten()))
 }
