@@ -1,5 +1,5 @@
-//! Foundations with no knowledge of the store: the clock, thread pools, mmap, memory budgets, DNS
-//! and the mutants that the test harness injects.
+//! Foundations with no knowledge of the store: the clock, thread pools, mmap, memory budgets, DNS,
+//! request batching and the mutants that the test harness injects.
 
 pub mod blocking;
 pub mod clock;
@@ -8,4 +8,5 @@ pub mod escape;
 pub mod memory_budget;
 pub mod mmap;
 pub mod mutants;
+pub mod rounds;
 pub mod tunable;

@@ -2,9 +2,9 @@
 //! apply before it serves a read. Used by [`Node::read_barrier`], and by `leader_check` for lease
 //! renewals.
 //!
-//! Concurrent reads share one round. The leader takes its commit index, then confirms that it has
-//! not been deposed by asking the voters for their latest votes. Voters respond from memory, so no
-//! read waits for a follower's disk.
+//! Reads that arrive together share a round, and rounds overlap on slow links (`base::rounds`). The
+//! leader takes its commit index, then confirms that it has not been deposed by asking the voters
+//! for their latest votes. Voters respond from memory, so no read waits for a follower's disk.
 //!
 //! # Correctness
 //!
@@ -21,6 +21,14 @@
 //! As in an election, a quorum is a majority of every configuration in the leader's latest
 //! membership, committed or not.
 //!
+//! The argument holds for each round alone, so rounds may overlap and finish in any order:
+//! - A round's reads are fixed before it starts, so they all arrived before t. An earlier round
+//!   must not release them even if it finishes later: a write may have been acknowledged between
+//!   that round's t and their arrival. The reads of a failed round join a new one.
+//! - A round takes its own term, index and membership, and counts only the responses to its own
+//!   requests. The transport matches a response to its request by sequence number or by stream.
+//! - Clocks decide only when a round starts and which voters it asks first.
+//!
 //! The argument relies on these properties of openraft, which `raft::tests::read_index` checks:
 //! - A vote reaches the `LogStore` before the candidate gets the response.
 //! - A write is acknowledged only after the leader's `cluster_committed` covers its entry.
@@ -32,8 +40,8 @@
 //!
 //! A follower includes its own vote in its request. It has received its reads by then, so the vote
 //! counts as its confirmation for them. In a three-member cluster this completes the quorum.
-//! Otherwise the leader asks only as many voters as it needs, most recently active first. It asks
-//! the rest if those fail or are slow.
+//! Otherwise the leader asks only the quorum that responded first when it last asked all voters. It
+//! asks the rest if those fail or are slow, or if that comparison is old.
 //!
 //! A sole voter needs no round to confirm leadership ([`Node::is_sole_voter_leader`]). While its
 //! applied membership has no other voter, it wrote any newer membership in its log itself. Every
@@ -54,16 +62,18 @@ use futures_util::stream::FuturesUnordered;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::vote::RaftLeaderId as _;
-use tokio::sync::{mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::error::Error;
 use super::{Leadership, Node};
 use crate::base::mutants::{Mutant, planted};
+use crate::base::rounds;
 use crate::persist::raft_types::{Membership, StoredMembership, Vote};
 use crate::proto::peer;
 
-/// Maximum number of reads waiting for a round.
-const WAITERS_MAX: usize = 1 << 16;
+/// Age at which the fastest quorum is determined again.
+const FASTEST_QUORUM_AGE_MAX: Duration = Duration::from_secs(1);
 /// Time to wait for the first voters before querying the remaining voters too.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
 /// Delay before a failed round is retried.
@@ -74,25 +84,24 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub struct ReadRound {
     /// The read index. A member may serve the read once it has applied this index.
     pub index: u64,
-    /// True if the confirmed leader is this member.
-    pub is_local_leader: bool,
-    /// Clock time at which the round started.
-    pub started_at: Duration,
 }
 
 /// A read waiting for a round.
-pub type ReadWaiter = oneshot::Sender<ReadRound>;
+pub type ReadWaiter = rounds::Waiter<(), ReadRound>;
 
 /// The queue of reads waiting for the next round.
 pub struct ReadIndex {
     queue: mpsc::Sender<ReadWaiter>,
+    /// The first quorum to respond to the last round that asked all voters, and the clock time at
+    /// which that expires.
+    fastest_quorum: Mutex<(BTreeSet<u64>, Duration)>,
 }
 
 impl ReadIndex {
     /// Creates the queue, and its receiver for [`Node::run_read_rounds`].
     pub fn new() -> (Self, mpsc::Receiver<ReadWaiter>) {
-        let (queue, receiver) = mpsc::channel(WAITERS_MAX);
-        (Self { queue }, receiver)
+        let (queue, receiver) = rounds::queue();
+        (Self { queue, fastest_quorum: Mutex::default() }, receiver)
     }
 
     /// Waits for a successful round that starts after this call. May wait forever, so the caller
@@ -102,56 +111,82 @@ impl ReadIndex {
     /// [`Error::TooManyRequests`] if the queue is full, or [`Error::Stopped`].
     pub async fn next_round(&self) -> Result<ReadRound, Error> {
         let (waiter, round) = oneshot::channel();
-        self.queue.try_send(waiter).map_err(|error| match error {
+        self.queue.try_send(((), waiter)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Error::TooManyRequests,
             mpsc::error::TrySendError::Closed(_) => Error::Stopped,
         })?;
         round.await.map_err(|_| Error::Stopped)
     }
+
+    /// Splits the voters other than `me` into those to query at once and those to hold back.
+    fn split_voters(&self, membership: &Membership, me: u64, now: Duration) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        let (fastest, expires_at) = &*self.fastest_quorum.lock();
+        let is_usable = now < *expires_at && is_quorum(membership, fastest);
+        membership.voter_ids().filter(|id| *id != me).partition(|id| !is_usable || fastest.contains(id))
+    }
+
+    /// Records the first quorum to respond to a round that started at `now` and asked all voters.
+    fn record_fastest_quorum(&self, quorum: BTreeSet<u64>, now: Duration) {
+        let (fastest, expires_at) = &mut *self.fastest_quorum.lock();
+        *fastest = quorum;
+        // A hedged round favours the voters that it asked first, so it must not postpone expiry.
+        if now >= *expires_at {
+            *expires_at = now + FASTEST_QUORUM_AGE_MAX;
+        }
+    }
 }
 
 impl Node {
     /// Runs rounds while reads are waiting. Runs once per member.
-    pub(super) async fn run_read_rounds(self: Arc<Self>, mut receiver: mpsc::Receiver<ReadWaiter>) {
-        let mut reads = Vec::new();
-        while receiver.recv_many(&mut reads, WAITERS_MAX).await > 0 {
-            loop {
-                reads.retain(|read| !read.is_closed());
-                if reads.is_empty() {
-                    break;
-                }
-                if let Some(round) = self.read_round().await {
-                    for read in reads.drain(..) {
-                        if read.send(round).is_err() {
-                            tracing::trace!("a read was cancelled during its ReadIndex round");
-                        }
-                    }
-                    break;
-                }
-                self.await_leader_change(RETRY_INTERVAL).await;
-                // Reads that have arrived since can share the retry.
-                while reads.len() < WAITERS_MAX
-                    && let Ok(read) = receiver.try_recv()
-                {
-                    reads.push(read);
-                }
-            }
+    pub(super) async fn run_read_rounds(self: Arc<Self>, receiver: mpsc::Receiver<ReadWaiter>) {
+        let finished = planted(Mutant::EarlierRound).then(|| watch::Sender::new(None));
+        rounds::run(&self.meter().clock, receiver, 0, |reads| self.serve_reads(reads, finished.as_ref())).await;
+    }
+
+    /// Runs one round for `reads`. `finished` is set only for `Mutant::EarlierRound`.
+    async fn serve_reads(
+        &self,
+        reads: Vec<ReadWaiter>,
+        finished: Option<&watch::Sender<Option<ReadRound>>>,
+    ) -> rounds::Outcome<(), ReadRound> {
+        let round = match finished {
+            Some(finished) => Box::pin(self.first_finished_round(finished)).await,
+            None => self.read_round().await,
+        };
+        let Some(round) = round else {
+            self.await_leader_change(RETRY_INTERVAL).await;
+            return Err(reads);
+        };
+        for ((), read) in reads {
+            // The read may have been cancelled.
+            read.send(round).ok();
         }
+        Ok(())
+    }
+
+    /// Implements `Mutant::EarlierRound`: takes the result of the first round in flight to finish.
+    async fn first_finished_round(&self, finished: &watch::Sender<Option<ReadRound>>) -> Option<ReadRound> {
+        let mut others = finished.subscribe();
+        tokio::select! {
+            biased;
+            round = self.read_round() => finished.send_modify(|last| *last = round),
+            _ = others.changed() => {}
+        }
+        *finished.borrow()
     }
 
     /// Runs one round. Returns `None` if no leader could confirm its leadership.
     async fn read_round(&self) -> Option<ReadRound> {
-        let started_at = self.meter().clock.now();
         let Leadership { leader, .. } = self.leadership();
         let leader = leader?;
         if leader == self.identity.member_id {
             let index = self.confirmed_index().await?;
-            return Some(ReadRound { index, is_local_leader: true, started_at });
+            return Some(ReadRound { index });
         }
         let peer = self.peers.get(leader)?;
         let request = peer::ReadIndexRequest { envelope: peer.envelope(), vote: self.latest_vote() };
         match self.while_led_by(leader, peer.call_control(peer.response_timeout * 2, &request)).await? {
-            Ok(response) => Some(ReadRound { index: response.index, is_local_leader: false, started_at }),
+            Ok(response) => Some(ReadRound { index: response.index }),
             Err(failure) => {
                 tracing::debug!(%failure, leader = format!("{leader:x}"), "ReadIndex request to the leader failed");
                 None
@@ -226,34 +261,25 @@ impl Node {
         if is_quorum(membership, &confirmed) || planted(Mutant::ReadIndexUnconfirmed) {
             return Some(committed);
         }
-        let mut remaining: Vec<u64> =
-            membership.voter_ids().filter(|id| *id != me).collect::<BTreeSet<_>>().into_iter().collect();
-        let idle_time =
-            |id: &u64| self.peers.get(*id).and_then(|peer| peer.time_since_response()).unwrap_or(Duration::MAX);
-        remaining.sort_by_cached_key(|id| idle_time(id).as_millis() / HEDGE_DELAY.as_millis());
-        let (mut queried, mut responses) = (confirmed.clone(), FuturesUnordered::new());
-        let mut to_query =
-            remaining.iter().take_while(|id| !is_quorum(membership, &queried) && queried.insert(**id)).count();
-        loop {
-            responses.extend(remaining.drain(..to_query).map(|id| self.query_vote(id, term)));
-            to_query = remaining.len();
-            tokio::select! {
-                Some(response) = responses.next() => match response {
-                    Some(voter) => {
-                        confirmed.insert(voter);
-                        if is_quorum(membership, &confirmed) {
-                            return Some(committed);
-                        }
-                        // Wait for the outstanding responses before querying more voters.
-                        to_query = if responses.is_empty() { to_query } else { 0 };
-                    }
-                    None if responses.is_empty() && remaining.is_empty() => return None,
-                    None => {}
-                },
-                () = tokio::time::sleep(HEDGE_DELAY), if !remaining.is_empty() => {}
-                else => return None,
+        let now = self.meter().clock.now();
+        let (first, mut remaining) = self.read_index.split_voters(membership, me, now);
+        let mut responses: FuturesUnordered<_> = first.into_iter().map(|id| self.query_vote(id, term)).collect();
+        while !is_quorum(membership, &confirmed) {
+            let voter = tokio::select! {
+                biased;
+                response = responses.next() => response?,
+                () = tokio::time::sleep(HEDGE_DELAY), if !remaining.is_empty() => None,
+            };
+            if let Some(voter) = voter {
+                confirmed.insert(voter);
+            } else {
+                responses.extend(std::mem::take(&mut remaining).into_iter().map(|id| self.query_vote(id, term)));
             }
         }
+        if remaining.is_empty() {
+            self.read_index.record_fastest_quorum(confirmed, now);
+        }
+        Some(committed)
     }
 
     /// Queries `voter`, and returns its ID if its latest vote is for this member in `term`.
@@ -292,6 +318,18 @@ mod tests {
         let nodes = configs.iter().flatten().map(|id| (*id, MemberInfo::default()));
         let nodes: std::collections::BTreeMap<_, _> = nodes.collect();
         Membership::new(configs, nodes).unwrap()
+    }
+
+    #[test]
+    fn fastest_quorum_is_queried_first_while_it_is_valid() {
+        let (reads, three) = (ReadIndex::new().0, membership(&[&[1, 2, 3]]));
+        let (start, all) = (Duration::ZERO, (BTreeSet::from([2, 3]), BTreeSet::new()));
+        assert_eq!(reads.split_voters(&three, 1, start), all);
+        reads.record_fastest_quorum([1, 3].into(), start);
+        assert_eq!(reads.split_voters(&three, 1, start), (BTreeSet::from([3]), BTreeSet::from([2])));
+        assert!(reads.split_voters(&membership(&[&[1, 2, 3, 4]]), 1, start).1.is_empty(), "no longer a quorum");
+        reads.record_fastest_quorum([1, 3].into(), FASTEST_QUORUM_AGE_MAX / 2);
+        assert_eq!(reads.split_voters(&three, 1, FASTEST_QUORUM_AGE_MAX), all);
     }
 
     #[test]

@@ -1,14 +1,20 @@
-//! Checks the properties of openraft that `read_index` relies on.
+//! Tests overlapping rounds, and the properties of openraft that `read_index` relies on.
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+use h2::server::SendResponse;
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 
 use super::*;
 use crate::persist::raft_types::{Membership, Vote};
 use crate::raft::membership::Change;
 use crate::raft::read_index::is_quorum;
+use crate::raft::transport::connection::encode_frame;
+use crate::raft::transport::{Dial, DialFuture, TcpDialer};
 
 /// Starts a leader and adds an unreachable learner.
 async fn leader_with_dead_learner(disk: Arc<SimDisk>) -> Arc<Node> {
@@ -140,5 +146,76 @@ async fn read_index_is_required_once_second_member_is_in_log() {
     assert!(futures_util::poll!(&mut read).is_pending());
     drop(read);
     write.abort();
+    node.shutdown().await;
+}
+
+/// Keeps calls from timing out during a test.
+struct LongTimeoutDialer;
+
+impl Dial for LongTimeoutDialer {
+    fn dial<'a>(&'a self, url: &'a crate::config::Url) -> DialFuture<'a> {
+        TcpDialer.dial(url)
+    }
+
+    fn election_timeout(&self) -> Duration {
+        Duration::from_secs(1000)
+    }
+}
+
+/// Starts a mock leader that implements only unary `ReadIndex`. Returns its URL and its calls.
+async fn spawn_mock_leader() -> (String, mpsc::Receiver<(h2::RecvStream, SendResponse<Bytes>)>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, calls) = mpsc::channel(16);
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    // Sending fails only if the caller or the test has ended.
+                    if request.uri().path().ends_with("/ReadIndex") {
+                        sender.try_send((request.into_body(), respond)).ok();
+                    } else {
+                        let unimplemented = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
+                        respond.send_response(unimplemented, true).ok();
+                    }
+                }
+            });
+        }
+    });
+    (url, calls)
+}
+
+#[tokio::test]
+async fn overlapping_rounds_release_only_their_own_reads() {
+    let (url, mut calls) = spawn_mock_leader().await;
+    let configure = |options: &mut Options| {
+        // The node does not campaign during the test.
+        options.election_timeout_ms = 1_000_000;
+        options.initial_members.insert(5, MemberInfo { peer_urls: vec![url], ..MemberInfo::default() });
+    };
+    let dial = |parts: &mut NodeParts| parts.dial = Arc::new(LongTimeoutDialer);
+    let node = start_node_with_parts(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure, dial).await;
+    let vote = Some(peer::Ballot { term: 1, member_id: 5, committed: true });
+    node.handle_heartbeat(peer::AppendRequest { vote, ..Default::default() }).await.unwrap();
+    wait_until("the node follows the leader", || node.leadership().leader == Some(5)).await;
+    let mut in_flight = Vec::new();
+    for index in 1..=3 {
+        let node = node.clone();
+        let read = tokio::spawn(async move { node.read_index.next_round().await.unwrap().index });
+        let call = tokio::time::timeout(Duration::from_secs(60), calls.recv()).await;
+        in_flight.push((index, read, call.expect("a round starts").unwrap()));
+    }
+    // The second round finishes last.
+    in_flight.swap(1, 2);
+    for (index, read, (_request, mut respond)) in in_flight {
+        let mut body = respond.send_response(http::Response::new(()), false).unwrap();
+        body.send_data(encode_frame(&peer::ReadIndexResponse { index }), false).unwrap();
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
+        body.send_trailers(trailers).unwrap();
+        assert_eq!(tokio::time::timeout(Duration::from_secs(60), read).await.unwrap().unwrap(), index);
+    }
     node.shutdown().await;
 }
