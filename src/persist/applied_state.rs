@@ -11,6 +11,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::raft_types::{Entry, LogId, StoredMembership};
+use crate::base::mutants::{Mutant, planted};
 use crate::persist::wal_entry::from_wal_entry;
 use crate::state::{Command, Store};
 use crate::storage::wal::{INDEX_MAX, LogEntry};
@@ -41,9 +42,9 @@ pub struct DurablePosition {
 
 /// The last applied batch of a proposer session, used for deduplication (Raft thesis §6.3).
 ///
-/// Each process proposes its batches one at a time. A batch without a higher sequence number has
-/// therefore been applied or abandoned. A proposer that gets no response can resend a batch to any
-/// leader, and it is applied at most once.
+/// A batch without a higher sequence number is skipped: it has been applied, abandoned, or
+/// overtaken and proposed again under a new number (see `raft::batcher`). A proposer that gets no
+/// response can resend a batch to any leader, and it is applied at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBatch {
     /// The batch's sequence number.
@@ -101,7 +102,7 @@ impl AppliedState {
     }
 
     /// Advances past `entry`. Returns true if it has commands to apply, and false if it has none or
-    /// its batch is a duplicate or was abandoned.
+    /// its batch is a duplicate, or was abandoned or overtaken.
     pub fn advance(&mut self, entry: &Entry) -> bool {
         self.log_id = Some(entry.log_id);
         match &entry.payload {
@@ -135,7 +136,8 @@ impl AppliedState {
     /// Records a batch. Returns false if the session has already applied this or a later batch.
     fn record_batch(&mut self, session: u64, sequence: u64, index: u64) -> bool {
         let last = self.batches.get(&session);
-        if last.is_some_and(|last| sequence <= last.sequence) {
+        let is_overtaken = last.is_some_and(|last| sequence < last.sequence) && !planted(Mutant::OvertakenBatch);
+        if is_overtaken || last.is_some_and(|last| sequence == last.sequence) {
             return false;
         }
         if last.is_none() && self.batches.len() >= SESSIONS_MAX {

@@ -5,7 +5,8 @@
 //! An unacknowledged batch is resent to the current leader for as long as a caller waits for it.
 //! The applier deduplicates batches by session and sequence number (Raft thesis, §6.3), so each is
 //! applied at most once. If the leader fails during a write, the client therefore waits for an
-//! election instead of getting an unknown outcome.
+//! election instead of getting an unknown outcome. Deliveries run concurrently and may reach the
+//! log in any order; `batcher` explains why that is safe.
 
 use std::time::Duration;
 

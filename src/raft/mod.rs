@@ -343,9 +343,16 @@ impl Node {
         check_queue: leader_check::CheckQueue,
     ) {
         let node = self.clone();
-        self.spawn(async move { node.batcher.run(|sequence, proposal| node.deliver(sequence, proposal)).await });
+        self.spawn(async move {
+            // During a write stall, apply may pause per entry, so more entries only add delay.
+            let may_overlap = || node.write_stall().is_none();
+            node.batcher.run(may_overlap, |sequence, proposal| node.deliver(sequence, proposal)).await;
+        });
         let node = self.clone();
-        self.spawn(async move { node.leader_batcher.run(|_, proposal| node.deliver_as_leader(proposal)).await });
+        self.spawn(async move {
+            // These batches must never be proposed again, and without overlap none is overtaken.
+            node.leader_batcher.run(|| false, |_, proposal| node.deliver_as_leader(proposal)).await;
+        });
         self.spawn(self.clone().initialize());
         self.spawn(self.clone().run_leadership());
         self.spawn(self.clone().run_read_rounds(reads));

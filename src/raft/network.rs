@@ -43,8 +43,9 @@ use crate::raft::transport::connection::ResponseStream;
 use crate::raft::transport::{CallError, Peer, Peers};
 use crate::storage::fs::File;
 
-/// Maximum unacknowledged requests per follower.
-const IN_FLIGHT_REQUESTS_MAX: usize = 64;
+/// Maximum unacknowledged requests per follower. Several members may each have a full window of
+/// batches in flight, and a batch can take one request for its entry and one for its commit.
+const IN_FLIGHT_REQUESTS_MAX: usize = 512;
 /// A follower with requests in flight is considered unreachable after this long without a response.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of a snapshot chunk.

@@ -3,27 +3,50 @@
 //! their results.
 //!
 //! One log entry holds one batch. On an idle log, the first command is proposed immediately.
-//! Commands that arrive while its entry is being written form the next batch. Admission is limited
+//! Commands that arrive until `window` admits another batch form the next one. Admission is limited
 //! by bytes and by estimated apply work, so overload is rejected instead of queued without bound.
 //!
 //! Entries are applied in log order, but concurrent commands may enter the log in any order. Heavy
 //! commands therefore have their own queue. After each heavy batch, light commands get the log for
 //! as long as that batch took. A simple put thus waits for at most one heavy batch, however many
 //! are queued.
+//!
+//! # Exactly-once apply
+//!
+//! Several batches are in flight, and `forward` resends each on its own, so the log may hold them
+//! in any order and any number of times. Every member applies a batch only if its sequence number
+//! exceeds the last one applied for its session. A batch is *overtaken* if it is still pending when
+//! this member applies a higher number. It is then proposed again under a new number:
+//!
+//! 1. The old number was not applied earlier. A batch is pending before it is first sent. Every
+//!    earlier entry has either passed through the local applier, which takes the batch that it
+//!    applies, or arrived in a snapshot, which fails all pending batches with an unknown outcome.
+//! 2. The old number is not applied later, because the session has passed it. So at most one of a
+//!    command's numbers is ever applied.
+//! 3. Only the local applier reports success. The leader's response proves only that the entry is
+//!    committed, not that it was applied.
+//!
+//! Cancelled commands are removed whenever a batch gets a number. A cancelled command is therefore
+//! never applied after one that was added to this batcher after the cancellation.
 
-use std::collections::{HashMap, VecDeque};
+mod window;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::Error;
 use crate::base::memory_budget;
 use crate::persist::raft_types::{PROPOSAL_HEADER_BYTES, Proposal};
 use crate::state::{ApplyResult, Command};
+use window::{Slot, Window};
 
 /// Size above which a batch is closed. A single command may exceed this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -58,7 +81,7 @@ pub type Reply = oneshot::Sender<Result<ApplyResult, Error>>;
 /// The outcome of delivering a batch to the leader.
 #[derive(Debug)]
 pub enum Delivery {
-    /// The batch is committed. This member responds once it has applied the batch.
+    /// The entry is committed. This member will apply the batch, or find it overtaken.
     Committed,
     /// The applier will not respond. The error tells whether the batch may still have been applied.
     Failed(Error),
@@ -71,7 +94,7 @@ pub struct Batcher {
     queues: Mutex<Queues>,
     // In-flight batches by sequence number. The proposer and the applier lock this per batch, not
     // per command.
-    pending: Mutex<HashMap<u64, PendingBatch>>,
+    pending: Mutex<BTreeMap<u64, PendingBatch>>,
     waiting_bytes: AtomicUsize,
     /// The part of `waiting_bytes` that belongs to large commands.
     large_bytes: AtomicUsize,
@@ -84,6 +107,8 @@ struct Queues {
     light: VecDeque<Batch>,
     /// Batches of heavy commands.
     heavy: VecDeque<Batch>,
+    /// Batches to propose again, before all others. A heavy one keeps its turn.
+    overtaken: VecDeque<Batch>,
     turn: HeavyTurn,
     /// True if light commands have been queued since the last heavy batch started.
     light_arrived: bool,
@@ -100,25 +125,67 @@ enum HeavyTurn {
     ReadyAt(Instant),
 }
 
+/// A batch's part of the admission limits. Cancelled commands count until the batch is released.
+#[derive(Default)]
+struct Charge {
+    bytes: usize,
+    large_bytes: usize,
+    commands: usize,
+    work: u64,
+    /// True if releasing the batch ends the heavy queue's turn.
+    is_heavy: bool,
+}
+
 struct Batch {
     payload: BytesMut,
-    large_bytes: usize,
-    work: u64,
+    /// The encoded size of each command, in the order of `replies`.
+    sizes: Vec<usize>,
     replies: Vec<Reply>,
+    charge: Charge,
+}
+
+impl Batch {
+    /// Removes the commands whose callers have stopped waiting.
+    fn remove_cancelled(&mut self) {
+        // The commands follow the header and the format byte.
+        let mut from = PROPOSAL_HEADER_BYTES + 1;
+        let (mut to, mut kept) = (from, 0);
+        for position in 0..self.replies.len() {
+            let size = self.sizes[position];
+            if !self.replies[position].is_closed() {
+                if kept < position {
+                    self.payload.copy_within(from..from + size, to);
+                    self.sizes.swap(kept, position);
+                    self.replies.swap(kept, position);
+                }
+                to += size;
+                kept += 1;
+            }
+            from += size;
+        }
+        debug_assert_eq!(from, self.payload.len(), "the sizes cover the payload");
+        self.payload.truncate(to);
+        self.sizes.truncate(kept);
+        self.replies.truncate(kept);
+    }
 }
 
 /// A batch that has been proposed but not applied.
 struct PendingBatch {
-    payload_bytes: usize,
-    large_bytes: usize,
-    work: u64,
-    is_heavy: bool,
+    proposal: Proposal,
+    sizes: Vec<usize>,
     replies: Vec<Reply>,
+    charge: Charge,
 }
 
 impl PendingBatch {
     fn has_waiters(&self) -> bool {
         self.replies.iter().any(|reply| !reply.is_closed())
+    }
+
+    fn into_batch(self) -> Batch {
+        let Self { proposal, sizes, replies, charge } = self;
+        Batch { payload: BytesMut::from(&proposal.bytes()[..]), sizes, replies, charge }
     }
 }
 
@@ -131,12 +198,13 @@ impl Batcher {
             queues: Mutex::new(Queues {
                 light: VecDeque::new(),
                 heavy: VecDeque::new(),
+                overtaken: VecDeque::new(),
                 turn: HeavyTurn::ReadyAt(Instant::now()),
                 light_arrived: false,
                 sequence: 0,
                 closed: false,
             }),
-            pending: Mutex::new(HashMap::new()),
+            pending: Mutex::new(BTreeMap::new()),
             waiting_bytes: AtomicUsize::new(0),
             large_bytes: AtomicUsize::new(0),
             waiting_commands: AtomicUsize::new(0),
@@ -181,11 +249,14 @@ impl Batcher {
             let batch = open_batch(queue, work, self.session);
             let bytes = command.encode(&mut batch.payload);
             batch.replies.push(reply);
-            batch.work += work;
+            batch.sizes.push(bytes);
+            batch.charge.bytes += bytes;
+            batch.charge.commands += 1;
+            batch.charge.work += work;
             self.waiting_work.fetch_add(work, Ordering::Relaxed);
             self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
             if bytes > SMALL_BYTES_MAX {
-                batch.large_bytes += bytes;
+                batch.charge.large_bytes += bytes;
                 self.large_bytes.fetch_add(bytes, Ordering::Relaxed);
             }
             self.waiting_commands.fetch_add(1, Ordering::Relaxed);
@@ -217,11 +288,33 @@ impl Batcher {
 
     /// Takes the reply channels of an applied batch, in command order. Returns `None` if the batch
     /// belongs to another session or was abandoned.
+    ///
+    /// The applier must call this for every batch that it applies, in log order, because pending
+    /// batches with lower numbers are proposed again.
     pub fn take(&self, session: u64, sequence: u64) -> Option<Vec<Reply>> {
         if session != self.session {
             return None;
         }
+        self.requeue_overtaken(sequence);
         self.remove(sequence)
+    }
+
+    fn requeue_overtaken(&self, applied: u64) {
+        let mut pending = self.pending.lock();
+        if pending.first_key_value().is_none_or(|(&oldest, _)| oldest >= applied) {
+            return;
+        }
+        let later = pending.split_off(&applied);
+        let overtaken = std::mem::replace(&mut *pending, later);
+        drop(pending);
+        tracing::debug!(batches = overtaken.len(), "proposing overtaken batches again");
+        let mut queues = self.queues.lock();
+        // After a close, the dropped replies tell the callers that the member has stopped.
+        if !queues.closed {
+            queues.overtaken.extend(overtaken.into_values().map(PendingBatch::into_batch));
+        }
+        drop(queues);
+        self.wakeup.notify_one();
     }
 
     /// Returns true if a local caller is waiting for the given batch.
@@ -231,7 +324,7 @@ impl Batcher {
 
     fn remove(&self, sequence: u64) -> Option<Vec<Reply>> {
         let pending = self.pending.lock().remove(&sequence)?;
-        self.release_budget(&pending);
+        self.release_budget(&pending.charge);
         Some(pending.replies)
     }
 
@@ -239,12 +332,12 @@ impl Batcher {
     /// because the snapshot may cover their entries, which the applier then never sees.
     ///
     /// "Unknown" is correct in all three cases: the batch is in the snapshot, never reached the
-    /// log, or is applied later, when [`Batcher::take`] no longer finds it. Queued batches were
-    /// never proposed and keep waiting.
+    /// log, or is applied later, when [`Batcher::take`] no longer finds it. Queued batches, even
+    /// overtaken ones, cannot be in the snapshot and keep waiting.
     pub fn fail_pending(&self) {
         let abandoned = std::mem::take(&mut *self.pending.lock());
         for pending in abandoned.into_values() {
-            self.release_budget(&pending);
+            self.release_budget(&pending.charge);
             for reply in pending.replies {
                 drop(reply.send(Err(Error::LeaderChanged)));
             }
@@ -261,8 +354,8 @@ impl Batcher {
         let batches = {
             let mut queues = self.queues.lock();
             queues.closed = true;
-            let heavy = std::mem::take(&mut queues.heavy);
-            std::mem::take(&mut queues.light).into_iter().chain(heavy)
+            let (heavy, overtaken) = (std::mem::take(&mut queues.heavy), std::mem::take(&mut queues.overtaken));
+            std::mem::take(&mut queues.light).into_iter().chain(heavy).chain(overtaken)
         };
         let pending = std::mem::take(&mut *self.pending.lock());
         let pending = pending.into_values().flat_map(|pending| pending.replies);
@@ -272,23 +365,42 @@ impl Batcher {
         self.wakeup.notify_one();
     }
 
-    /// Passes batches to `deliver` until [`Batcher::close`]. Runs once per batcher. Batches are
-    /// delivered one at a time, and the next batch fills while the current one is written.
+    /// Passes batches to `deliver` until [`Batcher::close`]. Runs once per batcher. While
+    /// `may_overlap` returns false, batches are delivered one at a time.
     ///
-    /// A batch without waiters is skipped. This matters for leader-only commands, which may have
-    /// been queued while the leader lost and regained leadership. Their proposer has cancelled
-    /// them, because the state behind them, such as lease timers, has been reset.
-    pub async fn run<F: Future<Output = Delivery>>(&self, deliver: impl Fn(u64, Proposal) -> F) {
-        while let Some((sequence, proposal)) = self.next().await {
-            let has_waiters = self.has_waiters(sequence);
-            let outcome =
-                if has_waiters { deliver(sequence, proposal).await } else { Delivery::Failed(Error::Timeout) };
-            match outcome {
-                Delivery::Committed => self.sweep(),
-                Delivery::Failed(error) => {
-                    for reply in self.remove(sequence).into_iter().flatten() {
-                        drop(reply.send(Err(error.clone())));
-                    }
+    /// Cancelled commands are skipped. This matters for leader-only commands, which may have been
+    /// queued while the leader lost and regained leadership. Their proposer has cancelled them,
+    /// because the state behind them, such as lease timers, has been reset.
+    pub async fn run<F: Future<Output = Delivery>>(
+        &self,
+        may_overlap: impl Fn() -> bool,
+        deliver: impl Fn(u64, Proposal) -> F,
+    ) {
+        let (mut window, mut deliveries) = (Window::default(), FuturesUnordered::new());
+        loop {
+            let delay = window.delay(Instant::now(), &may_overlap);
+            // New batches wait for an overtaken one, which they could otherwise overtake forever.
+            let only_overtaken = window.has_overtaken();
+            tokio::select! {
+                biased;
+                Some((sequence, outcome)) = deliveries.next() => self.finish_delivery(&mut window, sequence, outcome),
+                next = self.next_after(delay.unwrap_or_default(), only_overtaken), if delay.is_some() => {
+                    let Some((slot, proposal)) = next else { return };
+                    let sequence = slot.sequence;
+                    window.start(slot);
+                    deliveries.push(deliver(sequence, proposal).map(move |outcome| (sequence, outcome)));
+                }
+            }
+        }
+    }
+
+    fn finish_delivery(&self, window: &mut Window, sequence: u64, outcome: Delivery) {
+        window.finish(sequence, matches!(outcome, Delivery::Committed).then(Instant::now));
+        match outcome {
+            Delivery::Committed => self.sweep(),
+            Delivery::Failed(error) => {
+                for reply in self.remove(sequence).into_iter().flatten() {
+                    drop(reply.send(Err(error.clone())));
                 }
             }
         }
@@ -303,29 +415,54 @@ impl Batcher {
                 pending.iter().filter(|(_, batch)| !batch.has_waiters()).map(|(&sequence, _)| sequence).collect();
             for sequence in abandoned {
                 if let Some(abandoned) = pending.remove(&sequence) {
-                    self.release_budget(&abandoned);
+                    self.release_budget(&abandoned.charge);
                 }
             }
         }
     }
 
+    /// Returns the next proposal and its sequence number, regardless of the window.
+    #[cfg(test)]
     pub(super) async fn next(&self) -> Option<(u64, Proposal)> {
+        self.next_after(Duration::ZERO, false).await.map(|(slot, proposal)| (slot.sequence, proposal))
+    }
+
+    /// Waits for `delay`, then for a batch, which it numbers and marks as pending. Returns `None`
+    /// once the batcher is closed. Cancel safe.
+    async fn next_after(&self, delay: Duration, only_overtaken: bool) -> Option<(Slot, Proposal)> {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        loop {
+            let (sequence, mut batch, was_overtaken) = self.dequeue(only_overtaken).await?;
+            batch.remove_cancelled();
+            let Batch { payload, sizes, replies, charge } = batch;
+            if replies.is_empty() {
+                self.release_budget(&charge);
+                continue;
+            }
+            let (bytes, work) = (payload.len(), charge.work);
+            let proposal = Proposal::finish(payload, sequence);
+            self.pending.lock().insert(sequence, PendingBatch { proposal: proposal.clone(), sizes, replies, charge });
+            return Some((Slot { sequence, bytes, work, was_overtaken, started: Instant::now() }, proposal));
+        }
+    }
+
+    /// Waits for a batch. Returns its new sequence number, the batch, and true if it was overtaken.
+    async fn dequeue(&self, only_overtaken: bool) -> Option<(u64, Batch, bool)> {
         loop {
             let turn = {
                 let mut queues = self.queues.lock();
-                if let Some((batch, is_heavy)) = queues.pop() {
+                let was_overtaken = !queues.overtaken.is_empty();
+                let batch = if was_overtaken || only_overtaken { queues.overtaken.pop_front() } else { queues.pop() };
+                if let Some(batch) = batch {
                     queues.sequence += 1;
-                    let sequence = queues.sequence;
-                    drop(queues);
-                    let Batch { payload, large_bytes, work, replies } = batch;
-                    let pending = PendingBatch { payload_bytes: payload.len(), large_bytes, work, is_heavy, replies };
-                    self.pending.lock().insert(sequence, pending);
-                    return Some((sequence, Proposal::finish(payload, sequence)));
+                    return Some((queues.sequence, batch, was_overtaken));
                 }
                 if queues.closed {
                     return None;
                 }
-                queues.next_turn()
+                queues.next_turn().filter(|_| !only_overtaken)
             };
             match turn {
                 // Check the queues again after either a wakeup or the timeout.
@@ -335,14 +472,12 @@ impl Batcher {
         }
     }
 
-    fn release_budget(&self, pending: &PendingBatch) {
-        // The header and the format byte of a payload were never counted.
-        let bytes = pending.payload_bytes.saturating_sub(PROPOSAL_HEADER_BYTES + 1);
-        self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.large_bytes.fetch_sub(pending.large_bytes, Ordering::Relaxed);
-        self.waiting_commands.fetch_sub(pending.replies.len(), Ordering::Relaxed);
-        self.waiting_work.fetch_sub(pending.work, Ordering::Relaxed);
-        if pending.is_heavy {
+    fn release_budget(&self, charge: &Charge) {
+        self.waiting_bytes.fetch_sub(charge.bytes, Ordering::Relaxed);
+        self.large_bytes.fetch_sub(charge.large_bytes, Ordering::Relaxed);
+        self.waiting_commands.fetch_sub(charge.commands, Ordering::Relaxed);
+        self.waiting_work.fetch_sub(charge.work, Ordering::Relaxed);
+        if charge.is_heavy {
             self.queues.lock().end_turn();
             self.wakeup.notify_one();
         }
@@ -350,16 +485,16 @@ impl Batcher {
 }
 
 impl Queues {
-    /// Returns the next batch to propose, and true if it is heavy.
-    fn pop(&mut self) -> Option<(Batch, bool)> {
+    /// Returns the next new batch to propose.
+    fn pop(&mut self) -> Option<Batch> {
         if let HeavyTurn::ReadyAt(turn) = self.turn {
             let now = Instant::now();
             if !self.heavy.is_empty() && turn <= now {
                 (self.turn, self.light_arrived) = (HeavyTurn::InFlight(now), !self.light.is_empty());
-                return self.heavy.pop_front().map(|batch| (batch, true));
+                return self.heavy.pop_front();
             }
         }
-        self.light.pop_front().map(|batch| (batch, false))
+        self.light.pop_front()
     }
 
     /// Starts the cooldown after a heavy batch was applied or abandoned.
@@ -386,13 +521,14 @@ fn open_batch(queue: &mut VecDeque<Batch>, work: u64, session: u64) -> &mut Batc
     let full = queue.back().is_none_or(|batch| {
         batch.payload.len() > BATCH_BYTES_MAX
             || batch.replies.len() >= BATCH_COMMANDS_MAX
-            || batch.work.saturating_add(work) > BATCH_WORK_MAX
+            || batch.charge.work.saturating_add(work) > BATCH_WORK_MAX
     });
     if full {
         let mut payload = BytesMut::with_capacity(4096);
         Proposal::begin(session, &mut payload);
         Command::begin_batch(&mut payload);
-        queue.push_back(Batch { payload, large_bytes: 0, work: 0, replies: Vec::new() });
+        let charge = Charge { is_heavy: work > LIGHT_WORK_MAX, ..Charge::default() };
+        queue.push_back(Batch { payload, sizes: Vec::new(), replies: Vec::new(), charge });
     }
     queue.back_mut().expect("the queue is not empty")
 }
@@ -468,7 +604,7 @@ mod tests {
             batcher.close();
             std::future::ready(Delivery::Committed)
         };
-        batcher.run(deliver).await;
+        batcher.run(|| false, deliver).await;
         assert_eq!(*delivered.lock(), [2], "the first batch was cancelled");
         assert_eq!(awaited.await.unwrap(), Err(Error::Stopped), "the batch was in flight at close");
     }
@@ -482,16 +618,16 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(batcher.take(1, first).unwrap().len(), 1);
         let (second, _) = batcher.next().await.unwrap();
-        assert_eq!(batcher.pending.lock()[&second].work, BATCH_WORK_MAX);
+        assert_eq!(batcher.pending.lock()[&second].charge.work, BATCH_WORK_MAX);
 
         let light = batcher.add(&put(), 1).unwrap();
         let (light_sequence, _) = batcher.next().await.unwrap();
-        assert_eq!(batcher.pending.lock()[&light_sequence].work, 1, "the light batch goes first");
+        assert_eq!(batcher.pending.lock()[&light_sequence].charge.work, 1, "the light batch goes first");
         tokio::time::sleep(Duration::from_millis(100)).await;
         let ended = Instant::now();
         assert!(batcher.take(1, second).is_some() && batcher.take(1, light_sequence).is_some());
         let (third, _) = batcher.next().await.unwrap();
-        assert_eq!(batcher.pending.lock()[&third].work, BATCH_WORK_MAX);
+        assert_eq!(batcher.pending.lock()[&third].charge.work, BATCH_WORK_MAX);
         assert!(ended.elapsed() >= Duration::from_millis(90), "{:?}", ended.elapsed());
         drop((heavy, light));
     }
