@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Finding;
-use super::stage::{LogFile, START_MAX, Stage, lines_about, names_offset, paths_below};
+use super::stage::{LogFile, START_MAX, Stage, lines_about, paths_below};
 use crate::chaosfs::SECTOR;
 use crate::history::{Action, Outcome};
 use crate::rng::Rng;
@@ -21,7 +21,9 @@ const ROT_TRIALS: usize = 40;
 /// Time for background writes to finish before the process is killed.
 const SETTLE: Duration = Duration::from_millis(1500);
 /// Tolerance for the offset in an error message, which may point to the enclosing record or block.
-const OFFSET_WITHIN: usize = 64 << 10;
+const OFFSET_WITHIN: usize = 4 << 10;
+/// Words that introduce an offset. Other numbers in a log line, such as its time, do not count.
+const OFFSET_LABELS: [&str; 3] = ["byte", "offset", "position"];
 
 /// Performs [`PUTS`] acknowledged writes and kills the server. Returns the fixture and its WAL
 /// files.
@@ -171,7 +173,7 @@ async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &
     let started = stage.start().await?;
     let ended = stage.server()?.ended()?;
     let words = lines_about(&stage.server()?.log_text()?, name);
-    let named = !words.is_empty() && offset.is_none_or(|offset| names_offset(&words, offset, OFFSET_WITHIN));
+    let named = !words.is_empty() && offset.is_none_or(|offset| names_offset(&words, offset));
     Ok(match (started, ended) {
         (Ok(client), _) => match stage.judge(&client).await? {
             None => Finding::invalid(format!(
@@ -189,6 +191,13 @@ async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &
         )),
         (Err(error), None) => Finding::invalid(format!("{damage}; the server neither exited nor responded: {error}")),
     })
+}
+
+/// Returns true if `text` states an offset that is at most [`OFFSET_WITHIN`] away from `offset`.
+fn names_offset(text: &str, offset: usize) -> bool {
+    let words: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let is_near = |word: &str| word.parse::<usize>().is_ok_and(|number| number.abs_diff(offset) <= OFFSET_WITHIN);
+    words.windows(2).any(|pair| OFFSET_LABELS.contains(&pair[0]) && is_near(pair[1]))
 }
 
 pub async fn second_process(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
@@ -217,4 +226,17 @@ pub async fn second_process(template: &Template, log: PathBuf) -> anyhow::Result
         None => Finding::valid(how),
         Some(wrong) => Finding::invalid(format!("{how}; after a restart: {wrong}")),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offset_must_be_labelled_and_near() {
+        assert!(names_offset("1.log is corrupt at byte 79712: invalid record", 79_949));
+        assert!(names_offset("in file '0.wal' at position: 79712", 79_949));
+        assert!(!names_offset("1.log is corrupt at byte 20000", 79_949));
+        assert!(!names_offset("35:59.079949 1.log is corrupt, but was synced up to 1:80184", 79_949));
+    }
 }

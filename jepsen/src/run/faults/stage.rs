@@ -263,13 +263,6 @@ pub fn paths_below(dir: &Path) -> Vec<PathBuf> {
     entries.flat_map(|path| [paths_below(&path), vec![path]].concat()).collect()
 }
 
-/// Returns true if `text` contains a number that is at most `within` away from `offset`.
-pub fn names_offset(text: &str, offset: usize, within: usize) -> bool {
-    text.split(|c: char| !c.is_ascii_digit())
-        .filter_map(|digits| digits.parse::<usize>().ok())
-        .any(|number| number.abs_diff(offset) <= within)
-}
-
 /// Returns the log lines that mention a file.
 pub fn lines_about(log: &str, name: &str) -> String {
     log.lines().filter(|line| line.contains(name)).collect::<Vec<_>>().join(" | ")
