@@ -187,6 +187,10 @@ mutants! {
     EtcdRerunIgnored = "etcd-rerun-ignored",
     /// The leader records no acknowledgements, so a rolled-back member is not detected.
     RollbackUndetected = "rollback-undetected",
+    /// A batch is applied even after a later batch of its session, and thus twice.
+    OvertakenBatch = "overtaken-batch",
+    /// A read is released by an overlapping ReadIndex round that began before the read arrived.
+    EarlierRound = "earlier-round",
 }
 
 impl Mutant {

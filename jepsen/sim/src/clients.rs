@@ -102,10 +102,8 @@ pub struct Context {
 /// Runs one client until its member exits or the workload stops.
 pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
     loop {
-        let pause = {
-            let mut memory = context.clients.0.lock();
-            memory.minds[slot][number].rng.below(2 * context.plan.pause_ms + 1)
-        };
+        let now = context.witness.trace.now();
+        let pause = pause_ms(&context.plan, now, &mut context.clients.0.lock().minds[slot][number].rng);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if context.clients.is_stopped() {
             return;
@@ -113,6 +111,16 @@ pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
         let request = context.clients.0.lock().request(slot, number, &context.plan);
         let outcome = perform(&context, slot, number, &live, request.clone()).await;
         context.clients.0.lock().learn(slot, number, &request, &outcome);
+    }
+}
+
+/// Returns the delay before a client's next request. In a pipelined run, all clients send within
+/// the same two round trips, so that few requests produce much overlap.
+fn pause_ms(plan: &Plan, now: Duration, rng: &mut Rng) -> u64 {
+    if plan.is_pipelined {
+        plan.pause_ms - now.as_millis() as u64 % plan.pause_ms + rng.below(4 * plan.latency_ms.0)
+    } else {
+        rng.below(2 * plan.pause_ms + 1)
     }
 }
 

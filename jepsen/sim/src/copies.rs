@@ -10,6 +10,8 @@
 //! Streams are not duplicated. The AppendEntries stream matches responses to requests by order, so
 //! an extra response would be attributed to the next request. Entries still arrive twice when a
 //! stream breaks and the leader resends them.
+//!
+//! In a pipelined run, this layer also holds some forwarded batches, so that later ones pass them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -36,6 +38,8 @@ use crate::trace::Trace;
 const LATER_MS_MAX: u64 = 3_000;
 /// Maximum number of queued duplicates per slot. No requests are copied while the queue is full.
 const WAITING_MAX: usize = 1 << 12;
+/// Fraction of the forwarded batches that a pipelined run holds.
+const HELD: f64 = 0.1;
 /// Client-streaming RPCs, which are never duplicated.
 const STREAMS: [&str; 3] = ["/kelson_peer.Peer/Append", "/kelson_peer.Peer/Snapshot", "/kelson_peer.Peer/Talk"];
 const PROPOSE: &str = "/kelson_peer.Peer/Propose";
@@ -47,6 +51,8 @@ pub struct Copies {
     slot: usize,
     trace: Arc<Trace>,
     mutant: Option<Mutant>,
+    /// Maximum time for which a forwarded batch is held, or `None` if the run is not pipelined.
+    hold_ms_max: Option<u64>,
     // Guards all mutable state. Locked for each request.
     inner: Mutex<Inner>,
     changed: Notify,
@@ -75,7 +81,8 @@ impl Copies {
     pub fn new(slot: usize, plan: &Plan, trace: Arc<Trace>) -> Arc<Self> {
         let rng = Rng::new(plan.seed).fork(2000 + slot as u64);
         let inner = Inner { rng, share: None, handled: Vec::new(), waiting: BTreeMap::new(), made: 0 };
-        Arc::new(Self { slot, trace, mutant: plan.mutant, inner: Mutex::new(inner), changed: Notify::new() })
+        let (mutant, hold_ms_max) = (plan.mutant, plan.is_pipelined.then_some(plan.latency_ms.1));
+        Arc::new(Self { slot, trace, mutant, hold_ms_max, inner: Mutex::new(inner), changed: Notify::new() })
     }
 
     /// Opens a fault window in which the fraction `share` of requests is duplicated.
@@ -97,8 +104,12 @@ impl Copies {
         (inner.handled.iter().filter(|&&copies| copies > 0).count() as u64, inner.handled.iter().sum())
     }
 
-    /// Passes a request through, possibly queueing a duplicate.
+    /// Passes a request through, possibly holding it or queueing a duplicate.
     pub async fn pass(&self, request: Request<Body>) -> Request<Body> {
+        let hold = self.draw_hold(request.uri().path());
+        if let Some(hold) = hold {
+            tokio::time::sleep(hold).await;
+        }
         let Some((window, later)) = self.draw(request.uri().path()) else { return request };
         let (head, body) = request.into_parts();
         let Ok(body) = body.collect().await else {
@@ -116,6 +127,14 @@ impl Copies {
         }
         self.changed.notify_one();
         Request::from_parts(head, Body::new(Full::new(body)))
+    }
+
+    /// Decides whether to hold a request. If so, returns the duration.
+    fn draw_hold(&self, path: &str) -> Option<Duration> {
+        let hold_ms_max = self.hold_ms_max.filter(|_| path == PROPOSE)?;
+        let mut inner = self.inner.lock();
+        let hold = Duration::from_millis(inner.rng.between(1, hold_ms_max));
+        inner.rng.chance(HELD).then_some(hold)
     }
 
     /// Decides whether to duplicate a request. If so, returns the fault window and the delay.

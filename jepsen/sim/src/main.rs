@@ -40,13 +40,17 @@ struct Args {
     /// Inject only these fault kinds, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Inject a known bug: no-sync, lying-sync or batch-twice.
+    /// Inject a known bug: no-sync, lying-sync, batch-twice, overtaken-batch or earlier-round.
     #[arg(long)]
     mutant: Option<String>,
     /// Simulate a data set larger than memory: flush records to blob files and treat reads of them
     /// as cache misses.
     #[arg(long)]
     cold: bool,
+    /// Use delayed links, bursts of requests and reordered batches in every seed with several
+    /// members, instead of a quarter of them.
+    #[arg(long)]
+    pipelined: bool,
     /// Print only the result, as JSON.
     #[arg(long)]
     json: bool,
@@ -64,6 +68,9 @@ fn kinds(names: &[String]) -> anyhow::Result<Vec<Kind>> {
 
 fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     let mut plan = Plan::new(seed);
+    if args.pipelined {
+        plan.pipeline();
+    }
     let (without, only) = (kinds(&args.without)?, kinds(&args.only)?);
     plan.kinds.retain(|kind| !without.contains(kind));
     if !only.is_empty() {
@@ -72,7 +79,7 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     if let Some(name) = &args.mutant {
         plan.mutant = Some(
             Mutant::of(name)
-                .ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; use no-sync, lying-sync or batch-twice"))?,
+                .ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; `sim --help` lists the mutants"))?,
         );
     }
     Ok(plan)
@@ -80,6 +87,10 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
 
 fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
     let plan = plan_of(args, seed)?;
+    if let Some(Mutant::Planted(mutant)) = plan.mutant {
+        // SAFETY: The process has only one thread so far.
+        unsafe { std::env::set_var(mutant.env_var(), "1") };
+    }
     if let Some(level) = &args.log {
         let filter = tracing_subscriber::EnvFilter::try_from_default_env()
             .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(level));
@@ -124,7 +135,8 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
     }
     println!(
         "{} steps, {:.1} s, recovered in {:.1} s; {} operations, {} ok, {} indeterminate; {} entries, {} terms, \
-         {} snapshot installs, {} watch responses, {} crashes, {} duplicated requests",
+         {} snapshot installs, {} watch responses, {} crashes, {} duplicated requests; {} batches overlapped, \
+         {} overtaken",
         outcome.steps,
         outcome.simulated_seconds,
         outcome.recovery_seconds,
@@ -136,7 +148,9 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
         outcome.installs,
         outcome.messages,
         outcome.crashes,
-        outcome.copies
+        outcome.copies,
+        outcome.overlapped,
+        outcome.overtaken
     );
     println!("trace hash {} ({} events)", outcome.trace_hash, outcome.events);
     outcome.failures.iter().for_each(|failure| println!("FAILED {failure}"));
@@ -161,6 +175,7 @@ fn passed_on(args: &Args) -> Vec<String> {
     }
     passed.extend(args.mutant.iter().map(|mutant| format!("--mutant={mutant}")));
     passed.extend(args.cold.then(|| "--cold".to_owned()));
+    passed.extend(args.pipelined.then(|| "--pipelined".to_owned()));
     passed
 }
 

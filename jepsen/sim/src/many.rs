@@ -65,6 +65,10 @@ pub struct Summary {
     pub unknown: u64,
     /// Log entries applied.
     pub entries: u64,
+    /// Batches that were appended while their predecessor was in flight.
+    pub overlapped: u64,
+    /// Batches that committed after a later one of their session.
+    pub overtaken: u64,
     /// Terms with a leader.
     pub terms: u64,
     /// Snapshots installed by lagging followers.
@@ -94,6 +98,8 @@ impl Summary {
         self.answered += outcome.answered;
         self.unknown += outcome.unknown;
         self.entries += outcome.entries;
+        self.overlapped += outcome.overlapped;
+        self.overtaken += outcome.overtaken;
         self.terms += outcome.terms;
         self.installs += outcome.installs;
         self.messages += outcome.messages;
@@ -115,7 +121,8 @@ impl Summary {
         let faults: Vec<String> = self.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
         format!(
             "{} runs, {} repeated identically, {} failed, {} inconclusive; {:.0} s simulated, {:.2} s of CPU per \
-             run; {} operations, {} ok; {} crashes, {} snapshot installs, {} duplicated requests; faults: {}",
+             run; {} operations, {} ok; {} batches overlapped, {} overtaken; {} terms, {} crashes, \
+             {} snapshot installs, {} duplicated requests; faults: {}",
             self.runs,
             self.repeated,
             self.failed.len(),
@@ -124,6 +131,9 @@ impl Summary {
             self.cpu_seconds / (self.runs + self.repeated).max(1) as f64,
             self.operations,
             self.answered,
+            self.overlapped,
+            self.overtaken,
+            self.terms,
             self.crashes,
             self.installs,
             self.copies,

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use jepsen::rng::Rng;
+use kelson::internal::base::mutants;
 
 /// A kind of fault. Each run enables a random subset (swarm testing).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,6 +117,8 @@ pub enum Mutant {
     LyingSync,
     /// A duplicate of a forwarded batch is applied again.
     BatchTwice,
+    /// A bug in kelson's own code.
+    Planted(mutants::Mutant),
 }
 
 impl Mutant {
@@ -125,6 +128,8 @@ impl Mutant {
             "no-sync" => Some(Self::NoSync),
             "lying-sync" => Some(Self::LyingSync),
             "batch-twice" => Some(Self::BatchTwice),
+            "overtaken-batch" => Some(Self::Planted(mutants::Mutant::OvertakenBatch)),
+            "earlier-round" => Some(Self::Planted(mutants::Mutant::EarlierRound)),
             _ => None,
         }
     }
@@ -153,6 +158,8 @@ pub struct Plan {
     pub clients: usize,
     /// Mean delay between a client's requests.
     pub pause_ms: u64,
+    /// True after [`Plan::pipeline`].
+    pub is_pipelined: bool,
     /// Number of keys in the workload.
     pub keys: u64,
     /// Clock drift of each slot, in thousandths. Positive means fast.
@@ -167,6 +174,12 @@ pub struct Plan {
 
 /// Maximum clock drift, in thousandths.
 pub const DRIFT_PERMILLE_MAX: u64 = 50;
+/// Fraction of the seeds that use [`Plan::pipeline`].
+const PIPELINED: f64 = 0.25;
+/// Clients per member in a pipelined run.
+const PIPELINED_CLIENTS: usize = 8;
+/// Requests per second in a pipelined run. Close to the mean of other runs, to keep the cost equal.
+const PIPELINED_RATE: u64 = 60;
 
 impl Plan {
     /// Derives the plan for `seed`.
@@ -189,7 +202,7 @@ impl Plan {
         }
         let mut apart = Rng::new(seed).fork(4);
         kinds.extend(later.iter().filter(|_| apart.chance(share)));
-        Self {
+        let mut plan = Self {
             seed,
             members,
             slots,
@@ -200,11 +213,33 @@ impl Plan {
             catchup_entries: rng.between(0, 20),
             clients,
             pause_ms: (members * clients) as u64 * 1000 / *rng.pick(&[20, 50, 100]),
+            is_pipelined: false,
             keys: rng.between(2, 8),
             drift_permille,
             calm_ms: *rng.pick(&[150, 400, 900]),
             kinds,
             mutant: None,
+        };
+        if Rng::new(seed).fork(5).chance(PIPELINED) {
+            plan.pipeline();
+        }
+        plan
+    }
+
+    /// Makes leaders change while each member has several batches and ReadIndex rounds in flight.
+    /// Links get a steady delay, clients send in bursts, and forwarded batches are reordered. Has
+    /// no effect on a single member.
+    pub fn pipeline(&mut self) {
+        if self.members == 1 {
+            return;
+        }
+        let delay_ms: u64 = *Rng::new(self.seed).fork(6).pick(&[15, 30]);
+        self.is_pipelined = true;
+        self.latency_ms = (delay_ms, 2 * delay_ms);
+        self.clients = PIPELINED_CLIENTS;
+        self.pause_ms = (self.members * self.clients) as u64 * 1000 / PIPELINED_RATE;
+        if !self.kinds.contains(&Kind::Transfer) {
+            self.kinds.push(Kind::Transfer);
         }
     }
 }
@@ -231,6 +266,9 @@ impl fmt::Display for Plan {
             self.calm_ms,
             kinds.join(" ")
         )?;
+        if self.is_pipelined {
+            f.write_str("; pipelined")?;
+        }
         if let Some(mutant) = self.mutant { write!(f, "; mutant {mutant:?}") } else { Ok(()) }
     }
 }

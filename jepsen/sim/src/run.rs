@@ -60,6 +60,10 @@ pub struct Outcome {
     pub unknown: u64,
     /// Log entries that were applied.
     pub entries: u64,
+    /// Batches that were appended while their predecessor was in flight.
+    pub overlapped: u64,
+    /// Batches that committed after a later one of their session.
+    pub overtaken: u64,
     /// Terms with a leader.
     pub terms: u64,
     /// Snapshots installed by lagging followers.
@@ -124,6 +128,8 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
         answered: counts.answered,
         unknown: counts.unknown,
         entries: counts.entries,
+        overlapped: counts.overlapped,
+        overtaken: counts.overtaken,
         terms: counts.terms,
         installs: counts.installs,
         messages: counts.messages,

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use jepsen::history::op::{Failure, Kv, Op, Outcome, Request};
 use jepsen::history::stream::{Entry as Revision, Event, Log, Message, Stream};
 use kelson::internal::persist::raft_types::Proposal;
@@ -14,6 +15,7 @@ use kelson::proto::Record;
 use parking_lot::Mutex;
 
 use crate::invariant::applied::{Place, Progress};
+use crate::invariant::batch::{BatchId, Batches};
 use crate::invariant::leader::Leaders;
 use crate::invariant::lease::Leases;
 use crate::invariant::log::{Entry, Logs};
@@ -40,6 +42,7 @@ pub struct Witness {
 
 struct Seen {
     broken: Vec<Broken>,
+    batches: Batches,
     leaders: Leaders,
     logs: Logs,
     progress: Progress,
@@ -77,6 +80,10 @@ pub struct Counts {
     pub unknown: u64,
     /// Entries applied by at least one member.
     pub entries: u64,
+    /// Batches that were appended while their predecessor was in flight.
+    pub overlapped: u64,
+    /// Batches that committed after a later one of their session.
+    pub overtaken: u64,
     /// Terms with a leader.
     pub terms: u64,
     /// Snapshots installed by lagging followers.
@@ -90,6 +97,7 @@ impl Witness {
     pub fn new(trace: Arc<Trace>, second_permille: u64) -> Arc<Self> {
         let seen = Seen {
             broken: Vec::new(),
+            batches: Batches::default(),
             leaders: Leaders::default(),
             logs: Logs::default(),
             progress: Progress::default(),
@@ -242,6 +250,8 @@ impl Witness {
             answered: seen.ops.iter().filter(|op| op.reply().is_some()).count() as u64,
             unknown: seen.ops.iter().filter(|op| op.is_unknown()).count() as u64,
             entries: seen.logs.last_committed(),
+            overlapped: seen.batches.overlapped,
+            overtaken: seen.batches.overtaken,
             terms: seen.leaders.terms() as u64,
             installs: seen.installs,
             messages: seen.streams.iter().map(|stream| stream.messages.len() as u64).sum(),
@@ -307,10 +317,16 @@ fn entry_of(entry: &LogEntry) -> Entry {
     Entry { index: entry.index, term: entry.term, sum }
 }
 
-/// Returns the leases that `entry` revokes.
-fn revoked(entry: &LogEntry) -> Vec<i64> {
-    let proposal = (entry.kind == KIND_PROPOSAL).then(|| Proposal::from_bytes(entry.payload.clone())).flatten();
-    let commands = proposal.and_then(|proposal| Command::decode_batch(proposal.parts().2).ok()).unwrap_or_default();
+/// Returns the ID and the encoded commands of the batch in `entry`, if it has one.
+fn batch_of(entry: &LogEntry) -> Option<(BatchId, Bytes)> {
+    let proposal = (entry.kind == KIND_PROPOSAL).then(|| Proposal::from_bytes(entry.payload.clone())).flatten()?;
+    let (session, sequence, commands) = proposal.parts();
+    Some(((session, sequence), commands))
+}
+
+/// Returns the leases that the encoded `commands` revoke.
+fn revoked(commands: Bytes) -> Vec<i64> {
+    let commands = Command::decode_batch(commands).unwrap_or_default();
     let id = |command: &Command| if let Command::LeaseRevoke(revoke) = command { Some(revoke.id) } else { None };
     commands.iter().filter_map(id).collect()
 }
@@ -326,6 +342,9 @@ pub struct Eye {
 impl Observer for Eye {
     fn appended(&self, entries: &[LogEntry]) {
         let mut seen = self.witness.seen.lock();
+        for (batch, _) in entries.iter().filter_map(batch_of) {
+            seen.batches.appended(batch);
+        }
         for entry in entries.iter().map(entry_of) {
             self.witness.trace.note(format_args!("{} appends {entry:?}", self.node));
             let held = seen.logs.appended(self.node, entry);
@@ -338,11 +357,17 @@ impl Observer for Eye {
         let mut seen = self.witness.seen.lock();
         let place = Place { index: entry.index, revision: store.revision() };
         trace.note(format_args!("{node} applies {place:?}"));
-        if seen.logs.is_news(entry.index) {
-            for lease in revoked(entry) {
-                let held = seen.leases.ends(lease, self.witness.now());
-                seen.check(trace, held);
+        if seen.logs.is_news(entry.index)
+            && let Some((batch, commands)) = batch_of(entry)
+        {
+            if seen.batches.is_new(batch) {
+                for lease in revoked(commands) {
+                    let held = seen.leases.ends(lease, self.witness.now());
+                    seen.check(trace, held);
+                }
             }
+            let held = seen.batches.committed(batch, place.revision);
+            seen.check(trace, held);
         }
         let held = seen.logs.applied(node, entry_of(entry));
         seen.check(trace, held);

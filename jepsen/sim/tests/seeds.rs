@@ -37,3 +37,13 @@ fn detects_batch_applied_twice() {
     let output = sim(&["--seeds", "1..13", "--only=duplicate", "--mutant=batch-twice"]);
     assert_eq!(output.status.code(), Some(1), "{}", shown(&output));
 }
+
+/// These bugs have an effect only if batches or ReadIndex rounds overlap.
+#[test]
+fn detects_pipelining_bugs() {
+    for (mutant, finding) in [("--mutant=overtaken-batch", "batch: "), ("--mutant=earlier-round", "revisions ")] {
+        let output = sim(&["--seeds", "1..6", "--pipelined", "--only=transfer", mutant]);
+        assert_eq!(output.status.code(), Some(1), "{mutant}: {}", shown(&output));
+        assert!(shown(&output).contains(finding), "{mutant}: {}", shown(&output));
+    }
+}

@@ -3,6 +3,7 @@
 //! tests can feed them invalid traces.
 
 pub mod applied;
+pub mod batch;
 pub mod leader;
 pub mod lease;
 pub mod log;
