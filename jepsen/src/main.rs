@@ -90,7 +90,7 @@ enum Command {
         suite: SuiteName,
         #[command(flatten)]
         target: TargetArgs,
-        /// Run only these entries of smoke or nightly, by printed number or by workload
+        /// Run only these entries of smoke or nightly: printed numbers, workloads or `pipelined`
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
         /// Use mutual TLS for client and peer connections
@@ -425,6 +425,10 @@ struct RunArgs {
     /// Use mutual TLS for client and peer connections, with certificates generated for the run
     #[arg(long, requires = "members")]
     tls: bool,
+    /// Delay all traffic between members by this many milliseconds in each direction, plus up to
+    /// 50% of jitter. Uses proxies instead of network namespaces
+    #[arg(long, requires = "members")]
+    link_delay_ms: Option<u64>,
     /// Faults to inject: a list of nemeses, `all`, or `swarm` for a random subset chosen by the
     /// seed
     #[arg(long, value_delimiter = ',')]
@@ -470,7 +474,8 @@ impl RunArgs {
     fn template(&self) -> std::io::Result<Template> {
         let target = self.binary.as_ref().map_or(self.target.clone(), |binary| binary.display().to_string());
         let template = Template::new(&target, self.arguments.clone())?;
-        Ok(Template { environment: self.env.clone(), tls: self.tls, ..template })
+        let link_delay_ms = self.link_delay_ms.unwrap_or(0);
+        Ok(Template { environment: self.env.clone(), tls: self.tls, link_delay_ms, ..template })
     }
 
     fn credentials(&self) -> anyhow::Result<Option<Credentials>> {
@@ -539,6 +544,7 @@ async fn shrink_run(
         schedule: Some(args.schedule()?.ok_or_else(|| anyhow::anyhow!("{}: schedule.json not found", dir.display()))?),
         // Any snapshot flags of the original run are already in its stored arguments.
         installs: false,
+        link_delay_ms: args.link_delay_ms.unwrap_or(0),
     };
     let out =
         out.unwrap_or_else(|| PathBuf::from(format!("{}-shrunk", dir.display().to_string().trim_end_matches('/'))));

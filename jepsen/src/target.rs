@@ -59,6 +59,8 @@ pub struct Template {
     pub environment: Vec<(String, String)>,
     /// Enables client and peer TLS for cluster members. A standalone server never uses TLS.
     pub tls: bool,
+    /// Steady one-way delay between cluster members.
+    pub link_delay_ms: u64,
 }
 
 /// The launch settings of one member.
@@ -149,7 +151,7 @@ impl Template {
     /// Creates a template for a target that [`binary_of`] can resolve.
     pub fn new(target: &str, arguments: Vec<String>) -> io::Result<Self> {
         let binary = binary_of(target)?;
-        Ok(Self { binary, arguments, port: free_ports()?, environment: Vec::new(), tls: false })
+        Ok(Self { binary, arguments, port: free_ports()?, ..Self::default() })
     }
 
     /// Returns true if the binary's file name starts with `etcd`.

@@ -122,7 +122,8 @@ impl Cluster {
             std::fs::File::open(dir.path())?.sync_all()?;
             bodies.push(Mutex::new(Body { server: None, fs, dir, joins: false, may_end: false }));
         }
-        let place = Place::new(options.members).context("cannot set up the cluster network")?;
+        let link_delay = Duration::from_millis(options.template.link_delay_ms);
+        let place = Place::new(options.members, link_delay).context("cannot set up the cluster network")?;
         let Options { mut template, dir: run_dir, clocks, is_poor, has_users, .. } = options;
         let addresses: Vec<_> = (0..options.members).map(|member| place.addresses(member)).collect();
         let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("cannot generate TLS certificates");

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
@@ -24,13 +25,16 @@ pub enum Place {
 }
 
 impl Place {
-    /// Creates namespaces if the process has been through [`space::enter`]. Otherwise starts
-    /// proxies on the current runtime.
-    pub fn new(members: u32) -> io::Result<Self> {
+    /// Creates namespaces if the process has been through [`space::enter`] and `link_delay` is
+    /// zero. Otherwise starts proxies on the current runtime.
+    pub fn new(members: u32, link_delay: Duration) -> io::Result<Self> {
         if space::moved() {
-            return Ok(Self::Spaces(Spaces::new(members)?));
+            if link_delay.is_zero() {
+                return Ok(Self::Spaces(Spaces::new(members)?));
+            }
+            space::tool("ip", &["link", "set", "lo", "up"], "")?;
         }
-        let links = Links::default();
+        let links = Links::new(link_delay);
         let mut pairs = PORTS.step_by(2).skip(std::process::id() as usize % 1000);
         let (port, listeners) = loop {
             let port =

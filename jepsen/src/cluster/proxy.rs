@@ -4,6 +4,9 @@
 //! The proxy identifies the connecting process from the kernel's socket table. A partition, which
 //! can be one-way, stalls data and new connections. Packet loss is modelled as delay, which is how
 //! it appears over TCP.
+//!
+//! The proxies also provide the steady delay of peer links, because many kernels lack netem. Its
+//! jitter reorders messages across connections, but never within one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, SocketAddrV4};
@@ -14,12 +17,16 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
 
 use super::party::Party;
 
 /// Size of the forwarding buffer.
 const CHUNK_BYTES: usize = 16 << 10;
+/// Maximum number of chunks in flight in each direction of a connection with a link delay.
+const IN_FLIGHT_CHUNKS_MAX: usize = 256;
 /// Poll interval while waiting for a partition to heal.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// The delay for a lost packet: Linux's minimum TCP retransmission timeout.
@@ -28,6 +35,8 @@ const RESEND: Duration = Duration::from_millis(200);
 /// The active link faults and counters of the affected traffic.
 #[derive(Default)]
 struct State {
+    /// One-way delay between members. It is not a fault, so healing keeps it.
+    link_delay: Duration,
     cuts: BTreeSet<(Party, Party)>,
     lossy: BTreeMap<Party, u64>,
     slow: BTreeMap<Party, Duration>,
@@ -41,6 +50,11 @@ struct State {
 pub struct Links(Arc<Mutex<State>>);
 
 impl Links {
+    /// Creates healthy links. Data between members takes 1 to 1.5 times `link_delay`.
+    pub fn new(link_delay: Duration) -> Self {
+        Self(Arc::new(Mutex::new(State { link_delay, ..State::default() })))
+    }
+
     /// Blocks traffic for each `(from, to)` pair, replacing any earlier partition.
     pub fn cut(&self, pairs: &[(Party, Party)]) {
         self.0.lock().cuts = pairs.iter().copied().collect();
@@ -157,15 +171,44 @@ impl Links {
 
     /// Forwards data until either side closes. The caller then closes both.
     async fn copy(&self, mut source: OwnedReadHalf, mut target: OwnedWriteHalf, from: Party, to: Party) {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        loop {
-            let Ok(read @ 1..) = source.read(&mut chunk).await else { return };
-            self.pass(from, to).await;
-            tokio::time::sleep(self.lateness(from, to)).await;
-            if target.write_all(&chunk[..read]).await.is_err() {
-                return;
+        let is_peer_link = from != Party::Clients && to != Party::Clients;
+        let delay = if is_peer_link { self.0.lock().link_delay } else { Duration::ZERO };
+        let capacity = if delay.is_zero() { 1 } else { IN_FLIGHT_CHUNKS_MAX };
+        let (queue, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(capacity);
+        let receive = async move {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            while let Ok(read @ 1..) = source.read(&mut chunk).await {
+                self.pass(from, to).await;
+                tokio::time::sleep(self.lateness(from, to)).await;
+                let due = Instant::now() + self.with_jitter(delay);
+                if queue.send((due, chunk[..read].to_vec())).await.is_err() {
+                    break;
+                }
             }
+            // `deliver` finishes once it has drained the closed queue.
+            drop(queue);
+            std::future::pending::<()>().await;
+        };
+        let deliver = async move {
+            while let Some((due, chunk)) = in_flight.recv().await {
+                if due > Instant::now() {
+                    tokio::time::sleep_until(due).await;
+                }
+                if target.write_all(&chunk).await.is_err() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = receive => {}
+            () = deliver => {}
         }
+    }
+
+    /// Adds up to 50% to `delay`, with the substitute for randomness of [`Links::lateness`].
+    fn with_jitter(&self, delay: Duration) -> Duration {
+        let percent = (self.0.lock().chunks * 37 % 50) as u32;
+        delay + delay * percent / 100
     }
 }
 
@@ -204,6 +247,28 @@ mod tests {
         }
         assert_eq!(links.heal(), 1);
         assert_eq!(far.read_u8().await.unwrap(), b'b');
+        task.abort();
+    }
+
+    #[tokio::test]
+    async fn delayed_link_delivers_everything_in_order_before_it_closes() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let delay = Duration::from_millis(50);
+        let links = Links::new(delay);
+        links.runs(1, std::process::id());
+        let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = proxy.local_addr().unwrap();
+        let task = links.serve(proxy, 0, server.local_addr().unwrap()).unwrap();
+        let mut near = TcpStream::connect(address).await.unwrap();
+        let (mut far, _) = server.accept().await.unwrap();
+        let sent: Vec<u8> = (0..251).cycle().take(3 * CHUNK_BYTES).collect();
+        let started = Instant::now();
+        near.write_all(&sent).await.unwrap();
+        drop(near);
+        let mut received = Vec::new();
+        far.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, sent);
+        assert!(started.elapsed() >= delay);
         task.abort();
     }
 

@@ -76,6 +76,9 @@ impl Options {
         }
         words.extend(self.template.arguments.iter().map(|argument| format!("--etcd-args={argument}")));
         words.extend(self.template.environment.iter().map(|(name, value)| format!("--env={name}={value}")));
+        if self.template.link_delay_ms > 0 {
+            words.push(format!("--link-delay-ms={}", self.template.link_delay_ms));
+        }
         if self.template.tls {
             words.push("--tls".into());
         }
@@ -103,11 +106,14 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     load.target = template.binary.display().to_string();
     (load.version, load.sha256) = (template.version(), template.sha256());
     let disks = kinds.iter().any(|kind| kind.needs_chaosfs()).then_some(directories);
-    let is_on_chaosfs = disks.is_some();
+    let (is_on_chaosfs, link_delay_ms) = (disks.is_some(), template.link_delay_ms);
     let (clocks, is_poor) = (kinds.contains(&Kind::Clock), kinds.iter().any(|kind| kind.is_of_clients()));
     let options = cluster::Options { template, members, disks, clocks, is_poor, has_users, dir: dir.clone() };
     let cluster = Arc::new(Cluster::new(options)?);
     cluster.start_all(START_MAX).await?;
+    if link_delay_ms > 0 {
+        println!("peer links are delayed by {link_delay_ms} ms in each direction; {} clients", load.clients);
+    }
     if is_poor {
         siege::fill(cluster.client_socket(0)?, 0)
             .await

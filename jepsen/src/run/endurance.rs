@@ -28,6 +28,8 @@ const FAILURES_MAX: usize = 5;
 const CUTS_ADDED: f64 = 0.6;
 /// Fraction of runs in which lagging members must catch up from a snapshot.
 const INSTALLS: f64 = 0.4;
+/// Fraction of runs with delayed peer links. See [`Entry::pipelined`].
+const PIPELINED: f64 = 0.3;
 /// Request rate limits for workloads whose checking cost or response size grows faster than the
 /// history.
 const SLOWER: [(Kind, u64); 3] = [(Kind::Set, 500), (Kind::Watch, 700), (Kind::Kubernetes, 700)];
@@ -76,7 +78,7 @@ impl Options {
             kinds.push(Nemesis::PowerCut);
         }
         let slower = SLOWER.into_iter().find(|(kind, _)| *kind == workload).map_or(u64::MAX, |(_, rate)| rate);
-        Entry {
+        let entry = Entry {
             workload,
             members,
             kinds,
@@ -88,7 +90,9 @@ impl Options {
             keys: None,
             schedule: None,
             installs: Rng::new(seed).fork(12).chance(INSTALLS),
-        }
+            link_delay_ms: 0,
+        };
+        if Rng::new(seed).fork(13).chance(PIPELINED) { entry.pipelined() } else { entry }
     }
 }
 
@@ -199,6 +203,8 @@ mod tests {
         assert_eq!(met.len(), 2 * Kind::ALL.len());
         let cut = (0..100).filter(|number| of(*number).kinds.contains(&Nemesis::PowerCut)).count();
         assert!((60..95).contains(&cut), "power cuts in {cut} of 100 runs");
+        let delayed = (0..100).filter(|number| of(*number).link_delay_ms > 0).count();
+        assert!((10..50).contains(&delayed), "link delay in {delayed} of 100 runs");
         assert_eq!((of(5).seed, of(5).kinds), (options.entry(5).seed, options.entry(5).kinds));
     }
 

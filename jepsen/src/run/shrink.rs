@@ -298,6 +298,7 @@ mod tests {
             keys: None,
             schedule: Some(schedule(&Nemesis::ALL, 1, time)),
             installs: false,
+            link_delay_ms: 0,
         }
     }
 

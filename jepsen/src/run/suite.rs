@@ -23,6 +23,10 @@ const CLIENTS: u32 = 10;
 const RATE: u64 = 500;
 /// Watchers per run.
 const READERS: usize = 30;
+/// One-way delay between the members of a pipelined run, as between regions.
+const PIPELINED_DELAY_MS: u64 = 15;
+/// Minimum number of clients per member in a pipelined run.
+const PIPELINED_CLIENTS: u32 = 8;
 
 /// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,13 +63,26 @@ pub struct Entry {
     pub schedule: Option<Schedule>,
     /// Makes snapshots so frequent that a member that lags by seconds must install one.
     pub installs: bool,
+    /// Steady one-way delay between members.
+    pub link_delay_ms: u64,
+}
+
+impl Entry {
+    /// Adds link delay, clients and leadership transfers, so that leaders change while each member
+    /// has several batches and ReadIndex rounds in flight.
+    pub(super) fn pipelined(mut self) -> Self {
+        if self.members > 1 && !self.kinds.contains(&Nemesis::MoveLeader) {
+            self.kinds.push(Nemesis::MoveLeader);
+        }
+        Self { link_delay_ms: PIPELINED_DELAY_MS, clients: self.clients.max(PIPELINED_CLIENTS * self.members), ..self }
+    }
 }
 
 /// Options of a suite run.
 pub struct Options {
     /// The suite to run.
     pub suite: Suite,
-    /// Entries to run, by number or workload. Empty selects all.
+    /// Entries to run, by number, by workload or as `pipelined`. Empty selects all.
     pub only: Vec<String>,
     /// The server under test.
     pub template: Template,
@@ -100,11 +117,12 @@ impl Suite {
             keys: None,
             schedule: None,
             installs: false,
+            link_delay_ms: 0,
         };
         match self {
             Self::Smoke => vec![
                 entry(Kind::Register, 3, &[Kill, Partition, Pause], 40, 1),
-                entry(Kind::Append, 3, &[Pause, Partition, MoveLeader], 40, 2),
+                entry(Kind::Append, 3, &[Pause, Partition, MoveLeader], 40, 2).pipelined(),
                 entry(Kind::Set, 3, &[PowerCut, SlowSync, Partition], 40, 3),
                 entry(Kind::Watch, 3, &[Kill, Loss, Compact], 40, 4),
                 entry(Kind::Lease, 3, &[Pause, Partition, Kill], 40, 5),
@@ -122,11 +140,12 @@ impl Suite {
                 for round in 0..5 {
                     for (number, workload) in (0..).zip(Kind::ALL) {
                         let (number, members) = (seed + 100 * round + number, if round % 2 == 0 { 3 } else { 5 });
-                        all.push(Entry {
+                        let run = Entry {
                             kinds: swarm(possible, number),
                             installs: number % 3 == 0,
                             ..entry(workload, members, &[], 90, number - seed)
-                        });
+                        };
+                        all.push(if round == 4 { run.pipelined() } else { run });
                     }
                 }
                 all
@@ -220,12 +239,13 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
 
 /// Returns the numbered entries that `only` selects, or all entries if it is empty.
 fn chosen(entries: Vec<Entry>, only: &[String]) -> anyhow::Result<Vec<(usize, Entry)>> {
-    let is_meant =
-        |word: &str, number: usize, entry: &Entry| word.parse() == Ok(number) || word == entry.workload.name();
+    let is_meant = |word: &str, number: usize, entry: &Entry| {
+        word.parse() == Ok(number) || word == entry.workload.name() || (word == "pipelined" && entry.link_delay_ms > 0)
+    };
     let all: Vec<(usize, Entry)> = (1..).zip(entries).collect();
     for word in only {
         let known = all.iter().any(|(number, entry)| is_meant(word, *number, entry));
-        anyhow::ensure!(known, "--only {word}: expected a number from 1 to {} or a workload in the suite", all.len());
+        anyhow::ensure!(known, "--only {word}: expected 1 to {}, a workload in the suite or `pipelined`", all.len());
     }
     let is_chosen =
         |(number, entry): &(usize, Entry)| only.is_empty() || only.iter().any(|word| is_meant(word, *number, entry));
@@ -276,7 +296,7 @@ pub(super) async fn one(
         out: Some(out.clone()),
     };
     let (members, kinds, schedule) = (entry.members, entry.kinds.clone(), entry.schedule.clone());
-    let template = template.clone().with_io_threads(entry.seed);
+    let template = Template { link_delay_ms: entry.link_delay_ms, ..template.clone() }.with_io_threads(entry.seed);
     let template = if entry.installs { template.with_installs() } else { template };
     let binary = template.binary.display().to_string();
     if let Err(error) = chaos::run(chaos::Options { template, members, kinds, schedule, directories, load }).await {
@@ -336,6 +356,7 @@ mod tests {
             chosen(all, &only).map(|chosen| chosen.into_iter().map(|(number, _)| number).collect::<Vec<_>>())
         };
         assert_eq!(numbers(&["register", "3"]).unwrap(), [1, 3, 8, 12]);
+        assert_eq!(numbers(&["pipelined"]).unwrap(), [2]);
         assert_eq!(numbers(&[]).unwrap().len(), 12);
         assert!(numbers(&["registers"]).is_err());
     }

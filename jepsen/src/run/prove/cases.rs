@@ -95,7 +95,10 @@ fn mutants() -> Vec<Case> {
         mutant("ack-before-sync", &plans::POWER, LOST),
         // The lost records were acknowledged. If a later record reveals that, the member rejects
         // its WAL.
-        mutant("stub-in-place", &plans::POWER_OFTEN, &["durability/lost_write", "durability/unbootable"]),
+        Case {
+            tries: 2 * TRIES,
+            ..mutant("stub-in-place", &plans::POWER_OFTEN, &["durability/lost_write", "durability/unbootable"])
+        },
         mutant("torn-tail-fatal", &plans::TORN_TAIL, &["faults/torn-tail"]),
         mutant("sync-error-ignored", &plans::FAILED_SYNC, &["faults/one-failed-sync", "faults/all-syncs-fail"]),
         mutant("crc-unchecked", &plans::FLIPPED_BIT, &["faults/flipped-bit"]),
@@ -132,7 +135,9 @@ fn mutants() -> Vec<Case> {
         mutant("truncation-not-kept", &plans::OVERRULED, &["liveness/broken: ended by itself"]),
         mutant("leader-restored", &plans::POWER_CLUSTER, KV),
         mutant("ack-on-receipt", &plans::LOST_LEADER, KV_OR_BROKEN),
-        mutant("batch-twice", &plans::SLOW_LOST_LEADER, KV),
+        mutant("batch-twice", &plans::PIPELINED, KV),
+        mutant("overtaken-batch", &plans::PIPELINED, KV),
+        mutant("earlier-round", &plans::PIPELINED, &["revisions", "search"]),
         mutant("install-replays", &plans::INSTALL_WATCH, &["watch"]),
         mutant("slow-skips", &plans::INSTALL_WATCH, &["watch/skipped-event", "watch/missing-event"]),
         mutant(
@@ -152,7 +157,9 @@ fn mutants() -> Vec<Case> {
         mutant("stranger-believed", &plans::STRANGERS, &["calm", "liveness", "members"]),
         mutant("removed-by-anyone", &plans::IMPOSTOR, &["liveness/broken: ended by itself"]),
         mutant("long-work-in-place", &plans::LONG_WORK, &["calm", "served"]),
-        mutant("unread-uncounted", &plans::UNREAD, &["liveness/broken: too much memory"]),
+        // The seed picks the attacks, and not all of them request enough data. Each of the five
+        // seeds from this one includes `unread-lists`.
+        Case { seed: 889, ..mutant("unread-uncounted", &plans::UNREAD, &["liveness/broken: too much memory"]) },
         mutant("snapshot-error-fatal", &plans::FULL_DISK_SNAPSHOTS, &["liveness/broken: ended by itself"]),
         mutant("checkpoint-not-reopened", &plans::ROOM_AGAIN, &["faults/room-again"]),
         mutant("renewed-unproven", &plans::LATE_KEEP_ALIVES, &["faults/slept-on-leases"]),
@@ -188,7 +195,8 @@ fn mutants() -> Vec<Case> {
             &plans::ROLLED_BACK,
             &["operator/hung", "operator/crashed", "operator/wrong-data"],
         ),
-        mutant("purged-twice", &plans::INSTALL_WATCH, &["liveness/broken: ended by itself"]),
+        // An openraft assertion fails. The panic is logged whether or not the process then exits.
+        mutant("purged-twice", &plans::INSTALL_WATCH, &["liveness/broken: panic", "liveness/broken: ended by itself"]),
         mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
         mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
     ]

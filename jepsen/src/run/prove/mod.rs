@@ -285,6 +285,7 @@ async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyh
                 out,
             };
             let schedule = Some(schedule::in_lanes(&shape.steps(seed)));
+            let template = Template { link_delay_ms: shape.link_delay_ms, ..template };
             let (members, kinds) = (shape.members, shape.kinds());
             chaos::run(chaos::Options { template, members, kinds, schedule, directories, load }).await
         }

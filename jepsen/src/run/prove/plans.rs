@@ -64,6 +64,8 @@ pub struct Load {
     pub deadline_ms: u64,
     /// Sends serializable reads but checks them as linearizable.
     pub serializable: bool,
+    /// Steady one-way delay between members.
+    pub link_delay_ms: u64,
 }
 
 impl Load {
@@ -102,6 +104,7 @@ const LOAD: Load = Load {
     rate: 500,
     deadline_ms: 3000,
     serializable: false,
+    link_delay_ms: 0,
 };
 
 const fn on_kelson_and_etcd(name: &'static str, shape: Shape) -> Plan {
@@ -244,6 +247,19 @@ pub static SLOW_LOST_LEADER: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
+/// Leader changes on delayed links, while each member has several batches and ReadIndex rounds in
+/// flight. A killed leader leaves replicated batches, which their proposers send again.
+pub static PIPELINED: Plan = on_kelson_and_etcd(
+    "pipelined",
+    Shape::Load(Load {
+        seconds: 25,
+        clients: 30,
+        link_delay_ms: 25,
+        deadline_ms: 5000,
+        faults: &[(2500, Nemesis::Kill, Whom::Leader, 500), (2000, Nemesis::MoveLeader, Whom::Leader, 0)],
+        ..LOAD
+    }),
+);
 /// A read-heavy workload on lagging members.
 pub static READS: Plan = on_kelson_and_etcd(
     "reads",
@@ -256,19 +272,11 @@ pub static READS: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
-/// Many reads from an isolated member, by clients that time out quickly and retry. If one read in
-/// thousands skips ReadIndex, it is stale.
+/// Many reads from followers that always lag by a link delay. If one read in thousands skips
+/// ReadIndex, it is probably stale.
 pub static LAGGING_READS: Plan = on_kelson_and_etcd(
     "lagging-reads",
-    Shape::Load(Load {
-        workload: Kind::Reads,
-        seconds: 60,
-        clients: 600,
-        rate: 600,
-        deadline_ms: 1000,
-        faults: &[(500, Nemesis::Isolate, Whom::Follower, 58_000)],
-        ..LOAD
-    }),
+    Shape::Load(Load { workload: Kind::Reads, seconds: 60, clients: 60, rate: 900, link_delay_ms: 20, ..LOAD }),
 );
 /// A disk stays full until large values have used up the preallocated space. Space is then freed.
 pub static FULL_DISK: Plan = on_kelson_and_etcd(
@@ -498,6 +506,7 @@ pub static SOUND: &[&Plan] = &[
     &POWER_CLUSTER,
     &LOST_LEADER,
     &SLOW_LOST_LEADER,
+    &PIPELINED,
     &READS,
     &LAGGING_READS,
     &ADDED_AT_ONCE,
