@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::thread::JoinHandle;
 
+use futures_util::future::join_all;
 use hyper::rt::Executor;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch as channel};
@@ -21,6 +22,9 @@ use super::scheduler::{ConnQueue, Scheduler};
 use crate::api::grpc::peer::PeerAuthFlag;
 use crate::base::blocking::{BACKGROUND_NICE, init_blocking_thread, lower_priority};
 use crate::base::clock::Clock;
+
+/// Connections that a listener accepts per thread before it waits for them to be served.
+pub const ACCEPT_BATCH: usize = 32;
 
 /// The runtimes that serve connections.
 pub struct IoThreads {
@@ -54,6 +58,12 @@ impl ConnExecutor {
             Self::Client(_) => None,
             Self::Peer { auth, .. } => Some(auth).filter(|auth| !auth.is_member()),
         }
+    }
+
+    /// Discards the queued calls of a connection that has closed.
+    pub fn close(&self) {
+        let (Self::Client(queue) | Self::Peer { queue, .. }) = self;
+        queue.close();
     }
 }
 
@@ -222,6 +232,21 @@ impl IoThreads {
         match self.serves_peers {
             false => ConnExecutor::Client(queue),
             true => ConnExecutor::Peer { runtime: self.handles[index].clone(), queue, auth: auth.clone() },
+        }
+    }
+
+    /// Applies backpressure to a listener that has accepted `accepted_count` connections. After
+    /// each batch, waits until the runnable new connections have had a turn. A connection is new
+    /// for a fixed number of turns, so only that many batches can pile up. Silent connections are
+    /// not runnable and delay nothing.
+    ///
+    /// The peer port is exempt. Its connection limit is low, and a member must not wait in the
+    /// listen backlog behind throttled connections.
+    pub async fn pace_accepts(&self, accepted_count: usize) {
+        if !self.serves_peers && accepted_count.is_multiple_of(ACCEPT_BATCH * self.schedulers.len()) {
+            join_all(self.schedulers.iter().map(Scheduler::wait_for_new_connections)).await;
+            // The first turn only registers a socket. Let the runtime find out which have input.
+            tokio::task::yield_now().await;
         }
     }
 

@@ -2,6 +2,7 @@
 //! `embed` opens the listeners, and each request goes to `api::router`.
 
 pub mod authority_filter;
+mod cancellation;
 pub mod conn_limit;
 pub mod header_timeout;
 pub mod io_threads;

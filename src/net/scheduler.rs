@@ -18,6 +18,13 @@
 //! watch that reads history, is penalized: it waits in a second queue, which gets one turn at the
 //! end of each round. Other connections thus wait for at most one long poll at a time.
 //!
+//! # New connections
+//!
+//! Equal shares per connection would reward a client that keeps reconnecting. A connection
+//! therefore takes its first `NEW_TURNS` turns from a separate queue, which has priority in every
+//! other round. New and established connections are thus each guaranteed half of the rounds.
+//! `listener` accepts only as fast as this queue advances.
+//!
 //! # Offloading
 //!
 //! An always-busy thread competes for the CPU with every other busy thread, which delays all its
@@ -43,6 +50,7 @@ use hyper::rt::Executor;
 use parking_lot::Mutex;
 use slab::Slab;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
 use crate::base::clock::Clock;
 
@@ -50,6 +58,8 @@ use crate::base::clock::Clock;
 const ROUND_MAX: Duration = Duration::from_millis(2);
 /// Time that one connection runs before the next.
 const TURN_MAX: Duration = Duration::from_micros(500);
+/// Turns for which a connection counts as new. They cover the handshakes and the first requests.
+const NEW_TURNS: u32 = 16;
 /// A turn counts as long if its polls take more than this on average.
 const SHORT_POLL_MAX: Duration = Duration::from_micros(50);
 /// A connection is offloaded if its long turns add up to [`LONG_TIME_MAX`] within this window. It
@@ -103,12 +113,36 @@ struct BusyTime {
 
 #[derive(Default)]
 struct RunQueue {
-    /// Runnable connections, each listed once.
-    connections: VecDeque<Arc<Connection>>,
-    /// Runnable connections that have a penalty.
+    /// Runnable connections that have had fewer than [`NEW_TURNS`] turns.
+    new: VecDeque<Arc<Connection>>,
+    /// Other runnable connections without a penalty.
+    established: VecDeque<Arc<Connection>>,
+    /// Other runnable connections with a penalty.
     penalized: VecDeque<Arc<Connection>>,
+    /// True if `new` has priority over `established` in this round.
+    prefers_new: bool,
     /// Wakes the scheduler's tokio task. Set while that task is idle.
     idle_waker: Option<Waker>,
+}
+
+impl RunQueue {
+    fn push(&mut self, connection: Arc<Connection>) {
+        if connection.is_new() {
+            self.new.push_back(connection);
+        } else if connection.is_penalized() {
+            self.penalized.push_back(connection);
+        } else {
+            self.established.push_back(connection);
+        }
+    }
+
+    /// Takes the next new or established connection.
+    fn pop(&mut self) -> Option<Arc<Connection>> {
+        match self.prefers_new {
+            true => self.new.pop_front().or_else(|| self.established.pop_front()),
+            false => self.established.pop_front().or_else(|| self.new.pop_front()),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -128,6 +162,10 @@ struct Connection {
     /// The penalty for recent overruns, up to [`PENALTY_MAX`]. Changes only during the connection's
     /// turn.
     penalty: AtomicU32,
+    /// Turns started, up to [`NEW_TURNS`].
+    turns: AtomicU32,
+    /// Set by [`ConnQueue::close`].
+    is_closed: AtomicBool,
     // Lock order: before `ThreadState::run_queue`.
     ready: Mutex<ReadyTasks>,
 }
@@ -185,8 +223,16 @@ impl Scheduler {
 
     /// Creates the task queue of a new connection.
     pub fn new_queue(&self) -> ConnQueue {
-        let (is_offloaded, penalty, ready) = Default::default();
-        ConnQueue(Arc::new(Connection { scheduler: self.clone(), is_offloaded, penalty, ready }))
+        let (is_offloaded, penalty, turns, is_closed, ready) = Default::default();
+        ConnQueue(Arc::new(Connection { scheduler: self.clone(), is_offloaded, penalty, turns, is_closed, ready }))
+    }
+
+    /// Waits until each new connection that is runnable now has had a turn.
+    pub async fn wait_for_new_connections(&self) {
+        let (marker, reached) = oneshot::channel::<()>();
+        self.new_queue().spawn(async move { drop(marker) });
+        // A shutdown drops the marker too.
+        drop(reached.await);
     }
 }
 
@@ -244,27 +290,29 @@ impl ThreadState {
         loop {
             let is_round_over = now.saturating_sub(started) >= ROUND_MAX;
             let mut run_queue = self.run_queue.lock();
-            if !is_round_over && let Some(connection) = run_queue.connections.pop_front() {
+            if !is_round_over && let Some(connection) = run_queue.pop() {
                 drop(run_queue);
                 now = connection.run_turn(now);
-            } else if let Some(penalized) = run_queue.penalized.pop_front() {
+                continue;
+            }
+            run_queue.prefers_new = !run_queue.prefers_new;
+            return if let Some(penalized) = run_queue.penalized.pop_front() {
                 drop(run_queue);
                 penalized.run_turn(now);
-                return Poll::Ready(());
+                Poll::Ready(())
             } else if is_round_over {
-                return Poll::Ready(());
+                Poll::Ready(())
             } else {
                 run_queue.idle_waker = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
+                Poll::Pending
+            };
         }
     }
 
     fn enqueue(&self, connection: Arc<Connection>) {
         let idle_waker = {
             let mut run_queue = self.run_queue.lock();
-            let queue = if connection.is_penalized() { &mut run_queue.penalized } else { &mut run_queue.connections };
-            queue.push_back(connection);
+            run_queue.push(connection);
             run_queue.idle_waker.take()
         };
         if let Some(waker) = idle_waker {
@@ -330,6 +378,9 @@ impl Connection {
     fn run_turn(self: Arc<Self>, started: Duration) -> Duration {
         let clock = &self.scheduler.primary.clock;
         let (mut polls, is_penalized) = (0, self.is_penalized());
+        if self.is_new() {
+            self.turns.fetch_add(1, Ordering::Relaxed);
+        }
         loop {
             let task = {
                 let mut ready = self.ready.lock();
@@ -353,6 +404,10 @@ impl Connection {
                 return now;
             }
         }
+    }
+
+    fn is_new(&self) -> bool {
+        self.turns.load(Ordering::Relaxed) < NEW_TURNS
     }
 
     fn is_penalized(&self) -> bool {
@@ -414,6 +469,11 @@ impl ConnQueue {
         };
         task.wake();
     }
+
+    /// Marks the connection as closed. From now on, a runnable task is dropped instead of polled.
+    pub fn close(&self) {
+        self.0.is_closed.store(true, Ordering::Relaxed);
+    }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnQueue {
@@ -429,9 +489,9 @@ impl Task {
         let waker = Waker::from(self.clone());
         let mut slot = self.future.lock();
         let Some(future) = slot.as_mut() else { return };
+        let poll = AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker)));
         // As in tokio, a panic ends only this task. The panic hook has already logged it.
-        let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
-        if !matches!(polled, Ok(Poll::Pending)) {
+        if self.connection.is_closed.load(Ordering::Relaxed) || !matches!(catch_unwind(poll), Ok(Poll::Pending)) {
             let finished = slot.take();
             drop(slot);
             // Dropping the future can panic too.
@@ -472,13 +532,17 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
     use std::thread::ThreadId;
 
-    use tokio::sync::oneshot;
-
     use super::*;
     use crate::net::io_threads::RuntimeThread;
 
     fn on_this_thread(clock: &Clock) -> Scheduler {
         Scheduler::start(&Handle::current(), &Handle::current(), clock)
+    }
+
+    fn established_queue(scheduler: &Scheduler) -> ConnQueue {
+        let queue = scheduler.new_queue();
+        queue.0.turns.store(NEW_TURNS, Ordering::Relaxed);
+        queue
     }
 
     /// Spins forever in short polls.
@@ -525,6 +589,36 @@ mod tests {
         assert!(polls < 1000, "waited for {polls} polls of the other connection");
     }
 
+    #[tokio::test]
+    async fn new_and_established_connections_do_not_starve_each_other() {
+        let kinds = [Scheduler::new_queue, established_queue];
+        for (many, one) in [(kinds[0], kinds[1]), (kinds[1], kinds[0])] {
+            let clock = Clock::system();
+            let (scheduler, turns) = (on_this_thread(&clock), Arc::new(AtomicU32::new(0)));
+            for _ in 0..1000 {
+                let (clock, turns) = (clock.clone(), turns.clone());
+                many(&scheduler).spawn(async move {
+                    clock.skew(TURN_MAX.as_nanos() as i64);
+                    turns.fetch_add(1, Ordering::Relaxed);
+                });
+            }
+            let (done, served) = oneshot::channel();
+            one(&scheduler).spawn(async move { done.send(turns.load(Ordering::Relaxed)).unwrap() });
+            let waited = served.await.unwrap();
+            assert!(TURN_MAX * waited <= ROUND_MAX, "waited for {waited} turns");
+        }
+    }
+
+    #[tokio::test]
+    async fn tasks_of_a_closed_connection_are_dropped_unpolled() {
+        let scheduler = on_this_thread(&Clock::system());
+        let (queue, (done, served)) = (scheduler.new_queue(), oneshot::channel());
+        queue.spawn(async move { done.send(()).unwrap() });
+        queue.close();
+        assert!(served.await.is_err());
+        assert!(scheduler.primary.tasks.lock().all.is_empty());
+    }
+
     /// Without the penalty queue, each step of a call would wait for four polls of every
     /// overrunning connection.
     #[tokio::test]
@@ -532,7 +626,7 @@ mod tests {
         const OVERRUNNING: usize = 10;
         let clock = Clock::system();
         let (scheduler, polls) = (on_this_thread(&clock), Arc::new(AtomicUsize::new(0)));
-        for queue in std::iter::repeat_with(|| scheduler.new_queue()).take(OVERRUNNING) {
+        for queue in std::iter::repeat_with(|| established_queue(&scheduler)).take(OVERRUNNING) {
             let (clock, polls) = (clock.clone(), polls.clone());
             queue.spawn(std::future::poll_fn(move |cx| {
                 clock.skew((ROUND_MAX * 4).as_nanos() as i64);

@@ -20,8 +20,8 @@
 //! must therefore track the client's table from the first request, at the cost of one pass over
 //! each header block.
 //!
-//! Because it sees every frame, the filter also reports pings to `ping_policy` and DATA frames to
-//! `recv_backlog`.
+//! Because it sees every frame, the filter also reports pings to `ping_policy`, DATA frames to
+//! `recv_backlog` and stream resets to `listener`.
 
 mod hpack;
 
@@ -39,12 +39,13 @@ use crate::api::middleware::recv_backlog::StreamSet;
 use hpack::HeaderRewriter;
 
 /// The HTTP/2 client connection preface.
-const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Size of a frame header: length, type, flags and stream ID.
 const FRAME_HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
@@ -83,6 +84,7 @@ impl<S> AuthorityFilter<S> {
             pings: None,
             streams: None,
             http1_activity: None,
+            has_resets: None,
         };
         Self { socket, parser, partial: BytesMut::new(), ready: BytesMut::new() }
     }
@@ -96,6 +98,12 @@ impl<S> AuthorityFilter<S> {
     /// Sets `http1_activity` whenever HTTP/1 bytes arrive.
     pub(super) fn with_http1_activity(mut self, http1_activity: Arc<AtomicBool>) -> Self {
         self.parser.http1_activity = Some(http1_activity);
+        self
+    }
+
+    /// Sets `has_resets` whenever the client resets a stream.
+    pub(super) fn with_reset_flag(mut self, has_resets: Arc<AtomicBool>) -> Self {
+        self.parser.has_resets = Some(has_resets);
         self
     }
 
@@ -217,6 +225,7 @@ struct FrameParser {
     pings: Option<PingPolicy>,
     streams: Option<StreamSet>,
     http1_activity: Option<Arc<AtomicBool>>,
+    has_resets: Option<Arc<AtomicBool>>,
 }
 
 impl FrameParser {
@@ -266,6 +275,11 @@ impl FrameParser {
                 && let Some(pings) = &mut self.pings
             {
                 pings.on_ping();
+            }
+            if header.kind == RST_STREAM
+                && let Some(has_resets) = &self.has_resets
+            {
+                has_resets.store(true, Ordering::Relaxed);
             }
             // A finished request is read immediately, so it adds no backlog.
             if header.kind == DATA

@@ -14,7 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::Either;
+use futures_util::future::{Either, OptionFuture};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -28,6 +28,7 @@ use tokio::sync::watch as channel;
 use tonic::body::Body;
 
 use super::authority_filter::AuthorityFilter;
+use super::cancellation;
 use super::conn_limit::ConnLimit;
 use super::header_timeout::HeaderTimer;
 use super::io_threads::{ConnExecutor, IoThreads};
@@ -135,12 +136,14 @@ pub async fn accept<H: Handler>(
     mut draining: channel::Receiver<bool>,
 ) -> io::Result<()> {
     let (listener, options) = (bound.listen()?, Arc::new(options));
+    let mut accepted_count = 0_usize;
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             _ = draining.wait_for(|&draining| draining) => return Ok(()),
         };
         match accepted {
+            Ok(accepted) if cancellation::is_abandoned(&accepted) => {}
             Ok(accepted) => {
                 let Some(mut permit) = options.conn_limit.try_acquire(accepted.address().map(|address| address.ip()))
                 else {
@@ -154,18 +157,21 @@ pub async fn accept<H: Handler>(
                 executor.execute(async move {
                     let (evicted, max) = (permit.evicted.take(), context.options.conn_limit.capacity);
                     let _guards = (guard, permit);
+                    let executor = context.executor.clone();
                     let connection = match serve_accepted(accepted, context) {
                         Ok(connection) => connection,
                         Err(error) => return tracing::warn!(%error, "cannot register the connection with the runtime"),
                     };
-                    let Some(evicted) = evicted else { return connection.await };
                     tokio::select! {
                         () = connection => {}
-                        _ = evicted => {
+                        Some(_) = OptionFuture::from(evicted) => {
                             tracing::warn!(max, "too many connections; evicted one from the address with the most");
                         }
                     }
+                    executor.close();
                 });
+                accepted_count = accepted_count.wrapping_add(1);
+                io_threads.pace_accepts(accepted_count).await;
             }
             Err(error) => {
                 tracing::warn!(%error, "accept failed");
@@ -343,6 +349,9 @@ where
     let registration = options.conn_stats.as_ref().map(|conn_stats| conn_stats.register(address));
     let counts = registration.as_ref().map(Registration::counts);
     let traffic = options.traffic.clone().map(|traffic| TrafficCounters { per_connection: counts.clone(), ..traffic });
+    // True if the connection has read a RST_STREAM frame in this turn.
+    let has_resets = Arc::<AtomicBool>::default();
+    let may_be_reset = has_resets.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         if let Some(identity) = &encrypted {
             request.extensions_mut().insert(Encrypted);
@@ -371,13 +380,15 @@ where
             true => Either::Left(std::future::ready(missing_host_response())),
             false => Either::Right(handler.call(request, address)),
         };
-        response.map(move |response| Ok::<_, Infallible>(response.map(|body| send_limit.wrap(body))))
+        cancellation::check_reset(may_be_reset.load(Ordering::Relaxed))
+            .then(|()| response)
+            .map(move |response| Ok::<_, Infallible>(response.map(|body| send_limit.wrap(body))))
     });
     let is_established = Arc::<AtomicBool>::default();
     let socket = AuthorityFilter::new(stream, is_established.clone())
         .with_observers(pings, backlog.as_ref().map(RecvBacklog::streams));
     let socket = CoalescingSocket::new(
-        socket.with_http1_activity(http1_activity),
+        socket.with_http1_activity(http1_activity).with_reset_flag(has_resets.clone()),
         traffic,
         monitor.clone(),
         options.clock.clone(),
@@ -392,6 +403,7 @@ where
         if drain.take_if(|drain| drain.as_mut().poll(cx).is_ready()).is_some() {
             connection.as_mut().graceful_shutdown();
         }
+        has_resets.store(false, Ordering::Relaxed);
         let polled = connection.as_mut().poll(cx);
         if is_established.load(Ordering::Relaxed) {
             preface_deadline = None;

@@ -1,4 +1,6 @@
-//! Tests of the listener: TLS client identity, connection limits and timeouts.
+//! Tests of the listener: TLS client identity, connection limits, timeouts and cancellation.
+
+use std::sync::atomic::AtomicUsize;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -8,6 +10,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::config::{Address, Config, TlsConfig, Url};
+use crate::net::authority_filter::PREFACE;
+use crate::net::io_threads::ACCEPT_BATCH;
 use crate::net::socket::bind;
 use crate::raft::transport::connect_from;
 use crate::tls::tests::authority::Authority;
@@ -201,6 +205,105 @@ async fn header_timeout_closes_stalled_requests_but_not_idle_connections() {
     drain.send_replace(true);
     accepting.await.unwrap().unwrap();
     io_threads.wait_idle().await;
+}
+
+/// Counts the calls that are dispatched, and those that run.
+#[derive(Clone, Default)]
+struct CountCalls {
+    dispatched: Arc<AtomicUsize>,
+    started: channel::Sender<usize>,
+}
+
+impl Handler for CountCalls {
+    fn call(&self, _: Request<Incoming>, _: Option<SocketAddr>) -> impl Future<Output = Response<Body>> + Send + use<> {
+        self.dispatched.fetch_add(1, Ordering::Relaxed);
+        let started = self.started.clone();
+        async move {
+            started.send_modify(|started| *started += 1);
+            Response::new(Body::empty())
+        }
+    }
+}
+
+/// Encodes the start of an HTTP/2 connection with `cancelled` requests that are reset at once,
+/// followed by one that is not.
+fn http2_requests(cancelled: u8) -> Vec<u8> {
+    let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    let mut bytes = [&PREFACE[..], &settings].concat();
+    for request in 0..=cancelled {
+        let stream = 2 * request + 1;
+        // HEADERS with `GET /`.
+        bytes.extend([0, 0, 3, 1, 5, 0, 0, 0, stream, 0x82, 0x86, 0x84]);
+        if request < cancelled {
+            // RST_STREAM with CANCEL.
+            bytes.extend([0, 0, 4, 3, 0, 0, 0, 0, stream, 0, 0, 0, 8]);
+        }
+    }
+    bytes
+}
+
+/// Binds a socket and fills its listen backlog with `count` connections that have sent `bytes`.
+async fn backlog(count: usize, bytes: &[u8]) -> (BoundSocket, Vec<TcpStream>) {
+    let bound = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        let mut client = TcpStream::connect(bound.address().unwrap()).await.unwrap();
+        client.write_all(bytes).await.unwrap();
+        clients.push(client);
+    }
+    (bound, clients)
+}
+
+#[tokio::test]
+async fn listener_accepts_only_as_fast_as_connections_are_served() {
+    const CLIENTS: usize = 2 * ACCEPT_BATCH;
+    // No connection is served until this runtime is driven.
+    let stalled = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let io_threads = Arc::new(IoThreads::start(1, stalled.handle(), &Clock::system()).unwrap());
+    let (bound, _clients) = backlog(CLIENTS, &http2_requests(0)).await;
+    let (calls, limit, (_drain, draining)) = (CountCalls::default(), ConnLimit::new(CLIENTS), channel::channel(false));
+    let mut started = calls.started.subscribe();
+    let accepting = tokio::spawn(accept(bound, io_threads, calls, options(limit.clone()), draining));
+    while limit.in_use() < ACCEPT_BATCH {
+        tokio::task::yield_now().await;
+    }
+    for _ in 0..CLIENTS {
+        tokio::task::yield_now().await;
+    }
+    let unserved = limit.in_use();
+    let serve_all = move || stalled.block_on(started.wait_for(|&started| started == CLIENTS)).is_ok();
+    assert!(tokio::task::spawn_blocking(serve_all).await.unwrap());
+    assert_eq!(unserved, ACCEPT_BATCH);
+    accepting.abort();
+}
+
+#[tokio::test]
+async fn calls_that_arrive_with_their_reset_do_not_run() {
+    let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    // The requests fit the smallest read, so no request is separated from its reset.
+    let (bound, _clients) = backlog(1, &http2_requests(1)).await;
+    let (calls, (_drain, draining)) = (CountCalls::default(), channel::channel(false));
+    let options = Options { max_concurrent_streams: 2, ..options(ConnLimit::new(1)) };
+    let accepting = tokio::spawn(accept(bound, io_threads, calls.clone(), options, draining));
+    // Each call holds a sender until it ends. The test, the listener and the connection hold three.
+    while calls.dispatched.load(Ordering::Relaxed) < 2 || calls.started.sender_count() > 3 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(*calls.started.borrow(), 1);
+    accepting.abort();
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn only_closed_http2_connections_are_abandoned() {
+    for (sent, is_http2) in [(&http2_requests(1)[..], true), (b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n", false)] {
+        let (mut client, server) = std::os::unix::net::UnixStream::pair().unwrap();
+        let server = AcceptedSocket::Unix(server);
+        io::Write::write_all(&mut client, sent).unwrap();
+        assert!(!cancellation::is_abandoned(&server));
+        client.shutdown(std::net::Shutdown::Write).unwrap();
+        assert_eq!(cancellation::is_abandoned(&server), is_http2);
+    }
 }
 
 /// Inlining the setup state and the GOAWAY path would make the future 4 KB.
