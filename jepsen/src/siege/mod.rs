@@ -6,6 +6,7 @@
 //! client library would send this traffic. `jepsen siege` calls [`run`]. The hostile-client nemeses
 //! run [`attack`] in a child process.
 
+mod cancels;
 mod connections;
 mod innocent;
 mod lists;
@@ -80,11 +81,13 @@ pub enum Attack {
     Unfinished,
     /// 4,000 unread watches over the full history of 100,000 keys.
     UnreadWatches,
+    /// One client that connects, sends 200 puts, cancels each at once, closes, and repeats.
+    Cancels,
 }
 
 impl Attack {
     /// All attacks.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::ReadTxns,
         Self::WriteTxns,
         Self::Compares,
@@ -100,6 +103,7 @@ impl Attack {
         Self::Strangers,
         Self::Unfinished,
         Self::UnreadWatches,
+        Self::Cancels,
     ];
 
     /// Returns the name used on the command line.
@@ -120,6 +124,7 @@ impl Attack {
             Self::Strangers => "strangers",
             Self::Unfinished => "unfinished",
             Self::UnreadWatches => "unread-watches",
+            Self::Cancels => "cancels",
         }
     }
 
@@ -146,6 +151,7 @@ impl Attack {
             Self::Strangers => strangers::run(victim).await,
             Self::Unfinished => unfinished::run(victim).await,
             Self::UnreadWatches => watches::run(victim).await,
+            Self::Cancels => cancels::run(victim).await,
         }
     }
 }

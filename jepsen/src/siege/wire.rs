@@ -17,6 +17,8 @@ const WINDOW_UPDATE: u8 = 8;
 const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
+/// The error code of a cancelled stream.
+const CANCEL: u32 = 8;
 const HEAD_BYTES: usize = 9;
 /// Indices of the methods in HPACK's static table.
 const GET: u8 = 2;
@@ -123,6 +125,13 @@ impl Wire {
     /// Like [`Wire::call`], but leaves the stream open.
     pub fn begin(&mut self, method: &str, message: &impl Message) {
         self.say(method, message, 0);
+    }
+
+    /// Like [`Wire::call`], but resets the stream at once.
+    pub fn call_and_cancel(&mut self, method: &str, message: &impl Message) {
+        let stream = self.next_stream;
+        self.call(method, message);
+        self.frame(RESET, 0, stream, &CANCEL.to_be_bytes());
     }
 
     fn say(&mut self, method: &str, message: &impl Message, flags: u8) {
