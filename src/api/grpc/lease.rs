@@ -45,14 +45,14 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Creates the service.
+    /// Creates the service. Must be called on the Raft runtime, which forwards renewals.
     pub fn new(access: Arc<Authenticator>, lessor: Arc<Lessor>, quota: Arc<Quota>) -> Self {
         Self {
             node: access.node().clone(),
+            batcher: Arc::new(KeepAliveBatcher::start(access.node())),
             access,
             lessor,
             quota,
-            batcher: Arc::default(),
             list_pool: Pool::new(1, QUEUED_LISTS_MAX),
             serving: Arc::new(watch::channel(true).1),
         }
@@ -212,7 +212,7 @@ impl Lease {
     }
 
     async fn renew_at_leader(&self, lease: i64) -> Option<i64> {
-        let (ttl, started) = self.batcher.renew(&self.node, lease).await?;
+        let (ttl, started) = self.batcher.renew(lease).await?;
         self.is_confirmation_fresh(started).then_some(ttl)
     }
 

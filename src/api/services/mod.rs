@@ -94,8 +94,10 @@ impl Services {
         );
         let access = Arc::new(Authenticator::new(node.clone(), tokens, config));
         let kv = Arc::new(grpc::kv::Kv::new(access.clone(), quota.clone(), limits, response_budget));
-        let lease =
-            grpc::lease::Lease::new(access.clone(), lessor.clone(), quota).with_shutdown_signal(serving_rx.clone());
+        let lease = {
+            let _runtime = raft.enter();
+            grpc::lease::Lease::new(access.clone(), lessor.clone(), quota).with_shutdown_signal(serving_rx.clone())
+        };
         let sessions = grpc::concurrency::Sessions::new(kv.clone(), lease.clone(), hub.clone());
         let maintenance =
             grpc::maintenance::Maintenance::new(access.clone(), limits, snapshot_source(node), disk_usage);

@@ -154,15 +154,15 @@ async fn start_node(
     snapshots: Snapshots,
     configure: impl FnOnce(&mut Options),
 ) -> Arc<Node> {
-    start_node_with_lease_observer(disk, session, snapshots, configure, Box::new(|_| ())).await
+    start_node_with_parts(disk, session, snapshots, configure, |_| ()).await
 }
 
-async fn start_node_with_lease_observer(
+async fn start_node_with_parts(
     disk: Arc<SimDisk>,
     session: u64,
     snapshots: Snapshots,
     configure: impl FnOnce(&mut Options),
-    on_lease: LeaseObserver,
+    replace_parts: impl FnOnce(&mut NodeParts),
 ) -> Arc<Node> {
     let (wal, recovered) = open_wal(disk);
     let store = Arc::new(Store::new());
@@ -183,7 +183,7 @@ async fn start_node_with_lease_observer(
         history_bytes: None,
     };
     configure(&mut options);
-    let parts = NodeParts {
+    let mut parts = NodeParts {
         identity: Arc::new(Identity::new(7, 8)),
         wal,
         recovered,
@@ -195,10 +195,11 @@ async fn start_node_with_lease_observer(
         disk_space: Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), DiskReserve::Off)),
         dial: Arc::new(transport::TcpDialer),
         links: None,
-        on_lease,
+        on_lease: Box::new(|_| ()),
         metrics: metrics(),
         clock: Clock::system(),
     };
+    replace_parts(&mut parts);
     let node = Node::start(options, session, parts).await.unwrap();
     crate::maintenance::start_storage_tasks(&node, false);
     node
@@ -679,8 +680,8 @@ async fn slow_command_blocks_only_later_commands() {
             finish_rx.lock().recv_timeout(Duration::from_secs(60)).expect("the runtime is not blocked");
         }
     });
-    let node =
-        start_node_with_lease_observer(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |_| (), on_lease).await;
+    let observe = |parts: &mut NodeParts| parts.on_lease = on_lease;
+    let node = start_node_with_parts(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |_| (), observe).await;
     node.ready().await.unwrap();
     node.propose(Command::LeaseGrant(pb::LeaseGrantRequest { id: 5, ttl: 100 })).await.unwrap();
     let keys = (0..6_000).map(|n| {
