@@ -281,7 +281,7 @@ suite's coverage criteria are not met.";
 
 const SIEGE_EXAMPLES: &str = "\
 Attacks: read-txns, write-txns, compares, lists, unread-lists, settings, metrics, unread-metrics,
-snapshots, unread-statuses, connections, peers-port, strangers, unfinished, unread-watches
+snapshots, unread-statuses, connections, peers-port, strangers, unfinished, unread-watches, cancels
 
 Examples:
   jepsen siege 127.0.0.1:2379 --pid $(pidof kelson)
