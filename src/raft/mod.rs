@@ -242,6 +242,8 @@ pub struct Node {
     next_member_query: tokio::sync::Mutex<Duration>,
     /// Set once the startup handshakes are complete. Vote requests wait for this.
     handshakes_done: channel::Sender<bool>,
+    /// Signalled by each handshake that a peer starts.
+    handshake_received: tokio::sync::Notify,
     /// The reason why this member must exit, once there is one.
     exit_reason: channel::Sender<Option<String>>,
     tasks: parking_lot::Mutex<Vec<JoinHandle<()>>>,
@@ -328,6 +330,7 @@ impl Node {
             leader_start_index: AtomicU64::new(0),
             membership_lock: tokio::sync::Mutex::new(()),
             next_member_query: tokio::sync::Mutex::default(),
+            handshake_received: tokio::sync::Notify::new(),
             handshakes_done: channel::Sender::new(false),
             exit_reason: channel::channel(None).0,
             tasks: parking_lot::Mutex::new(Vec::new()),
@@ -362,6 +365,7 @@ impl Node {
         self.spawn(self.clone().run_probes());
         self.spawn(self.clone().run_quota());
         self.spawn(self.clone().run_handshakes());
+        self.spawn(self.clone().run_backoff_resets());
         self.spawn(self.clone().run_ack_reports());
         self.spawn(self.clone().run_rollbacks());
     }

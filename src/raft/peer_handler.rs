@@ -327,6 +327,9 @@ impl Node {
     /// Handles a `Confirm` request. Reports this member's vote and supported entry format. If the
     /// request carries secrets, also confirms the one that this member uses for the caller.
     pub fn handle_confirm(&self, request: &peer::ConfirmRequest) -> peer::ConfirmResponse {
+        if request.shown.is_some() {
+            self.handshake_received.notify_one();
+        }
         let handshake = request.shown.map(|_| peer::ConfirmResponse {
             acknowledgements: self.report_acks(),
             origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -39,6 +40,20 @@ impl Node {
             } else if leadership.changed().await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Ends the leader's replication backoff after each handshake, so that a member that has just
+    /// started gets its entries at once. Handshakes are not authenticated, so this happens at most
+    /// once per heartbeat interval.
+    pub(crate) async fn run_backoff_resets(self: Arc<Self>) {
+        loop {
+            self.handshake_received.notified().await;
+            // An empty list selects all followers.
+            if self.raft.trigger().reset_backoff(Vec::<u64>::new()).await.is_err() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(self.options.heartbeat_interval_ms)).await;
         }
     }
 

@@ -212,3 +212,35 @@ async fn log_is_purged_despite_permanently_lagging_follower() {
     tokio::time::timeout(Duration::from_secs(60), purged).await.expect("the log is purged");
     member.shutdown().await;
 }
+
+/// With the backoff in force, this many attempts would outlast `wait_until`.
+#[tokio::test]
+async fn handshake_ends_replication_backoff() {
+    const ATTEMPTS: u64 = 150;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let peer_urls = vec![format!("http://{}", listener.local_addr().unwrap())];
+    let attempts = Arc::<AtomicU64>::default();
+    let counter = attempts.clone();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let counter = counter.clone();
+            stream.set_nodelay(true).unwrap();
+            tokio::spawn(async move {
+                let Ok(mut server) = h2::server::handshake(stream).await else { return };
+                while let Some(Ok((request, mut respond))) = server.accept().await {
+                    counter.fetch_add(u64::from(request.uri().path().ends_with("/Append")), Ordering::Relaxed);
+                    respond.send_reset(h2::Reason::REFUSED_STREAM);
+                }
+            });
+        }
+    });
+    let configure = |options: &mut Options| options.heartbeat_interval_ms = 5;
+    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
+    member.change_membership(membership::Change::Add { peer_urls, is_learner: true }).await.unwrap();
+    let has_retried = || {
+        member.handle_confirm(&peer::ConfirmRequest { shown: Some(0), ..peer::ConfirmRequest::default() });
+        attempts.load(Ordering::Relaxed) >= ATTEMPTS
+    };
+    wait_until("the leader has retried", has_retried).await;
+    member.shutdown().await;
+}
