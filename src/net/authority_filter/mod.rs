@@ -55,7 +55,7 @@ const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 32;
 
-/// HTTP/2's default maximum frame size, which the server never raises.
+/// HTTP/2's default maximum frame size, which only the peer port raises.
 const FRAME_BYTES_MAX: usize = 1 << 14;
 /// Limits on the frames and bytes buffered for one header block. `h2` enforces lower limits.
 const HEADER_FRAMES_MAX: usize = 64;

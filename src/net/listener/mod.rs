@@ -48,9 +48,15 @@ use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
 use crate::tls::{self, ClientIdentity, Encrypted, HandshakeInfo, SniffedStream, TlsStream};
 
-/// HTTP/2 flow-control window per stream. Large enough that a big transfer, such as a snapshot,
-/// does not stall every 64 KiB.
+/// HTTP/2 flow-control window per client stream. Large enough that a big request does not stall
+/// every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// Flow-control window per peer stream: a lagging follower receives at most this much per round
+/// trip. A full window must cross a link of 10 Mbit/s within the sender's keepalive and append
+/// timeouts, because pings and retries queue behind it.
+const PEER_STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// Maximum frame size on the peer port. The sender makes one system call per frame.
+const PEER_FRAME_BYTES_MAX: u32 = 128 << 10;
 /// Flow-control window per connection. `h2` counts each small unread message as about 256 bytes,
 /// and closes the connection when they add up to half of this window. A stream window full of
 /// 15-byte lease keepalives must fit.
@@ -323,6 +329,9 @@ where
         .max_local_error_reset_streams(None::<usize>)
         // As in Go, gRPC responses have no `Date` header. `api::router` adds it to HTTP responses.
         .auto_date_header(false);
+    if options.side == Side::Peer {
+        builder.http2().initial_stream_window_size(PEER_STREAM_WINDOW_BYTES).max_frame_size(PEER_FRAME_BYTES_MAX);
+    }
     // A zero interval or timeout disables keepalive pings.
     if !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
         builder.http2().keep_alive_interval(options.keepalive_interval).keep_alive_timeout(options.keepalive_timeout);

@@ -319,3 +319,31 @@ async fn connection_future_is_small() {
     let connection = serve_stream(tokio::io::duplex(1).0, context);
     assert!(size_of_val(&*connection) <= 512, "{} bytes", size_of_val(&*connection));
 }
+
+#[tokio::test]
+async fn only_peer_port_announces_large_window_and_frames() {
+    const INITIAL_WINDOW_SIZE: u8 = 4;
+    const MAX_FRAME_SIZE: u8 = 5;
+    let io_threads = Arc::new(IoThreads::start(1, &tokio::runtime::Handle::current(), &Clock::system()).unwrap());
+    for side in [Side::Client, Side::Peer] {
+        let (drain, draining) = channel::channel(false);
+        let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
+        let address = listener.address().unwrap();
+        let options = Options { side, ..options(ConnLimit::new(8)) };
+        let accepting = tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining));
+        let mut stream = TcpStream::connect(&address).await.unwrap();
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        // The server's first frame is SETTINGS.
+        let mut header = [0_u8; 9];
+        stream.read_exact(&mut header).await.unwrap();
+        let mut settings = vec![0_u8; usize::from(header[2])];
+        stream.read_exact(&mut settings).await.unwrap();
+        for (id, value) in [(INITIAL_WINDOW_SIZE, PEER_STREAM_WINDOW_BYTES), (MAX_FRAME_SIZE, PEER_FRAME_BYTES_MAX)] {
+            let is_announced = settings.chunks(6).any(|pair| pair[1] == id && pair[2..] == value.to_be_bytes());
+            assert_eq!(is_announced, side == Side::Peer, "setting {id}");
+        }
+        drop(stream);
+        drain.send_replace(true);
+        accepting.await.unwrap().unwrap();
+    }
+}

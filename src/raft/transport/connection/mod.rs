@@ -30,7 +30,8 @@ use mux::Mux;
 
 /// Interval between keepalive pings. The peer must respond within `KEEPALIVE_TIMEOUT`.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A ping may queue behind a full stream window, which takes 3.4 s at 10 Mbit/s.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Flow-control windows, so that a batch of entries need not wait for the receiver's window at
 /// every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
