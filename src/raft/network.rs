@@ -27,8 +27,8 @@ use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, Sleep};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::time::{Instant, MissedTickBehavior, Sleep};
+use tokio_stream::wrappers::{IntervalStream, ReceiverStream};
 use tonic::Code;
 
 use super::transport::lazy_replication::{LAZY_DELAY, StreamTracker};
@@ -53,7 +53,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum snapshot chunks read ahead of the network.
 const QUEUED_CHUNKS_MAX: usize = 4;
 /// Snapshot rate limit, which leaves disk and network bandwidth for writes.
-const SNAPSHOT_BYTES_PER_SECOND: u64 = 128 << 20;
+const SNAPSHOT_BYTES_PER_SECOND: u64 = 512 << 20;
 /// Slowest transfer rate that the snapshot timeout allows for. A dead member is detected long
 /// before that timeout.
 const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
@@ -714,15 +714,16 @@ fn read_chunk(file: &dyn File, offset: &mut u64) -> io::Result<Option<peer::Snap
     Ok((read > 0).then(|| peer::SnapshotRequest { head: None, chunk: chunk.into() }))
 }
 
-/// Delays each chunk to enforce the snapshot rate limit.
+/// Paces chunks at the snapshot rate limit. A sleep per chunk would fall far short of that rate,
+/// because it is rounded up to a millisecond and adds to the time spent sending.
 fn throttled(
     chunks: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
 ) -> impl Stream<Item = peer::SnapshotRequest> + Send + 'static {
-    chunks.then(|chunk| async {
-        let nanos = chunk.chunk.len() as u64 * 1_000_000_000 / SNAPSHOT_BYTES_PER_SECOND;
-        tokio::time::sleep(Duration::from_nanos(nanos)).await;
-        chunk
-    })
+    let period = Duration::from_nanos(CHUNK_BYTES as u64 * 1_000_000_000 / SNAPSHOT_BYTES_PER_SECOND);
+    let mut ticks = tokio::time::interval(period);
+    // tokio still makes up for a few milliseconds, but a longer stall earns no burst.
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    chunks.zip(IntervalStream::new(ticks)).map(|(chunk, _)| chunk)
 }
 
 #[cfg(test)]

@@ -259,7 +259,7 @@ impl Node {
         }
         let file = file.into_inner();
         let received = read_on_own_thread(move || {
-            let snapshot = file.finish()?;
+            let snapshot = file.finish_unverified()?;
             Ok(Snapshot { meta: snapshot.meta()?, snapshot })
         });
         let snapshot = received.await.map_err(|error| {
@@ -283,8 +283,8 @@ impl Node {
         Ok(peer::SnapshotResponse { vote: Some(codec::encode_vote(&vote)) })
     }
 
-    /// Loads a received snapshot, passes it to Raft, and returns this member's resulting vote. An
-    /// unreadable snapshot is rejected here, because a storage error inside Raft is fatal.
+    /// Verifies and loads a received snapshot, passes it to Raft, and returns the resulting vote.
+    /// An unreadable snapshot is rejected here, because a storage error inside Raft is fatal.
     fn install_received(
         &self,
         snapshot: Snapshot,
@@ -296,13 +296,11 @@ impl Node {
             // If Raft discards the snapshot, delete the file off this thread.
             let _deferred_drop = DeferredDrop::new(snapshot.snapshot.clone());
             let _permit = install_permit.acquire().await.map_err(|_| Error::Stopped)?;
-            if snapshot.meta.last_log_id.is_some_and(|last| last.index > applier.applied_index()) {
-                let received = snapshot.clone();
-                read_on_own_thread(move || snapshots.preload(&received)).await.map_err(|error| {
-                    tracing::warn!(%error, "rejecting a peer's snapshot");
-                    Error::Fatal(format!("snapshot: {error}"))
-                })?;
-            }
+            let (received, applied_index) = (snapshot.clone(), applier.applied_index());
+            read_on_own_thread(move || snapshots.preload(&received, applied_index)).await.map_err(|error| {
+                tracing::warn!(%error, "rejecting a peer's snapshot");
+                Error::Fatal(format!("snapshot: {error}"))
+            })?;
             // The leader takes the response as an acknowledgement of the snapshot's last entry. If
             // the log has that entry, this waits until it is durable. If the log conflicts there,
             // this truncates it from there on; openraft's install would truncate acknowledged

@@ -230,9 +230,19 @@ impl IncomingSnapshot {
     /// # Errors
     /// Fails on an I/O error, or if the file is not a valid kelson snapshot.
     pub fn finish(self) -> io::Result<SnapshotFile> {
+        let snapshot = self.finish_unverified()?;
+        verify(&*snapshot.0.dir.disk, snapshot.path())?;
+        snapshot.meta()?;
+        Ok(snapshot)
+    }
+
+    /// Syncs the file. The caller must not act on its content until [`Snapshots::preload`] has
+    /// verified it. Blocks.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn finish_unverified(self) -> io::Result<SnapshotFile> {
         self.file.sync_all()?;
-        verify(&*self.snapshot.0.dir.disk, self.snapshot.path())?;
-        self.snapshot.meta()?;
         Ok(self.snapshot)
     }
 }
@@ -737,13 +747,17 @@ impl Snapshots {
         Ok(IncomingSnapshot { snapshot: SnapshotFile::new(&dir, path, true), file, bytes: 0 })
     }
 
-    /// Loads the state of a received file, so that [`Snapshots::install`] need not read it. Blocks.
+    /// Verifies a received file. If it is ahead of `applied_index`, loads its state at the same
+    /// time, so that [`Snapshots::install`] need not read it. Blocks.
     ///
     /// # Errors
     /// Fails on corruption or an I/O error.
-    pub fn preload(&self, received: &Snapshot) -> io::Result<()> {
+    pub fn preload(&self, received: &Snapshot, applied_index: u64) -> io::Result<()> {
         let _guard = self.0.write_gate.enter()?;
         let file = &received.snapshot.0;
+        if received.meta.last_log_id.is_none_or(|last| last.index <= applied_index) {
+            return verify(&*file.dir.disk, &file.path).map(drop);
+        }
         let loaded = load(&*file.dir.disk, &file.path, self.record_sink())?;
         *file.state.lock() = Some(loaded);
         Ok(())

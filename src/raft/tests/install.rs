@@ -275,6 +275,27 @@ async fn corrupt_or_truncated_transfer_is_rejected_on_receipt() {
     assert_eq!(file_names(dir.path()), [""; 0], "an aborted transfer is removed");
 }
 
+#[tokio::test]
+async fn wrong_hash_is_rejected_whether_or_not_snapshot_is_loaded() {
+    let Snapshot { meta, snapshot } = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
+    let file = snapshot.open().unwrap();
+    let mut intact = vec![0_u8; file.len().unwrap() as usize];
+    file.read_at(0, &mut intact).unwrap();
+    let mut corrupted = intact.clone();
+    corrupted[intact.len() - 1] ^= 1;
+    let vote = Some(peer::Ballot { term: 3, member_id: 1, committed: true });
+    let last = meta.last_log_id.map(codec::encode_log_id);
+    let header = peer::SnapshotHead { envelope: None, vote, last, bytes: intact.len() as u64 };
+    let add_voter = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
+    let node = start_node(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), add_voter).await;
+    for (sent, is_accepted, revision) in [(&corrupted, false, 1), (&intact, true, 4), (&corrupted, false, 4)] {
+        let chunks = stream::iter([bytes::Bytes::copy_from_slice(sent)]);
+        assert_eq!(node.handle_snapshot(header, Box::pin(chunks)).await.is_ok(), is_accepted);
+        assert_eq!(node.store().revision(), revision);
+    }
+    node.shutdown().await;
+}
+
 /// A read error after the hash check must not reach Raft, where it would be fatal.
 #[tokio::test]
 async fn read_error_rejects_snapshot_and_retry_succeeds() {
