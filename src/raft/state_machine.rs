@@ -26,9 +26,11 @@ const INLINE_WORK_MAX: u64 = 5000;
 /// Replaces `INLINE_WORK_MAX` under memory pressure, when each key may need a disk read.
 const COLD_INLINE_WORK_MAX: u64 = 100;
 
-/// Delay per entry while unflushed history exceeds both its memory budget and twice the write stall
-/// limit. The entry is then applied regardless, because it may be the compaction that frees memory.
-const APPLY_STALL: Duration = Duration::from_millis(100);
+/// Polling interval while apply is stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum polls per entry. The entry is then applied regardless, because it may be the compaction
+/// that frees memory.
+const STALL_POLLS_MAX: u32 = 20;
 
 /// The state machine that openraft drives.
 pub struct StateMachine {
@@ -52,13 +54,26 @@ impl StateMachine {
         Self { history_bytes, ..self }
     }
 
-    fn is_far_ahead_of_checkpoint(&self) -> bool {
-        let Some(history_limit) = self.history_bytes else { return false };
-        let heap_bytes = self.applier.state.store.history_heap_bytes();
-        let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
-        heap_bytes >= memory_budget::APPLY_STALL_HISTORY.bytes()
-            && heap_bytes / 2 >= flush_policy::write_stall_bytes(history_limit, heap_bytes, spare_bytes)
-            && self.checkpoint.last_error().is_none()
+    /// Waits while unflushed history exceeds both its memory budget and twice the write stall
+    /// limit. Starts the flush at half that size, so that flushing and applying overlap.
+    async fn await_flush(&self) {
+        let Some(history_limit) = self.history_bytes else { return };
+        for _ in 0..STALL_POLLS_MAX {
+            let heap_bytes = self.applier.state.store.history_heap_bytes();
+            let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
+            let write_stall_bytes = flush_policy::write_stall_bytes(history_limit, heap_bytes, spare_bytes);
+            let stall_bytes = write_stall_bytes.saturating_mul(2).max(memory_budget::APPLY_STALL_HISTORY.bytes());
+            let flush_bytes = (stall_bytes / 2).max(flush_policy::HISTORY_BYTES_MIN).min(stall_bytes);
+            if heap_bytes < flush_bytes || self.checkpoint.last_error().is_some() {
+                return;
+            }
+            self.checkpoint.request_commit();
+            if heap_bytes < stall_bytes {
+                return;
+            }
+            self.applier.progress.notify_waiters();
+            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+        }
     }
 
     async fn install(&self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
@@ -96,11 +111,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            if self.is_far_ahead_of_checkpoint() {
-                self.applier.progress.notify_waiters();
-                self.checkpoint.request_commit();
-                tokio::time::sleep(APPLY_STALL).await;
-            }
+            self.await_flush().await;
             let commands = match &entry.payload {
                 EntryPayload::Normal(proposal) => {
                     Command::decode_batch(proposal.parts().2).map_err(io::Error::other)?

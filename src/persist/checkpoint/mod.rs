@@ -344,6 +344,12 @@ impl Checkpoint {
         self.0.wake.notify();
     }
 
+    /// Returns true if a requested commit has not started yet.
+    #[cfg(test)]
+    pub fn is_commit_requested(&self) -> bool {
+        self.0.requests.lock().commit_soon
+    }
+
     /// Waits until the compaction at `revision` has reclaimed its space. Returns false if the
     /// thread exits first.
     pub async fn compaction_done(&self, revision: i64) -> bool {

@@ -387,11 +387,12 @@ async fn apply_stalls_while_checkpoint_is_far_behind() {
         }
         // The checkpoint thread is not running.
         let checkpoint = Checkpoint::memory_only(&store, Clock::system());
-        let mut machine = StateMachine::new(applier.clone(), Snapshots::memory_only(), checkpoint)
+        let mut machine = StateMachine::new(applier.clone(), Snapshots::memory_only(), checkpoint.clone())
             .with_history_limit(allowed.map(|allowed| allowed * MIB));
         let entry = raft_types::Entry { log_id: raft_types::log_id(1, index), payload: openraft::EntryPayload::Blank };
         let mut applying = Box::pin(machine.apply(stream::iter([Ok((entry, None))])));
         assert_eq!((&mut applying).now_or_never().is_none(), stalls, "entry {index}");
+        assert_eq!(checkpoint.is_commit_requested(), allowed.is_some(), "the flush starts before the stall");
         if stalls {
             assert_eq!(applier.applied_index(), index - 1);
             applying.await.unwrap();
