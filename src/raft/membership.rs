@@ -43,7 +43,8 @@ const PROMOTE_INTERVAL: Duration = Duration::from_millis(250);
 /// Percentage of the leader's log that a learner needs for promotion (etcd's
 /// `readyPercentThreshold`).
 const READY_PERCENT: u64 = 90;
-/// Maximum lag, in entries, at which a new voter is promoted automatically.
+/// Maximum lag, in entries, at which a new voter is promoted automatically. It is measured from the
+/// applied index at the previous check, because pipelined writes keep more entries in flight.
 const PROMOTE_LAG_MAX: u64 = 64;
 
 /// A membership change or leadership transfer.
@@ -567,6 +568,7 @@ impl Node {
     /// completes unfinished joint configurations. Runs on every member but acts only on the leader.
     pub(super) async fn run_promotions(self: Arc<Self>) {
         loop {
+            let target = self.applier.applied_index();
             tokio::time::sleep(self.meter().clock.until_next(PROMOTE_INTERVAL)).await;
             if !self.is_leader() {
                 continue;
@@ -585,12 +587,12 @@ impl Node {
                 }
             }
             for (id, becomes_voter) in learners {
-                let (last, Some(matched)) = self.replication_progress(id) else { continue };
+                let (_, Some(matched)) = self.replication_progress(id) else { continue };
                 if !self.store().members().iter().any(|member| member.id == id && is_started(member)) {
                     self.allow_log_revert(id, true).await;
                     continue;
                 }
-                if !becomes_voter || matched + PROMOTE_LAG_MAX < last {
+                if !becomes_voter || matched + PROMOTE_LAG_MAX < target {
                     continue;
                 }
                 match self.auto_promote(id).await {

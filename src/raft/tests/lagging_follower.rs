@@ -138,9 +138,9 @@ async fn lazy_replication_tracks_pending_local_writes() {
 /// The last index that the slow peer acknowledges.
 const ACKED_INDEX_MAX: u64 = 20;
 
-/// Starts a mock peer that responds only to `Append` and never gets past `ACKED_INDEX_MAX`. Returns
-/// its URL.
-async fn spawn_slow_peer() -> String {
+/// Starts a mock peer that responds only to `Append` and returns its URL. Beyond `ACKED_INDEX_MAX`,
+/// it stays `lag` entries behind.
+async fn spawn_slow_peer(lag: u64) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -151,7 +151,7 @@ async fn spawn_slow_peer() -> String {
                 while let Some(Ok((request, mut respond))) = server.accept().await {
                     if request.uri().path().ends_with("/Append") {
                         let responses = respond.send_response(http::Response::new(()), false).unwrap();
-                        tokio::spawn(serve_append(request.into_body(), responses));
+                        tokio::spawn(serve_append(request.into_body(), responses, lag));
                     } else {
                         pending.push((request, respond));
                     }
@@ -162,7 +162,7 @@ async fn spawn_slow_peer() -> String {
     url
 }
 
-async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStream<Bytes>) {
+async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStream<Bytes>, lag: u64) {
     let (mut buffer, mut acked) = (BytesMut::new(), None::<raft_types::LogId>);
     while let Some(Ok(bytes)) = requests.data().await {
         requests.flow_control().release_capacity(bytes.len()).unwrap();
@@ -176,6 +176,11 @@ async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStrea
             let log_ids =
                 [request.previous.map(codec::decode_log_id), codec::last_log_id(&request)].into_iter().flatten();
             acked = acked.max(log_ids.filter(|id| id.index <= ACKED_INDEX_MAX).max());
+            if let Some(last) = codec::last_log_id(&request)
+                && last.index.saturating_sub(lag) > ACKED_INDEX_MAX
+            {
+                acked = acked.max(Some(raft_types::log_id(last.leader_id.term, last.index - lag)));
+            }
             let response = codec::encode_append_response(Ok(acked), false);
             let mut framed = BytesMut::new();
             framed.put_u8(0);
@@ -199,7 +204,7 @@ async fn log_is_purged_despite_permanently_lagging_follower() {
         options.snapshot_catchup_entries = 5;
     })
     .await;
-    let peer_urls = vec![spawn_slow_peer().await];
+    let peer_urls = vec![spawn_slow_peer(u64::MAX).await];
     member.change_membership(membership::Change::Add { peer_urls, is_learner: true }).await.unwrap();
     let purged = async {
         while member.storage().wal.state().first_index <= ACKED_INDEX_MAX {
@@ -210,6 +215,31 @@ async fn log_is_purged_despite_permanently_lagging_follower() {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), purged).await.expect("the log is purged");
+    member.shutdown().await;
+}
+
+/// On a slow link, even a member that keeps up always lacks the entries in flight.
+#[tokio::test]
+async fn new_voter_is_promoted_despite_entries_in_flight() {
+    const IN_FLIGHT: u64 = 70;
+    let configure = |options: &mut Options| options.strict_reconfig_check = false;
+    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
+    let peer_urls = vec![spawn_slow_peer(IN_FLIGHT).await];
+    member.change_membership(membership::Change::Add { peer_urls, is_learner: false }).await.unwrap();
+    let id = member.member_ids().into_iter().find(|&id| id != member.identity.member_id).unwrap();
+    for _ in 0..ACKED_INDEX_MAX + IN_FLIGHT {
+        member.propose(put("k", "v")).await.unwrap();
+    }
+    member.propose(Command::Publish(pb::Member { id, name: "new".into(), ..pb::Member::default() })).await.unwrap();
+    let writer = member.clone();
+    let writes = tokio::spawn(async move {
+        while writer.propose(put("k", "v")).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    let is_voter = || member.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 2;
+    wait_until("the promotion is in the log", is_voter).await;
+    writes.abort();
     member.shutdown().await;
 }
 
