@@ -2,7 +2,7 @@
 //!
 //! The goal is to measure the server's cost per operation, so the client is kept as cheap as
 //! possible. It runs on one thread, speaks HTTP/2 without a gRPC library, encodes requests
-//! directly, and decodes only enough of each response to validate it. `benches/compare.py` runs it
+//! directly, and decodes only enough of each response to validate it. `benches/run` runs it
 //! against kelson and etcd side by side.
 
 #[path = "load/client.rs"]

@@ -1,4 +1,5 @@
-//! Starts a cluster of one twice, as tests do, and prints the milliseconds until each has answered a read. `benches/start.py` runs it.
+//! Starts a single-member cluster twice, as tests do, and prints the milliseconds until each has
+//! served a read.
 
 use std::time::Instant;
 

@@ -1,0 +1,111 @@
+"""Operating system services: child processes, their resource use, ports and memory limits."""
+
+import contextlib
+import itertools
+import os
+import platform
+import random
+import re
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+COMMAND_TIMEOUT_SECONDS = 1800
+POLL_SECONDS = 0.01
+# Below the ephemeral range, so that no outgoing connection takes a stopped member's port.
+PORTS = range(10_000, 32_000)
+PORT_CANDIDATES = itertools.cycle(random.sample(PORTS, len(PORTS)))
+
+
+@contextlib.contextmanager
+def background(*command: object) -> Iterator[subprocess.Popen[bytes]]:
+    """Starts a command with captured output, and kills it when the block exits."""
+    words, pipe = [str(word) for word in command], subprocess.PIPE
+    with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def output(process: subprocess.Popen[bytes]) -> str:
+    """Waits for a command to succeed and returns its standard output."""
+    out, err = (text.decode(errors="replace") for text in process.communicate(timeout=COMMAND_TIMEOUT_SECONDS))
+    if process.returncode != 0:
+        raise RuntimeError(f"{process.args!r} exited with {process.returncode}: {out[-2000:]}{err[-2000:]}")
+    return out
+
+
+def run(*command: object) -> str:
+    with background(*command) as process:
+        return output(process)
+
+
+def timed(work: Callable[[], object]) -> float:
+    began = time.monotonic()
+    work()
+    return time.monotonic() - began
+
+
+def run_measured(*command: object) -> tuple[float, float]:
+    """Runs a command that prints little. Returns its seconds and its peak anonymous memory in MB."""
+    began, peak = time.monotonic(), 0.0
+    with background(*command) as process:
+        while process.poll() is None and time.monotonic() - began < COMMAND_TIMEOUT_SECONDS:
+            peak = max(peak, memory_mb(process.pid, "RssAnon"))
+            time.sleep(POLL_SECONDS)
+        output(process)
+    return time.monotonic() - began, peak
+
+
+def cpu_seconds(*pids: int) -> float:
+    # The ID that clock_getcpuclockid(3) returns. /proc counts in 10 ms ticks, which is too coarse.
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+def memory_mb(pid: int, field: str = "VmRSS") -> float:
+    """Reads a field of /proc/PID/status. A zombie has none, which counts as 0."""
+    found = re.search(rf"{field}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(found[1]) * 1024 / 1e6 if found else 0
+
+
+def disk_mb(directory: Path) -> float:
+    return int(run("du", "-sB1", directory).split()[0]) / 1e6
+
+
+def free_port() -> int:
+    for port in itertools.islice(PORT_CANDIDATES, len(PORTS)):
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError("no free loopback port")
+
+
+@contextlib.contextmanager
+def memory_limit(gigabytes: float) -> Iterator[list[str]]:
+    """Creates a cgroup, which also limits the page cache. Yields a command prefix that enters it."""
+    version_1 = re.search(r":memory:(.*)", Path("/proc/self/cgroup").read_text())
+    # In version 2, a group that has processes cannot have children with limits.
+    parent = f"/sys/fs/cgroup/memory{version_1[1]}" if version_1 else "/sys/fs/cgroup"
+    try:
+        group = Path(tempfile.mkdtemp(prefix="kelson-bench-", dir=parent))
+    except OSError as error:
+        raise RuntimeError(f"cannot create a cgroup in {parent}; run as root or pass --memory 0") from error
+    try:
+        (group / ("memory.limit_in_bytes" if version_1 else "memory.max")).write_text(str(int(gigabytes * 1e9)))
+        yield ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")]
+    finally:
+        group.rmdir()
+
+
+def describe(directory: Path) -> str:
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    return (
+        f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()}), "
+        f"{memory:.0f} GiB of memory, {run('df', '--output=fstype', directory).split()[-1]}, "
+        f"Linux {platform.release().split('-')[0]}"
+    )

@@ -1,0 +1,97 @@
+"""Rewrites the marked blocks of the Performance page and the README from saved results."""
+
+import re
+import sys
+from pathlib import Path
+from statistics import median
+
+from . import plots, tables
+from .results import CPU, MEMORY, P50, RATE, TIME, Result, Row, Table
+from .sections import REPORT, kubernetes
+
+SERVERS = ("etcd", "kelson")
+PLOTS = {"latency": P50, "cpu": CPU, "catch-up": TIME}
+# The README's rows: a section, a metric and a pattern for the row's name.
+HEADLINES = [
+    ("latency", P50, "Put, 16 clients at the leader, 1 ms"),
+    ("latency", P50, "Put, 16 clients at the leader, 15 ms"),
+    ("kubernetes", kubernetes.CPU_SHARE, "Kubernetes"),
+    ("cpu", CPU, "Put, 100 clients, three members"),
+    ("storage", MEMORY, "Idle with .* keys"),
+    ("storage", MEMORY, "Idle and empty"),
+    ("storage", TIME, "Restart after `kill -9`"),
+    ("catch-up", TIME, "New member with [^,]*$"),
+]
+
+
+def read(directory: Path) -> dict[str, Result]:
+    """Reads all sections. Exits unless they are complete, standard and from one setup."""
+    results = {name: Result.read(path) for name in REPORT if (path := directory / f"{name}.json").is_file()}
+    newest = max(results, key=lambda name: (directory / f"{name}.json").stat().st_mtime, default="")
+    problems = {name: f"no results in {directory}" for name in REPORT if name not in results}
+    for name, result in results.items():
+        if result.failures:
+            problems[name] = "the run failed"
+        elif not result.is_standard:
+            problems[name] = f"options changed the workload: {' '.join(result.arguments)}"
+        elif different := [key for key, value in results[newest].setup.items() if result.setup.get(key) != value]:
+            problems[name] = f"differs from {newest} in: {', '.join(different)}"
+    if problems:
+        details = "".join(f"  {name}: {problem}\n" for name, problem in problems.items())
+        advice = f"Run `benches/run --only {','.join(problems)}`, then `benches/run page`."
+        sys.exit(f"error: cannot write the page\n{details}{advice}")
+    return results
+
+
+def is_etcd_ahead(metric: str, row: Row) -> bool:
+    if "etcd" not in row:
+        return False
+    etcd, kelson = (median(row[server]) for server in SERVERS)
+    return tables.number(etcd) != tables.number(kelson) and (etcd > kelson if metric == RATE else etcd < kelson)
+
+
+def label(metric: str, name: str) -> str:
+    return f"{name}: {metric if metric.startswith('CPU') else metric[0].lower() + metric[1:]}"
+
+
+def etcd_ahead(results: dict[str, Result]) -> str:
+    ahead: Table = {}
+    for result in results.values():
+        for metric, table in result.tables.items():
+            ahead |= {label(metric, name): row for name, row in table.items() if is_etcd_ahead(metric, row)}
+    return tables.render("Measurement", ahead, SERVERS) if ahead else "etcd is ahead in no row of this run."
+
+
+def headlines(results: dict[str, Result]) -> str:
+    rows = []
+    for section, metric, pattern in HEADLINES:
+        ((name, row),) = (item for item in results[section].tables[metric].items() if re.match(pattern, item[0]))
+        note = " (etcd is ahead)" if is_etcd_ahead(metric, row) else ""
+        rows.append([label(metric, name) + note, *(tables.number(median(row[server])) for server in SERVERS)])
+    return tables.markdown(["Measurement", *SERVERS], rows)
+
+
+def describe(results: dict[str, Result]) -> str:
+    setup = next(iter(results.values())).setup
+    rounds = " or ".join(sorted({str(result.rounds) for result in results.values()}))
+    seconds = " or ".join(sorted({f"{result.seconds:g}" for result in results.values()}))
+    return (
+        f"Hardware: {setup['hardware']}.\n"
+        f"Compared with etcd {setup['etcd version']}. Rounds: {rounds}. Measurement period: {seconds} s."
+    )
+
+
+def write(results: dict[str, Result], root: Path) -> None:
+    plots.require_library()
+    blocks = {"setup": describe(results), "etcd-ahead": etcd_ahead(results), "headlines": headlines(results)}
+    for name, result in results.items():
+        parts = [tables.render(metric, table, SERVERS) for metric, table in result.tables.items()]
+        if name in PLOTS:
+            picture = f"pictures/performance-{name}.svg"
+            plots.draw(root / "docs/src" / picture, PLOTS[name], result.tables[PLOTS[name]])
+            parts.insert(0, f"![Bar chart of the next table]({picture})")
+        blocks[name] = "\n\n".join(parts)
+    marked = re.compile(r"(<!-- report: (\S+) -->).*?(<!-- /report -->)", re.DOTALL)
+    for path in (root / "docs/src/performance.md", root / "README.md"):
+        path.write_text(marked.sub(lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{found[3]}", path.read_text()))
+        print(f"wrote {path}", file=sys.stderr)

@@ -1,0 +1,31 @@
+"""The sections of each command. A section measures one server once and yields its samples."""
+
+from collections.abc import Callable
+
+from ..results import Samples
+from ..trial import Trial
+from . import background, catch_up, kubernetes, large, latency, migration, operations, scaling, siege, storage
+
+Section = Callable[[Trial], Samples]
+
+REPORT: dict[str, Section] = {
+    "latency": latency.delayed_links,
+    "slow-disk": latency.slow_leader_disk,
+    "kubernetes": kubernetes.fixed_rate,
+    "cpu": operations.basic,
+    "storage": storage.footprint_and_restart,
+    "catch-up": catch_up.followers_and_new_members,
+    "failover": latency.failover,
+    "migration": migration.in_place,
+}
+COMMANDS: dict[str, dict[str, Section]] = {
+    "report": REPORT,
+    "workloads": {"operations": operations.extended, "encryption": operations.encrypted},
+    "scaling": {"keys": scaling.keys, "watchers": scaling.watchers, "nodes": scaling.nodes},
+    "background": {"maintenance": background.maintenance, "backup": background.backup},
+    "large": {"store": large.store, "new-member": large.new_member},
+    "restart": {"crashes": large.crashes},
+    "recovery": {"snapshots": storage.large_snapshots, "live-migration": migration.live},
+    "siege": {"each": siege.each, "together": siege.together, "one-core": siege.one_core},
+    "profile": {"cpu": operations.basic, "operations": operations.extended, "kubernetes": kubernetes.fixed_rate},
+}

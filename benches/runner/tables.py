@@ -1,0 +1,39 @@
+"""Formats results as Markdown tables."""
+
+from statistics import median
+
+from .results import Row, Table
+
+SERVERS = ("etcd", "before", "kelson")
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def markdown(header: list[str], rows: list[list[str]]) -> str:
+    first, *rest = (f"| {' | '.join(cells)} |" for cells in [header, *rows])
+    return "\n".join([first, "|---|" + "--:|" * (len(header) - 1), *rest])
+
+
+def cell(values: list[float] | None) -> str:
+    if not values:
+        return "–"
+    low, high = number(min(values)), number(max(values))
+    return number(median(values)) + (f" ({low} to {high})" if low != high else "")
+
+
+def ratio(row: Row, baseline: str) -> str:
+    if "kelson" not in row or baseline not in row or not median(row[baseline]):
+        return "–"
+    return f"{median(row['kelson']) / median(row[baseline]):.2f}"
+
+
+def render(metric: str, table: Table, servers: tuple[str, ...] = SERVERS) -> str:
+    present = [server for server in servers if any(server in row for row in table.values())]
+    baselines = [server for server in present if server != "kelson"]
+    rows = [
+        [name, *(cell(row.get(server)) for server in present), *(ratio(row, server) for server in baselines)]
+        for name, row in table.items()
+    ]
+    return markdown([metric, *present, *(f"kelson ÷ {server}" for server in baselines)], rows)

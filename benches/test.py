@@ -1,0 +1,96 @@
+#!/usr/bin/env python3
+"""Tests the delays and the page's checks. Times have only lower bounds, which hold on a busy host."""
+
+import contextlib
+import dataclasses
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from runner import host, page, relay
+from runner.results import P50, RATE, Result
+from runner.sections import REPORT
+from runner.slow_disk import SlowDisk
+
+DELAY_MS = 20
+socket.setdefaulttimeout(120)
+
+
+@contextlib.contextmanager
+def link(delay_ms: float = DELAY_MS) -> Iterator[tuple[socket.socket, socket.socket]]:
+    port = host.free_port()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        relay.running({port: server.getsockname()[1]}, delay_ms),
+        socket.create_connection(("127.0.0.1", port)) as near,
+        server.accept()[0] as far,
+    ):
+        yield near, far
+
+
+class Delays(unittest.TestCase):
+    def test_relay_delays_both_directions(self) -> None:
+        with link() as (near, far):
+            for sender, receiver in ((near, far), (far, near)):
+                began = time.monotonic()
+                sender.send(b"x")
+                self.assertEqual(receiver.recv(1), b"x")
+                self.assertGreaterEqual(time.monotonic() - began, DELAY_MS / 1000)
+
+    def test_relay_delivers_more_than_its_buffer_before_closing(self) -> None:
+        data = os.urandom(2 * relay.IN_FLIGHT_BYTES_MAX)
+        with link() as (near, far), far.makefile("rb") as stream, ThreadPoolExecutor(1) as pool:
+            received = pool.submit(stream.read)
+            near.sendall(data)
+            near.close()
+            self.assertTrue(received.result() == data)
+
+    def test_slow_disk_delays_both_sync_calls(self) -> None:
+        script = "import os, timeit; print(timeit.timeit(lambda: (os.fsync(0), os.fdatasync(0)), number=1))"
+        command = [sys.executable, "-c", script]
+        with tempfile.TemporaryFile() as file:
+            try:
+                child = SlowDisk(DELAY_MS).launch(lambda: subprocess.Popen(command, stdin=file, stdout=subprocess.PIPE))
+            except OSError as error:
+                self.skipTest(str(error))
+            self.assertGreaterEqual(float(child.communicate()[0]), 2 * DELAY_MS / 1000)
+
+
+class Page(unittest.TestCase):
+    def setUp(self) -> None:
+        self.result = Result({"kelson build": "a"}, [], is_standard=True, rounds=1, seconds=1)
+
+    def test_mixed_failed_and_nonstandard_results_are_rejected(self) -> None:
+        cases = {
+            "kelson build": dataclasses.replace(self.result, setup={"kelson build": "b"}),
+            "cpu: the run failed": dataclasses.replace(self.result, failures=["timeout"]),
+            "cpu: options changed": dataclasses.replace(self.result, is_standard=False),
+        }
+        with tempfile.TemporaryDirectory() as name:
+            directory = Path(name)
+            self.assertRaisesRegex(SystemExit, "no results", page.read, directory)
+            for section in REPORT:
+                self.result.save(directory / f"{section}.json")
+            self.assertEqual(page.read(directory)["cpu"], self.result)
+            for message, result in cases.items():
+                result.save(directory / "cpu.json")
+                self.assertRaisesRegex(SystemExit, message, page.read, directory)
+
+    def test_etcd_is_ahead_with_lower_latency_or_higher_throughput(self) -> None:
+        table = {"Lower": {"etcd": [1.0], "kelson": [2.0]}, "Higher": {"etcd": [2.0], "kelson": [1.0]}}
+        self.result.tables = {P50: table, RATE: table}
+        self.assertEqual(
+            page.etcd_ahead({"cpu": self.result}).splitlines()[2:],
+            ["| Lower: median latency, ms | 1 | 2 | 2.00 |", "| Higher: operations per second | 2 | 1 | 0.50 |"],
+        )
+
+
+if __name__ == "__main__":
+    unittest.main()
