@@ -8,6 +8,7 @@
 //! election instead of getting an unknown outcome. Deliveries run concurrently and may reach the
 //! log in any order; `batcher` explains why that is safe.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -102,7 +103,8 @@ impl Node {
     async fn forward(&self, leader: u64, proposal: &Proposal) -> Result<Delivery, DeliveryError> {
         let Some(peer) = self.peers.get(leader) else { return Err(DeliveryError::NotLeader) };
         let request = peer::ProposeRequest { envelope: peer.envelope(), proposal: proposal.bytes().clone() };
-        match self.while_led_by(leader, peer.call_entries(self.election_timeout() * 2, &request)).await {
+        let call = pin!(peer.call_entries(self.election_timeout() * 2, &request));
+        match self.while_led_by(leader, call).await {
             Some(Ok(peer::ProposeResponse { accepted: true, committed })) => {
                 self.advance_commit(leader, committed);
                 Ok(Delivery::Committed)

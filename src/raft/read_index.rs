@@ -53,6 +53,7 @@
 //! therefore skip the round only if there is no other member at all (`Node::can_skip_read_index`).
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -185,7 +186,8 @@ impl Node {
         }
         let peer = self.peers.get(leader)?;
         let request = peer::ReadIndexRequest { envelope: peer.envelope(), vote: self.latest_vote() };
-        match self.while_led_by(leader, peer.call_control(peer.response_timeout * 2, &request)).await? {
+        let call = pin!(peer.call_control(peer.response_timeout * 2, &request));
+        match self.while_led_by(leader, call).await? {
             Ok(response) => Some(ReadRound { index: response.index }),
             Err(failure) => {
                 tracing::debug!(%failure, leader = format!("{leader:x}"), "ReadIndex request to the leader failed");

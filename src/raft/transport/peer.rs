@@ -1,6 +1,7 @@
 //! The client for one other member: its three connections, authentication state and liveness.
 //! [`Peers`] creates one [`Peer`] per member.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -341,7 +342,7 @@ impl Peer {
         timeout: Duration,
         request: &Q,
     ) -> Result<Q::Response, CallError> {
-        self.tracked_call(timeout, self.control.unary_multiplexed(request)).await
+        self.tracked_call(timeout, pin!(self.control.unary_multiplexed(request))).await
     }
 
     /// Makes a call that carries commands, on the entries connection.
@@ -353,7 +354,7 @@ impl Peer {
         timeout: Duration,
         request: &Q,
     ) -> Result<Q::Response, CallError> {
-        self.tracked_call(timeout, self.entries.unary(request)).await
+        self.tracked_call(timeout, pin!(self.entries.unary(request))).await
     }
 
     /// Opens an AppendEntries stream. The caller must apply its own timeout to the responses.
@@ -365,7 +366,7 @@ impl Peer {
         timeout: Duration,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> Result<ResponseStream<peer::AppendResponse>, CallError> {
-        self.guarded_call(timeout, self.entries.streaming("Append", requests))
+        self.guarded_call(timeout, pin!(self.entries.streaming("Append", requests)))
             .await
             .inspect_err(|failure| self.record_failure(failure))
     }
@@ -381,14 +382,15 @@ impl Peer {
     ) -> Result<peer::SnapshotResponse, CallError> {
         let response =
             async { self.files.streaming("Snapshot", chunks).await?.single().await.map_err(CallError::Unknown) };
-        self.tracked_call(timeout, response).await
+        self.tracked_call(timeout, pin!(response)).await
     }
 
-    /// Runs a call with a timeout, and records its success or failure.
+    /// Runs a call with a timeout, and records its success or failure. The call is borrowed,
+    /// because each `async fn` that took it by value would store and move another copy.
     async fn tracked_call<A>(
         &self,
         timeout: Duration,
-        response: impl Future<Output = Result<A, CallError>>,
+        response: Pin<&mut impl Future<Output = Result<A, CallError>>>,
     ) -> Result<A, CallError> {
         let response = self.guarded_call(timeout, response).await.and_then(|response| match self.is_inbound_open() {
             true => Ok(response),
@@ -404,7 +406,7 @@ impl Peer {
     async fn guarded_call<A>(
         &self,
         timeout: Duration,
-        response: impl Future<Output = Result<A, CallError>>,
+        response: Pin<&mut impl Future<Output = Result<A, CallError>>>,
     ) -> Result<A, CallError> {
         if !self.is_outbound_open() {
             return Err(CallError::NotSent(format!("the link to member {:x} is cut", self.id)));
