@@ -262,6 +262,8 @@ impl Retention {
         } else {
             threshold + self.stagger_offset(threshold)
         };
+        // A snapshot covers only applied entries. A follower that is catching up has many others.
+        let wal_bytes = wal_bytes.saturating_sub(self.storage.wal.bytes_after(applied));
         // A few large batches can hold many bytes, so a low entry count alone must not delay a
         // snapshot.
         wal_bytes >= 2 * threshold

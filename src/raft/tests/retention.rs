@@ -69,3 +69,20 @@ async fn wal_without_readers_is_purged_after_a_snapshot() {
     wait_until("the log is purged", || member.storage().wal.sizes().entry_bytes < 3 * VALUE_BYTES as u64).await;
     member.shutdown().await;
 }
+
+#[tokio::test]
+async fn unapplied_entries_trigger_no_snapshot() {
+    let configure = |options: &mut Options| options.snapshot_log_bytes = 2 * VALUE_BYTES as u64;
+    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
+    fill(&member, 1, || b'v').await;
+    // Without Raft, nothing else appends or applies.
+    member.raft.shutdown().await.unwrap();
+    let wal = &member.storage().wal;
+    let (last, term) = wal.state().last.unwrap();
+    let entry = |index| crate::storage::wal::LogEntry { index, term, kind: 0, payload: vec![0; VALUE_BYTES].into() };
+    wal.append((last + 1..=last + 4).map(entry).collect(), Box::new(drop));
+    wait_until("the entries are appended", || wal.bytes_after(last) >= 4 * VALUE_BYTES as u64).await;
+    Retention::new(member.clone(), false).enforce(false).await;
+    assert!(member.storage().snapshots.finished().is_none());
+    member.shutdown().await;
+}
