@@ -14,6 +14,7 @@ use kelson::internal::watch::StreamOptions;
 use kelson::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::Notify;
 use tonic::Status;
 
 use crate::live::Live;
@@ -22,7 +23,7 @@ use crate::witness::{Witness, gave_up};
 
 /// Client request timeout.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// The client number used for liveness probes and the nemesis's compactions.
+/// The client number used for liveness probes, reads after writes and the nemesis's compactions.
 pub const PROBE: usize = usize::MAX;
 /// A key that sorts after every key in the workload.
 const LAST_KEY: &str = "\u{7f}";
@@ -32,7 +33,11 @@ const FIRST_REVISION: i64 = 2;
 const LEASES_MAX: usize = 3;
 
 /// Client state that survives member restarts.
-pub struct Clients(Mutex<Memory>);
+pub struct Clients {
+    memory: Mutex<Memory>,
+    /// Notified when a leader acknowledges a client's put.
+    written: Notify,
+}
 
 struct Memory {
     /// Per-client state, indexed by slot and client number.
@@ -71,25 +76,27 @@ impl Clients {
         };
         let minds = (0..plan.slots).map(|slot| (0..plan.clients).map(|number| mind(slot, number)).collect()).collect();
         let watched = vec![(FIRST_REVISION, None); plan.slots];
-        Self(Mutex::new(Memory { minds, processes, values: 0, stopped: false, watched }))
+        let memory = Mutex::new(Memory { minds, processes, values: 0, stopped: false, watched });
+        Self { memory, written: Notify::new() }
     }
 
     /// Stops all clients from sending further requests.
     pub fn stop(&self) {
-        self.0.lock().stopped = true;
+        self.memory.lock().stopped = true;
     }
 
     /// Records that `slot` has a new member, whose watch does not resume the previous stream.
     pub fn reseat(&self, slot: usize) {
-        self.0.lock().watched[slot].1 = None;
+        self.memory.lock().watched[slot].1 = None;
     }
 
     fn is_stopped(&self) -> bool {
-        self.0.lock().stopped
+        self.memory.lock().stopped
     }
 }
 
 /// The shared state that a client task needs.
+#[derive(Clone)]
 pub struct Context {
     /// The run's plan.
     pub plan: Arc<Plan>,
@@ -103,14 +110,30 @@ pub struct Context {
 pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
     loop {
         let now = context.witness.trace.now();
-        let pause = pause_ms(&context.plan, now, &mut context.clients.0.lock().minds[slot][number].rng);
+        let pause = pause_ms(&context.plan, now, &mut context.clients.memory.lock().minds[slot][number].rng);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if context.clients.is_stopped() {
             return;
         }
-        let request = context.clients.0.lock().request(slot, number, &context.plan);
+        let request = context.clients.memory.lock().request(slot, number, &context.plan);
         let outcome = perform(&context, slot, number, &live, request.clone()).await;
-        context.clients.0.lock().learn(slot, number, &request, &outcome);
+        context.clients.memory.lock().learn(slot, number, &request, &outcome);
+        if matches!((&request, &outcome), (Request::Put(_), Outcome::Ok { .. })) && live.node.is_leader() {
+            context.clients.written.notify_waiters();
+        }
+    }
+}
+
+/// Reads at a follower as soon as the leader acknowledges a put, until the member exits. The
+/// follower has not applied the put yet, so an outdated read index causes a stale read.
+pub async fn read_after_writes(context: Context, slot: usize, live: Live) {
+    loop {
+        context.clients.written.notified().await;
+        if !live.node.is_leader() {
+            let (context, live) = (context.clone(), live.clone());
+            // The reads run concurrently, so that their ReadIndex rounds overlap.
+            tokio::spawn(async move { perform(&context, slot, PROBE, &live, Request::list("k")).await });
+        }
     }
 }
 
@@ -127,7 +150,7 @@ fn pause_ms(plan: &Plan, now: Duration, rng: &mut Rng) -> u64 {
 /// Sends a request to a member, without retries, and records the outcome.
 pub async fn perform(context: &Context, slot: usize, number: usize, live: &Live, request: Request) -> Outcome {
     let process = {
-        let mut memory = context.clients.0.lock();
+        let mut memory = context.clients.memory.lock();
         if number == PROBE {
             memory.processes += 1;
             memory.processes
@@ -276,7 +299,7 @@ impl Memory {
 /// Watches all keys until the member exits, resuming where the slot's previous watch stopped.
 pub async fn watch(context: Context, slot: usize, live: Live) {
     loop {
-        let (start, resumes) = context.clients.0.lock().watched[slot];
+        let (start, resumes) = context.clients.memory.lock().watched[slot];
         let watch = Watch {
             key: "\0".into(),
             end: Some(LAST_KEY.into()),
@@ -290,7 +313,7 @@ pub async fn watch(context: Context, slot: usize, live: Live) {
         let mut answers = live.hub.stream(Box::pin(requests), StreamOptions::default());
         let stream = Stream { process: 10_000 + slot as u32, node: slot as u32, watch, resumes, ..Stream::default() };
         let id = context.witness.opens(stream);
-        context.clients.0.lock().watched[slot].1 = Some(id);
+        context.clients.memory.lock().watched[slot].1 = Some(id);
         let mut next = start;
         while let Some(answer) = answers.next().await {
             let answer = match answer {
@@ -307,7 +330,7 @@ pub async fn watch(context: Context, slot: usize, live: Live) {
                 next = next.max(answer.rev + 1);
             }
             context.witness.shows(id, answer);
-            let mut memory = context.clients.0.lock();
+            let mut memory = context.clients.memory.lock();
             memory.watched[slot] = (next, Some(id));
             if canceled {
                 // Compacted events cannot be recovered. Start a new watch at the compact revision.

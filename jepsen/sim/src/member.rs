@@ -320,6 +320,9 @@ async fn work(
     for number in 0..world.plan.clients {
         tokio::spawn(clients::run(world.client_context(), slot.number, number, live.clone()));
     }
+    if world.plan.is_pipelined {
+        tokio::spawn(clients::read_after_writes(world.client_context(), slot.number, live.clone()));
+    }
     tokio::spawn(clients::watch(world.client_context(), slot.number, live.clone()));
     let name = host(slot.number);
     let member = pb::Member { id: node.status().member_id, name, ..pb::Member::default() };
