@@ -252,6 +252,12 @@ impl Node {
             return Ok(None);
         }
         if let Change::MoveLeader(to) = change {
+            // The target must stay a voter through every retry, even if this member is re-elected
+            // meanwhile. A transfer to a removed member could block writes forever.
+            let _guard = self.membership_lock.lock().await;
+            if self.await_stable_membership().await?.is_none() {
+                return Ok(None);
+            }
             return self.move_leader(to).await.map(Some);
         }
         let is_promotion = matches!(change, Change::Promote(_));

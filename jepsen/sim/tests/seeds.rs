@@ -17,6 +17,13 @@ fn sample_seeds_are_valid() {
     assert!(output.status.success(), "{}", shown(&output));
 }
 
+/// In this seed, the target of a failed leadership transfer is removed during the retries.
+#[test]
+fn removing_a_transfer_target_does_not_block_writes() {
+    let output = sim(&["--seed", "40"]);
+    assert!(output.status.success(), "{}", shown(&output));
+}
+
 #[test]
 fn runs_are_deterministic_across_processes() {
     let output = sim(&["--seeds", "100..104", "--twice"]);
