@@ -359,9 +359,7 @@ impl Server {
         let initial_corrupt_check = config.feature_gates.is_on("InitialCorruptCheck");
         self.listen_for_metrics(&config, transports)?;
         let ready = async {
-            self.node.storage().checkpoint.set_catching_up(true);
             self.node.ready().await?;
-            self.node.storage().checkpoint.set_catching_up(false);
             if !identity.restore_guard.is_disarmed() {
                 // A majority may have been restored without the other members, so contact every
                 // reachable peer first.

@@ -34,7 +34,7 @@ const STOP_STATE_BYTES_MIN: Tunable<u64> = Tunable::small_in_simulation(8 << 20,
 const STATE_BYTES_MIN: u64 = 32 << 20;
 /// A larger state takes seconds to read from the checkpoint. Under load it gets a new image for
 /// every [`LAG_BYTES_MAX`] of WAL, as far as the budget allows.
-pub(super) const LARGE_STATE_BYTES: Tunable<u64> = Tunable::new(256 << 20, 64 << 20);
+const LARGE_STATE_BYTES: u64 = 256 << 20;
 const LAG_BYTES_MAX: u64 = 64 << 20;
 /// Writes stall while the leased keys are copied, for about 10 ms at this count. With more keys, a
 /// busy member writes images no more often than [`BUSY_INTERVAL`].
@@ -184,8 +184,7 @@ impl Writer {
         }
         drop(wal);
         is_stale |= saved_bytes > REPLAY_BYTES_MIN.min(hot_bytes).max(REPLAY_BYTES_PER_KEY * sizes.keys);
-        let is_lagging = state_bytes > LARGE_STATE_BYTES.get()
-            && !inner.is_catching_up.load(Ordering::Relaxed)
+        let is_lagging = state_bytes > LARGE_STATE_BYTES
             && saved_bytes > LAG_BYTES_MAX
             && store.attached_key_count() <= ATTACHED_KEYS_MAX.get();
         let is_periodic = state_bytes > STATE_BYTES_MIN.min(hot_bytes);

@@ -110,8 +110,6 @@ struct Inner {
     may_rekey: AtomicBool,
     /// True while the backend is the only durable copy of the state and must not be cleared.
     is_sole_copy: AtomicBool,
-    /// See [`Checkpoint::set_catching_up`].
-    is_catching_up: AtomicBool,
     /// The blob store to which records are flushed, if there is one.
     blob_store: Option<Arc<BlobStore>>,
     /// True if a blob file is known to be corrupt.
@@ -188,7 +186,6 @@ impl Checkpoint {
             key: AtomicU64::new(key),
             may_rekey: AtomicBool::new(false),
             is_sole_copy: AtomicBool::new(false),
-            is_catching_up: AtomicBool::new(false),
             blob_store: init.blob_store.clone(),
             is_corrupt: AtomicBool::new(false),
             requests: Mutex::default(),
@@ -282,12 +279,6 @@ impl Checkpoint {
     /// While set, the backend is not cleared.
     pub fn set_sole_copy(&self, is_sole_copy: bool) {
         self.0.is_sole_copy.store(is_sole_copy, Ordering::Release);
-    }
-
-    /// Marks a starting member as catching up with the leader. While set, a fast-growing WAL causes
-    /// no early index image, which would delay serving and be outdated at once.
-    pub fn set_catching_up(&self, is_catching_up: bool) {
-        self.0.is_catching_up.store(is_catching_up, Ordering::Relaxed);
     }
 
     /// Returns true if durable records are flushed from the heap to blob files. This requires an

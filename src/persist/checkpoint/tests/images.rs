@@ -366,18 +366,3 @@ fn many_keys_on_leases_do_not_prevent_an_image() {
     (0..2).for_each(|_| member.writer.poll_image(&member.inner));
     assert_eq!(member.restart(wal(LAST, 1)).store().attached_key_count(), 300);
 }
-
-#[test]
-fn large_state_gets_no_early_image_during_catch_up() {
-    let mut member = Member::new();
-    let values = image_policy::LARGE_STATE_BYTES.get() / LARGE_VALUE_BYTES as u64 + 1;
-    (0..values).for_each(|number| put(member.store(), &format!("long-{number}"), LARGE_VALUE_BYTES));
-    member.set_applied(10);
-    for (is_catching_up, expected) in [(true, None), (false, Some(10))] {
-        // A member does not count as idle at the first poll of a policy.
-        member.writer.images = ImagePolicy::new(Arc::downgrade(&member.wal), None);
-        Checkpoint(member.inner.clone()).set_catching_up(is_catching_up);
-        member.writer.poll_image(&member.inner);
-        assert_eq!(member.image_index(), expected);
-    }
-}
