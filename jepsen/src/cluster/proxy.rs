@@ -43,6 +43,9 @@ struct State {
     pids: BTreeMap<u32, u32>,
     held: u64,
     chunks: u64,
+    /// The thread of each call to [`Links::owner`].
+    #[cfg(test)]
+    lookups: Vec<std::thread::ThreadId>,
 }
 
 /// Fault state shared by a cluster's proxies.
@@ -118,7 +121,12 @@ impl Links {
     }
 
     /// Returns the party whose process owns the socket at `end`. Any non-member counts as a client.
+    ///
+    /// Blocks for milliseconds while the kernel scans its socket table. On the runtime's only
+    /// thread, that would stall every link.
     fn owner(&self, end: SocketAddr) -> Party {
+        #[cfg(test)]
+        self.0.lock().lookups.push(std::thread::current().id());
         let SocketAddr::V4(end) = end else { return Party::Clients };
         let Some(inode) = inode_of(end) else { return Party::Clients };
         let socket = format!("socket:[{inode}]");
@@ -154,11 +162,22 @@ impl Links {
     }
 
     async fn connect(&self, near: TcpStream, from: SocketAddr, member: u32, target: SocketAddr) {
-        let (from, to) = (self.owner(from), Party::Member(member));
+        // If the member is down, closing the accepted connection tells the caller. Callers retry
+        // rapidly, so this precedes the costly lookup, unless a partition may have to stall them.
+        let is_partitioned = !self.0.lock().cuts.is_empty();
+        let far = if is_partitioned { None } else { Some(TcpStream::connect(target).await) };
+        if matches!(far, Some(Err(_))) {
+            return;
+        }
+        let (links, to) = (self.clone(), Party::Member(member));
+        let Ok(from) = tokio::task::spawn_blocking(move || links.owner(from)).await else { return };
         self.pass(from, to).await;
         self.pass(to, from).await;
-        // If the member is down, closing the accepted connection tells the caller.
-        let Ok(far) = TcpStream::connect(target).await else { return };
+        let far = match far {
+            Some(far) => far,
+            None => TcpStream::connect(target).await,
+        };
+        let Ok(far) = far else { return };
         if near.set_nodelay(true).is_err() || far.set_nodelay(true).is_err() {
             return;
         }
@@ -261,6 +280,9 @@ mod tests {
         let task = links.serve(proxy, 0, server.local_addr().unwrap()).unwrap();
         let mut near = TcpStream::connect(address).await.unwrap();
         let (mut far, _) = server.accept().await.unwrap();
+        // The socket must stay open until the proxy has found its owner.
+        near.write_u8(0).await.unwrap();
+        far.read_u8().await.unwrap();
         let sent: Vec<u8> = (0..251).cycle().take(3 * CHUNK_BYTES).collect();
         let started = Instant::now();
         near.write_all(&sent).await.unwrap();
@@ -269,6 +291,24 @@ mod tests {
         far.read_to_end(&mut received).await.unwrap();
         assert_eq!(received, sent);
         assert!(started.elapsed() >= delay);
+        task.abort();
+    }
+
+    #[tokio::test]
+    async fn owner_lookup_skips_refused_connections_and_runs_off_the_runtime() {
+        let server = tokio::net::TcpSocket::new_v4().unwrap();
+        server.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let links = Links::default();
+        let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = proxy.local_addr().unwrap();
+        let task = links.serve(proxy, 0, server.local_addr().unwrap()).unwrap();
+        TcpStream::connect(address).await.unwrap().read_u8().await.unwrap_err();
+        assert!(links.0.lock().lookups.is_empty());
+        let server = server.listen(1).unwrap();
+        let mut near = TcpStream::connect(address).await.unwrap();
+        near.write_u8(0).await.unwrap();
+        server.accept().await.unwrap().0.read_u8().await.unwrap();
+        assert_ne!(links.0.lock().lookups[0], std::thread::current().id());
         task.abort();
     }
 
