@@ -416,7 +416,7 @@ mod tests {
         assert_eq!(key_id(&*raw_disk, path).unwrap(), 0);
         let good = encode(&cipher.current().unwrap(), b"secret");
         assert_eq!(decode(Some(&cipher), good.clone()).unwrap(), b"secret");
-        assert_eq!(decode(None, b"raw text".to_vec()).unwrap(), b"in clear");
+        assert_eq!(decode(None, b"raw text".to_vec()).unwrap(), b"raw text");
         let error = decode(None, good.clone()).unwrap_err().to_string();
         assert!(error.contains("--encryption-key-file"), "{error}");
         let body_offset = good.len() - 6 - OVERHEAD_BYTES;
