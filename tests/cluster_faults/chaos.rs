@@ -4,7 +4,7 @@
 //! applied. A write with an unknown outcome may go either way, as long as all members agree.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::random::Random;
 use super::*;
@@ -32,14 +32,22 @@ fn known(answer: Result<tonic::Response<pb::PutResponse>, Status>) -> Known {
     }
 }
 
-/// Writes unique keys through one member until `end` is set.
-async fn keep_writing(mut client: KvClient<Channel>, name: usize, end: Arc<AtomicBool>) -> Vec<(String, Known)> {
+/// State shared by the writers and the test.
+#[derive(Default)]
+struct Load {
+    acknowledged: AtomicUsize,
+    end: AtomicBool,
+}
+
+/// Writes unique keys through one member until `load.end` is set.
+async fn keep_writing(mut client: KvClient<Channel>, name: usize, load: Arc<Load>) -> Vec<(String, Known)> {
     let mut written = Vec::new();
-    while !end.load(Ordering::Relaxed) {
+    while !load.end.load(Ordering::Relaxed) {
         let key = format!("{name}-{:05}", written.len());
         let answer = tokio::time::timeout(DEADLINE, client.put(put(&key, &key))).await;
         let known = answer.map_or(Known::Nothing, known);
         written.push((key, known));
+        load.acknowledged.fetch_add(usize::from(matches!(known, Known::Done(_))), Ordering::Relaxed);
         // Back off, because requests to a stopped member fail immediately.
         tokio::time::sleep(Duration::from_millis(if known == Known::Nothing { 10 } else { 1 })).await;
     }
@@ -82,14 +90,16 @@ async fn chaos(seed: u64) {
     println!("seed {seed}");
     let mut random = Random::new(seed);
     let mut cluster = Cluster::builder().timing(20, 200).seed(seed).start().await.unwrap();
-    let end = Arc::new(AtomicBool::new(false));
+    let load = Arc::new(Load::default());
     let writers: Vec<_> =
-        (0..3).map(|name| tokio::spawn(keep_writing(kv(&cluster, name), name, end.clone()))).collect();
+        (0..3).map(|name| tokio::spawn(keep_writing(kv(&cluster, name), name, load.clone()))).collect();
     for _ in 0..ROUNDS {
+        let before = load.acknowledged.load(Ordering::Relaxed);
+        until("writes between faults", || async { load.acknowledged.load(Ordering::Relaxed) > before + 1 }).await;
         tokio::time::sleep(Duration::from_millis(random.below(100) as u64)).await;
         fault(&mut cluster, &mut random).await;
     }
-    end.store(true, Ordering::Relaxed);
+    load.end.store(true, Ordering::Relaxed);
     let mut written = Vec::new();
     for writer in writers {
         written.extend(writer.await.unwrap());

@@ -289,7 +289,8 @@ async fn move_leader_transfers_leadership_to_target() {
 /// members may be down, but not one of three.
 #[tokio::test]
 async fn member_add_needs_stable_connections_and_tolerates_one_of_four_down() {
-    let mut cluster = Cluster::builder().members(4).timing(50, 1000).start().await.unwrap();
+    // The last request must arrive before the leader notices that it has lost its quorum.
+    let mut cluster = Cluster::builder().members(4).timing(50, 4000).start().await.unwrap();
     let unhealthy = refused(Code::Unavailable, "etcdserver: unhealthy cluster");
     let early = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };
     match membership(&cluster, 0).member_add(early).await {
