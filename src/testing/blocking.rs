@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::runtime::Runtime;
 
-use super::{Builder, Error, State};
+use super::{Builder, Error, FaultError, State};
 use crate::client::{self, Event, KeyValue, Txn, TxnResponse};
 
 /// A blocking [`testing::Cluster`](super::Cluster); see that type for details. Dropping it stops
@@ -106,6 +106,95 @@ impl Cluster {
     /// Advances a member's clock.
     pub fn skew(&self, index: usize, offset: Duration) {
         self.cluster.skew(index, offset);
+    }
+
+    /// Makes the next `count` writes commit and then fail with a timeout.
+    pub fn lose_responses(&self, count: u64) {
+        self.cluster.lose_responses(count);
+    }
+
+    /// Ends all watch streams. New ones wait for `compact_watches` or `clear_faults`.
+    pub fn disconnect_watches(&self) {
+        self.cluster.disconnect_watches();
+    }
+
+    /// Disconnects all watches, compacts past their revisions and lets them reconnect.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn compact_watches(&self) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.compact_watches())
+    }
+
+    /// Expires a lease now.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn expire_lease(&self, id: i64) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.expire_lease(id))
+    }
+
+    /// Expires all leases now.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn expire_leases(&self) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.expire_leases())
+    }
+
+    /// Expires all auth tokens now.
+    pub fn expire_tokens(&self) {
+        self.cluster.expire_tokens();
+    }
+
+    /// Transfers leadership to another member and returns its index.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn change_leader(&self) -> Result<usize, FaultError> {
+        self.runtime.block_on(self.cluster.change_leader())
+    }
+
+    /// Transfers leadership to the given member.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn change_leader_to(&self, index: usize) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.change_leader_to(index))
+    }
+
+    /// Adds `delay` to each WAL sync of a member. Zero removes the fault.
+    pub fn slow_disk(&self, index: usize, delay: Duration) {
+        self.cluster.slow_disk(index, delay);
+    }
+
+    /// Delays each response of a member. Zero removes the fault.
+    pub fn slow_responses(&self, index: usize, delay: Duration) {
+        self.cluster.slow_responses(index, delay);
+    }
+
+    /// Raises a member's NOSPACE alarm.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn fill_disk(&self, index: usize) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.fill_disk(index))
+    }
+
+    /// Undoes [`Cluster::fill_disk`].
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn free_disk(&self, index: usize) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.free_disk(index))
+    }
+
+    /// Stops losing responses, lets watches reconnect, removes all delays and frees all disks.
+    ///
+    /// # Errors
+    /// See [`FaultError`].
+    pub fn clear_faults(&self) -> Result<(), FaultError> {
+        self.runtime.block_on(self.cluster.clear_faults())
     }
 
     /// Waits until all running members have the same revision and hash.

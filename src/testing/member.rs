@@ -4,13 +4,16 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
 use super::builder::Builder;
 use super::port::Port;
 use super::{Error, State};
+use crate::api::faults::{ClusterFaults, Faults};
 use crate::base::clock::Clock;
 use crate::client::{ChannelPool, Client, Route};
 use crate::config::{ClusterState, Config, Url};
@@ -38,10 +41,26 @@ pub struct Member {
     /// The member ID and cluster ID, set on the first start.
     ids: Option<(u64, u64)>,
     removed: bool,
+    faults: Arc<Faults>,
+    /// The delay of each WAL sync. It does not apply while the member starts or stops.
+    disk_delay: Mutex<Duration>,
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if let Some(server) = &self.server {
+            set_sync_delay(server, Duration::ZERO);
+        }
+    }
 }
 
 impl Member {
-    pub(super) fn new(builder: &Builder, index: usize, directory: &Path) -> Result<Self, Error> {
+    pub(super) fn new(
+        builder: &Builder,
+        index: usize,
+        directory: &Path,
+        faults: &Arc<ClusterFaults>,
+    ) -> Result<Self, Error> {
         let name = format!("member-{index}");
         let mut config = builder.config.clone();
         let directory = directory.join(&name);
@@ -90,6 +109,8 @@ impl Member {
             route: Route::default(),
             ids: None,
             removed: false,
+            faults: Arc::new(Faults { cluster: faults.clone(), ..Faults::default() }),
+            disk_delay: Mutex::default(),
         })
     }
 
@@ -124,6 +145,7 @@ impl Member {
         self.clock = Clock::system();
         let overrides = Overrides {
             links: Some(links.clone()),
+            faults: Some(self.faults.clone()),
             clock: self.clock.clone(),
             disk: self.disk.clone(),
             ids: self.ids.filter(|_| self.disk.is_some()),
@@ -141,6 +163,7 @@ impl Member {
         let status = server.node().status();
         self.ids = Some((status.member_id, status.cluster_id));
         self.endpoint = server.client_endpoint();
+        set_sync_delay(&server, self.disk_delay());
         self.server = Some(server);
         self.route.set(Some(ChannelPool::new(self.grpc_endpoint())));
     }
@@ -153,6 +176,7 @@ impl Member {
             disk.wal.crash(UNSYNCED_SURVIVAL_RATE, seed);
         }
         self.resume();
+        set_sync_delay(&server, Duration::ZERO);
         run_blocking(move || server.kill()).await;
     }
 
@@ -167,6 +191,7 @@ impl Member {
     pub(super) fn take_server(&mut self) -> Option<Server> {
         self.resume();
         let server = self.server.take()?;
+        set_sync_delay(&server, Duration::ZERO);
         self.route.set(None);
         Some(server)
     }
@@ -188,6 +213,32 @@ impl Member {
 
     pub(super) fn skew(&self, offset: Duration) {
         self.clock.skew(i64::try_from(offset.as_nanos()).unwrap_or(i64::MAX));
+    }
+
+    pub(super) fn faults(&self) -> &Faults {
+        &self.faults
+    }
+
+    pub(super) fn set_disk_delay(&self, delay: Duration) {
+        *self.disk_delay.lock() = delay;
+        if let Some(server) = &self.server {
+            set_sync_delay(server, delay);
+        }
+    }
+
+    /// Returns the delay set by [`slow_disk`](super::Cluster::slow_disk).
+    pub fn disk_delay(&self) -> Duration {
+        *self.disk_delay.lock()
+    }
+
+    /// Returns the delay set by [`slow_responses`](super::Cluster::slow_responses).
+    pub fn response_delay(&self) -> Duration {
+        *self.faults.response_delay.borrow()
+    }
+
+    /// Returns true while [`fill_disk`](super::Cluster::fill_disk) is in effect.
+    pub fn is_disk_full(&self) -> bool {
+        self.faults.is_disk_full.load(Ordering::SeqCst)
     }
 
     /// Returns the member's peer URL.
@@ -277,6 +328,10 @@ impl Member {
     pub fn is_removed(&self) -> bool {
         self.removed
     }
+}
+
+fn set_sync_delay(server: &Server, delay: Duration) {
+    server.node().storage().wal.set_sync_delay(delay);
 }
 
 fn url(scheme: &str, port: u16) -> Url {

@@ -42,7 +42,19 @@
 //! - **Membership change:** [`add_member`](Cluster::add_member),
 //!   [`remove_member`](Cluster::remove_member), [`stop`](Cluster::stop)
 //!
-//! To expire a lease without waiting, advance the leader's clock:
+//! Other faults target client code. Those that last survive a restart, until
+//! [`clear_faults`](Cluster::clear_faults) removes them.
+//!
+//! - **A write that commits but reports a timeout:** [`lose_responses`](Cluster::lose_responses)
+//! - **A watch that misses events:** [`disconnect_watches`](Cluster::disconnect_watches),
+//!   [`compact_watches`](Cluster::compact_watches)
+//! - **Expiry:** [`expire_lease`](Cluster::expire_lease),
+//!   [`expire_leases`](Cluster::expire_leases), [`expire_tokens`](Cluster::expire_tokens)
+//! - **Leader change:** [`change_leader`](Cluster::change_leader)
+//! - **Latency:** [`slow_disk`](Cluster::slow_disk), [`slow_responses`](Cluster::slow_responses)
+//! - **NOSPACE:** [`fill_disk`](Cluster::fill_disk), [`free_disk`](Cluster::free_disk)
+//!
+//! To let a lease run out without waiting, advance the leader's clock:
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -72,17 +84,20 @@
 
 pub mod blocking;
 mod builder;
+mod faults;
 mod member;
 mod port;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all, try_join_all};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::api::faults::ClusterFaults;
 use crate::client::{Client, Route};
 use crate::config::ClusterState;
 use crate::embed::{self, Server};
@@ -92,6 +107,7 @@ use crate::raft::transport::Links;
 use crate::storage::temp_dir::ScratchDir;
 
 pub use builder::Builder;
+pub use faults::FaultError;
 pub use member::Member;
 pub use port::Port;
 
@@ -158,6 +174,7 @@ pub struct Cluster {
     members: Vec<Member>,
     builder: Builder,
     links: Links,
+    faults: Arc<ClusterFaults>,
     /// Selects the member that [`Cluster::client`] talks to.
     route: Route,
     /// Number of kills so far. Varies the seed that decides which unsynced writes survive.
@@ -185,9 +202,10 @@ impl Cluster {
         raise_files_limit();
         let directory = ScratchDir::create()?;
         let links = Links::default();
+        let faults = Arc::<ClusterFaults>::default();
         let mut members = Vec::new();
         for index in 0..builder.size {
-            members.push(Member::new(&builder, index, directory.path())?);
+            members.push(Member::new(&builder, index, directory.path(), &faults)?);
         }
         let initial_cluster = members.iter().map(Member::initial_cluster_entry).collect();
         if !builder.is_as_configured {
@@ -200,7 +218,7 @@ impl Cluster {
         links.set_quiet(!builder.is_as_configured);
         try_join_all(members.iter_mut().map(|member| member.start(&links))).await?;
         links.set_quiet(false);
-        let cluster = Self { members, builder, links, route: Route::default(), kills: 0, directory };
+        let cluster = Self { members, builder, links, faults, route: Route::default(), kills: 0, directory };
         cluster.reroute();
         Ok(cluster)
     }
@@ -433,7 +451,7 @@ impl Cluster {
 
     async fn add(&mut self, is_learner: bool) -> Result<usize, Error> {
         let index = self.members.len();
-        let mut member = Member::new(&self.builder, index, self.directory.path())?;
+        let mut member = Member::new(&self.builder, index, self.directory.path(), &self.faults)?;
         let leader = self.leader().await;
         self.change_membership(leader, Change::Add { peer_urls: vec![member.peer_url().to_string()], is_learner })
             .await?;

@@ -12,6 +12,7 @@ pub mod rate_limit;
 pub mod recv_backlog;
 pub mod require_leader;
 pub mod response_body;
+pub mod response_faults;
 pub mod slow_log;
 pub mod slowest;
 pub mod traces;

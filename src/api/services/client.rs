@@ -28,6 +28,7 @@ use crate::api::middleware::gzip::{Direction, GzipBody};
 use crate::api::middleware::headers::{self, GrpcHeaders};
 use crate::api::middleware::rate_limit::RateLimiter;
 use crate::api::middleware::recv_backlog::{BIDI_METHODS, StreamSet};
+use crate::api::middleware::response_faults::{self, CallKind};
 use crate::api::middleware::slow_log::SlowLog;
 use crate::api::middleware::unary::{self, UnaryRequest};
 use crate::api::middleware::watch_body::{self, WatchBody};
@@ -108,14 +109,14 @@ pub(super) struct ClientServices {
 
 impl GrpcHandler for ClientServices {
     fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture {
-        self.dispatch_audited(request, remote_addr)
+        self.dispatch_with_faults(request, remote_addr)
     }
 }
 
 impl gateway::GrpcHandler for ClientServices {
     fn call(&self, request: Request<Body>) -> ResponseFuture {
         let remote_addr = request.extensions().get::<ConnectionHandle>().and_then(|connection| connection.remote_addr);
-        self.dispatch_audited(request, remote_addr)
+        self.dispatch_with_faults(request, remote_addr)
     }
 
     fn record_rejection(&self, call: Request<()>, rejection: &tonic::Status) {
@@ -138,6 +139,17 @@ impl<B> RequestBody for B where
 }
 
 impl ClientServices {
+    /// Dispatches a call, through the injected faults if the member belongs to a test cluster.
+    fn dispatch_with_faults<B: RequestBody>(
+        &self,
+        request: Request<B>,
+        remote_addr: Option<SocketAddr>,
+    ) -> ResponseFuture {
+        let Some(faults) = self.access.faults() else { return self.dispatch_audited(request, remote_addr) };
+        let kind = CallKind::of(request.uri().path());
+        response_faults::apply(faults.clone(), kind, self.dispatch_audited(request, remote_addr))
+    }
+
     /// Dispatches a call, through the audit log if it is enabled.
     fn dispatch_audited<B: RequestBody>(&self, request: Request<B>, remote_addr: Option<SocketAddr>) -> ResponseFuture {
         match &self.audit {

@@ -19,7 +19,6 @@ use tonic_health::pb::health_server::HealthServer;
 use crate::api::admin_endpoints::AdminEndpoints;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::authn::Authenticator;
-use crate::api::grpc::authn::token::Tokens;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
 use crate::api::grpc::maintenance::snapshot::{SnapshotExport, SnapshotSource};
@@ -72,7 +71,7 @@ impl Services {
     /// Fails if the audit log cannot be opened.
     pub fn new(
         config: &Arc<Config>,
-        tokens: Tokens,
+        access: Arc<Authenticator>,
         backups: Option<Arc<backup::BackupStatus>>,
         disk_usage: Option<Arc<DiskUsage>>,
         node: &Arc<Node>,
@@ -83,7 +82,8 @@ impl Services {
         let hub = node.hub();
         let limits = Limits::from(&**config);
         let message_bytes_max = limits.message_bytes_max();
-        let quota = Arc::new(grpc::limits::quota::Quota::new(node.clone(), limits.quota_bytes));
+        let quota = grpc::limits::quota::Quota::new(node.clone(), limits.quota_bytes);
+        let quota = Arc::new(quota.with_faults(access.faults().cloned()));
         let (serving, serving_rx) = channel::channel(true);
         let (leader_lost_tx, leader_lost) = channel::channel(false);
         let budget_bytes = client_buffer_bytes(config);
@@ -92,7 +92,6 @@ impl Services {
             budget_bytes.max(message_bytes_max.saturating_mul(LARGE_REQUESTS_MIN)),
             response_budget.clone(),
         );
-        let access = Arc::new(Authenticator::new(node.clone(), tokens, config));
         let kv = Arc::new(grpc::kv::Kv::new(access.clone(), quota.clone(), limits, response_budget));
         let lease = {
             let _runtime = raft.enter();

@@ -1,6 +1,7 @@
 //! Tests of the test cluster and its client: durability across kills, partitions and membership
 //! changes.
 
+mod client_faults;
 mod stopping;
 
 use super::*;

@@ -13,6 +13,7 @@ use http::{Extensions, HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 
 use super::Error;
+use crate::api::faults::Faults;
 use crate::config::Config;
 use crate::raft::Node;
 use crate::state::auth::{self, Auth, Caller, Login};
@@ -82,12 +83,29 @@ pub struct Authenticator {
     tokens: Tokens,
     /// True if a certificate's common name is accepted as a user name.
     trusts_certificates: bool,
+    faults: Option<Arc<Faults>>,
 }
 
 impl Authenticator {
     /// Creates an authenticator for the users and roles of `node`.
     pub fn new(node: Arc<Node>, tokens: Tokens, config: &Config) -> Self {
-        Self { node, tokens, trusts_certificates: config.client_tls.client_cert_auth }
+        Self { node, tokens, trusts_certificates: config.client_tls.client_cert_auth, faults: None }
+    }
+
+    /// Attaches a test cluster's faults, for all services that share this authenticator.
+    #[must_use]
+    pub fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
+        Self { faults, ..self }
+    }
+
+    /// Returns the injected faults, or `None` outside a test cluster.
+    pub fn faults(&self) -> Option<&Arc<Faults>> {
+        self.faults.as_ref()
+    }
+
+    /// Reports a valid token to the test cluster, if any. Returns false if a test has expired it.
+    fn admit_token(&self, token: &str) -> bool {
+        self.faults.as_ref().is_none_or(|faults| faults.cluster.admit_token(token))
     }
 
     /// Returns true if authentication is enabled.
@@ -118,9 +136,17 @@ impl Authenticator {
             let login = Login { user: user.to_owned(), token: token.clone(), revision };
             let ApplyResult { revision, response } = self.node.propose(Command::Login(login)).await?;
             response?;
-            return Ok((revision, format!("{token}.{}", self.node.status().applied_index)));
+            let token = format!("{token}.{}", self.node.status().applied_index);
+            self.admit_token(&token);
+            return Ok((revision, token));
         };
-        let token = jwt.sign(user, revision).ok_or(Error::VerifyOnly)?;
+        let mut token = jwt.sign(user, revision).ok_or(Error::VerifyOnly)?;
+        // Logins in the same second can yield the same JWT, which a test may just have expired.
+        let mut extra_seconds = 0;
+        while !self.admit_token(&token) {
+            extra_seconds += 1;
+            token = jwt.sign_extended(user, revision, extra_seconds).ok_or(Error::VerifyOnly)?;
+        }
         Ok((self.node.store().revision(), token))
     }
 
@@ -177,7 +203,9 @@ impl Authenticator {
             return Ok(Some(claims));
         }
         if let Some(token) = credentials.token() {
-            return self.tokens.verify(token?, auth, self.node.store()).map(Some).ok_or(Error::InvalidToken);
+            let token = token?;
+            let claims = self.tokens.verify(token, auth, self.node.store());
+            return claims.filter(|_| self.admit_token(token)).map(Some).ok_or(Error::InvalidToken);
         }
         let common_name = credentials.common_name.as_ref().filter(|_| self.trusts_certificates);
         Ok(common_name.map(|user| UserClaims { user: user.clone(), revision: auth.revision(), login_revision: None }))

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
 use tonic::{Request, Response, Status};
 
 use super::authn::{Authenticator, Credentials};
@@ -178,6 +179,7 @@ impl Kv {
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
         let StateResponse::Put(mut response) = response? else { unreachable!("Put yields a PutResponse") };
+        self.inject_lost_response(|| true)?;
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -199,6 +201,7 @@ impl Kv {
         let StateResponse::DeleteRange(mut response) = response? else {
             unreachable!("DeleteRange yields a DeleteRangeResponse")
         };
+        self.inject_lost_response(|| true)?;
         response.header = header::at(&self.node, revision);
         Ok(response)
     }
@@ -265,6 +268,7 @@ impl Kv {
                 }
                 _ => unreachable!("Txn yields a TxnResponse"),
             };
+            self.inject_lost_response(|| has_written(&response))?;
             (revision, response)
         };
         response.header = header::at(&self.node, revision);
@@ -288,6 +292,12 @@ impl Kv {
             self.node.compaction_done(request.revision).await?;
         }
         Ok(pb::CompactionResponse { header: header::at(&self.node, revision) })
+    }
+
+    /// Fails a committed write with a timeout, if a test cluster is set to lose its response.
+    fn inject_lost_response(&self, is_write: impl FnOnce() -> bool) -> Result<(), Error> {
+        let is_lost = self.access.faults().is_some_and(|faults| is_write() && faults.cluster.take_lost_response());
+        if is_lost { Err(raft::Error::Timeout.into()) } else { Ok(()) }
     }
 
     /// Returns the budget for a read on the current thread.
@@ -358,6 +368,15 @@ fn read_only_mode(request: &pb::TxnRequest) -> Option<bool> {
         serializable &= range.serializable;
     }
     Some(serializable && ranges > 0)
+}
+
+/// Returns true if a transaction executed a put or a delete.
+fn has_written(txn: &pb::TxnResponse) -> bool {
+    txn.responses.iter().any(|op| match &op.response {
+        Some(OpResponse::ResponsePut(_) | OpResponse::ResponseDeleteRange(_)) => true,
+        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
+        Some(OpResponse::ResponseRange(_)) | None => false,
+    })
 }
 
 #[tonic::async_trait]

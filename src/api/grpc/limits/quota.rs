@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::api::faults::Faults;
 use crate::api::grpc::Error;
 use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
@@ -24,12 +25,19 @@ pub struct Quota {
     /// Set while an alarm proposal is in flight, so that a burst of rejected writes proposes only
     /// one.
     raising: AtomicBool,
+    faults: Option<Arc<Faults>>,
 }
 
 impl Quota {
     /// Creates a quota of `bytes_max` bytes. `None` disables it.
     pub fn new(node: Arc<Node>, bytes_max: Option<u64>) -> Self {
-        Self { node, bytes_max, raising: AtomicBool::new(false) }
+        Self { node, bytes_max, raising: AtomicBool::new(false), faults: None }
+    }
+
+    /// Lets a test cluster simulate a full disk.
+    #[must_use]
+    pub fn with_faults(self, faults: Option<Arc<Faults>>) -> Self {
+        Self { faults, ..self }
     }
 
     /// Admits a request that adds `cost` bytes, as estimated by functions such as [`put_cost`]. A
@@ -42,13 +50,17 @@ impl Quota {
         if cost > 0 && self.node.storage().disk_space.is_low() && !planted(Mutant::FullDiskFatal) {
             return Err(state::Error::NoSpace.into());
         }
-        let Some(bytes_max) = self.bytes_max else { return Ok(()) };
-        if cost == 0 || used_bytes(self.node.store()).saturating_add(cost) < bytes_max {
+        if cost == 0 || self.fits(cost) {
             return Ok(());
         }
         // Boxed so that this rare path does not enlarge every put's future.
         Box::pin(self.raise_alarm()).await;
         Err(state::Error::NoSpace.into())
+    }
+
+    fn fits(&self, cost: u64) -> bool {
+        self.bytes_max.is_none_or(|bytes_max| used_bytes(self.node.store()).saturating_add(cost) < bytes_max)
+            && self.faults.as_ref().is_none_or(|faults| !faults.is_disk_full.load(Ordering::SeqCst))
     }
 
     async fn raise_alarm(&self) {

@@ -29,6 +29,11 @@ impl Jwt {
     }
 
     /// Never called.
+    pub fn sign_extended(&self, _: &str, _: u64, _: u64) -> Option<String> {
+        match self.0 {}
+    }
+
+    /// Never called.
     pub fn validate(&self, _: &str) -> Option<UserClaims> {
         match self.0 {}
     }

@@ -177,9 +177,14 @@ impl Jwt {
 
     /// Issues a token for `user`. Returns `None` without a private key.
     pub fn sign(&self, user: &str, revision: u64) -> Option<String> {
+        self.sign_extended(user, revision, 0)
+    }
+
+    /// Like [`Jwt::sign`], but the token expires `extra_seconds` later.
+    pub fn sign_extended(&self, user: &str, revision: u64, extra_seconds: u64) -> Option<String> {
         let exp = Duration::from_millis(self.clock.unix_millis()).saturating_add(self.ttl).as_secs();
         let header = Header { alg: self.name.to_owned(), typ: "JWT".to_owned() };
-        let claims = IssuedPayload { exp, revision, username: user };
+        let claims = IssuedPayload { exp: exp.saturating_add(extra_seconds), revision, username: user };
         let encode =
             |json: serde_json::Result<Vec<u8>>| BASE64.encode(json.expect("strings and integers always serialize"));
         let signing_input = format!("{}.{}", encode(serde_json::to_vec(&header)), encode(serde_json::to_vec(&claims)));
