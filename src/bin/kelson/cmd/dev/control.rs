@@ -9,6 +9,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,14 +22,17 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kelson::config::Url;
 use kelson::internal::api::http::Ui;
-use kelson::testing::{Cluster, RestartedMembers};
+use kelson::testing::{Cluster, FaultError, RestartedMembers};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use super::chaos::{Schedule, Step};
+use super::client_faults::{self, ClientFault, MemberNumbers};
 use super::writer::WriteStats;
+use crate::console::print_error;
 
 /// The limit on concurrent connections. A test typically uses one or two.
 const CONNECTIONS_MAX: usize = 64;
@@ -37,6 +41,8 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 /// The time to wait for restarted members or for a leader. It expires only if the cluster cannot
 /// form a quorum. Other requests are served during the wait.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit on attempts of a chaos step while the cluster is unavailable.
+const CHAOS_ATTEMPTS_MAX: usize = 3;
 
 const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's \
                      number or a list, /skew with {\"member\":0,\"seconds\":60}, /partition with groups as \
@@ -57,20 +63,32 @@ impl ControlServer {
     }
 
     /// Applies requests to the cluster until a member fails unexpectedly, and returns the reason.
-    /// If `stats` is set, responses include the demo writer's counters.
-    pub async fn serve(self, cluster: &mut Cluster, stats: Option<&WriteStats>) -> String {
+    /// If `stats` is set, responses include the demo writer's counters. If `chaos` is set, its
+    /// requests are applied too.
+    pub async fn serve(self, cluster: &mut Cluster, stats: Option<&WriteStats>, chaos: Option<&Schedule>) -> String {
         let (actions, mut receiver) = mpsc::channel(CONNECTIONS_MAX);
-        let mut accept_task = JoinSet::new();
+        let mut tasks = JoinSet::new();
+        let chaos_steps = Arc::new(AtomicU64::new(0));
+        if let Some(schedule) = chaos {
+            tasks.spawn(run_chaos(schedule.steps.clone(), actions.clone(), chaos_steps.clone()));
+        }
         let control_url = self.url().unwrap_or_default();
         let ports =
             cluster.endpoints().into_iter().chain([control_url.clone()]).filter_map(|url| port_of(&url)).collect();
-        accept_task.spawn(accept(self.0, Arc::new(Site { ports, ui: Ui::new(Some(&control_url)) }), actions));
+        tasks.spawn(accept(self.0, Arc::new(Site { ports, ui: Ui::new(Some(&control_url)) }), actions));
         // `/leader` requests must not block the loop, because an election may depend on a later
         // request, such as `/heal`.
         let mut leader_waiters: Vec<Responder> = Vec::new();
         let mut restarts: Vec<Restart> = Vec::new();
         let state = |cluster: &Cluster, restarts: &[Restart]| {
-            let mut state = json!({ "members": member_states(cluster, restarts) });
+            let mut state = json!({
+                "members": member_states(cluster, restarts),
+                "responses_to_lose": cluster.responses_to_lose(),
+                "watches_disconnected": cluster.watches_disconnected(),
+            });
+            if chaos.is_some() {
+                state["chaos_steps"] = chaos_steps.load(Ordering::Relaxed).into();
+            }
             if let Some(stats) = stats {
                 state["writes"] = stats.to_json();
             }
@@ -99,8 +117,13 @@ impl ControlServer {
                             }
                         }
                         match action.apply(cluster, &restarts).await {
-                            Ok(None) => respond(responder, Ok(state(cluster, &restarts))),
-                            Ok(Some(starting)) => restarts.push(Restart { members, starting, responder }),
+                            Ok(Outcome::Done) => respond(responder, Ok(state(cluster, &restarts))),
+                            Ok(Outcome::NewLeader(leader)) => {
+                                let mut state = state(cluster, &restarts);
+                                state["leader"] = leader.into();
+                                respond(responder, Ok(state));
+                            }
+                            Ok(Outcome::Starting(starting)) => restarts.push(Restart { members, starting, responder }),
                             Err(error) => respond(responder, Err(error)),
                         }
                     }
@@ -111,6 +134,28 @@ impl ControlServer {
                     }
                 }
             }
+        }
+    }
+}
+
+/// Submits the steps of a chaos schedule, round after round, and counts them in `finished`.
+async fn run_chaos(steps: Vec<Step>, actions: mpsc::Sender<PendingAction>, finished: Arc<AtomicU64>) {
+    for round in 1_u64.. {
+        let mut previous = Duration::ZERO;
+        for step in &steps {
+            tokio::time::sleep(step.at - previous).await;
+            previous = step.at;
+            print_error(&format!("chaos: round {round} {step}"));
+            for _ in 0..CHAOS_ATTEMPTS_MAX {
+                let action = Action::parse(&Method::POST, step.path, step.body.to_string().as_bytes());
+                let action = action.expect("a schedule contains only valid requests");
+                let Err(HttpError(code, text)) = submit(action, &actions).await else { break };
+                print_error(&format!("chaos: {} failed: {text}", step.path));
+                if code != StatusCode::SERVICE_UNAVAILABLE {
+                    break;
+                }
+            }
+            finished.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -154,6 +199,17 @@ impl HttpError {
     }
 }
 
+impl From<FaultError> for HttpError {
+    fn from(error: FaultError) -> Self {
+        let code = match error {
+            FaultError::NoQuorum | FaultError::Unconfirmed(_) => StatusCode::SERVICE_UNAVAILABLE,
+            FaultError::LeaseNotFound(_) => StatusCode::NOT_FOUND,
+            _ => StatusCode::CONFLICT,
+        };
+        Self(code, error.to_string())
+    }
+}
+
 /// A parsed control request.
 #[derive(Debug, PartialEq)]
 enum Action {
@@ -168,13 +224,15 @@ enum Action {
     Partition(Vec<Vec<usize>>),
     Cut(usize, usize),
     Heal,
+    Client(ClientFault),
 }
 
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum MemberNumbers {
-    One(usize),
-    Several(Vec<usize>),
+/// The result of a successful action.
+enum Outcome {
+    Done,
+    NewLeader(usize),
+    /// A restart has begun. The future resolves when the members are ready.
+    Starting(StartFuture),
 }
 
 #[derive(Deserialize)]
@@ -185,8 +243,10 @@ struct Skew {
 
 impl Action {
     fn parse(method: &Method, path: &str, body: &[u8]) -> Result<Self, HttpError> {
-        let unknown =
-            || HttpError(StatusCode::NOT_FOUND, format!("unknown route {method} {path}; available routes: {PATHS}"));
+        let unknown = || {
+            let text = format!("unknown route {method} {path}; available routes: {PATHS}, {}", client_faults::PATHS);
+            HttpError(StatusCode::NOT_FOUND, text)
+        };
         if method == Method::GET {
             return match path {
                 "/state" => Ok(Self::State),
@@ -194,13 +254,7 @@ impl Action {
                 _ => Err(unknown()),
             };
         }
-        let numbers = || {
-            let numbers = parse_body(body, "a member's number, or a list such as [0,1]")?;
-            Ok(match numbers {
-                MemberNumbers::One(number) => vec![number],
-                MemberNumbers::Several(numbers) => numbers,
-            })
-        };
+        let numbers = || parse_body(body, "a member's number, or a list such as [0,1]").map(MemberNumbers::into_vec);
         match path {
             _ if method != Method::POST => Err(unknown()),
             "/kill" => numbers().map(Self::Kill),
@@ -218,7 +272,10 @@ impl Action {
             "/partition" => parse_body(body, "groups of member numbers, such as [[0],[1,2]]").map(Self::Partition),
             "/cut" => parse_body(body, "two member numbers, such as [0,1]").map(|(from, to)| Self::Cut(from, to)),
             "/heal" => Ok(Self::Heal),
-            _ => Err(unknown()),
+            _ => {
+                let fault = ClientFault::parse(path, body).ok_or_else(unknown)?;
+                fault.map(Self::Client).map_err(|shape| HttpError::bad_request(invalid_body_message(shape)))
+            }
         }
     }
 
@@ -234,6 +291,7 @@ impl Action {
             Self::Skew(number, _) => vec![*number],
             Self::Partition(groups) => groups.concat(),
             Self::Cut(from, to) => vec![*from, *to],
+            Self::Client(fault) => fault.members(),
         }
     }
 
@@ -242,9 +300,8 @@ impl Action {
         matches!(self, Self::Kill(_) | Self::Stop(_) | Self::Restart(_))
     }
 
-    /// Applies the action. For a restart, returns a future that resolves when the members are
-    /// ready.
-    async fn apply(self, cluster: &mut Cluster, restarts: &[Restart]) -> Result<Option<StartFuture>, HttpError> {
+    /// Applies the action.
+    async fn apply(self, cluster: &mut Cluster, restarts: &[Restart]) -> Result<Outcome, HttpError> {
         let last = cluster.size() - 1;
         if let Some(number) = self.members().into_iter().find(|number| *number > last) {
             return Err(HttpError::bad_request(format!("there is no member {number}; the last one is {last}")));
@@ -264,7 +321,7 @@ impl Action {
             Self::Restart(mut numbers) => {
                 // A removed member cannot rejoin.
                 numbers.retain(|&number| !cluster.member(number).is_removed());
-                return restart(cluster, &numbers, restarts).await.map(Some);
+                return restart(cluster, &numbers, restarts).await.map(Outcome::Starting);
             }
             Self::Pause(numbers) => {
                 for number in numbers {
@@ -279,8 +336,9 @@ impl Action {
             }
             Self::Cut(from, to) => cluster.cut(from, to),
             Self::Heal => cluster.heal(),
+            Self::Client(fault) => return Ok(fault.apply(cluster).await?.map_or(Outcome::Done, Outcome::NewLeader)),
         }
-        Ok(None)
+        Ok(Outcome::Done)
     }
 }
 
@@ -351,6 +409,9 @@ fn member_states(cluster: &Cluster, restarts: &[Restart]) -> Vec<Value> {
             "state": state,
             "leads": member.is_leading(),
             "cut": cut,
+            "slow_disk_seconds": member.disk_delay().as_secs_f64(),
+            "slow_responses_seconds": member.response_delay().as_secs_f64(),
+            "disk_full": member.is_disk_full(),
         })
     });
     members.collect()
@@ -447,6 +508,11 @@ async fn handle_request(
     let body =
         body.map_err(|error| HttpError::bad_request(format!("cannot read the request body: {error}")))?.to_bytes();
     let action = Action::parse(&parts.method, parts.uri.path(), &body)?;
+    submit(action, actions).await
+}
+
+/// Queues an action and waits for its result.
+async fn submit(action: Action, actions: &mpsc::Sender<PendingAction>) -> Result<Value, HttpError> {
     let (responder, receiver) = oneshot::channel();
     let shutting_down = || HttpError(StatusCode::SERVICE_UNAVAILABLE, "the cluster is shutting down".to_owned());
     actions.send((action, responder)).await.map_err(|_| shutting_down())?;
@@ -468,6 +534,25 @@ mod tests {
         );
         for origin in ["http://127.0.0.1:7002", "http://example.com:7000", "http://localhost", "null", ""] {
             assert!(!is_trusted_origin(origin), "{origin}");
+        }
+    }
+
+    #[test]
+    fn chaos_schedules_are_valid_and_use_every_fault() {
+        let routes = format!("{PATHS} {}", client_faults::PATHS);
+        for (seed, size) in (0..70).zip((1..=7).cycle()) {
+            let steps = Schedule::new(seed, size, Duration::from_secs(1)).steps;
+            for step in &steps {
+                let action = Action::parse(&Method::POST, step.path, step.body.to_string().as_bytes()).unwrap();
+                assert!(action.members().iter().all(|&number| number < size), "{step}");
+            }
+            let is_unused = |word: &&str| word.starts_with('/') && steps.iter().all(|step| step.path != *word);
+            let unused: Vec<_> = routes.split([' ', ',', ';']).filter(is_unused).collect();
+            let expected = match size {
+                1 => "/state /leader /partition /cut /heal /change-leader /clear",
+                _ => "/state /leader /clear",
+            };
+            assert_eq!(unused.join(" "), expected);
         }
     }
 

@@ -1,17 +1,21 @@
 //! `kelson dev`: runs a local cluster for development and tests. The members keep their data in
 //! memory by default, and exit with the parent process.
 
+mod chaos;
+mod client_faults;
 mod control;
 mod writer;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kelson::Config;
-use kelson::config::{self, LogLevel, Parsed, suggest};
+use kelson::config::{self, LogLevel, Parsed, go_parse, suggest};
 use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
 
@@ -21,6 +25,7 @@ use crate::common::report_config_error;
 use crate::console::{print, print_error, write_stdout};
 use crate::process::startup::{block_on, init_log};
 use crate::process::{parent_watch, signals};
+use chaos::Schedule;
 use control::ControlServer;
 use writer::WriteStats;
 
@@ -30,13 +35,20 @@ const MEMBERS_MAX: usize = 7;
 /// The default size with `--ui`: the smallest cluster that tolerates one failure.
 const DEMO_MEMBERS: usize = 3;
 
+/// The default and the valid range of `--chaos-interval`.
+const CHAOS_INTERVAL: Duration = Duration::from_secs(1);
+const CHAOS_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(3600);
+
+/// The flags that the server's parser does not know.
+const OWN_FLAGS: [&str; 4] = ["members", "ui", "chaos", "chaos-interval"];
+
 /// The prefix of the server's error for an unknown flag.
 const UNKNOWN_FLAG: &str = "flag provided but not defined: -";
 
 /// The `dev` command.
 pub const COMMAND: Command = Command {
     name: "dev",
-    usage: "[--members N] [--ui]",
+    usage: "[--members N] [--ui] [--chaos SEED]",
     long: "Runs a local cluster for development and tests: in memory, on free ports, until the parent process
 exits. Prints one line of JSON with the client endpoints and the URL of the fault injection API.
 
@@ -49,6 +61,8 @@ Server flags are also accepted; see kelson server --help.",
             "Write continuously, and print the URL of a page that tracks the writes while you kill, pause or \
              partition members.",
         ),
+        option("chaos", "SEED", "Inject all faults on a schedule drawn from this number. The same seed replays it."),
+        option("chaos-interval", "DURATION", "Time between the faults of --chaos. Default: 1s"),
         option("data-dir", "DIR", "Store the members' data in this directory instead of in memory."),
         option("cors", "LIST", "Web origins that may send requests, or * for all. Default: only the status page"),
     ],
@@ -67,7 +81,7 @@ const PER_MEMBER_FLAGS: [&str; 7] = [
     "initial-cluster-state",
 ];
 
-/// Runs `kelson dev [--members N] [--ui] [flags]`.
+/// Runs `kelson dev [--members N] [--ui] [--chaos SEED] [flags]`.
 ///
 /// Data is persisted only with `--data-dir`, ports are ephemeral unless specified, and the
 /// environment is ignored. Prints one line of JSON to stdout, with the client endpoints and the
@@ -76,6 +90,10 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
     let is_demo = take_ui(&mut args);
     let size = match take_members(&mut args, if is_demo { DEMO_MEMBERS } else { 1 }) {
         Ok(size) => size,
+        Err(error) => return report_error(&error),
+    };
+    let chaos = match take_chaos(&mut args, size) {
+        Ok(chaos) => chaos,
         Err(error) => return report_error(&error),
     };
     let is_inserted = insert_advertise_flag(&mut args);
@@ -103,19 +121,18 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
                 () = parent_exit => "the parent process exited",
             }
         };
-        serve(config, size, is_demo, given.contains("cors"), shutdown_signal).await
+        serve(config, size, is_demo, chaos.as_ref(), given.contains("cors"), shutdown_signal).await
     })
 }
 
-/// Reports an argument error. Adds typo suggestions for `--members` and `--ui`, which the server's
-/// parser does not know.
+/// Reports an argument error. Adds typo suggestions for [`OWN_FLAGS`].
 fn report_error(error: &config::Error) -> ExitCode {
     if let config::Error::Usage(text) = error
         && let Some(name) = text.strip_prefix(UNKNOWN_FLAG).filter(|name| !name.contains(' '))
     {
         return report_config_error(
             &COMMAND,
-            &config::Error::Usage(format!("{text}{}", suggest::did_you_mean(name, ["members", "ui"]))),
+            &config::Error::Usage(format!("{text}{}", suggest::did_you_mean(name, OWN_FLAGS))),
         );
     }
     report_config_error(&COMMAND, error)
@@ -127,6 +144,7 @@ async fn serve(
     mut config: Config,
     size: usize,
     is_demo: bool,
+    chaos: Option<&Schedule>,
     has_cors_flag: bool,
     shutdown_signal: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
@@ -140,7 +158,7 @@ async fn serve(
         config.cors = vec![url.clone()];
     }
     let data_dir = config.data_dir.clone();
-    let builder = Cluster::builder().config(|template| *template = config);
+    let builder = Cluster::builder().seed(chaos.map_or(0, |chaos| chaos.seed)).config(|template| *template = config);
     let builder = match data_dir {
         _ if size == 1 => builder.as_configured(),
         Some(directory) => builder.members(size).directory(directory),
@@ -153,7 +171,10 @@ async fn serve(
         }
         started => started.map_err(|error| error.to_string())?,
     };
-    if !print_endpoints(&cluster.endpoints(), &url) {
+    if let Some(schedule) = chaos {
+        print_error(&schedule.to_string());
+    }
+    if !print_endpoints(&cluster.endpoints(), &url, chaos) {
         // The parent may have exited before this process could record its PID.
         tracing::warn!("stdout was closed before the endpoints were printed; exiting");
         return Ok(());
@@ -170,7 +191,7 @@ async fn serve(
             signals::finish_or_exit(cluster.shutdown(), std::future::ready(())).await;
             Ok(())
         }
-        reason = control.serve(&mut cluster, stats.as_deref()) => {
+        reason = control.serve(&mut cluster, stats.as_deref(), chaos) => {
             if size == 1 && cluster.member(0).server().was_removed() {
                 log_removal(&reason);
                 std::process::exit(0);
@@ -182,13 +203,16 @@ async fn serve(
 
 /// Prints the endpoints to stdout as one line of JSON. Returns false if the reader has closed the
 /// pipe.
-fn print_endpoints(endpoints: &[String], control: &str) -> bool {
-    let line = serde_json::json!({
+fn print_endpoints(endpoints: &[String], control: &str, chaos: Option<&Schedule>) -> bool {
+    let mut line = serde_json::json!({
         "endpoint": endpoints.first(),
         "endpoints": endpoints,
         "control": control,
         "pid": std::process::id(),
     });
+    if let Some(schedule) = chaos {
+        line["chaos"] = schedule.to_json();
+    }
     match write_stdout(&format!("{line}\n")) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => false,
         Err(error) => {
@@ -206,30 +230,53 @@ fn take_ui(args: &mut Vec<OsString>) -> bool {
     args.len() < original_len
 }
 
-/// Removes `--members N` or `--members=N` from the arguments and returns the cluster size.
+/// Removes `--members` from the arguments and returns the cluster size.
 fn take_members(args: &mut Vec<OsString>, default_size: usize) -> Result<usize, config::Error> {
-    let mut size = default_size;
+    let size = take_option(args, "members", &format!("a number from 1 to {MEMBERS_MAX}"), |value| {
+        value.parse::<usize>().ok().filter(|size| (1..=MEMBERS_MAX).contains(size))
+    })?;
+    Ok(size.unwrap_or(default_size))
+}
+
+/// Removes `--chaos` and `--chaos-interval` from the arguments and returns their schedule.
+fn take_chaos(args: &mut Vec<OsString>, size: usize) -> Result<Option<Schedule>, config::Error> {
+    let seed = take_option(args, "chaos", "a non-negative integer as its seed", |value| value.parse::<u64>().ok())?;
+    let interval = take_option(args, "chaos-interval", "a duration from 1ms to 1h", |value| {
+        go_parse::parse_duration(value).ok().filter(|interval| CHAOS_INTERVALS.contains(interval))
+    })?;
+    if seed.is_none() && interval.is_some() {
+        return Err(config::Error::Usage("--chaos-interval requires --chaos".into()));
+    }
+    Ok(seed.map(|seed| Schedule::new(seed, size, interval.unwrap_or(CHAOS_INTERVAL))))
+}
+
+/// Removes every `--name VALUE` and `--name=VALUE` from the arguments and returns the last value.
+/// `expected` describes the values that `parse` accepts.
+fn take_option<T>(
+    args: &mut Vec<OsString>,
+    name: &str,
+    expected: &str,
+    parse: impl Fn(&str) -> Option<T>,
+) -> Result<Option<T>, config::Error> {
+    let mut last = None;
     let mut index = 0;
     while index < args.len() {
         let text = args[index].to_string_lossy().into_owned();
         let flag = text.strip_prefix("--").or_else(|| text.strip_prefix('-')).unwrap_or_default();
         let value = match flag.split_once('=') {
-            Some(("members", value)) => value.to_owned(),
-            None if flag == "members" && index + 1 < args.len() => {
-                args.remove(index + 1).to_string_lossy().into_owned()
-            }
-            None if flag == "members" => String::new(),
+            Some((flag, value)) if flag == name => value.to_owned(),
+            None if flag == name && index + 1 < args.len() => args.remove(index + 1).to_string_lossy().into_owned(),
+            None if flag == name => String::new(),
             Some(_) | None => {
                 index += 1;
                 continue;
             }
         };
         args.remove(index);
-        size = value.parse().ok().filter(|size| (1..=MEMBERS_MAX).contains(size)).ok_or_else(|| {
-            config::Error::Usage(format!("--members takes a number from 1 to {MEMBERS_MAX}, not {value:?}"))
-        })?;
+        let invalid = || config::Error::Usage(format!("--{name} takes {expected}, not {value:?}"));
+        last = Some(parse(&value).ok_or_else(invalid)?);
     }
-    Ok(size)
+    Ok(last)
 }
 
 /// Inserts `--advertise-client-urls` if only `--listen-client-urls` is given, and returns true if
@@ -304,6 +351,16 @@ mod tests {
         assert_eq!((dev.data_dir, dev.listen_peer_urls), (config.data_dir.clone(), config.listen_peer_urls.clone()));
         assert!(apply_dev_defaults(config.clone(), &BTreeSet::from(["name"]), 3).is_err());
         assert!(apply_dev_defaults(config, &BTreeSet::from(["wal-dir"]), 1).is_err());
+    }
+
+    #[test]
+    fn chaos_flags_are_validated() {
+        let take = |line: &str| take_chaos(&mut line.split(' ').map(OsString::from).collect(), 3);
+        let printed = take("--chaos-interval=0.25s --chaos 7").unwrap().unwrap().to_string();
+        assert!(printed.ends_with("kelson dev --members 3 --chaos 7 --chaos-interval 250ms"), "{printed}");
+        for line in ["--chaos", "--chaos x", "--chaos -1", "--chaos 7 --chaos-interval 0s", "--chaos-interval 1s"] {
+            assert!(take(line).unwrap_err().to_string().contains("--chaos"), "{line}");
+        }
     }
 
     #[test]
