@@ -1,29 +1,74 @@
-//! kelson is a replicated key-value store that implements etcd's v3 API. This crate is the library
-//! behind the `kelson` binary.
+//! kelson is a replicated key-value store that implements etcd's v3 API. This crate runs its
+//! members inside your application or your tests. It needs a [tokio] runtime.
 //!
-//! - [`testing`] starts real clusters inside a test and injects faults.
-//! - [`client`] is a small client for tests.
-//! - [`Server`] runs one member inside your program, configured by [`Config`].
+//! # In an application
 //!
-//! Members in one process are independent, except that they share
-//! [the memory limit](Config::memory_limit_bytes). [`Config::for_test`] keeps all data in memory
-//! and picks a free port:
+//! [`Server::open_dir`] opens a durable member that listens on no port:
 //!
 //! ```
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-//! let server = kelson::Server::start(kelson::Config::for_test()).await?;
-//! println!("etcd clients can connect to {}", server.client_endpoint());
-//! assert_eq!(server.client().put("greeting", "hello").await?, 2); // the revision
-//! server.shutdown().await;
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let data_dir = "app-data";
+//! #   let temporary = tempfile::tempdir()?;
+//! #   let data_dir = temporary.path().join(data_dir);
+//!     let server = kelson::Server::open_dir(data_dir).await?;
+//!     let client = server.client();
+//!     client.put("greeting", "hello").await?; // on disk when this returns
+//!     assert_eq!(client.get("greeting").await?.unwrap().value, "hello");
+//!     server.shutdown().await;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! The built-in [`client`] is minimal. For the whole API, including locks, elections and
+//! authentication, use [etcd-client](https://docs.rs/etcd-client) on [`Server::channel`]. That
+//! crate needs `protoc` to build.
+//!
+//! ```toml
+//! etcd-client = { version = "0.21", features = ["raw-channel"] }
+//! tokio = { version = "1", features = ["macros", "rt"] }
+//! ```
+//!
+//! ```ignore
+//! let channel = etcd_client::Channel::Tonic(server.channel());
+//! let mut client = etcd_client::Client::from_channel(channel, None).await?;
+//! client.put("greeting", "hello", None).await?;
+//! ```
+//!
+//! | Task | API |
+//! |---|---|
+//! | Change settings, open ports or form a cluster | [`Config::embedded`], [`Server::start`] |
+//! | Follow the member's role, leader and readiness | [`Server::status`], [`Server::subscribe`] |
+//! | Handle a failed disk or a corrupt file | [`Server::failed`] |
+//! | See the member's log | Install a [tracing] subscriber |
+//!
+//! Each member has its own threads and memory limit, and a failure stops only that member. The
+//! repository has a guide in `docs/src/embedding.md` and two applications in `examples/`.
+//!
+//! # In tests
+//!
+//! [`testing`] starts real clusters in memory, on free ports, and injects faults:
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut cluster = kelson::testing::Cluster::start(3).await?;
+//! let client = cluster.client();
+//! client.put("greeting", "hello").await?;
+//! cluster.kill(cluster.leader().await).await;
+//! assert_eq!(client.get("greeting").await?.unwrap().value, "hello");
 //! # Ok(())
-//! # })
 //! # }
 //! ```
 //!
-//! Tests need none of the default features. `default-features = false` shortens the build by
-//! leaving out TLS, the JSON gateway, object stores and the on-disk checkpoint. Using one of those
-//! then returns an error that names the missing feature.
+//! For one in-memory member, pass [`Config::for_test`] to [`Server::start`]. Any etcd client can
+//! connect to its [`Server::client_endpoint`].
+//!
+//! # Features
+//!
+//! The examples above need none of the default features. `default-features = false` shortens the
+//! build by leaving out TLS, the JSON gateway and object stores. Using one of those then returns an
+//! error that names the missing feature.
 //!
 //! Items that are hidden from this documentation serve kelson's own binary and tests, and may
 //! change without notice. `ARCHITECTURE.md` describes the design.
@@ -67,4 +112,4 @@ pub use bootstrap::restore;
 #[doc(hidden)]
 pub use compat::{cipher, corrupt, rpc};
 pub use config::Config;
-pub use embed::{Error, Server};
+pub use embed::{Error, Role, Server, Status, Subscription};

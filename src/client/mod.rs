@@ -1,7 +1,8 @@
 //! A small typed client for tests and for programs that embed a member. It covers keys, watches,
 //! leases and transactions.
 //!
-//! It is not meant for remote clusters: it has no TLS, authentication or retries.
+//! It has no TLS, authentication, locks, elections or retries. Applications should use the
+//! `etcd-client` crate on [`Server::channel`](crate::Server::channel).
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -14,7 +14,7 @@ const CONNECTIONS_MAX: usize = 64;
 /// The channels to one member, one per runtime. A channel works only while the runtime that created
 /// it is running.
 pub struct ChannelPool {
-    endpoint: Endpoint,
+    factory: Box<dyn Fn() -> Channel + Send + Sync>,
     // Oldest first.
     connections: Mutex<Vec<(Id, Channel)>>,
 }
@@ -22,7 +22,12 @@ pub struct ChannelPool {
 impl ChannelPool {
     /// Creates an empty pool.
     pub fn new(endpoint: Endpoint) -> Arc<Self> {
-        Arc::new(Self { endpoint, connections: Mutex::default() })
+        Self::with_factory(move || endpoint.connect_lazy())
+    }
+
+    /// Creates an empty pool that gets its channels from `factory`.
+    pub fn with_factory(factory: impl Fn() -> Channel + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { factory: Box::new(factory), connections: Mutex::default() })
     }
 
     /// Returns the channel for the current runtime.
@@ -35,7 +40,7 @@ impl ChannelPool {
         if connections.len() == CONNECTIONS_MAX {
             connections.remove(0);
         }
-        let channel = self.endpoint.connect_lazy();
+        let channel = (self.factory)();
         connections.push((runtime, channel.clone()));
         channel
     }

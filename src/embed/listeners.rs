@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 
+use super::in_process::Backlog;
 use super::lifecycle_log::{self, TrafficKind};
 use super::{Error, Server};
 use crate::api::probe::ListenerHandler;
@@ -35,9 +36,21 @@ pub(super) struct Listeners {
     closed: channel::Sender<bool>,
     // Taken by `join`.
     accept_tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// The in-process listener. Only the client group has one.
+    pub(super) pipes: Option<Arc<Backlog>>,
 }
 
 impl Listeners {
+    /// Takes ownership of a listener's accept loop.
+    pub(super) fn add(&self, accept_task: JoinHandle<()>) {
+        self.accept_tasks.lock().push(accept_task);
+    }
+
+    /// Returns a flag that `close` sets.
+    pub(super) fn watch_closed(&self) -> channel::Receiver<bool> {
+        self.closed.subscribe()
+    }
+
     /// Stops accepting, and closes each connection once its in-flight calls finish.
     pub(super) fn close(&self) {
         self.closed.send_replace(true);
@@ -112,7 +125,7 @@ impl Server {
         Ok(())
     }
 
-    /// Opens the client ports.
+    /// Opens the client ports and the in-process listener.
     pub(super) fn listen_for_clients(
         &mut self,
         config: &Config,
@@ -155,6 +168,7 @@ impl Server {
             let io_threads = self.io_threads.clone();
             self.spawn_accept_loop(bound, &io_threads, handler, options);
         }
+        self.listen_in_process(config, TrafficCounters { received, sent, per_connection: None });
         Ok(())
     }
 
@@ -164,7 +178,7 @@ impl Server {
     }
 
     /// Returns the options of a plaintext client listener.
-    fn base_options(&self, config: &Config, conn_limit: &ConnLimit) -> listener::Options {
+    pub(super) fn base_options(&self, config: &Config, conn_limit: &ConnLimit) -> listener::Options {
         listener::Options {
             max_concurrent_streams: config.max_concurrent_streams,
             keepalive_interval: config.grpc_keepalive_interval,
@@ -195,13 +209,13 @@ impl Server {
             // Accept off the Raft thread, so that a connection flood cannot stall Raft.
             Side::Peer => (&self.peer_listeners, self.io_threads.offload_handle()),
         };
-        let accept = listener::accept(bound, io_threads.clone(), handler, options, listeners.closed.subscribe());
+        let accept = listener::accept(bound, io_threads.clone(), handler, options, listeners.watch_closed());
         let task = thread.spawn(async move {
             if let Err(error) = accept.await {
                 tracing::error!(%error, "listener failed");
             }
         });
-        listeners.accept_tasks.lock().push(task);
+        listeners.add(task);
     }
 }
 
@@ -209,8 +223,11 @@ impl Server {
 /// creates files.
 ///
 /// # Errors
-/// Fails if an address cannot be resolved or bound.
+/// Fails if an address cannot be resolved or bound, or if a member with peers has no listeners.
 pub(super) fn check_available(config: &Config) -> Result<(), Error> {
+    if config.initial_cluster.len() > 1 && config.listen_peer_urls.is_empty() && config.listen_client_urls.is_empty() {
+        return Err(Error::Initial("initial_cluster names other members, but listen_peer_urls is empty".into()));
+    }
     let others = config.listen_peer_urls.iter().chain(&config.listen_metrics_urls);
     let mut addresses = others.map(|url| with_url_context(url, url.peer_address())).collect::<Result<Vec<_>, _>>()?;
     addresses.extend(client_ports(config)?.into_iter().map(|port| port.address));

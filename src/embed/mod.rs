@@ -5,10 +5,12 @@
 //! embedding programs can run any number of independent members.
 
 mod error;
+mod in_process;
 mod lifecycle_log;
 mod listeners;
 mod memory_report;
 mod pause;
+mod status;
 mod storage_guard;
 mod tasks;
 
@@ -52,6 +54,7 @@ use tasks::Tasks;
 pub(crate) use crate::bootstrap::recover::MemoryDisk;
 pub use error::Error;
 pub(crate) use pause::PauseGuard;
+pub use status::{Role, Status, Subscription};
 
 /// Time allowed for leadership transfer at shutdown. After that the member stays in Raft while
 /// calls drain, and the peers elect a new leader themselves.
@@ -439,7 +442,7 @@ impl Server {
         }
     }
 
-    /// Returns a URL that a client on this machine can use.
+    /// Returns a URL that a client on this machine can use. It is empty without a client listener.
     pub fn client_endpoint(&self) -> String {
         self.endpoints.first().cloned().unwrap_or_default()
     }
@@ -449,8 +452,12 @@ impl Server {
         &self.endpoints
     }
 
-    /// Returns a client for this member. The client does not support TLS.
+    /// Returns a client for this member. It connects to [`Server::client_endpoint`] if that is an
+    /// `http://` URL, and otherwise uses [`Server::channel`].
     pub fn client(&self) -> Client {
+        if !self.client_endpoint().starts_with("http://") {
+            return self.in_process_client();
+        }
         Client::connect(&self.client_endpoint()).expect("a member's own address is a URL")
     }
 

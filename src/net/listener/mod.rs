@@ -4,6 +4,8 @@
 //! `embed` starts an [`accept`] loop for each socket, and `serve` wires up the per-connection
 //! limits of this directory.
 
+pub mod pipe;
+
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -118,7 +120,7 @@ pub struct Options {
 
 /// Everything needed to serve one connection.
 struct ConnContext<H> {
-    /// The remote address; `None` for a Unix socket.
+    /// The remote address; `None` for a Unix socket or a pipe.
     address: Option<SocketAddr>,
     executor: ConnExecutor,
     handler: H,
