@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 CARGO_ARGUMENTS = {
     "kelson": "build --release",
     "load": "bench --bench load --no-run",
+    "embedded": "bench --bench embedded --no-run",
     "jepsen": "build --manifest-path jepsen/Cargo.toml",
 }
 
@@ -22,6 +24,14 @@ def build(target: str) -> Path:
         if done.returncode == 0 and message.get("executable") and message["target"]["name"] == target:
             return Path(message["executable"])
     sys.exit(f"error: cargo did not build {target}")
+
+
+def build_embedded_etcd() -> Path:
+    path = REPOSITORY / "target/embedded-etcd"
+    command = ["go", "-C", str(REPOSITORY / "benches/embedded/etcd"), "build", "-o", str(path)]
+    if not shutil.which("go") or subprocess.run(command, check=False).returncode != 0:
+        sys.exit("error: cannot build the embedded etcd; install Go, or pass --no-etcd")
+    return path
 
 
 def etcd(tool: str = "etcd") -> Path:

@@ -19,18 +19,21 @@ def prepare(options: Options) -> tuple[dict[str, Path], dict[str, str]]:
     """Builds the missing programs. Returns the servers' binaries and the setup of the run."""
     options.directory.mkdir(parents=True, exist_ok=True)
     servers, setup = {}, {"hardware": host.describe(options.directory)}
-    if not options.no_etcd:
+    is_embedded = options.command == "embedded"
+    if not options.no_etcd and is_embedded:
+        servers["etcd"] = binaries.build_embedded_etcd()
+    elif not options.no_etcd:
         servers["etcd"] = binaries.etcd()
         setup["etcd version"] = host.run(servers["etcd"], "--version").split()[2]
     if options.before:
         servers["before"] = options.before
     if options.command == "siege":
         options.jepsen = options.jepsen or binaries.build("jepsen")
-    else:
+    elif not is_embedded:
         options.load = options.load or binaries.build("load")
         setup["load generator build"] = binaries.fingerprint(options.load)
     # Last, because `cargo bench` also writes target/release/kelson, with the features of tests.
-    servers["kelson"] = options.kelson or binaries.build("kelson")
+    servers["kelson"] = options.kelson or binaries.build("embedded" if is_embedded else "kelson")
     return servers, setup
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from ..results import Samples
 from ..trial import Trial
-from . import background, catch_up, kubernetes, large, latency, migration, operations, scaling, siege, storage
+from . import background, catch_up, embedded, kubernetes, large, latency, migration, operations, scaling, siege, storage
 
 Section = Callable[[Trial], Samples]
 
@@ -26,6 +26,7 @@ COMMANDS: dict[str, dict[str, Section]] = {
     "large": {"store": large.store, "new-member": large.new_member},
     "restart": {"crashes": large.crashes},
     "recovery": {"snapshots": storage.large_snapshots, "live-migration": migration.live},
+    "embedded": {"calls": embedded.calls},
     "siege": {"each": siege.each, "together": siege.together, "one-core": siege.one_core},
     "profile": {"cpu": operations.basic, "operations": operations.extended, "kubernetes": kubernetes.fixed_rate},
 }
