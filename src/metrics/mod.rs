@@ -8,6 +8,7 @@
 //! Go runtime metrics are omitted. Other etcd metrics that do not apply are exported as zero (see
 //! `placeholders`).
 
+mod autopilot;
 mod exposition;
 mod grpc;
 mod history;
@@ -31,6 +32,7 @@ use crate::proto::etcdserverpb as pb;
 use memory::Memory;
 use process::Process;
 
+pub use autopilot::{Autopilot, AutopilotAction};
 pub use grpc::{Grpc, GrpcMethod, code_name};
 pub use history::{BucketCounts, History, INTERVAL as SAMPLE_INTERVAL};
 pub use memory::{MemoryPart, set_allocated};
@@ -51,6 +53,8 @@ pub struct Metrics {
     pub disk: Disk,
     /// Backups.
     pub backup: Backup,
+    /// Automatic repairs and leader placement.
+    pub autopilot: Autopilot,
     /// Leases.
     pub lease: Lease,
     /// Bytes to and from clients.
@@ -230,6 +234,7 @@ impl Metrics {
             prefixes: Prefixes::new(&registrar),
             disk: Disk::new(&registrar),
             backup: Backup::new(&registrar),
+            autopilot: Autopilot::new(&registrar),
             lease: Lease::new(&registrar),
             network: Network::new(&registrar),
             peers: Peers::new(&registrar),

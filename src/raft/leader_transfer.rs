@@ -1,5 +1,5 @@
 //! Leadership transfer (Raft thesis, §3.10): moves leadership without making clients wait for an
-//! election timeout. Used by `MoveLeader` and by graceful shutdown.
+//! election timeout. Used by `MoveLeader`, the autopilot and graceful shutdown.
 //!
 //! openraft sends the transfer request once and never cancels the transfer. The old leader sends no
 //! heartbeats and accepts no writes until there is a new leader. If the request is lost, or arrives
@@ -51,6 +51,7 @@ impl Node {
     /// Sends one transfer request and waits briefly. Returns the new leader, if there is one. A
     /// transfer cannot be cancelled, so the caller must keep retrying.
     async fn request_transfer(&self, to: u64) -> Result<Option<u64>, error::Error> {
+        self.record_transfer();
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error::Error::Fatal(error.to_string()))?;
         let me = self.identity.member_id;
         let mut leadership = self.leadership.subscribe();
@@ -59,6 +60,17 @@ impl Node {
             Ok(Ok(current)) => Ok(current.leader),
             Ok(Err(_)) | Err(_) => Ok(None),
         }
+    }
+
+    /// Records that a transfer is about to leave this member without a leader for a moment.
+    pub(super) fn record_transfer(&self) {
+        *self.transfer_seen_at.lock() = Some(self.meter().clock.now());
+    }
+
+    /// Returns true if a transfer has started and its time limit has not passed.
+    pub(crate) fn has_recent_transfer(&self) -> bool {
+        let age = self.transfer_seen_at.lock().and_then(|at| self.meter().clock.now().checked_sub(at));
+        age.is_some_and(|age| age < self.election_timeout() * TRANSFER_ELECTION_TIMEOUTS)
     }
 
     /// Transfers leadership before a shutdown, if this member is the leader. Tries the active

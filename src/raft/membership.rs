@@ -30,6 +30,7 @@ use super::{Leadership, Node, error};
 use crate::base::mutants::{Mutant, planted};
 use crate::config::{Url, ids};
 use crate::logging::field_list;
+use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::{LogId, MemberInfo, Membership};
 use crate::proto::{etcdserverpb as pb, peer};
 
@@ -137,6 +138,14 @@ pub struct AppliedChange {
     pub added: Option<pb::Member>,
     /// Log index of the change.
     pub index: u64,
+}
+
+/// The member that [`Node::substitute`] brings in.
+pub(crate) enum Incoming {
+    /// A new learner, under a new ID.
+    New(MemberInfo),
+    /// The learner with this ID, which becomes a voter.
+    Promoted(u64),
 }
 
 impl Node {
@@ -247,7 +256,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the change is rejected or cannot be replicated.
-    pub(super) async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
+    pub(crate) async fn change_as_leader(&self, change: Change) -> Result<Option<AppliedChange>, ChangeError> {
         if !self.is_leader() {
             return Ok(None);
         }
@@ -290,6 +299,49 @@ impl Node {
         };
         self.await_applied_index(index).await?;
         Ok(Some(AppliedChange { added, index }))
+    }
+
+    /// Returns the log ID of the applied membership, or `None` while it is joint.
+    pub(crate) fn membership_id(&self) -> Option<LogId> {
+        let applied = self.applier.cluster_members();
+        applied.membership.log_id().filter(|_| !is_joint(applied.membership.membership()))
+    }
+
+    /// Removes `outgoing` and brings in `incoming` in a single change, so that no leader ever finds
+    /// one done without the other. The caller has validated the change against the membership at
+    /// `base`; etcd's checks do not apply.
+    ///
+    /// Returns the incoming member's ID once the change is certain to complete. Returns `None`, with
+    /// nothing changed, if this member is not the leader or the membership is no longer at `base`.
+    ///
+    /// # Errors
+    /// Fails if the outcome is unknown.
+    pub(crate) async fn substitute(
+        &self,
+        base: LogId,
+        outgoing: Option<u64>,
+        incoming: Incoming,
+    ) -> Result<Option<u64>, error::Error> {
+        let _guard = self.membership_lock.lock().await;
+        if self.await_stable_membership().await? != Some(base) {
+            return Ok(None);
+        }
+        let (id, addition) = match incoming {
+            Incoming::New(info) => {
+                let id = self.new_member_id(&info.peer_urls, &self.members());
+                (id, ChangeMembers::AddNodes(BTreeMap::from([(id, info)])))
+            }
+            Incoming::Promoted(id) => {
+                self.allow_log_revert(id, false).await;
+                (id, ChangeMembers::AddVoterIds(BTreeSet::from([id])))
+            }
+        };
+        let mut changes = vec![addition];
+        changes.extend(outgoing.map(|outgoing| self.removal_of(outgoing)));
+        Ok(match self.write_membership(ChangeMembers::Batch(changes), base).await? {
+            WriteOutcome::Applied(_) | WriteOutcome::Joint(_) => Some(id),
+            WriteOutcome::Rejected => None,
+        })
     }
 
     /// Updates the promotion metrics as etcd does: on the leader, labelled with the client-facing
@@ -455,7 +507,6 @@ impl Node {
 
     fn check_remove(&self, members: &[pb::Member], id: u64) -> Result<ChangeMembers<u64, MemberInfo>, Error> {
         let member = find_member(members, id)?;
-        let is_voter = self.voters().contains(&id);
         let others: Vec<_> = members.iter().filter(|other| !other.is_learner && other.id != id).collect();
         if !member.is_learner {
             if others.is_empty() {
@@ -473,8 +524,12 @@ impl Node {
                 })?;
             }
         }
+        Ok(self.removal_of(id))
+    }
+
+    fn removal_of(&self, id: u64) -> ChangeMembers<u64, MemberInfo> {
         let ids = BTreeSet::from([id]);
-        Ok(if is_voter { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) })
+        if self.voters().contains(&id) { ChangeMembers::RemoveVoters(ids) } else { ChangeMembers::RemoveNodes(ids) }
     }
 
     /// Checks that a quorum remains after removing voter `id`.
@@ -536,7 +591,7 @@ impl Node {
     }
 
     /// Returns the voter IDs of the applied membership.
-    pub(super) fn voters(&self) -> BTreeSet<u64> {
+    pub(crate) fn voters(&self) -> BTreeSet<u64> {
         self.applier.cluster_members().membership.voter_ids().collect()
     }
 
@@ -603,6 +658,7 @@ impl Node {
                 }
                 match self.auto_promote(id).await {
                     Ok(WriteOutcome::Applied(_)) => {
+                        self.meter().metrics.autopilot.count(AutopilotAction::Promote);
                         tracing::info!(member = format!("{id:x}"), "promoted a new member to voter")
                     }
                     Ok(WriteOutcome::Joint(_) | WriteOutcome::Rejected) => {}
@@ -662,6 +718,11 @@ fn reflects_change(membership: &Membership, changes: &ChangeMembers<u64, MemberI
     match changes {
         ChangeMembers::AddVoterIds(ids) => ids.is_subset(voters),
         ChangeMembers::RemoveVoters(ids) => ids.is_disjoint(voters),
+        ChangeMembers::Batch(changes) => changes.iter().all(|change| match change {
+            ChangeMembers::AddNodes(nodes) => nodes.keys().all(|id| membership.get_node(id).is_some()),
+            ChangeMembers::RemoveNodes(ids) => ids.iter().all(|id| membership.get_node(id).is_none()),
+            change => reflects_change(membership, change),
+        }),
         // Other changes need no joint configuration.
         _ => false,
     }

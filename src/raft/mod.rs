@@ -30,6 +30,7 @@ pub mod state_machine;
 mod tests;
 pub mod transport;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -246,6 +247,10 @@ pub struct Node {
     handshake_received: tokio::sync::Notify,
     /// The reason why this member must exit, once there is one.
     exit_reason: channel::Sender<Option<String>>,
+    /// Clock time at which this member last took part in a leadership transfer.
+    transfer_seen_at: parking_lot::Mutex<Option<Duration>>,
+    /// The state of `autopilot`, whose type belongs to a higher layer.
+    pub(crate) autopilot: OnceLock<Box<dyn Any + Send + Sync>>,
     tasks: parking_lot::Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -333,6 +338,8 @@ impl Node {
             handshake_received: tokio::sync::Notify::new(),
             handshakes_done: channel::Sender::new(false),
             exit_reason: channel::channel(None).0,
+            transfer_seen_at: parking_lot::Mutex::new(None),
+            autopilot: OnceLock::new(),
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
         });

@@ -175,6 +175,10 @@ impl Node {
     /// # Errors
     /// Fails if the request is rejected or this member is stopping.
     pub async fn handle_vote(&self, request: peer::VoteRequest) -> Result<peer::VoteResponse, RequestError> {
+        if request.leadership_transfer {
+            // The candidate's request may overtake the old leader's announcement.
+            self.record_transfer();
+        }
         self.identity.check_term(request.vote.as_ref())?;
         let (pre_vote, from) = (request.pre_vote, request.envelope.map_or(0, |envelope| envelope.from));
         let request = codec::decode_vote_request(request)?;
@@ -199,6 +203,7 @@ impl Node {
     ) -> Result<peer::TransferLeaderResponse, RequestError> {
         self.identity.check_term(request.from_leader.as_ref())?;
         let request = codec::decode_transfer(request)?;
+        self.record_transfer();
         let result = self.raft.handle_transfer_leader(request).await;
         let refusal = match result.map_err(|error| Error::Fatal(error.to_string()))? {
             Ok(()) => String::new(),

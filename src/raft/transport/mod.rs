@@ -45,7 +45,7 @@ pub use connection::{CallError, MESSAGE_BYTES_MAX};
 pub use dial::{
     Dial, DialFuture, TcpDialer, connect, connect_from, connect_tcp, first_response_timeout, response_timeout,
 };
-pub use peer::{Peer, connection_to, fetch_members};
+pub use peer::{Peer, call_once, connection_to, fetch_members};
 
 /// The Raft group ID in every message. There is only one group.
 pub const GROUP: u32 = 0;

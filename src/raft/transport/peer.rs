@@ -517,12 +517,24 @@ pub async fn fetch_members(
     linearizable: bool,
     timeout: Duration,
 ) -> Result<peer::MembersResponse, CallError> {
+    call_once(dial, urls, &members_request(linearizable), timeout).await
+}
+
+/// Makes one call to the process at `urls`, on a new connection.
+///
+/// # Errors
+/// Fails if the process rejects the request or does not respond within `timeout`.
+pub async fn call_once<Q: UnaryRequest>(
+    dial: Arc<dyn Dial>,
+    urls: Vec<String>,
+    request: &Q,
+    timeout: Duration,
+) -> Result<Q::Response, CallError> {
     // Callers expect unreachable URLs, and log the failures that matter.
     let quiet_links = Links::default();
     quiet_links.set_quiet(true);
     let connection = new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links));
-    let request = members_request(linearizable);
-    tokio::time::timeout(timeout, connection.unary(&request)).await.unwrap_or_else(|_| {
+    tokio::time::timeout(timeout, connection.unary(request)).await.unwrap_or_else(|_| {
         Err(CallError::Unknown(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
     })
 }

@@ -1,5 +1,5 @@
 //! Server side of the peer protocol. Authenticates each message and dispatches it to
-//! `raft::peer_handler`, the lessor or the store.
+//! `raft::peer_handler`, the lessor, the autopilot or the store.
 
 mod lazy_decode;
 
@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::limits::slow_client::Reclaimable;
+use crate::autopilot;
 use crate::base::blocking::Pool;
 use crate::lease::Lessor;
 use crate::metrics::peers::PeerMetrics as Series;
@@ -402,6 +403,20 @@ impl peer_server::Peer for PeerService {
             self.admit(envelope, request.get_ref()).await?;
         }
         Ok(Response::new(self.node.handle_members(request.get_ref().linearizable).await))
+    }
+
+    async fn probe(&self, _: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeResponse>, Status> {
+        Ok(Response::new(autopilot::handle_probe(&self.node)))
+    }
+
+    async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinResponse>, Status> {
+        // The sender has no ID yet. The autopilot authenticates it by calling back.
+        Ok(Response::new(autopilot::handle_join(&self.node, request.into_inner()).await))
+    }
+
+    async fn report(&self, request: Request<peer::ReportRequest>) -> Result<Response<peer::ReportResponse>, Status> {
+        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+        Ok(Response::new(autopilot::handle_report(&self.node, request.get_ref())))
     }
 
     async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {

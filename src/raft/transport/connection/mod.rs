@@ -62,7 +62,8 @@ impl CallError {
     /// Returns true if the request or its response was lost, and false if the peer rejected the
     /// request.
     pub(super) fn is_transport_error(&self) -> bool {
-        const REJECTIONS: [Code; 5] = [
+        const REJECTIONS: [Code; 6] = [
+            Code::Unimplemented,
             Code::OutOfRange,
             Code::FailedPrecondition,
             Code::PermissionDenied,
@@ -114,6 +115,9 @@ unary_requests! {
     RemainingRequest "Remaining" peer::RemainingResponse;
     ChangeRequest "Change" peer::ChangeResponse;
     MembersRequest "Members" peer::MembersResponse;
+    ProbeRequest "Probe" peer::ProbeResponse;
+    JoinRequest "Join" peer::JoinResponse;
+    ReportRequest "Report" peer::ReportResponse;
     HashKvRequest "HashKv" crate::proto::etcdserverpb::HashKvResponse;
 }
 

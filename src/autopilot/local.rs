@@ -1,0 +1,183 @@
+//! The local member's autopilot state, shared by the driver and the RPC handlers. It is lost in a
+//! restart, which only restarts the timers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+
+use super::view::{Health, Member, Role, View};
+use crate::config::{Config, DEFAULT_REPLACE_DEAD_AFTER, Url};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::peer::ReportResponse;
+use crate::raft::Node;
+
+/// Maximum number of `Join` requests in progress.
+const JOINS_MAX: usize = 16;
+/// Rounds for which a poll by a member with flags, or a rejected `Join`, is remembered.
+const MEMORY_ROUNDS: u32 = 10;
+/// Time for which a member that gave up leadership because of its disk does not get it back.
+const DISK_COOLDOWN: Duration = Duration::from_secs(300);
+/// Silence after which a member that is not polled counts as unreachable. It covers two of the
+/// transport's round-trip probes.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+
+/// A member's autopilot flags.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// `--name`.
+    pub name: String,
+    /// `--self-heal`.
+    pub self_heal: bool,
+    /// `--spare`.
+    pub spare: bool,
+    /// `--replace-dead-after`, or `None` for the default. Zero means never.
+    pub replace_dead_after: Option<Duration>,
+    /// `--leader-priority`.
+    pub leader_priority: Option<u32>,
+    /// True if every peer listener requires a verified client certificate.
+    pub peers_have_certificates: bool,
+    /// The founding record, which `Probe` returns.
+    pub founders: Vec<u64>,
+}
+
+impl Settings {
+    /// Reads the settings from `config`.
+    pub fn new(config: &Config, founders: Vec<u64>) -> Self {
+        Self {
+            name: config.name.clone(),
+            self_heal: config.self_heal,
+            spare: config.spare,
+            replace_dead_after: Some(config.replace_dead_after).filter(|time| *time != DEFAULT_REPLACE_DEAD_AFTER),
+            leader_priority: config.leader_priority,
+            peers_have_certificates: config.peer_tls.trusted_ca_file.is_some()
+                && config.listen_peer_urls.iter().all(Url::is_tls),
+            founders,
+        }
+    }
+
+    pub(super) fn has_flags(&self) -> bool {
+        self.self_heal || self.spare || self.leader_priority.is_some()
+    }
+}
+
+/// Measurements and events. Times are clock times.
+#[derive(Default)]
+pub(super) struct Observations {
+    pub health: BTreeMap<u64, Health>,
+    pub fsync_micros: Option<u64>,
+    pub is_low_on_space: bool,
+    /// The last poll by a member with flags.
+    pub polled_at: Option<Duration>,
+    /// The last transfer because of the local disk.
+    pub disk_transfer_at: Option<Duration>,
+    pub join_refused_at: Option<Duration>,
+    pub join_refusal: String,
+}
+
+/// The autopilot state of one [`Node`].
+pub(super) struct Local {
+    pub settings: Settings,
+    pub observations: Mutex<Observations>,
+    /// Wakes the driver of a member without flags.
+    pub polled: Notify,
+    pub join_slots: Arc<Semaphore>,
+}
+
+impl Local {
+    /// Returns the state of `node`, which the first call creates from `settings`.
+    pub fn get_or_init(node: &Node, settings: impl FnOnce() -> Settings) -> &Self {
+        let state = node.autopilot.get_or_init(|| {
+            Box::new(Self {
+                settings: settings(),
+                observations: Mutex::default(),
+                polled: Notify::new(),
+                join_slots: Arc::new(Semaphore::new(JOINS_MAX)),
+            })
+        });
+        state.downcast_ref().expect("only this function sets the autopilot state")
+    }
+
+    pub fn of(node: &Node) -> &Self {
+        Self::get_or_init(node, Settings::default)
+    }
+}
+
+fn is_recent(node: &Node, time: Option<Duration>, age_max: Duration) -> bool {
+    time.is_some_and(|time| node.meter().clock.now().abs_diff(time) < age_max)
+}
+
+/// Returns true if this member, or one that polls it, has an autopilot flag.
+pub(super) fn is_enabled(node: &Node) -> bool {
+    let local = Local::of(node);
+    local.settings.has_flags()
+        || is_recent(node, local.observations.lock().polled_at, node.election_timeout() * MEMORY_ROUNDS)
+}
+
+/// Returns this member's own report.
+pub(super) fn report(node: &Node) -> ReportResponse {
+    let Local { settings, observations, .. } = Local::of(node);
+    let applied_index = node.status().applied_index;
+    let observed = observations.lock();
+    let has_refused = is_recent(node, observed.join_refused_at, node.election_timeout() * MEMORY_ROUNDS);
+    ReportResponse {
+        self_heal: settings.self_heal,
+        spare: settings.spare,
+        leader_priority: settings.leader_priority,
+        replace_dead_after_ms: settings.replace_dead_after.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
+        applied_index,
+        fsync_micros: observed.fsync_micros,
+        is_low_on_space: observed.is_low_on_space,
+        is_cooling_down: is_recent(node, observed.disk_transfer_at, DISK_COOLDOWN),
+        join_refusal: if has_refused { observed.join_refusal.clone() } else { String::new() },
+    }
+}
+
+/// Joins the applied membership with the results of the last round.
+pub(super) fn view(node: &Node) -> View {
+    let (status, voters) = (node.status(), node.voters());
+    let mut polled = Local::of(node).observations.lock().health.clone();
+    let members = node.members().into_iter().map(|member| {
+        let id = member.id;
+        let health = polled.remove(&id).unwrap_or_else(|| {
+            if id == status.member_id {
+                Health { is_reachable: true, report: report(node), ..Health::default() }
+            } else {
+                Health { is_reachable: has_responded(node, id, SILENCE_MAX), ..Health::default() }
+            }
+        });
+        let role = if voters.contains(&id) {
+            Role::Voter
+        } else if !member.is_learner {
+            Role::Joining
+        } else if health.report.spare || health.report.self_heal {
+            Role::Spare
+        } else {
+            Role::Learner
+        };
+        let has_acknowledged = node.replication_progress(id).1.is_some();
+        Member { id, name: member.name, peer_urls: member.peer_ur_ls, role, has_acknowledged, health }
+    });
+    View {
+        local_id: status.member_id,
+        leader: status.leader,
+        round: node.election_timeout(),
+        members: members.collect(),
+    }
+}
+
+/// Returns true if member `id` is connected and has responded to any call within `period`.
+pub(super) fn has_responded(node: &Node, id: u64, period: Duration) -> bool {
+    let peer = node.peers().get(id).filter(|peer| peer.connected_for().is_some());
+    peer.and_then(|peer| peer.time_since_response()).is_some_and(|silence| silence < period)
+}
+
+/// Returns the published attributes of the members that may return as spares.
+///
+/// Attributes outlive their member, and members publish no peer URLs. The leader adds those before
+/// it replaces a member, which tells that removal from an operator's.
+pub(super) fn reservations(node: &Node) -> Vec<pb::Member> {
+    node.store().members().into_iter().filter(|member| !member.peer_ur_ls.is_empty()).collect()
+}

@@ -1,0 +1,26 @@
+//! The autopilot: replaces members that lost their data, replaces dead voters with spares, and
+//! places the leader. It is idle unless some member has `--self-heal`, `--spare` or
+//! `--leader-priority`.
+//!
+//! Every member polls the others (`driver`) and builds a view of the cluster (`tracker`, `view`).
+//! Pure functions turn a view into a decision (`policy`, `admission`) and into a [`Status`]. Only
+//! the leader acts. `docs/src/internals/autopilot.md` has the safety argument.
+
+mod admission;
+mod client;
+mod driver;
+mod handlers;
+mod local;
+mod policy;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod tracker;
+mod view;
+
+pub use client::{Joined, Refusal, is_unimplemented, join, probe};
+pub use driver::{is_transferring, start, status};
+pub use handlers::{handle_join, handle_probe, handle_report};
+pub use local::Settings;
+pub use summary::{MemberStatus, Status};
+pub use view::Role;

@@ -1,0 +1,100 @@
+//! Describes a view for operators: the status page, `top`, `explain`, the log and the gauges.
+
+use super::policy;
+use super::view::{Member, Role, View};
+
+/// The cluster's condition, as one member sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    /// True if some member has an autopilot flag.
+    pub is_enabled: bool,
+    /// True if a majority of the voters is reachable.
+    pub has_quorum: bool,
+    /// The number of further voters that can fail without a loss of quorum.
+    pub failure_tolerance: usize,
+    /// All members, by ascending ID.
+    pub members: Vec<MemberStatus>,
+    /// One sentence for each condition that a repair waits for.
+    pub waiting_for: Vec<String>,
+    /// One sentence for each member whose release holds back features.
+    pub awaiting_upgrade: Vec<String>,
+}
+
+/// One member in a [`Status`]. The flags of an unreachable member are the last known ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// The member's ID.
+    pub id: u64,
+    /// The member's name. Empty until it first serves.
+    pub name: String,
+    /// The member's role.
+    pub role: Role,
+    /// True if the member responds to the local member.
+    pub is_reachable: bool,
+    /// `--self-heal`.
+    pub self_heal: bool,
+    /// `--leader-priority`.
+    pub leader_priority: Option<u32>,
+    /// True if the member's release has no autopilot.
+    pub needs_upgrade: bool,
+}
+
+pub(super) fn summarize(view: &View, is_enabled: bool) -> Status {
+    let members = view.members.iter().map(|member| MemberStatus {
+        id: member.id,
+        name: member.name.clone(),
+        role: member.role,
+        is_reachable: member.health.is_reachable,
+        self_heal: member.health.report.self_heal,
+        leader_priority: member.health.report.leader_priority,
+        needs_upgrade: member.health.needs_upgrade,
+    });
+    let outdated = view.members.iter().filter(|member| member.health.needs_upgrade);
+    Status {
+        is_enabled,
+        has_quorum: view.failure_tolerance().is_some(),
+        failure_tolerance: view.failure_tolerance().unwrap_or(0),
+        members: members.collect(),
+        waiting_for: if is_enabled { waiting_for(view) } else { Vec::new() },
+        awaiting_upgrade: outdated.map(|member| upgrade_notice(view, member)).collect(),
+    }
+}
+
+fn upgrade_notice(view: &View, member: &Member) -> String {
+    if view.leader == Some(member.id) {
+        format!("self-healing, spares and leader placement wait for the upgrade of the leader, {member}")
+    } else {
+        format!(
+            "member {member} needs an upgrade: it cannot heal itself, be a spare or be chosen as the leader, and \
+             repairs pause while it leads"
+        )
+    }
+}
+
+fn waiting_for(view: &View) -> Vec<String> {
+    let missing = view.with_role(Role::Voter).filter(|voter| !voter.health.is_reachable);
+    let missing: Vec<String> = missing.map(ToString::to_string).collect();
+    if view.failure_tolerance().is_none() && !missing.is_empty() {
+        return vec![format!(
+            "no quorum, so nothing is changed; a majority of the voters must run with their data. Missing: {}. If \
+             their data is lost, restart one intact member with --force-new-cluster, or restore a backup",
+            missing.join(", ")
+        )];
+    }
+    let repairs = view.members.iter().filter_map(|member| pending_repair(view, member));
+    let leader = view.leader.and_then(|id| view.member(id));
+    let refusal = leader.map(|leader| leader.health.report.join_refusal.clone()).filter(|reason| !reason.is_empty());
+    repairs.chain(refusal).collect()
+}
+
+fn pending_repair(view: &View, member: &Member) -> Option<String> {
+    if member.health.is_reachable || !policy::is_replaceable(view, member) {
+        return (member.role == Role::Joining).then(|| format!("member {member} votes once it has caught up"));
+    }
+    let next_step = match (view.grace_period(), policy::ready_spare(view)) {
+        (None, _) => "restart it, because --replace-dead-after is 0".to_owned(),
+        (Some(_), None) => "restart it, because no spare is ready".to_owned(),
+        (Some(grace_period), Some(spare)) => format!("spare {spare} replaces it after {grace_period:?}"),
+    };
+    Some(format!("member {member} is unreachable; {next_step}"))
+}
