@@ -62,8 +62,8 @@ impl MemoryBudget {
         (limit_bytes / self.divisor).clamp(self.bytes_min, self.bytes_max)
     }
 
-    /// Returns the budget in bytes under this process's memory limit, or the maximum if no limit
-    /// has been set yet.
+    /// Returns the budget in bytes under the current member's memory limit, or the maximum if no
+    /// limit has been set yet.
     #[inline]
     pub fn bytes(self) -> usize {
         usize::try_from(self.for_limit(mmap::memory_limit_bytes())).unwrap_or(usize::MAX)

@@ -4,22 +4,25 @@
 //! fault. Latency-sensitive threads then check first that the bytes are resident, and leave paging
 //! them in to another thread. While all files fit, these checks are skipped.
 //!
+//! Limits and sizes are those of the [current member](member_scope). The registry of files and the
+//! checksum epoch are shared: a new epoch only makes other members verify their records sooner.
+//!
 //! Called by `proto` for records in mapped files, and by the code that reads such records.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use rustix::param::page_size;
+
+use super::member_scope::{self, MemberScope};
+use super::os;
+
+pub use super::os::memory::{ResidentSet, prefetch};
 
 /// The smallest page size on any platform.
 const PAGE_BYTES_MIN: usize = 4096;
-/// Pages queried per `mincore` call.
-const MINCORE_PAGES: usize = 64;
-/// Bytes per `MADV_WILLNEED` call. One call starts no more I/O than the kernel's default readahead.
-const PREFETCH_CHUNK_BYTES: usize = 128 << 10;
 /// Thirds of the memory limit available to mapped files. The rest is for other files and anonymous
 /// memory.
 const HOT_THIRDS: u64 = 2;
@@ -32,19 +35,12 @@ const EVICTIONS_PER_RSS_CHECK: usize = 4;
 /// The most files that a reader evicts inline, which takes under a millisecond.
 const INLINE_EVICTIONS_MAX: usize = 64;
 
-/// The process's memory limit. Unlimited until a server sets it.
-static MEMORY_LIMIT_BYTES: AtomicU64 = AtomicU64::new(u64::MAX);
-/// An optional cap on resident records, used if it is below [`HOT_THIRDS`] of the limit.
-static HOT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
-static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 /// See [`set_resident_bytes_max`].
 static RESIDENT_BYTES_MAX: AtomicU64 = AtomicU64::new(u64::MAX);
 /// Windows accessed since the last RSS check.
 static WINDOWS_ACCESSED: AtomicUsize = AtomicUsize::new(0);
 /// The start address of the file that was evicted last.
 static EVICTION_CURSOR: AtomicUsize = AtomicUsize::new(0);
-/// The result of the last [`update_oversubscribed`].
-static IS_OVERSUBSCRIBED: AtomicBool = AtomicBool::new(false);
 /// See [`checksum_epoch`]. Never 0, which marks data that has never been verified.
 static CHECKSUM_EPOCH: AtomicU32 = AtomicU32::new(1);
 
@@ -70,6 +66,7 @@ pub type CorruptionHook = Arc<dyn Fn() + Send + Sync>;
 pub struct MappedRegion {
     address: usize,
     bytes: u64,
+    scope: MemberScope,
 }
 
 impl MappedRegion {
@@ -78,9 +75,10 @@ impl MappedRegion {
         // Count this as an access, because startup scans many files right after mapping them.
         record_access(bytes);
         let (address, bytes) = (bytes.as_ptr().addr(), bytes.len() as u64);
-        MAPPED_BYTES.fetch_add(bytes, Ordering::Relaxed);
+        let scope = MemberScope::current();
+        scope.memory().mapped_bytes.fetch_add(bytes, Ordering::Relaxed);
         FILES.lock().insert(address, evict_hook);
-        Self { address, bytes }
+        Self { address, bytes, scope }
     }
 
     /// Adds the hook that [`mark_corrupt`] calls for this file.
@@ -93,7 +91,7 @@ impl MappedRegion {
 
 impl Drop for MappedRegion {
     fn drop(&mut self) {
-        MAPPED_BYTES.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.scope.memory().mapped_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         CORRUPTION_HOOKS.lock().remove(&self.address);
         let evict_hook = FILES.lock().remove(&self.address);
         // Drop outside the lock, because this may unmap and delete the file.
@@ -118,37 +116,52 @@ pub fn mark_corrupt(bytes: &[u8]) {
     }
 }
 
-/// Sets the process's memory limit, which includes file-backed pages.
+/// Allows or forbids mapping files.
+pub fn set_enabled(is_enabled: bool) {
+    member_scope::with(|scope| scope.memory().maps_files.store(is_enabled, Ordering::Relaxed));
+}
+
+/// Returns true if the member may map files. An embedded member survives a checksum mismatch by
+/// unwinding, so it maps none in a program that is built with `panic = "abort"`.
+pub fn is_enabled() -> bool {
+    member_scope::with(|scope| scope.memory().maps_files.load(Ordering::Relaxed))
+        && (cfg!(panic = "unwind") || !member_scope::is_embedded())
+}
+
+/// Sets the memory limit, which includes file-backed pages. There is none until this call.
 pub fn set_memory_limit(bytes: u64) {
-    MEMORY_LIMIT_BYTES.store(bytes, Ordering::Relaxed);
+    member_scope::with(|scope| scope.memory().limit_bytes.store(bytes, Ordering::Relaxed));
 }
 
 /// Returns the limit set by [`set_memory_limit`].
 pub fn memory_limit_bytes() -> u64 {
-    MEMORY_LIMIT_BYTES.load(Ordering::Relaxed)
+    member_scope::with(|scope| scope.memory().limit_bytes.load(Ordering::Relaxed))
 }
 
 /// Caps the memory available to resident records.
 pub fn set_hot_bytes_max(bytes: u64) {
-    HOT_BYTES_MAX.store(bytes, Ordering::Relaxed);
+    member_scope::with(|scope| scope.memory().hot_bytes_max.store(bytes, Ordering::Relaxed));
 }
 
-/// Returns the total size of all [`MappedRegion`]s.
+/// Returns the total size of the member's [`MappedRegion`]s.
 pub fn mapped_bytes() -> u64 {
-    MAPPED_BYTES.load(Ordering::Relaxed)
+    member_scope::with(|scope| scope.memory().mapped_bytes.load(Ordering::Relaxed))
 }
 
 /// Returns the number of record bytes that fit in memory.
 pub fn hot_bytes() -> usize {
-    let bytes = HOT_BYTES_MAX.load(Ordering::Relaxed).min(MEMORY_LIMIT_BYTES.load(Ordering::Relaxed) / 3 * HOT_THIRDS);
+    let bytes_max = member_scope::with(|scope| scope.memory().hot_bytes_max.load(Ordering::Relaxed));
+    let bytes = bytes_max.min(memory_limit_bytes() / 3 * HOT_THIRDS);
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 /// Recomputes and returns [`is_oversubscribed`]. Not called during startup, which reads all files
 /// sequentially.
 pub fn update_oversubscribed() -> bool {
-    let is_oversubscribed = MAPPED_BYTES.load(Ordering::Relaxed) > hot_bytes() as u64;
-    if !IS_OVERSUBSCRIBED.swap(is_oversubscribed, Ordering::Relaxed) && is_oversubscribed {
+    let is_oversubscribed = mapped_bytes() > hot_bytes() as u64;
+    let previous =
+        member_scope::with(|scope| scope.memory().is_oversubscribed.swap(is_oversubscribed, Ordering::Relaxed));
+    if !previous && is_oversubscribed {
         advance_checksum_epoch();
     }
     is_oversubscribed
@@ -170,32 +183,11 @@ pub fn advance_checksum_epoch() {
 /// Returns true if the mapped files did not fit in memory at the last check.
 #[inline]
 pub fn is_oversubscribed() -> bool {
-    IS_OVERSUBSCRIBED.load(Ordering::Relaxed)
-}
-
-/// The process's resident set size, by kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ResidentSet {
-    /// Anonymous memory, which the kernel cannot reclaim.
-    pub anon_bytes: u64,
-    /// Pages of mapped files, including the binary.
-    pub file_bytes: u64,
-}
-
-impl ResidentSet {
-    /// Reads the current values. Returns `None` if `/proc/self/statm` is unavailable.
-    pub fn current() -> Option<Self> {
-        Self::parse(&std::fs::read_to_string("/proc/self/statm").ok()?)
-    }
-
-    fn parse(statm: &str) -> Option<Self> {
-        let mut fields = statm.split(' ').skip(1).map(|pages| Some(pages.parse::<u64>().ok()? * page_size() as u64));
-        let (total_bytes, file_bytes) = (fields.next()??, fields.next()??);
-        Some(Self { anon_bytes: total_bytes.saturating_sub(file_bytes), file_bytes })
-    }
+    member_scope::with(|scope| scope.memory().is_oversubscribed.load(Ordering::Relaxed))
 }
 
 /// Sets the RSS above which mapped files are evicted. `u64::MAX` leaves eviction to the kernel.
+/// The RSS is the whole process's, so an embedded member does not call this.
 pub fn set_resident_bytes_max(bytes: u64) {
     RESIDENT_BYTES_MAX.store(bytes, Ordering::Relaxed);
 }
@@ -244,39 +236,9 @@ pub fn trim(files_max: usize) {
 }
 
 /// Returns true if `bytes` can be read without disk I/O. Returns false if the kernel cannot tell.
-#[expect(unsafe_code, reason = "mincore has no safe wrapper")]
 pub fn is_resident(bytes: &[u8]) -> bool {
-    if cfg!(feature = "simulation") {
-        // Simulated files live on the heap. Report them as paged out to exercise the slow path.
-        return false;
-    }
-    let (start, len) = page_span(bytes);
-    let chunk_bytes = MINCORE_PAGES * page_size();
-    (0..len).step_by(chunk_bytes).all(|offset| {
-        let mut residency = [1_u8; MINCORE_PAGES];
-        let chunk_len = (len - offset).min(chunk_bytes);
-        // SAFETY: `mincore` reads none of our memory. It writes one byte per page of the chunk, and
-        // a chunk has at most as many pages as `residency` has bytes.
-        let status = unsafe { libc::mincore((start + offset) as *mut libc::c_void, chunk_len, residency.as_mut_ptr()) };
-        status == 0 && residency.iter().all(|page| page & 1 == 1)
-    })
-}
-
-/// Starts readahead of the mapped `bytes` without waiting for it.
-#[expect(unsafe_code, reason = "madvise is the only way for one thread to read several ranges concurrently")]
-pub fn prefetch(bytes: &[u8]) {
-    let (start, len) = page_span(bytes);
-    for offset in (0..len).step_by(PREFETCH_CHUNK_BYTES) {
-        // SAFETY: `MADV_WILLNEED` changes no memory. If the advice is ignored, the later access
-        // faults the pages in.
-        unsafe {
-            libc::madvise(
-                (start + offset) as *mut libc::c_void,
-                PREFETCH_CHUNK_BYTES.min(len - offset),
-                libc::MADV_WILLNEED,
-            )
-        };
-    }
+    // Simulated files live on the heap. Report them as paged out to exercise the slow path.
+    !cfg!(feature = "simulation") && os::memory::is_resident(bytes)
 }
 
 /// Touches every page of `bytes`, blocking on disk I/O if necessary.
@@ -286,23 +248,9 @@ pub fn page_in(bytes: &[u8]) {
     std::hint::black_box(xor);
 }
 
-/// Returns the address and length of `bytes`, extended down to a page boundary.
-fn page_span(bytes: &[u8]) -> (usize, usize) {
-    let start = bytes.as_ptr().addr() & !(page_size() - 1);
-    (start, bytes.as_ptr().addr() + bytes.len() - start)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn resident_set_is_parsed_from_statm() {
-        let page = page_size() as u64;
-        let expected = ResidentSet { anon_bytes: 1000 * page, file_bytes: 200 * page };
-        assert_eq!(ResidentSet::parse("5000 1200 200 3 0 900 0\n"), Some(expected));
-        assert_eq!(ResidentSet::parse("5000"), None);
-    }
 
     #[test]
     fn freshly_written_memory_is_resident() {

@@ -11,6 +11,7 @@ pub mod prefix_stats;
 pub mod retention;
 pub mod scrub;
 pub mod space_alarm;
+pub mod supervisor;
 
 use std::sync::Arc;
 

@@ -3,8 +3,8 @@
 //! The server estimates each component's size, the kernel reports the resident set, and the
 //! allocator reports the bytes in use. The remainder is split in two: `allocator` is fragmentation,
 //! thread stacks and static data, and `other` is allocated memory that no component accounts for.
+//! An embedded member reports only its components, because the rest belongs to its host.
 
-use std::fs;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::{Metrics, Registrar};
 use crate::base::clock::Clock;
+use crate::base::{member_scope, os};
 
 /// Scrapes reuse a measurement for this long. Measuring takes about 1 ms per million keys.
 const CACHE_TTL_MS: u64 = 60_000;
@@ -82,8 +83,9 @@ impl Memory {
     /// the RSS.
     fn collect(&self) -> (Rss, Vec<MemoryPart>) {
         let mut parts = self.measure.get().map(|(_, measure)| measure()).unwrap_or_default();
-        let resident = fs::read_to_string("/proc/self/status").ok().as_deref().map(parse_status).unwrap_or_default();
         let accounted = parts.iter().map(|part| part.bytes).sum();
+        let resident =
+            if member_scope::is_embedded() { Rss { anon_bytes: accounted, file_bytes: 0 } } else { Rss::current() };
         let allocated = ALLOCATED.get().map(|bytes| bytes() as u64);
         let (other, free) = resident.split_unaccounted(accounted, allocated);
         parts.push(MemoryPart { name: "files", bytes: resident.file_bytes });
@@ -102,6 +104,11 @@ impl Metrics {
         self.memory.measure.get_or_init(|| (clock, Box::new(measure)));
     }
 
+    /// Measures the member's components and returns their total size.
+    pub fn accounted_bytes(&self) -> u64 {
+        self.memory.measure.get().map_or(0, |(_, measure)| measure().iter().map(|part| part.bytes).sum())
+    }
+
     /// Renders a fresh breakdown as JSON, largest part first.
     pub(super) fn render_memory(&self) -> Bytes {
         let (Rss { anon_bytes, file_bytes }, mut parts) = self.memory.collect();
@@ -112,6 +119,14 @@ impl Metrics {
 }
 
 impl Rss {
+    fn current() -> Self {
+        let portable = || {
+            let os::memory::ResidentSet { anon_bytes, file_bytes } = os::memory::ResidentSet::current()?;
+            Some(Self { anon_bytes, file_bytes })
+        };
+        os::memory::status().as_deref().map(parse_status).or_else(portable).unwrap_or_default()
+    }
+
     /// Splits the anonymous memory that no component accounts for into `(in use, free)`.
     fn split_unaccounted(self, accounted: u64, allocated: Option<u64>) -> (u64, u64) {
         let remainder = self.anon_bytes.saturating_sub(accounted);

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::base::tunable::Tunable;
-use crate::base::{memory_budget, mmap};
+use crate::base::{member_scope, memory_budget, mmap};
 use crate::state::{BlobBuilder, BlobFile, FlushFn, Store};
 use crate::storage::blob_store::BlobStore;
 
@@ -57,20 +57,23 @@ pub fn blob_file_bytes() -> usize {
 /// stay on the heap, up to the memory limit. Beyond it the load fails, because the kernel would
 /// kill the process at every start without saying why.
 pub fn blob_sink(blob_store: Option<Arc<BlobStore>>) -> FlushFn {
-    bounded_blob_sink(blob_store, || {
+    bounded_blob_sink(blob_store, |heap_bytes| {
         let limit = mmap::memory_limit_bytes();
-        mmap::ResidentSet::current()
-            .is_none_or(|resident| resident.anon_bytes < limit - memory_budget::MMAP_HEADROOM.for_limit(limit))
+        // The resident set of an embedded member includes its host.
+        let resident = mmap::ResidentSet::current().filter(|_| !member_scope::is_embedded());
+        let used_bytes = resident.map_or(heap_bytes, |resident| resident.anon_bytes);
+        used_bytes < limit - memory_budget::MMAP_HEADROOM.for_limit(limit)
     })
 }
 
-fn bounded_blob_sink(blob_store: Option<Arc<BlobStore>>, has_memory: fn() -> bool) -> FlushFn {
-    let mut has_warned = false;
+/// `has_memory` receives the size of the records that have stayed on the heap so far.
+fn bounded_blob_sink(blob_store: Option<Arc<BlobStore>>, has_memory: fn(u64) -> bool) -> FlushFn {
+    let (mut has_warned, mut heap_bytes) = (false, 0);
     Box::new(move |builder| {
         let is_large = builder.as_bytes().len() >= LOAD_FLUSH_BYTES_MIN.get().min(blob_file_bytes());
         match blob_store.as_ref().filter(|_| is_large).map(|blob_store| blob_store.put(builder.as_bytes())) {
             Some(Ok(bytes)) => return Ok(builder.finish_mapped(bytes)),
-            Some(Err(error)) if !has_memory() => {
+            Some(Err(error)) if !has_memory(heap_bytes) => {
                 let reason = format!(
                     "the records do not fit in memory, and no blob file can be written in member/state/records \
                      ({error}); free disk space, or raise the memory limit (--memory-limit, or the container's)"
@@ -83,6 +86,7 @@ fn bounded_blob_sink(blob_store: Option<Arc<BlobStore>>, has_memory: fn() -> boo
             }
             _ => {}
         }
+        heap_bytes += builder.as_bytes().len() as u64;
         Ok(builder.finish_in_memory())
     })
 }
@@ -158,10 +162,10 @@ mod tests {
             let records = store.view().records().into_iter().map(Ok::<_, io::Error>);
             Store::restore_with(store.meta(), bounded_blob_sink(Some(blob_store.clone()), has_memory), records)
         };
-        assert!(load(|| false).is_ok(), "blob files take no memory");
+        assert!(load(|_| false).is_ok(), "blob files take no memory");
         disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::default() });
-        assert!(load(|| true).unwrap().view().records() == store.view().records());
-        let error = io::Error::other(load(|| false).map(drop).unwrap_err());
+        assert!(load(|_| true).unwrap().view().records() == store.view().records());
+        let error = io::Error::other(load(|_| false).map(drop).unwrap_err());
         assert!(error.to_string().contains("free disk space"), "{error}");
         assert!(is_transient(&error), "nothing is quarantined for it");
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use triomphe::ThinArc;
 
 use super::block_checksum::BlockChecksums;
-use crate::base::mmap;
+use crate::base::{member_scope, mmap};
 
 /// A buffer or memory-mapped file that holds many records. It is released when the last reference
 /// to any of them is dropped.
@@ -54,14 +54,14 @@ impl Block {
         self.checksums.get()
     }
 
-    /// Returns the verified bytes at `range`. Aborts the process on a checksum mismatch because, as
-    /// with an unreadable file, there is no correct data to serve or apply.
+    /// Returns the verified bytes at `range`. A checksum mismatch is
+    /// [fatal](member_scope::fatal), because there is no correct data to serve or apply.
     #[inline]
     pub fn read(&self, range: Range<usize>) -> &[u8] {
         if let Some(checksums) = self.checksums.get()
             && !checksums.is_verified(&range, mmap::checksum_epoch())
         {
-            self.verify_or_abort(checksums, range.clone());
+            self.verify(checksums, range.clone());
         }
         &self.bytes[range]
     }
@@ -84,7 +84,7 @@ impl Block {
 
     #[cold]
     #[inline(never)]
-    fn verify_or_abort(&self, checksums: &BlockChecksums, range: Range<usize>) {
+    fn verify(&self, checksums: &BlockChecksums, range: Range<usize>) {
         mmap::record_access(&self.bytes[range.clone()]);
         // Load the epoch first. Oversubscription sets its flag before advancing the epoch, so a
         // thread that sees the new epoch also sees the flag.
@@ -96,7 +96,7 @@ impl Block {
                 "checksum mismatch in a blob file; exiting. The next start rebuilds the state without this file."
             );
             mmap::mark_corrupt(&self.bytes);
-            std::process::abort();
+            member_scope::fatal("checksum mismatch in a blob file");
         }
     }
 

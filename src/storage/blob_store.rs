@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::fs::{self, Disk, File, Mapping, OpenMode};
 use crate::base::blocking::DropQueue;
+use crate::base::member_scope::MemberScope;
 use crate::base::mmap::{self, MappedRegion};
 
 /// File name of the index image. The image is deleted if a blob file is found to be corrupt.
@@ -57,6 +58,8 @@ struct BlobDir {
     has_dir: AtomicBool,
     /// Set once any blob file is found to be corrupt.
     is_corrupt: AtomicBool,
+    /// The member that owns the files, whichever thread maps or reads them.
+    scope: MemberScope,
 }
 
 /// The files that must outlive their last reference.
@@ -197,6 +200,8 @@ impl BlobDir {
         if !self.retention.lock().inherited.contains(IMAGE) {
             self.discard(IMAGE);
         }
+        let dir = self.dir.display();
+        self.scope.fail(format!("a blob file in {dir} is corrupt; the next start rebuilds the state without it"));
     }
 
     fn create_dir(&self) -> io::Result<()> {
@@ -222,7 +227,8 @@ impl BlobStore {
         // unlink it later.
         let next_number = inherited.iter().filter_map(|name| name.parse::<u64>().ok()).max().map_or(0, |last| last + 1);
         let retention = Mutex::new(Retention { inherited, ..Retention::default() });
-        let blob_dir = Arc::new(BlobDir { disk, dir, retention, has_dir: has_dir.into(), is_corrupt: false.into() });
+        let (has_dir, scope) = (has_dir.into(), MemberScope::current());
+        let blob_dir = Arc::new(BlobDir { disk, dir, retention, has_dir, is_corrupt: false.into(), scope });
         let (files, written_bytes, under_pressure, advice_lock) = Default::default();
         Ok(Self {
             blob_dir,
@@ -488,8 +494,8 @@ impl BlobStore {
 
     fn register(&self, map: Arc<dyn Mapping>, link: Option<(Arc<BlobDir>, u64)>, crc: u32) -> Bytes {
         let evictable = map.clone();
-        let mapped =
-            MappedRegion::new(map.bytes(), Arc::new(move || evict_map(&*evictable, mmap::is_oversubscribed())));
+        let evict_hook = Arc::new(move || evict_map(&*evictable, mmap::is_oversubscribed()));
+        let mapped = self.blob_dir.scope.enter(|| MappedRegion::new(map.bytes(), evict_hook));
         let blob_dir = self.blob_dir.clone();
         let mapped = mapped.with_corruption_hook(Arc::new(move || blob_dir.mark_corrupt()));
         map.set_read_ahead(!self.under_pressure.load(Ordering::Relaxed));

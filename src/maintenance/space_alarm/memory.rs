@@ -1,13 +1,14 @@
 //! The memory guard: compares memory use with its limits, so that `space_alarm` can stop writes in
 //! time. A process that exceeds its cgroup's limit is killed, and killed again when it reloads its
 //! data.
+//!
+//! The system's limit is compared with the whole process. So is `--memory-limit` in the binary. An
+//! embedded member compares its configured limit with an estimate of its own use.
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::system_limit;
-use crate::base::{memory_budget, mmap};
+use crate::base::{member_scope, memory_budget, mmap, os};
 use crate::storage::disk_usage;
 
 /// The limit if neither the operator nor the system gives one.
@@ -15,27 +16,27 @@ const DEFAULT_LIMIT_BYTES: u64 = 1 << 30;
 /// The system's limit is read on one poll in this many, because that opens several files.
 const POLLS_PER_REFRESH: u64 = 8;
 
-/// `--memory-limit` of the member that started last in this process, or 0.
-static CONFIGURED_BYTES: AtomicU64 = AtomicU64::new(0);
-
 #[derive(Clone, Copy)]
 struct Limits {
-    /// `--memory-limit`, or 0. It covers the process only.
+    /// `--memory-limit`, or 0. It does not cover files on tmpfs.
     configured_bytes: u64,
     /// The limit of the cgroup or the machine. It also covers files on tmpfs.
     system_bytes: Option<u64>,
 }
 
 impl Limits {
-    fn process_bytes(self) -> u64 {
+    fn member_bytes(self) -> u64 {
         let configured = (self.configured_bytes > 0).then_some(self.configured_bytes);
         configured.into_iter().chain(self.system_bytes).min().unwrap_or(DEFAULT_LIMIT_BYTES)
     }
 
-    /// Sets the process-wide limit from which the memory budgets are derived.
+    /// Sets the current member's limit from which the memory budgets are derived.
     fn publish(self) {
-        let limit = self.process_bytes();
+        let limit = self.member_bytes();
         mmap::set_memory_limit(limit);
+        if member_scope::is_embedded() {
+            return;
+        }
         // The kernel evicts mapped pages to enforce its own limit, and chooses them better.
         let must_evict = self.system_bytes.is_some_and(|system| limit < system);
         mmap::set_resident_bytes_max(if must_evict {
@@ -46,13 +47,12 @@ impl Limits {
     }
 }
 
-/// Sets the process-wide limit from `--memory-limit` (0 if unset) and the system's limit.
+/// Sets the current member's limit from `--memory-limit` (0 if unset) and the system's limit.
 pub fn set_limit(configured_bytes: u64) {
-    CONFIGURED_BYTES.store(configured_bytes, Ordering::Relaxed);
-    Limits { configured_bytes, system_bytes: system_limit::read() }.publish();
+    Limits { configured_bytes, system_bytes: os::memory::limit_bytes() }.publish();
 }
 
-/// Returns the process-wide limit, which is `u64::MAX` until a member starts.
+/// Returns the current member's limit, which is `u64::MAX` until a member starts.
 pub fn allowed_bytes() -> u64 {
     mmap::memory_limit_bytes()
 }
@@ -108,7 +108,8 @@ impl MemoryGuard {
     }
 
     /// Measures the memory in use, and returns the shortage if it has reached the reserve.
-    pub fn poll(&mut self) -> Option<Shortage> {
+    /// `estimate` returns the bytes that the member's components use.
+    pub fn poll(&mut self, estimate: impl FnOnce() -> u64) -> Option<Shortage> {
         let refreshes = self.polls.is_multiple_of(POLLS_PER_REFRESH);
         self.polls += 1;
         if refreshes {
@@ -120,7 +121,8 @@ impl MemoryGuard {
                 Err(error) => tracing::debug!(%error, "cannot measure the files on tmpfs; keeping the last value"),
             }
         }
-        self.compare(used_bytes()?)
+        let member_bytes = (member_scope::is_embedded() && self.limits.configured_bytes > 0).then(estimate);
+        self.compare(used_bytes().or(member_bytes)?, member_bytes)
     }
 
     /// Returns the bytes that were left before the reserve at the last poll.
@@ -130,21 +132,24 @@ impl MemoryGuard {
 
     /// Follows a resized cgroup. If no limit can be read, the last one stays.
     fn refresh_limit(&mut self) {
-        let Some(bytes) = system_limit::read().filter(|bytes| Some(*bytes) != self.limits.system_bytes) else { return };
+        let Some(bytes) = os::memory::limit_bytes().filter(|bytes| Some(*bytes) != self.limits.system_bytes) else {
+            return;
+        };
         if let Some(previous) = self.limits.system_bytes.replace(bytes) {
             tracing::info!("previous-bytes" = previous, bytes, "the system's memory limit has changed");
         }
-        Limits { configured_bytes: CONFIGURED_BYTES.load(Ordering::Relaxed), ..self.limits }.publish();
+        self.limits.publish();
     }
 
-    fn compare(&mut self, process_bytes: u64) -> Option<Shortage> {
+    fn compare(&mut self, process_bytes: u64, member_bytes: Option<u64>) -> Option<Shortage> {
         // Hysteresis: a shortage ends when twice the reserve is free.
         let reserves = if self.is_low { 2 } else { 1 };
-        let system = (self.limits.system_bytes.unwrap_or(u64::MAX), self.tmpfs_bytes);
+        let own = (self.limits.member_bytes(), member_bytes.unwrap_or(process_bytes), 0);
+        let system = (self.limits.system_bytes.unwrap_or(u64::MAX), process_bytes, self.tmpfs_bytes);
         let mut shortage = None;
         self.spare_bytes = u64::MAX;
-        for (limit_bytes, tmpfs_bytes) in [(self.limits.process_bytes(), 0), system] {
-            let used_bytes = process_bytes + tmpfs_bytes;
+        for (limit_bytes, heap_bytes, tmpfs_bytes) in [own, system] {
+            let used_bytes = heap_bytes + tmpfs_bytes;
             let allowed_bytes = limit_bytes - reserves * memory_budget::RESERVE.for_limit(limit_bytes);
             self.spare_bytes = self.spare_bytes.min(allowed_bytes.saturating_sub(used_bytes));
             if used_bytes > allowed_bytes {
@@ -164,9 +169,12 @@ mod tests {
     fn a_shortage_ends_only_when_twice_the_reserve_is_free() {
         let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
         let used = [700, 701, 690, 601, 600, 690, 701];
-        assert_eq!(used.map(|bytes| memory.compare(bytes).is_some()), [false, true, true, true, false, false, true]);
+        assert_eq!(
+            used.map(|bytes| memory.compare(bytes, None).is_some()),
+            [false, true, true, true, false, false, true]
+        );
         assert_eq!(memory.spare_bytes(), 0);
-        memory.compare(100);
+        memory.compare(100, None);
         assert_eq!(memory.spare_bytes(), 500);
         assert!(used_bytes().unwrap() > 100 << 10);
     }
@@ -175,7 +183,10 @@ mod tests {
     fn files_on_tmpfs_count_against_the_systems_limit_only() {
         let mut memory = MemoryGuard::new(800, PathBuf::new(), None);
         (memory.limits.system_bytes, memory.tmpfs_bytes) = (Some(8000), 6500);
-        assert_eq!((memory.compare(400), memory.spare_bytes()), (None, 100));
-        assert_eq!(memory.compare(501), Some(Shortage { used_bytes: 7001, tmpfs_bytes: 6500, limit_bytes: 8000 }));
+        assert_eq!((memory.compare(400, None), memory.spare_bytes()), (None, 100));
+        assert_eq!(
+            memory.compare(501, None),
+            Some(Shortage { used_bytes: 7001, tmpfs_bytes: 6500, limit_bytes: 8000 })
+        );
     }
 }

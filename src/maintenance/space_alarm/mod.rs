@@ -1,7 +1,7 @@
 //! Stops client writes before the disk or memory runs out. Runs as a background task of the server.
 //!
 //! The task raises the cluster-wide NOSPACE alarm when one of this member's file systems has less
-//! than `--disk-reserve-bytes` free, or the process nears `--memory-limit`. It clears the alarm
+//! than `--disk-reserve-bytes` free, or the member nears `--memory-limit`. It clears the alarm
 //! when the shortage ends.
 //!
 //! The backend quota (`api::grpc::limits::quota`) uses the same alarm, and `alarm disarm` does not
@@ -9,7 +9,6 @@
 //! alarm, even after a restart. The leader clears the alarms of removed members.
 
 pub mod memory;
-mod system_limit;
 
 use std::convert::Infallible;
 use std::io;
@@ -81,7 +80,7 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
     let mut owns_alarm = marker.exists();
     loop {
         let disk = node.storage().disk_space.poll().filter(|_| !planted(Mutant::FullDiskFatal));
-        let ram = memory.poll();
+        let ram = memory.poll(|| node.meter().metrics.accounted_bytes());
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         let shortage = disk.map(|shortage| shortage.to_string()).or(ram.map(|shortage| shortage.to_string()));
         node.set_spare_memory(memory.spare_bytes());

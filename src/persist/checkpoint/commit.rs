@@ -11,6 +11,7 @@ use super::{
     APPLIED_STATE_KEY, CHUNK_BYTES, Inner, KEY_UNKNOWN, META_KEY, REMOVALS_KEY, Writer, memory_budget_bytes,
     write_buffered,
 };
+use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
 use crate::persist::applied_state::AppliedState;
@@ -89,6 +90,7 @@ impl Writer {
     /// Captures the current state and determines if the backend needs a rebuild.
     pub(super) fn capture_target(&mut self) -> CommitTarget {
         let applied_state = self.live.applied_state.lock();
+        member_scope::fence();
         let store = &self.live.store;
         let replacements = store.generation();
         if replacements != self.replacements {

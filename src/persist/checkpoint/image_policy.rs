@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use super::{COMMIT_INTERVAL, Inner, Writer};
 use crate::base::blocking::trim_allocator;
-use crate::base::mmap;
 use crate::base::tunable::Tunable;
+use crate::base::{member_scope, mmap};
 use crate::persist::applied_state::DurablePosition;
 use crate::persist::flush_policy::{BLOB_FILE_BYTES_MAX, blob_file_bytes};
 use crate::persist::index_image::{self, BackendState, ImageOrigin, ImagePosition, REPLAY_BYTES_MIN};
@@ -255,6 +255,7 @@ impl Writer {
         }
         let (applied_state, mut image, replacements) = {
             let applied_state = self.live.applied_state.lock();
+            member_scope::fence();
             (applied_state.clone(), store.image(), store.generation())
         };
         let position = ImagePosition::of(&applied_state, store.sizes());

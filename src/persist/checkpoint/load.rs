@@ -15,6 +15,7 @@ use std::{io, thread};
 use bytes::Bytes;
 
 use super::{APPLIED_STATE_KEY, META_KEY, record_group};
+use crate::base::member_scope;
 use crate::base::tunable::Tunable;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush_policy::blob_sink;
@@ -69,9 +70,10 @@ fn scan_pipelined(backend: &dyn Backend, loader: &mut Loader<'_>) -> io::Result<
     let has_blob_store = loader.blob_store.is_some();
     let (sender, receiver) = sync_channel(CHUNKS_IN_FLIGHT_MAX);
     thread::scope(|scope| {
+        let load = || receiver.into_iter().try_for_each(|chunk| loader.add_chunk(chunk));
         // The thread inherits this thread's name, which is how the hang detector sees its progress.
         let loader_thread = thread::Builder::new()
-            .spawn_scoped(scope, || receiver.into_iter().try_for_each(|chunk| loader.add_chunk(chunk)))
+            .spawn_scoped(scope, member_scope::inherit(load))
             .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
         let scanned = scan(backend, has_blob_store, move |chunk| {
             sender.send(chunk).map_err(|_| io::ErrorKind::BrokenPipe.into())

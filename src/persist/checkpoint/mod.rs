@@ -106,6 +106,8 @@ struct Inner {
     size_on_disk: AtomicU64,
     /// ID of the backend's data key, or `KEY_UNKNOWN` while no backend is open.
     key: AtomicU64,
+    /// See [`Checkpoint::without_backend`].
+    is_backend_disabled: bool,
     /// True if a backend with an old data key may be replaced.
     may_rekey: AtomicBool,
     /// True while the backend is the only durable copy of the state and must not be cleared.
@@ -129,7 +131,7 @@ struct Inner {
 }
 
 /// The resources that the thread takes over when it starts. `reopen` is `None` for an in-memory
-/// member.
+/// or embedded member.
 #[derive(Default)]
 struct WriterInit {
     backend: Option<Box<dyn Backend>>,
@@ -184,6 +186,7 @@ impl Checkpoint {
         let size = init.backend.as_ref().and_then(|backend| backend.size_on_disk().ok()).unwrap_or(0);
         Self(Arc::new(Inner {
             key: AtomicU64::new(key),
+            is_backend_disabled: false,
             may_rekey: AtomicBool::new(false),
             is_sole_copy: AtomicBool::new(false),
             blob_store: init.blob_store.clone(),
@@ -214,6 +217,20 @@ impl Checkpoint {
     #[must_use]
     pub fn with_pauses(mut self, pauses: Option<CompactionPauses>) -> Self {
         Arc::get_mut(&mut self.0).expect("the checkpoint is not shared yet").pauses = pauses;
+        self
+    }
+
+    /// Disables the backend. The thread still compacts, flushes records and writes index images.
+    /// Those describe an empty backend, so a later start with a backend rebuilds it.
+    ///
+    /// # Panics
+    /// Panics if the checkpoint has already been cloned or attached.
+    #[must_use]
+    pub fn without_backend(mut self) -> Self {
+        let inner = Arc::get_mut(&mut self.0).expect("the checkpoint is not shared yet");
+        (inner.is_backend_disabled, inner.index, inner.revision) = (true, AtomicU64::new(0), AtomicI64::new(0));
+        let init = inner.init.get_mut().as_mut().expect("the checkpoint is not attached yet");
+        (init.backend, init.reopen, init.backend_state) = (None, None, BackendState::default());
         self
     }
 
@@ -266,7 +283,7 @@ impl Checkpoint {
 
     /// Returns true if the entire backend uses data key `id`. ID 0 means unencrypted.
     pub fn uses_key(&self, id: u64) -> bool {
-        self.0.key.load(Ordering::Acquire) == id
+        self.0.is_backend_disabled || self.0.key.load(Ordering::Acquire) == id
     }
 
     /// Allows or forbids replacing a backend that does not use the current data key. While it is
@@ -416,7 +433,7 @@ struct Writer {
     live: Arc<LiveState>,
     /// `None` for an in-memory member, until the thread has opened it, and after a failure.
     backend: Option<Box<dyn Backend>>,
-    /// `None` for an in-memory member, which never has a backend.
+    /// `None` for an in-memory or embedded member, which never has a backend.
     reopen: Option<BackendOpener>,
     /// The destination of checkpointed records that are flushed from the heap. `None` for an
     /// in-memory or encrypted member.

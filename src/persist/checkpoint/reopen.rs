@@ -4,10 +4,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::sync_channel;
-use std::thread;
 use std::time::Duration;
 
 use super::{APPLIED_STATE_KEY, BackendOpener, COMMIT_INTERVAL, Inner, META_KEY, Writer, read_removals};
+use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
 use crate::persist::applied_state::AppliedState;
@@ -99,7 +99,7 @@ impl Writer {
             // The receiver may be gone after shutdown.
             drop(result_tx.send((reopen, backend.unwrap_or(Err(backend::Error::Failed)))));
         };
-        if let Err(source) = thread::Builder::new().name("checkpoint-open".to_owned()).spawn(open) {
+        if let Err(source) = member_scope::spawn_thread("checkpoint-open", open) {
             self.reopen = Some(reopen);
             return Err(backend::Error::Io { what: "start a thread for", path: "checkpoint".into(), source });
         }

@@ -30,6 +30,7 @@ use super::mvcc::key_index::KeyIndex;
 use super::mvcc::range::Reader;
 use super::mvcc::view::View;
 use super::mvcc::write_txn::{ByteDelta, WriteOutcome};
+use crate::base::member_scope;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::etcdserverpb as pb;
 use crate::state::alarm::Alarms;
@@ -164,9 +165,11 @@ impl Store {
         self.data.read().generation
     }
 
-    /// Returns a consistent view of the latest state.
+    /// Returns a consistent view of the latest state. Unwinds on a thread of a failed member.
     pub fn view(&self) -> View {
-        self.data.read().view()
+        let view = self.data.read().view();
+        member_scope::fence();
+        view
     }
 
     /// Returns the current revision.

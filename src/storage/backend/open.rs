@@ -58,6 +58,14 @@ pub fn examine(
     SledBackend::examine(options, move |backend| check(backend))
 }
 
+/// Deletes the backend without opening it. The caller must have shown that it is redundant.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn discard(options: &Options) -> Result<(), Error> {
+    SledBackend::discard(&options.dir)
+}
+
 /// Returns the index of the last WAL entry that the backend probably holds, without opening the
 /// backend.
 pub fn applied_hint(options: &Options) -> Option<u64> {

@@ -14,6 +14,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use kelson::internal::base::os::memory::{set_huge_pages, trim_malloc, use_one_malloc_arena};
 use kelson::internal::maintenance::space_alarm::memory;
 
 /// Memory use, excluding file-backed pages, below which huge pages have no measurable benefit.
@@ -38,42 +39,22 @@ const BUSY_BYTES_MIN: u64 = 1 << 20;
 /// Number of intervals for which the member stays busy after heavy writes.
 const BUSY_INTERVALS: u32 = 3;
 
-/// Disables huge pages before mimalloc initializes. Its first two pages would otherwise be huge,
-/// wasting 3 MB.
-#[used]
-#[expect(unsafe_code, reason = "only an .init_array entry runs before the first allocation")]
-#[unsafe(link_section = ".init_array.00099")]
-static EARLY_INIT: extern "C" fn() = {
-    extern "C" fn start() {
-        set_huge_pages(false);
-    }
-    start
-};
-
 /// Configures the allocators for a small footprint. Must be called before any large allocation or
 /// thread spawn.
-#[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "the allocator is written in C"))]
 pub fn tune_for_footprint() {
     set_purge_delay(PURGE_DELAY_MS);
     // zstd uses glibc's malloc, which trims the top of its main arena only.
-    #[cfg(target_env = "gnu")]
-    // SAFETY: no other thread runs yet.
-    unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, 1);
-    }
+    use_one_malloc_arena();
     kelson::internal::base::blocking::set_trim_hook(purge);
 }
 
 /// Returns to the OS the memory freed by this thread and by zstd contexts, which is several
 /// megabytes after a checkpoint.
-#[expect(unsafe_code, reason = "the allocators are written in C")]
+#[expect(unsafe_code, reason = "the allocator is written in C")]
 fn purge() {
-    // SAFETY: both functions are thread-safe and touch only free memory.
-    unsafe {
-        libmimalloc_sys::mi_collect(true);
-        #[cfg(target_env = "gnu")]
-        libc::malloc_trim(0);
-    }
+    // SAFETY: the function is thread-safe and touches only free memory.
+    unsafe { libmimalloc_sys::mi_collect(true) };
+    trim_malloc();
 }
 
 /// Enables huge pages and disables purging. Called at the start of a short-lived command that loads
@@ -153,12 +134,6 @@ pub async fn tune_huge_pages() {
         tokio::time::sleep(INTERVAL).await;
     }
     set_huge_pages(false);
-}
-
-fn set_huge_pages(is_enabled: bool) {
-    if let Err(error) = rustix::thread::disable_transparent_huge_pages(!is_enabled) {
-        tracing::debug!(%error, "failed to change the transparent huge page setting");
-    }
 }
 
 #[cfg(test)]

@@ -47,6 +47,14 @@ impl SledBackend {
         Ok(None)
     }
 
+    /// Deletes nothing, because this build cannot show that sled's files are redundant.
+    ///
+    /// # Errors
+    /// Never fails.
+    pub fn discard(_: &Path) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// This build writes no hint.
     pub fn applied_hint(_: &Path) -> Option<u64> {
         None

@@ -9,21 +9,20 @@
 //! `sync` command. A hung thread is blocked on a futex, as are all the threads it spawned. If the
 //! kernel does not expose this information, only the timeout applies.
 
-use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use crate::base::os::thread::Thread;
 
 /// Interval between calls to [`HangDetector::poll_hung`].
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of consecutive polls without activity after which the thread counts as hung.
 const IDLE_POLLS_MAX: u32 = 20;
-const TASK_DIR: &str = "/proc/self/task";
 
 /// Monitors one thread by polling `/proc`.
 #[derive(Default)]
 pub struct HangDetector {
-    thread: Arc<OnceLock<PathBuf>>,
+    thread: Arc<OnceLock<Thread>>,
     /// The thread's `voluntary_ctxt_switches` status line at the last poll.
     context_switches: Option<String>,
     idle_polls: u32,
@@ -34,13 +33,13 @@ impl HangDetector {
     pub fn registration(&self) -> impl FnOnce() + Send + use<> {
         let thread = self.thread.clone();
         move || {
-            thread.get_or_init(|| Path::new(TASK_DIR).join(rustix::thread::gettid().as_raw_nonzero().to_string()));
+            thread.get_or_init(Thread::current);
         }
     }
 
     /// Samples the thread. Returns true once it has stayed blocked for [`IDLE_POLLS_MAX`] polls.
     pub fn poll_hung(&mut self) -> bool {
-        let context_switches = self.thread.get().and_then(|thread| context_switches_if_blocked(thread));
+        let context_switches = self.thread.get().and_then(Thread::context_switches_if_blocked);
         self.idle_polls = if context_switches.is_some() && context_switches == self.context_switches {
             self.idle_polls + 1
         } else {
@@ -49,22 +48,6 @@ impl HangDetector {
         self.context_switches = context_switches;
         self.idle_polls >= IDLE_POLLS_MAX
     }
-}
-
-/// Returns the context-switch count of `thread` if it and all the threads it spawned are blocked on
-/// futexes. Spawned threads are identified by their inherited name.
-fn context_switches_if_blocked(thread: &Path) -> Option<String> {
-    let status = |thread: &Path| fs::read_to_string(thread.join("status")).ok();
-    let line = |status: &str, name: &str| Some(status.lines().find(|line| line.starts_with(name))?.to_owned());
-    let thread_status = status(thread).filter(|_| is_blocked_on_futex(thread))?;
-    let threads = fs::read_dir(TASK_DIR).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    let name = line(&thread_status, "Name:");
-    let mut same_name = threads.filter(|other| status(other).is_some_and(|other| line(&other, "Name:") == name));
-    same_name.all(|other| is_blocked_on_futex(&other)).then(|| line(&thread_status, "voluntary_ctxt_switches:"))?
-}
-
-fn is_blocked_on_futex(thread: &Path) -> bool {
-    fs::read_to_string(thread.join("wchan")).is_ok_and(|function| function.contains("futex"))
 }
 
 #[cfg(test)]

@@ -11,12 +11,14 @@ use super::blob_refs::BlobTracker;
 use super::hang_detector::{HangDetector, POLL_INTERVAL};
 use super::manifest::{self, ContentChecksum};
 use super::quarantine::{
-    LOCK_RETRY_DELAY, advance_generation, discard_outdated, is_lock_leaked, quarantine, remove_other_generations,
+    LOCK_RETRY_DELAY, advance_generation, discard_outdated, discard_quarantined, is_lock_leaked, quarantine,
+    remove_other_generations,
 };
 use super::sync::{io_error, sync_dir, sync_tree};
 use super::write::Change;
 use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_free_space, sled_dir};
 use crate::base::mutants::{Mutant, planted};
+use crate::base::{member_scope, os};
 use crate::storage::backend::{Backend, Error, RESERVED};
 use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::is_transient;
@@ -43,7 +45,8 @@ impl SledBackend {
     ///
     /// sled runs the `sync` command twice on open, which waits for all dirty pages on the machine.
     /// If `sync` is not on the `PATH`, sled continues without it, and durability is unaffected. The
-    /// kelson binary arranges that in `process::sled_workaround`.
+    /// kelson binary arranges that in `process::sled_workaround`. An embedded member cannot, so it
+    /// runs without this backend.
     ///
     /// # Errors
     /// Fails on I/O errors, corruption or a full disk.
@@ -165,6 +168,19 @@ impl SledBackend {
         Self::create(config.clone(), generation).map(Some)
     }
 
+    /// Deletes the closed backend in `dir`, if any, and all quarantined ones. The directory is
+    /// renamed first, so a crash leaves no partial backend.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be renamed.
+    pub fn discard(dir: &Path) -> Result<(), Error> {
+        if dir.exists() {
+            quarantine(dir)?;
+        }
+        discard_quarantined(dir);
+        Ok(())
+    }
+
     /// Opens and checks the backend like [`SledBackend::open_or_quarantine`], then closes it.
     /// Corruption is reported as `Ok(Err(reason))`, and nothing is quarantined.
     ///
@@ -186,14 +202,14 @@ impl SledBackend {
         let is_new = is_absent(&dir)?;
         let ((done, opened), mut detector) = (sync_channel(1), HangDetector::default());
         let register_thread = detector.registration();
-        let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(move || {
+        let opener = thread::Builder::new().name("sled-open".to_owned()).spawn(member_scope::inherit(move || {
             register_thread();
             let result = Self::open_with_check(config, is_new, |backend| catch_panic("check", || Ok(check(backend))));
             // After a timeout the receiver is gone, and the backend is dropped here.
             drop(done.send(result));
-        });
+        }));
         opener.map_err(io_error("start a thread for", &dir))?;
-        let mut bytes_read = process_bytes_read();
+        let mut bytes_read = os::process::bytes_read();
         let mut wait = || {
             let mut remaining = timeout;
             loop {
@@ -210,7 +226,7 @@ impl SledBackend {
         };
         let mut outcome = wait();
         for _ in 1..OPEN_TIMEOUTS_MAX {
-            let before = mem::replace(&mut bytes_read, process_bytes_read());
+            let before = mem::replace(&mut bytes_read, os::process::bytes_read());
             if !matches!(outcome, Err(RecvTimeoutError::Timeout)) || bytes_read < before + PROGRESS_BYTES_MIN {
                 break;
             }
@@ -285,15 +301,6 @@ impl SledBackend {
             revision_summary: Cell::new(None),
         })
     }
-}
-
-/// Returns the bytes that this process has read according to the kernel, or 0 if unavailable. This
-/// is the only sign of progress while sled opens. Disk reads may be counted twice, because only
-/// `read_bytes` includes mapped files.
-fn process_bytes_read() -> u64 {
-    let counts = fs::read_to_string("/proc/self/io").unwrap_or_default();
-    let count = |name: &str| counts.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
-    count("rchar:").unwrap_or(0) + count("read_bytes:").unwrap_or(0)
 }
 
 pub(super) fn open_db(sled_dir: &Path, cache_bytes: usize) -> Result<Db, Error> {

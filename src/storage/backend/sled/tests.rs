@@ -358,7 +358,8 @@ fn hung_open_is_quarantined_before_timeout() {
     let long_timeout = SledConfig { open_timeout: Duration::from_secs(120), ..config(dir.path()) };
     let reason = SledBackend::open_or_quarantine(long_timeout, hang).unwrap().1.unwrap().reason;
     // This reads the `wchan` of the main thread, which is blocked waiting for the test.
-    let has_wchan = fs::read_to_string("/proc/self/wchan").is_ok_and(|function| function != "0");
+    let has_wchan =
+        crate::base::os::is_linux() && fs::read_to_string("/proc/self/wchan").is_ok_and(|function| function != "0");
     assert!(reason == HANG_REASON || !has_wchan, "{reason}");
 }
 

@@ -1,0 +1,265 @@
+//! Tests that an embedded member leaves its host process and the other members in it alone.
+
+use std::fs;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use kelson::config::DiskReserve;
+use kelson::internal::base::member_scope::standalone;
+use kelson::internal::base::os;
+use kelson::{Config, Server};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::common::{PATIENCE, until};
+use crate::stores::{self, KELSON};
+
+const KEYS: u8 = 32;
+const CORRUPTIONS: [fn(&fs::File); 2] = [overwrite, truncate];
+
+/// Moves records to blob files and purges the WAL with little data.
+fn mapped(dir: &Path) -> Config {
+    Config {
+        data_dir: Some(dir.to_owned()),
+        disk_reserve: DiskReserve::Off,
+        hot_bytes: 64 << 10,
+        snapshot_catchup_entries: 1,
+        ..Config::for_test()
+    }
+}
+
+fn unmapped(dir: &Path) -> Config {
+    mapped(dir).without_mapped_files()
+}
+
+fn value(key: u8) -> Vec<u8> {
+    vec![key; 4096]
+}
+
+/// Writes the keys, half of them before a snapshot that purges the WAL.
+async fn fill(server: &Server) {
+    let (client, storage) = (server.client(), server.node().storage());
+    for key in 0..KEYS {
+        client.put(format!("k{key:02}"), value(key)).await.unwrap();
+        if key == KEYS / 2 {
+            server.node().snapshot_now().await.unwrap();
+            until("the WAL is purged", || async { storage.wal.first_index() > 5 }).await;
+        }
+    }
+    assert!(storage.checkpoint.flush().await);
+}
+
+async fn start_filled(config: Config) -> Server {
+    let server = Server::start(config).await.unwrap();
+    fill(&server).await;
+    server
+}
+
+async fn assert_intact(server: &Server) {
+    let found = server.client().get_prefix("k").await.unwrap();
+    assert!(found.iter().map(|found| found.value.to_vec()).eq((0..KEYS).map(value)));
+    server.client().put("other", "v").await.unwrap();
+}
+
+async fn assert_restarts(config: Config) {
+    let server = Server::start(config).await.unwrap();
+    assert_intact(&server).await;
+    server.shutdown().await;
+}
+
+async fn failure(server: &Server) -> String {
+    tokio::time::timeout(PATIENCE, server.failed()).await.expect("the member fails")
+}
+
+fn files(path: &Path) -> Vec<PathBuf> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| files(&entry.unwrap().path())).collect(),
+        Err(_) => vec![path.to_owned()],
+    }
+}
+
+/// Corrupts the file `path`, or every file under it that the member has not just deleted.
+fn corrupt(path: &Path, corruption: fn(&fs::File)) {
+    let opened: Vec<_> = files(path).iter().flat_map(|file| fs::OpenOptions::new().write(true).open(file)).collect();
+    assert!(!opened.is_empty(), "no file at {}", path.display());
+    opened.iter().for_each(corruption);
+}
+
+fn overwrite(file: &fs::File) {
+    let bytes = file.metadata().unwrap().len().min(256 << 10);
+    file.write_all_at(&vec![0xa5; bytes as usize], 0).unwrap();
+}
+
+fn truncate(file: &fs::File) {
+    file.set_len(0).unwrap();
+}
+
+#[tokio::test]
+async fn corrupt_files_stop_only_their_member() {
+    let root = tempfile::tempdir().unwrap();
+    let healthy = start_filled(unmapped(&root.path().join("healthy"))).await;
+    // This offset is in an entry after the snapshot, which the WAL also has in its cache.
+    let one_entry: fn(&fs::File) = |file| file.write_all_at(&[0xa5; 512], 110_000).unwrap();
+    let cases = [("", CORRUPTIONS[0]), ("", CORRUPTIONS[1]), ("member/log", one_entry)];
+    for (number, (part, corruption)) in cases.into_iter().enumerate() {
+        let dir = root.path().join(number.to_string());
+        let server = start_filled(unmapped(&dir)).await;
+        if os::is_linux() {
+            assert!(!fs::read_to_string("/proc/self/maps").unwrap().contains(dir.to_str().unwrap()));
+        }
+        let storage = server.node().storage().clone();
+        let acknowledged = storage.state.applied_index();
+        corrupt(&dir.join(part), corruption);
+        let reason = failure(&server).await;
+        assert!(reason.contains("is corrupt") && reason.contains(dir.to_str().unwrap()), "{reason}");
+        assert!(storage.snapshot_index() >= acknowledged, "the only intact copy is saved");
+        assert!(server.client().with_timeout(Duration::from_millis(200)).put("late", "v").await.is_err());
+        server.shutdown().await;
+        assert_intact(&healthy).await;
+    }
+    healthy.shutdown().await;
+}
+
+#[tokio::test]
+async fn corrupt_snapshot_and_index_image_lose_nothing() {
+    for corruption in CORRUPTIONS {
+        let dir = tempfile::tempdir().unwrap();
+        let server = start_filled(mapped(dir.path())).await;
+        let (state, before) = (dir.path().join("member/state"), server.node().storage().snapshot_index());
+        until("there is an index image", || async { state.join("records/image").exists() }).await;
+        corrupt(&state.join("records/image"), corruption);
+        corrupt(&state.join("snapshot"), corruption);
+        until("the snapshot is replaced", || async { server.node().storage().snapshot_index() > before }).await;
+        assert_intact(&server).await;
+        server.kill();
+        assert_restarts(mapped(dir.path())).await;
+    }
+}
+
+#[tokio::test]
+async fn corrupt_blob_file_stops_only_its_member_and_is_rebuilt() {
+    let root = tempfile::tempdir().unwrap();
+    let healthy = start_filled(mapped(&root.path().join("healthy"))).await;
+    for is_write in [false, true] {
+        let dir = root.path().join(is_write.to_string());
+        let server = start_filled(mapped(&dir)).await;
+        corrupt(&dir.join("member/state/records"), overwrite);
+        let client = server.client();
+        let request = async {
+            if is_write {
+                assert!(client.put("k00", value(0)).await.is_err());
+            } else {
+                assert!(client.get("k00").await.is_err());
+            }
+            std::future::pending::<String>().await
+        };
+        let reason = tokio::select! { reason = failure(&server) => reason, never = request => never };
+        assert!(reason.contains("blob file") && reason.contains(dir.to_str().unwrap()), "{reason}");
+        assert!(client.with_timeout(Duration::from_millis(200)).get("k00").await.is_err());
+        server.shutdown().await;
+        assert_intact(&healthy).await;
+        assert_restarts(mapped(&dir)).await;
+    }
+    healthy.shutdown().await;
+}
+
+#[tokio::test]
+async fn panic_on_a_members_thread_resolves_failed() {
+    let (server, healthy) = tokio::join!(Server::start(Config::for_test()), Server::start(Config::for_test()));
+    let (server, healthy) = (server.unwrap(), healthy.unwrap());
+    // The WAL's thread runs this callback.
+    server.node().storage().wal.rekey(Box::new(|_| panic!("a planted bug")));
+    assert!(failure(&server).await.contains("panicked"));
+    let client = server.client().with_timeout(Duration::from_secs(1));
+    until("the member serves no reads", || async { client.get("k").await.is_err() }).await;
+    server.kill();
+    healthy.client().put("k", "v").await.unwrap();
+}
+
+#[tokio::test]
+async fn each_member_has_its_own_memory_limit() {
+    const VALUE_BYTES: usize = 512 << 10;
+    let root = tempfile::tempdir().unwrap();
+    let config = |name: &str, memory_limit_bytes| Config { memory_limit_bytes, ..unmapped(&root.path().join(name)) };
+    let large = Server::start(config("large", 256 << 20)).await.unwrap();
+    let small = Server::start(config("small", 16 << 20)).await.unwrap();
+    // The process now exceeds the small member's limit.
+    for _ in 0..36 {
+        large.client().put("k", vec![1; VALUE_BYTES]).await.unwrap();
+    }
+    let is_full = || async { small.client().put("k", vec![1; VALUE_BYTES]).await.is_err() };
+    until("the small member rejects writes", is_full).await;
+    until("it raises an alarm", || async { !small.node().store().alarms().is_empty() }).await;
+    assert!(small.node().store().sizes().put_bytes >= 8 << 20, "only its own memory counts");
+    large.client().put("k", "v").await.unwrap();
+}
+
+#[tokio::test]
+async fn directory_moves_between_the_library_and_the_binary() {
+    let dir = tempfile::tempdir().unwrap();
+    start_filled(mapped(dir.path())).await.shutdown().await;
+    let checkpoint = dir.path().join("member/state/checkpoint");
+    for config in [mapped(dir.path()), unmapped(dir.path())] {
+        assert!(!checkpoint.exists());
+        let (data, flags) = (dir.path().to_str().unwrap(), ["--hot-bytes=64KiB"]);
+        let binary = stores::Member::start_with(KELSON, data, None, None, &flags).await;
+        let client = binary.client().await;
+        let revision = client.put("binary", b"v", 0).await;
+        // A physical compaction waits for a checkpoint commit.
+        let compaction = kelson::proto::etcdserverpb::CompactionRequest { revision, physical: true };
+        client.kv().compact(compaction).await.unwrap();
+        drop(client);
+        binary.stop();
+        assert!(checkpoint.exists());
+        let server = Server::start(config).await.unwrap();
+        assert_eq!(server.node().store().revision(), revision);
+        assert_intact(&server).await;
+        server.shutdown().await;
+    }
+}
+
+/// Runs the previous test in a process whose `sync` program leaves a trace.
+#[test]
+fn no_program_is_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("sync");
+    fs::write(&program, "#!/bin/sh\n: > \"$PATH/ran\"\n").unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut test = Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", "host::directory_moves_between_the_library_and_the_binary"]);
+    let output = test.env("PATH", dir.path()).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    assert!(!dir.path().join("ran").exists());
+    assert!(Command::new("sync").env("PATH", dir.path()).status().unwrap().success());
+    assert!(dir.path().join("ran").exists(), "a run would have been noticed");
+}
+
+#[tokio::test]
+async fn checkpoint_is_kept_while_it_is_the_only_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = standalone(Server::start(mapped(dir.path()))).await.unwrap();
+    fill(&server).await;
+    server.shutdown().await;
+    let state = dir.path().join("member/state");
+    corrupt(&state.join("snapshot"), overwrite);
+    let server = Server::start(unmapped(dir.path())).await.unwrap();
+    assert_intact(&server).await;
+    until("there is a new snapshot", || async { server.node().storage().snapshot_index() > 0 }).await;
+    server.shutdown().await;
+    assert!(state.join("checkpoint").exists());
+    assert_restarts(unmapped(dir.path())).await;
+    assert!(!state.join("checkpoint").exists());
+}
+
+#[tokio::test]
+async fn cpu_profile_is_refused_because_it_needs_a_signal_handler() {
+    let server = Server::start(Config { enable_pprof: true, ..Config::for_test() }).await.unwrap();
+    let endpoint = server.client_endpoint();
+    let mut stream = tokio::net::TcpStream::connect(endpoint.trim_start_matches("http://")).await.unwrap();
+    let request = "GET /debug/pprof/profile?seconds=1 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains("installs no signal handler"), "{response}");
+}

@@ -1,0 +1,55 @@
+//! Keeps calls that affect the whole process out of the library, which other programs embed.
+
+use crate::source::{SRC, Source, load_crate};
+use crate::{expect_none, locations, paths};
+
+const REASON: &str = "affects the host process; it belongs in the binary";
+const CALLS: [&str; 8] = [
+    "set_var",
+    "remove_var",
+    "set_current_dir",
+    "sigaction",
+    "kill_process",
+    "signal_hook",
+    "global_allocator",
+    "rayon",
+];
+/// Crates, and the items of each that end the process, run a program or handle signals.
+const ITEMS: [(&str, &[&str]); 3] = [
+    ("std", &["process"]),
+    ("tokio", &["process", "signal"]),
+    ("libc", &["abort", "exit", "_exit", "fork", "kill", "raise", "setenv", "signal", "system"]),
+];
+
+fn process_wide_calls(sources: &[Source]) -> Vec<String> {
+    let mut findings = Vec::new();
+    for source in sources {
+        findings.extend(source.forbid(&CALLS, REASON));
+        for (root, items) in ITEMS {
+            for path in paths::starting_with(&source.code, root) {
+                let is_listed = path.segments.iter().any(|segment| items.contains(segment));
+                if is_listed && !path.segments.ends_with(&["process", "id"]) {
+                    findings.push(source.finding(path.offset, &format!("`{}` {REASON}", path.segments.join("::"))));
+                }
+            }
+        }
+        // The profiler handles SIGPROF. Its endpoint refuses to start it in an embedded member.
+        if !source.is_in("src/api/http/pprof") {
+            findings.extend(source.forbid(&["ProfilerGuard"], REASON));
+        }
+    }
+    findings
+}
+
+#[test]
+fn library_leaves_the_process_alone() {
+    expect_none(&process_wide_calls(&load_crate(SRC)));
+}
+
+#[test]
+fn detects_process_wide_calls() {
+    let text = "env::set_var(a, b);\nstd::process::abort();\nuse std::{io, process};\ntokio::signal::ctrl_c();\n\
+                std::process::id();\ntask.abort();";
+    let findings = process_wide_calls(&[Source::new("src/a.rs", text)]);
+    assert_eq!(locations(&findings), ["src/a.rs:1", "src/a.rs:2", "src/a.rs:3", "src/a.rs:4"]);
+}
