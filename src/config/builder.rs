@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::gates::Gate;
-use super::go_parse::{parse_bytes, parse_duration, parse_int, parse_uint};
+use super::go_parse::{parse_bytes, parse_duration, parse_int, parse_uint, parse_uint_up_to};
 use super::list::{parse_urls, split_list};
 use super::tls::{self, TlsVersion};
 use super::{
@@ -178,6 +178,12 @@ impl ConfigBuilder {
     /// Sets `--max-learners`, which is a signed flag in etcd.
     pub fn set_max_learners(&mut self, text: &str) -> Result<(), String> {
         self.config.max_learners = usize::try_from(parse_int(text)?).map_err(|_| "expected 0 or more")?;
+        Ok(())
+    }
+
+    /// Sets `--leader-priority`.
+    pub fn set_leader_priority(&mut self, text: &str) -> Result<(), String> {
+        self.config.leader_priority = Some(parse_uint_up_to(text, u32::MAX.into())? as u32);
         Ok(())
     }
 

@@ -25,7 +25,12 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
 
 /// Checks that the cluster lists this member at its advertised URLs, without DNS lookups.
 pub fn check(config: &Config) -> Result<(), String> {
+    check_spare(config)?;
     let Some(urls) = config.initial_cluster.get(&config.name) else {
+        // Such a member can only join, so it may share the founders' list.
+        if (config.self_heal || config.spare) && !config.initial_cluster.is_empty() {
+            return Ok(());
+        }
         return Err(format!("couldn't find local name \"{}\" in the initial cluster configuration", config.name));
     };
     let advertised = &config.initial_advertise_peer_urls;
@@ -43,6 +48,13 @@ pub fn check(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
+fn check_spare(config: &Config) -> Result<(), String> {
+    if config.spare && config.initial_cluster.keys().all(|name| *name == config.name) {
+        return Err("--spare needs the other members in --initial-cluster".to_owned());
+    }
+    Ok(())
+}
+
 impl Config {
     /// Clears `initial_refusal` if this member's URLs in `initial_cluster` resolve to the same
     /// addresses as its advertised peer URLs, which etcd accepts. Blocks on DNS if their text
@@ -52,7 +64,7 @@ impl Config {
         let advertised = &self.initial_advertise_peer_urls;
         let covers = |all: &[Url], by: &[Url]| all.iter().all(|url| by.iter().any(|other| share_address(url, other)));
         if self.initial_refusal.is_some() && covers(listed, advertised) && covers(advertised, listed) {
-            self.initial_refusal = None;
+            self.initial_refusal = check_spare(self).err();
         }
     }
 }

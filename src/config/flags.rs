@@ -730,6 +730,33 @@ const EXTENSIONS: &[Flag] = &[
          The member keeps its identity. Requires a quorum without this member. Has no effect on intact data.",
     ),
     Flag::extension(
+        "self-heal",
+        "false",
+        Kind::Bool(|b| &mut b.config.self_heal),
+        "If this member's data is missing or corrupt, rejoin the cluster under a new ID. A new cluster is founded \
+         only when every member in --initial-cluster reports that it has no data.",
+    ),
+    Flag::extension(
+        "spare",
+        "false",
+        Kind::Bool(|b| &mut b.config.spare),
+        "Join as a learner that the leader promotes in place of a dead voter.",
+    ),
+    Flag::extension(
+        "replace-dead-after",
+        "5m",
+        Kind::Duration(|b| &mut b.config.replace_dead_after),
+        "Time for which a voter must be unreachable before a spare replaces it; 0 means never. If members differ, \
+         the longest non-default value applies.",
+    ),
+    Flag::extension(
+        "leader-priority",
+        "",
+        Kind::Custom(ConfigBuilder::set_leader_priority),
+        "The healthy, caught-up voter with the highest priority leads. A member with priority 0 leads only if no \
+         other member can. A member without this flag has priority 1.",
+    ),
+    Flag::extension(
         "io-threads",
         "0",
         Kind::Usize(|b| &mut b.config.io_threads),

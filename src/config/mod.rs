@@ -54,6 +54,8 @@ pub(crate) fn missing_feature(feature: &str) -> String {
     )
 }
 
+/// The default of [`Config::replace_dead_after`], long enough for a machine to reboot.
+pub const DEFAULT_REPLACE_DEAD_AFTER: Duration = Duration::from_secs(5 * 60);
 /// The etcd release that kelson is compatible with, as reported by `/version` and
 /// `Maintenance.Status`.
 pub const ETCD_VERSION: &str = "3.7.3";
@@ -108,6 +110,16 @@ pub struct Config {
     pub migrate_from_etcd: bool,
     /// Replace corrupt local data with a copy from the other members. Kelson extension.
     pub resync_from_peers: bool,
+    /// Rejoin the cluster under a new ID if `data_dir` is empty or corrupt, and found a cluster
+    /// only if no initial member has data. Kelson extension.
+    pub self_heal: bool,
+    /// Join as a learner that the leader promotes in place of a dead voter. Kelson extension.
+    pub spare: bool,
+    /// Time for which a voter must be unreachable before a spare replaces it; zero means never.
+    /// Kelson extension.
+    pub replace_dead_after: Duration,
+    /// The healthy voter with the highest priority leads. `None` counts as 1. Kelson extension.
+    pub leader_priority: Option<u32>,
     /// Acknowledge writes before the WAL is synced. A machine crash can then lose acknowledged
     /// writes.
     pub unsafe_no_fsync: bool,
@@ -509,6 +521,10 @@ impl Default for Config {
             force_new_cluster: false,
             migrate_from_etcd: false,
             resync_from_peers: false,
+            self_heal: false,
+            spare: false,
+            replace_dead_after: DEFAULT_REPLACE_DEAD_AFTER,
+            leader_priority: None,
             unsafe_no_fsync: false,
             listen_client_urls: client(),
             listen_client_http_urls: Vec::new(),
