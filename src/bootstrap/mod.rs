@@ -13,6 +13,8 @@ pub mod recover;
 pub mod restore;
 pub mod resync;
 pub mod resync_responder;
+pub mod self_heal;
+mod startup_ports;
 pub mod wait_leader;
 
 pub use error::Error;

@@ -9,6 +9,8 @@
 //! member/identity          member ID and cluster ID; duplicated in identity.copy
 //! member/keys              wrapped data keys of an encrypted member; duplicated in keys.copy
 //! member/imported          fingerprint of the etcd files that were imported (`etcd_files`)
+//! member/self-heal         progress of founding, joining or quarantine (`lifecycle`)
+//! member/damaged-N/        a former member that --self-heal has quarantined
 //! member/log/              the WAL, unless --wal-dir names another directory
 //! member/state/            snapshots, checkpoint, blob files and index image
 //! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
@@ -36,6 +38,7 @@ mod etcd_files;
 mod filling;
 mod identity;
 mod keys;
+mod lifecycle;
 mod locks;
 mod pairing;
 mod quarantine;
@@ -59,6 +62,7 @@ use crate::storage::encryption::Cipher;
 pub use self::error::Error;
 pub use self::etcd_files::{EtcdFiles, frozen_database_note};
 pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant, is_vacant_for_wal};
+pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::survey::{Contents, classify, is_restoring};
 
 /// Layout version. Releases that kept `version` only next to `member/` read the same format.

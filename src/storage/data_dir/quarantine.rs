@@ -9,9 +9,9 @@ use super::{DataDir, Error, LOCK, LOST_AND_FOUND, RESYNCING, ensure_dir, kind, p
 use crate::storage::fs::{self, Disk};
 
 /// Prefix of the quarantine directories.
-const QUARANTINE_PREFIX: &str = "damaged-";
+pub(super) const QUARANTINE_PREFIX: &str = "damaged-";
 /// Maximum number of quarantine directories.
-const QUARANTINES_MAX: u32 = 16;
+pub(super) const QUARANTINES_MAX: u32 = 16;
 
 impl DataDir {
     /// Quarantines the WAL and state, which must be closed, and returns the name of the quarantine

@@ -2,7 +2,9 @@
 //! server itself is in the library.
 
 use std::ffi::OsString;
-use std::process::ExitCode;
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
 
 use kelson::Config;
 use kelson::config::{self, Parsed};
@@ -51,6 +53,7 @@ async fn run_member(
     shutdown_signal: impl Future<Output = &'static str>,
 ) -> Result<(), String> {
     tokio::pin!(shutdown_signal);
+    let self_heal = config.self_heal;
     let server = match signals::start_or_exit(&mut shutdown_signal, kelson::Server::start(config)).await {
         Err(kelson::Error::Removed(reason)) => {
             log_removal(&reason);
@@ -72,6 +75,13 @@ async fn run_member(
         // Exit without writing, responding or flushing. Acknowledged writes are already in the WAL,
         // and the outcome of the others is unknown.
         reason = server.failed() => {
+            let node = server.node();
+            if self_heal && (node.was_removed() || node.is_rolled_back() || node.storage().checkpoint.is_corrupt()) {
+                tracing::warn!(reason, "restarting this member, because --self-heal is set");
+                let error = restart_process();
+                tracing::error!(%error, "cannot restart this member; exiting");
+                std::process::exit(1);
+            }
             if server.was_removed() {
                 log_removal(&reason);
                 std::process::exit(0);
@@ -79,6 +89,17 @@ async fn run_member(
             tracing::error!(reason, "the member failed; exiting immediately");
             std::process::exit(1);
         }
+    }
+}
+
+/// Replaces this process with a new run of its command line, whose startup makes the repair. Unlike
+/// a restart within the process, this keeps no thread or mapping of the failed member. Returns only
+/// on failure.
+fn restart_process() -> io::Error {
+    let mut args = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(binary) => Command::new(binary).arg0(args.next().unwrap_or_default()).args(args).exec(),
+        Err(error) => error,
     }
 }
 

@@ -1,0 +1,118 @@
+//! Temporary listeners of a member that has not started Raft. Used by `resync_responder` and
+//! `self_heal`.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::watch as channel;
+use tokio::task::JoinSet;
+
+use crate::api::grpc::limits::request_budget::RequestBudget;
+use crate::api::grpc::limits::response_budget::ResponseBudget;
+use crate::api::router::Handler;
+use crate::base::clock::Clock;
+use crate::bootstrap::Error;
+use crate::config::tls::Side;
+use crate::config::{Address, Config, Url};
+use crate::net::conn_limit::ConnLimits;
+use crate::net::io_threads::IoThreads;
+use crate::net::{listener, socket};
+use crate::tls::Transports;
+
+/// Maximum concurrent calls per connection. Every call completes immediately.
+const STREAMS_MAX: u32 = 64;
+/// Maximum size of a request. The largest lists the secrets presented in this member's name.
+pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Maximum total size of unread responses.
+const UNREAD_BYTES_MAX: usize = 1 << 20;
+
+/// A set of listeners that close together.
+pub(super) struct StartupPorts<'a> {
+    config: &'a Config,
+    transports: &'a Transports,
+    io_threads: Arc<IoThreads>,
+    options: listener::Options,
+    closed: channel::Sender<bool>,
+    accept_tasks: JoinSet<io::Result<()>>,
+}
+
+impl<'a> StartupPorts<'a> {
+    /// Creates an empty set, which serves on the current runtime.
+    pub(super) fn new(config: &'a Config, transports: &'a Transports) -> Self {
+        let clock = Clock::system();
+        let io_threads = Arc::new(IoThreads::for_peers(&Handle::current(), &clock));
+        let options = listener::Options {
+            max_concurrent_streams: STREAMS_MAX,
+            keepalive_interval: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            ping_min_interval: None,
+            preface_timeout: listener::PREFACE_TIMEOUT,
+            header_timeout: listener::HEADER_TIMEOUT,
+            traffic: None,
+            conn_stats: None,
+            tls: None,
+            allows_plaintext: false,
+            side: Side::Peer,
+            conn_limit: ConnLimits::new(config.max_connections).peers,
+            clock,
+            request_budget: RequestBudget::new(REQUEST_BYTES_MAX, ResponseBudget::new(UNREAD_BYTES_MAX)),
+        };
+        let (closed, accept_tasks) = (channel::Sender::new(false), JoinSet::new());
+        Self { config, transports, io_threads, options, closed, accept_tasks }
+    }
+
+    /// Serves `handler` on the peer URLs.
+    pub(super) fn listen_for_peers(&mut self, handler: &impl Handler) -> Result<(), Error> {
+        let config = self.config;
+        for url in &config.listen_peer_urls {
+            let tls = self.transports.peer.clone().filter(|_| url.is_tls());
+            let options = listener::Options { tls, ..self.options.clone() };
+            self.listen(&with_url_context(url, url.peer_address())?, handler.clone(), options)?;
+        }
+        Ok(())
+    }
+
+    /// Serves `handler` on the client and metrics URLs, which may share ports.
+    pub(super) fn listen_for_clients(&mut self, handler: &impl Handler) -> Result<(), Error> {
+        let (config, mut urls) = (self.config, Vec::new());
+        for url in config.listen_client_urls.iter().chain(&config.listen_client_http_urls) {
+            urls.push((with_url_context(url, url.listen_address())?, url.is_tls()));
+        }
+        for url in &config.listen_metrics_urls {
+            urls.push((with_url_context(url, url.peer_address())?, url.is_tls()));
+        }
+        let conn_limit = ConnLimits::new(config.max_connections).clients;
+        while let Some((address, is_tls)) = urls.pop() {
+            let has_both = urls.iter().any(|(other, is_other_tls)| *other == address && *is_other_tls != is_tls);
+            urls.retain(|(other, _)| *other != address);
+            let options = listener::Options {
+                tls: self.transports.client.clone().filter(|_| is_tls || has_both),
+                allows_plaintext: !is_tls || has_both,
+                side: Side::Client,
+                conn_limit: conn_limit.clone(),
+                ..self.options.clone()
+            };
+            self.listen(&address, handler.clone(), options)?;
+        }
+        Ok(())
+    }
+
+    fn listen(&mut self, address: &Address, handler: impl Handler, options: listener::Options) -> Result<(), Error> {
+        let bound = socket::bind(address, self.config.socket_reuse_port)?;
+        let accept = listener::accept(bound, self.io_threads.clone(), handler, options, self.closed.subscribe());
+        self.accept_tasks.spawn(accept);
+        Ok(())
+    }
+
+    /// Releases the ports, so that the member can bind them.
+    pub(super) async fn close(self) -> Result<(), Error> {
+        self.closed.send_replace(true);
+        Ok(self.accept_tasks.join_all().await.into_iter().collect::<io::Result<()>>()?)
+    }
+}
+
+fn with_url_context(url: &Url, address: Result<Address, String>) -> Result<Address, Error> {
+    address.map_err(|reason| Error::Listen { url: url.to_string(), reason })
+}

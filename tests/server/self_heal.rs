@@ -1,0 +1,152 @@
+//! `--self-heal` with real processes: founding, and the return of wiped, corrupt and removed
+//! members.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use kelson::proto::etcdserverpb as pb;
+
+use crate::clients::assert_same;
+use crate::common::until;
+use crate::processes::{Member, initial_cluster, start_all};
+
+const WAITING: &str = "waiting to join the cluster";
+const FOUNDING: &str = "founding a new cluster";
+
+fn healing(root: &Path, names: &[&str]) -> Vec<Member> {
+    names.iter().map(|name| Member::new(root, name).with(&["--self-heal".to_owned()])).collect()
+}
+
+async fn write_key(member: &Member) -> BTreeMap<String, String> {
+    member.client().put("key", "value").await;
+    [("key".to_owned(), "value".to_owned())].into()
+}
+
+async fn id_of(member: &Member) -> u64 {
+    member.client().status(0).await.unwrap().header.unwrap().member_id
+}
+
+fn wipe(member: &mut Member) {
+    member.kill();
+    std::fs::remove_dir_all(&member.data).unwrap();
+}
+
+/// Waits until the member's client port reports that it is waiting because of `reason`.
+async fn waits_for(member: &Member, reason: &str) {
+    until(reason, async || {
+        let status = member.client().status(0).await;
+        status.is_err_and(|error| error.message().starts_with(WAITING) && error.message().contains(reason))
+    })
+    .await;
+}
+
+/// Waits until three members vote. The member list cannot tell, because it shows a joining member
+/// as a voter.
+async fn tolerates_a_failure(member: &Member) {
+    let url = format!("{}/metrics", member.client_url);
+    until("three members vote", async || {
+        member.route.http(&url, &[], "").await.1.contains("\nkelson_autopilot_failure_tolerance 1")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_not() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = healing(root.path(), &["a", "b", "c"]);
+    start_all(&mut members).await;
+    let keys = write_key(&members[0]).await;
+    let old_ids = [id_of(&members[0]).await, id_of(&members[1]).await];
+
+    wipe(&mut members[0]);
+    members[0].restart();
+    members[0].ready().await;
+    tolerates_a_failure(&members[0]).await;
+
+    // This repair needs the vote of the member that was just replaced.
+    members[1].kill();
+    let wal = members[1].data.join("member/log");
+    let mut segments: Vec<_> = wal.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
+    segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
+    for segment in &segments {
+        std::fs::write(segment, [0xa5; 8192]).unwrap();
+    }
+    members[1].restart();
+    members[1].ready().await;
+    tolerates_a_failure(&members[1]).await;
+    assert_eq!(std::fs::read(wal.join("damaged-1").join(segments[0].file_name().unwrap())).unwrap(), [0xa5; 8192]);
+    let listed = members[2].client().members().await.unwrap();
+    assert!(listed.len() == 3 && listed.iter().all(|member| !old_ids.contains(&member.id)), "{listed:?}");
+    assert_same(&members, &keys).await;
+
+    let id = id_of(&members[2]).await;
+    until("the member is removed", async || {
+        let removed = members[0].client().cluster().member_remove(pb::MemberRemoveRequest { id }).await;
+        removed.err().is_none_or(|error| error.code() == tonic::Code::NotFound)
+    })
+    .await;
+    let (code, log) = members[2].ended().await;
+    assert!(code == Some(0) && log.contains("does not readmit"), "{log}");
+    assert!(members[2].data.join("member/identity").exists());
+}
+
+#[tokio::test]
+async fn two_empty_members_found_a_cluster_only_with_an_empty_third() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = healing(root.path(), &["a", "b", "c"]);
+    let cluster = initial_cluster(&members);
+    members[0].start(&cluster, "new");
+    members[1].start(&cluster, "new");
+    waits_for(&members[0], "b has no data; c is unreachable").await;
+    for (path, expected) in [("livez", 200), ("readyz", 503)] {
+        assert_eq!(members[0].route.http(&format!("{}/{path}", members[0].client_url), &[], "").await.0, expected);
+    }
+    members[1].kill();
+    members[1].restart();
+    members[2].start(&cluster, "new");
+    for member in &mut members {
+        member.ready().await;
+    }
+
+    members[2].kill();
+    members[..2].iter_mut().for_each(wipe);
+    members[..2].iter_mut().for_each(Member::restart);
+    waits_for(&members[0], "b has no data; c is unreachable").await;
+    // The third member's founding record names the directories that were wiped.
+    members[2].restart();
+    waits_for(&members[0], "b has no usable data").await;
+    waits_for(&members[1], "a has no usable data").await;
+    for member in &members[..2] {
+        let log = member.log();
+        assert!(log.contains(WAITING) && !log.contains(FOUNDING), "{log}");
+        assert!(!member.data.join("member/identity").exists());
+    }
+}
+
+#[tokio::test]
+async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = healing(root.path(), &["a", "b", "c"]);
+    start_all(&mut members[..1]).await;
+    let keys = write_key(&members[0]).await;
+    let cluster = initial_cluster(&members[..1]);
+    for added in 1..3 {
+        let request = pb::MemberAddRequest { peer_ur_ls: vec![members[added].peer_url.clone()], is_learner: false };
+        until("the member is added", async || {
+            let client = members[0].client();
+            client.cluster().member_add(request.clone()).await.is_ok()
+                || client.members().await.is_ok_and(|listed| listed.len() > added)
+        })
+        .await;
+        members[added].start(&cluster, "new");
+        members[added].ready().await;
+    }
+    tolerates_a_failure(&members[0]).await;
+
+    wipe(&mut members[0]);
+    members[1].client().put("key", "value").await;
+    members[0].restart();
+    members[0].ready().await;
+    assert!(!members[0].log().contains(FOUNDING), "{}", members[0].log());
+    assert_same(&members, &keys).await;
+}
