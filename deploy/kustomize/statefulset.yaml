@@ -5,7 +5,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: kelson-members
-  # A quorum has to come up before any member is ready.
+  # All members have to come up before a new cluster is ready.
   podManagementPolicy: Parallel
   template:
     spec:
@@ -26,6 +26,7 @@ spec:
           command:
             - etcd
             - --name=$(NAME)
+            - --self-heal
             - --data-dir=/var/lib/etcd/data
             - --initial-cluster=kelson-0=http://kelson-0.kelson-members:2380,kelson-1=http://kelson-1.kelson-members:2380,kelson-2=http://kelson-2.kelson-members:2380
             - --initial-advertise-peer-urls=http://$(NAME).kelson-members:2380
@@ -39,11 +40,11 @@ spec:
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
-          # A start may have a large state to read.
+          # A start may read a large state or wait for a quorum. A restart helps with neither, so allow a month.
           startupProbe:
             httpGet: {path: /readyz, port: client}
             periodSeconds: 5
-            failureThreshold: 360
+            failureThreshold: 525600
           readinessProbe:
             httpGet: {path: /readyz, port: client}
             periodSeconds: 5

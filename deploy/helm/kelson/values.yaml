@@ -69,6 +69,8 @@ autoCompactionRetention: ""
 initialClusterToken: etcd-cluster-k8s
 # "existing" for members that join a cluster that runs: after `etcdctl member add`. Empty it again once they run: with it no snapshot is restored.
 initialClusterState: ""
+# A member whose volume is lost or corrupt rejoins by itself. A new cluster waits for all its Pods.
+selfHeal: true
 logLevel: info
 # An etcd.yaml, which is then read instead of every variable.
 configuration: ""
@@ -79,7 +81,7 @@ extraEnvVarsSecret: ""
 command: []
 args: []
 
-# The first start decides. A cluster that runs grows by `etcdctl member add`, then an upgrade with one more.
+# To change this for a running cluster, see "Scale" in docs/src/run/kubernetes.md.
 replicaCount: 1
 updateStrategy:
   type: RollingUpdate
@@ -122,14 +124,14 @@ readinessProbe:
   timeoutSeconds: 5
   successThreshold: 1
   failureThreshold: 3
-# A start may have a large state to read.
+# A start may read a large state or wait for a quorum. A restart helps with neither, so allow a month.
 startupProbe:
   enabled: true
   initialDelaySeconds: 0
   periodSeconds: 5
   timeoutSeconds: 5
   successThreshold: 1
-  failureThreshold: 360
+  failureThreshold: 525600
 customLivenessProbe: {}
 customReadinessProbe: {}
 customStartupProbe: {}

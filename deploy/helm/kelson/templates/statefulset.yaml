@@ -110,6 +110,10 @@ spec:
                 {{ $name }}-{{ $number }}={{ $peerScheme }}://{{ $name }}-{{ $number }}.{{ $domain }}:{{ $values.containerPorts.peer }}
                 {{- end }}
             - {name: ETCD_INITIAL_CLUSTER_TOKEN, value: {{ .Values.initialClusterToken | quote }}}
+            {{- if .Values.selfHeal }}
+            # A variable, because an older image ignores it but would reject the flag.
+            - {name: KELSON_SELF_HEAL, value: "true"}
+            {{- end }}
             {{- with .Values.initialClusterState }}
             - {name: ETCD_INITIAL_CLUSTER_STATE, value: {{ . | quote }}}
             {{- end }}
