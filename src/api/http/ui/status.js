@@ -10,7 +10,7 @@ const FIRST_PATIENCE = 1500;
 const NO_LEADER = 'running, no leader';
 
 /** What the parts of the page found out last. */
-const known = { members: [], leader: null, history: null, metrics: {}, metricsFrom: null };
+const known = { members: [], leader: null, autopilot: null, history: null, metrics: {}, metricsFrom: null };
 
 // ---- Members. ----
 
@@ -74,6 +74,7 @@ export async function lookAtMembers() {
     if (error.code === 404 && !isElsewhere()) return askForPlace();
     if (isOutdated(poll)) return;
     known.leader = null;
+    known.autopilot = null;
     known.members = error.code === 16 ? [] : known.members.map((member) => ({ ...member, status: null, trouble: 'no response' }));
     showMembers();
     showFacts();
@@ -89,6 +90,7 @@ export async function lookAtMembers() {
   if (isOutdated(poll)) return;
   known.members = members;
   known.leader = findLeader(members);
+  known.autopilot = findAutopilot();
   if (!known.leader) for (const member of members) member.trouble ??= NO_LEADER;
   if (known.metricsFrom !== (reachableLeader()?.ID ?? null)) lookAtMetrics();
   showMembers();
@@ -123,6 +125,7 @@ async function look(member, isHere) {
     if (found.trouble) found.status = await status();
     if (!leaderOf(found.status)) found.trouble = NO_LEADER;
     if (fault) found.trouble = fault;
+    found.autopilot = await fetchAutopilot(found.url);
   } catch (error) {
     found.status = null;
     found.trouble = error.message;
@@ -149,7 +152,34 @@ function faultOf({ name }) {
   return isApart ? 'isolated' : unreached.length > 0 ? `cannot reach ${unreached.join(', ')}` : null;
 }
 
+/** A member's view of automatic repair, or null. Earlier releases lack the endpoint. */
+function fetchAutopilot(url) {
+  return fetched(`${url}/debug/autopilot`).then((response) => (response.ok ? response.json() : null)).catch(() => null);
+}
+
+/** The leader's view of automatic repair, else any member's. Null if the cluster does not use it. */
+function findAutopilot() {
+  return [reachableLeader(), ...known.members].map((member) => member?.autopilot).find((report) => report?.enabled) ?? null;
+}
+
+const autopilotEntry = (ID) => known.autopilot?.members.find(({ id }) => id === BigInt(ID).toString(16));
+
+function showAutopilot() {
+  const report = known.autopilot;
+  at('autopilot').hidden = !report;
+  if (!report) return;
+  const failures = report.failure_tolerance;
+  at('tolerance').textContent = report.has_quorum ? `Tolerates ${failures} more ${failures === 1 ? 'failure' : 'failures'}` : 'No quorum';
+  const spares = report.members.filter(({ role }) => role === 'spare').map(({ id, name, reachable }) => `${name || id}${reachable ? '' : ' (unreachable)'}`);
+  at('spares').textContent = `Spares: ${spares.join(', ') || 'none'}`;
+  const pending = [...report.waiting_for, ...report.awaiting_upgrade];
+  at('pending').replaceChildren(...pending.map((text) => make('li', {}, text)));
+  at('pending').hidden = !pending.length;
+}
+
 function roleOf({ ID, isLearner }) {
+  const role = autopilotEntry(ID)?.role;
+  if (role === 'spare' || role === 'joining') return role;
   return ID === known.leader ? 'leader' : isLearner ? 'learner' : 'follower';
 }
 
@@ -171,6 +201,7 @@ function cardOf(member) {
 }
 
 function showMembers() {
+  showAutopilot();
   const newest = Math.max(0, ...known.members.map(({ status }) => Number(status?.raftIndex ?? 0)));
   const sorted = known.members.toSorted((a, b) => (a.name || '\uffff').localeCompare(b.name || '\uffff', 'en', { numeric: true }));
   const shown = sorted.map((member) => {
@@ -180,6 +211,8 @@ function showMembers() {
     const lag = newest - Number(status?.raftAppliedIndex ?? 0);
     // The members are asked one after the other, and the others go on meanwhile.
     const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
+    const priority = autopilotEntry(member.ID)?.leader_priority ?? null;
+    if (priority !== null) facts.push(`priority ${priority}`);
     card.url = member.url;
     card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';

@@ -8,7 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::join_all;
 use http::HeaderMap;
 use http::header::DATE;
+use kelson::internal::api::http::autopilot;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::bootstrap::self_heal::WAITING;
 use kelson::internal::metrics::BucketCounts;
 use kelson::proto::etcdserverpb::{Member, StatusResponse};
 use tokio::io::AsyncReadExt;
@@ -65,6 +67,8 @@ pub struct Cluster {
     pub id: u64,
     /// All members, including those that did not respond.
     pub members: Vec<MemberStatus>,
+    /// The state of automatic repair, if the cluster uses it.
+    pub autopilot: Option<autopilot::Report>,
 }
 
 /// The result of polling one member.
@@ -109,6 +113,12 @@ impl Cluster {
             .map(|sample| sample.status.leader)
     }
 
+    /// Returns `spare` or `joining` for a learner whose promotion is up to the leader.
+    pub fn managed_role(&self, id: u64) -> Option<&str> {
+        let role = self.autopilot.as_ref()?.member(id)?.role.as_str();
+        matches!(role, "spare" | "joining").then_some(role)
+    }
+
     /// Returns the highest Raft index that any member reports.
     pub fn max_raft_index(&self) -> u64 {
         self.samples().map(|sample| sample.status.raft_index).max().unwrap_or(0)
@@ -138,6 +148,12 @@ impl MemberStatus {
             "" => printable(&self.endpoint, MESSAGE_CHARS_MAX),
             name => printable(name, NAME_CHARS_MAX),
         }
+    }
+
+    /// Returns true if the member runs with `--self-heal` and has not been admitted yet. Its error
+    /// then says what it needs.
+    pub fn is_waiting(&self) -> bool {
+        self.sample.as_ref().is_err_and(|reason| reason.contains(WAITING))
     }
 
     /// The next step, if the member is running but rejected this client's credentials.
@@ -261,7 +277,29 @@ impl Poller {
             }
         }
         responses.extend(self.poll_endpoints(&polled).await);
-        group_by_cluster(responses, lists, |endpoint| self.clients.get(endpoint).is_some_and(|target| target.is_seed))
+        let is_seed = |endpoint: &str| self.clients.get(endpoint).is_some_and(|target| target.is_seed);
+        let mut clusters = group_by_cluster(responses, lists, is_seed);
+        for cluster in &mut clusters {
+            cluster.autopilot = self.fetch_autopilot(cluster).await;
+        }
+        clusters
+    }
+
+    /// Fetches the state of automatic repair, preferably from the leader. Other members report it
+    /// if there is no leader, or if the leader runs a release without the endpoint.
+    async fn fetch_autopilot(&self, cluster: &Cluster) -> Option<autopilot::Report> {
+        let mut members: Vec<_> =
+            cluster.members.iter().filter(|entry| entry.sample.as_ref().is_ok_and(Sample::is_kelson)).collect();
+        members.sort_by_key(|entry| Some(entry.member.id) != cluster.leader());
+        for entry in members {
+            if let Ok(response) = self.client(&entry.endpoint)?.http_get(autopilot::PATH).await
+                && response.status().is_success()
+                && let Ok(report) = serde_json::from_slice::<autopilot::Report>(response.body())
+            {
+                return report.enabled.then_some(report);
+            }
+        }
+        None
     }
 
     /// Polls every endpoint that is not in `skip`, concurrently.
@@ -313,7 +351,7 @@ fn group_by_cluster(
         responses.iter().filter_map(|(endpoint, sample)| Some((endpoint.clone(), sample.as_ref().err()?.clone())));
     let errors: BTreeMap<_, _> = errors.collect();
     for (id, members) in lists {
-        let mut cluster = Cluster { id, members: Vec::new() };
+        let mut cluster = Cluster { id, ..Cluster::default() };
         for member in members {
             let is_from_member = |(_, sample): &(&String, &Result<Sample, String>)| {
                 sample.as_ref().is_ok_and(|sample| sample.member_id() == member.id)
@@ -344,7 +382,7 @@ fn group_by_cluster(
     let unlisted: Vec<_> =
         unlisted.map(|(endpoint, sample)| MemberStatus { member: Member::default(), endpoint, sample }).collect();
     if !unlisted.is_empty() {
-        clusters.push(Cluster { id: 0, members: unlisted });
+        clusters.push(Cluster { id: 0, members: unlisted, autopilot: None });
     }
     clusters
 }

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use kelson::config::go_parse::byte_size;
+use kelson::internal::api::http::autopilot::Report;
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
@@ -93,7 +94,8 @@ pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> 
     let section = |cluster: &Cluster| {
         let prefixes = render_prefixes(cluster, previous, width);
         let prefixes = if prefixes.is_empty() { prefixes } else { format!("\n{prefixes}") };
-        format!("{}{prefixes}", render_cluster(cluster, previous, width))
+        let pending = cluster.autopilot.as_ref().map(|report| render_pending(report, width)).unwrap_or_default();
+        format!("{}{pending}{prefixes}", render_cluster(cluster, previous, width))
     };
     current.iter().map(section).collect::<Vec<_>>().join("\n")
 }
@@ -121,10 +123,17 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> 
     let mut errors = String::new();
     for observed in &cluster.members {
         match &observed.sample {
-            Ok(sample) => rows
-                .push([vec![observed.name()], member_row(sample, previous_sample(previous, sample), index)].concat()),
+            Ok(sample) => {
+                let role = cluster.managed_role(sample.member_id()).unwrap_or(sample.role()).to_owned();
+                let figures = member_row(sample, previous_sample(previous, sample), index);
+                rows.push([vec![observed.name(), role], figures].concat());
+            }
             Err(reason) => {
-                let state = if observed.authentication_advice().is_some() { "running" } else { "absent" };
+                let state = match observed.authentication_advice() {
+                    Some(_) => "running",
+                    None if observed.is_waiting() => "waiting",
+                    None => "absent",
+                };
                 rows.push([vec![observed.name(), state.to_owned()], vec!["-".to_owned(); COLUMNS.len() - 2]].concat());
                 let error = format!("{}: {}", observed.name(), printable(reason, MESSAGE_CHARS_MAX));
                 errors += &(terminal::wrap(&error, width) + "\n");
@@ -137,12 +146,42 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> 
         0 if cluster.samples().next().is_some() => "cluster membership is unknown".to_owned(),
         0 => match cluster.members.iter().find_map(MemberStatus::authentication_advice) {
             Some(advice) => format!("authentication required. {advice}"),
+            None if cluster.members.iter().any(MemberStatus::is_waiting) => "no member is serving".to_owned(),
             None => "no member responds".to_owned(),
         },
         id => format!("cluster {id:x}: leader {leader}, revision {revision}, alarms {alarms}"),
     };
     let members = bordered_table(&COLUMNS, &rows, width).unwrap_or_else(|| narrow_member_tables(&rows, width));
-    format!("{}\n{members}{errors}", terminal::wrap(&title, width))
+    let redundancy = cluster.autopilot.as_ref().map(|report| terminal::wrap(&redundancy(report), width) + "\n");
+    format!("{}\n{}{members}{errors}", terminal::wrap(&title, width), redundancy.unwrap_or_default())
+}
+
+/// Describes the failure tolerance, the spares and the leader priorities in one line.
+fn redundancy(report: &Report) -> String {
+    let tolerance = match report.failure_tolerance {
+        _ if !report.has_quorum => "no quorum".to_owned(),
+        1 => "tolerates 1 more failure".to_owned(),
+        count => format!("tolerates {count} more failures"),
+    };
+    let (mut spares, mut priorities) = (Vec::new(), Vec::new());
+    for member in &report.members {
+        let name = printable(if member.name.is_empty() { &member.id } else { &member.name }, NAME_CHARS_MAX);
+        priorities.extend(member.leader_priority.map(|priority| format!("{name}={priority}")));
+        if member.role == "spare" {
+            spares.push(if member.reachable { name } else { format!("{name} (unreachable)") });
+        }
+    }
+    let [spares, priorities] = [spares, priorities].map(|mut names| {
+        names.sort();
+        if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+    });
+    format!("{tolerance}; spares: {spares}; leader priorities: {priorities}")
+}
+
+/// Renders the repairs and features that are waiting, one per line.
+fn render_pending(report: &Report, width: usize) -> String {
+    let sentences = report.waiting_for.iter().chain(&report.awaiting_upgrade);
+    sentences.map(|text| terminal::wrap(&printable(text, MESSAGE_CHARS_MAX), width) + "\n").collect()
 }
 
 /// Renders a table with borders, or returns `None` if the terminal is too narrow.
@@ -167,7 +206,6 @@ fn member_row(sample: &Sample, previous: Option<&Sample>, index: u64) -> Vec<Str
     let count = |rate: Option<f64>| rate.map_or("-".to_owned(), |rate| format!("{rate:.0}"));
     let p99 = |name: &str| sample.p99_since(previous, name).map_or("-".to_owned(), format_millis);
     vec![
-        sample.role().to_owned(),
         sample.version(),
         byte_size(sample.status.db_size.max(0).unsigned_abs()),
         index.saturating_sub(sample.status.raft_applied_index).to_string(),
@@ -243,7 +281,7 @@ mod tests {
         let sample =
             Ok(Sample { status: StatusResponse::default(), taken_at: at, metrics, clock_offset_seconds: None });
         let observed = MemberStatus { member: Member::default(), endpoint: "here".to_owned(), sample };
-        [Cluster { id: 9, members: vec![observed] }]
+        [Cluster { id: 9, members: vec![observed], autopilot: None }]
     }
 
     #[test]
@@ -283,6 +321,23 @@ mod tests {
             assert!(has_line(&["/registry/", "é…é", "/end", "1234567"]), "{text}");
             assert_eq!(text.contains("│ FSYNC"), width == 200, "{text}");
         }
+    }
+
+    #[test]
+    fn shows_spares_priorities_tolerance_and_pending_repairs() {
+        let mut clusters = cluster(Duration::ZERO, Ok(""));
+        assert!(!render_frame(&clusters, &[], usize::MAX).contains("spare"));
+        let report = serde_json::json!({
+            "has_quorum": true,
+            "members": [{ "id": "0", "name": "d\x1b", "role": "spare" }, { "name": "a", "leader_priority": 0 }],
+            "waiting_for": ["start b\x1b"],
+            "awaiting_upgrade": ["upgrade c"],
+        });
+        clusters[0].autopilot = serde_json::from_value(report).unwrap();
+        let text = render_frame(&clusters, &[], usize::MAX);
+        let summary = r"tolerates 0 more failures; spares: d\x1b (unreachable); leader priorities: a=0";
+        assert_eq!(text.lines().nth(1), Some(summary));
+        assert!(text.contains(" spare │") && text.ends_with("start b\\x1b\nupgrade c\n"), "{text}");
     }
 
     #[test]

@@ -90,6 +90,7 @@ impl Findings {
 pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
     let mut findings = Findings::default();
     check_availability(cluster, &mut findings);
+    check_repairs(cluster, &mut findings);
     check_alarms(cluster, reports, &mut findings);
     check_versions(cluster, &mut findings);
     check_clock_skew(cluster, &mut findings);
@@ -130,7 +131,11 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
             findings.problem(format!("authentication required by {}: {reason}", entry.name()), advice);
             continue;
         }
+        let self_heals =
+            cluster.autopilot.as_ref().and_then(|report| report.member(id)).is_some_and(|member| member.self_heal);
         match member {
+            _ if entry.is_waiting() => findings
+                .problem(format!("{} is {reason}", entry.name()), "Leave it running. It retries until it is admitted"),
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
                 "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
@@ -144,6 +149,11 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
             _ if reason.starts_with(WRONG_MEMBER) => findings.problem(
                 format!("clients cannot reach {} at its advertised URL: {reason}", entry.name()),
                 "Set its --advertise-client-urls to an address that is unique to it and reachable by clients",
+            ),
+            _ if self_heals => findings.problem(
+                format!("{} is not responding: {reason}", entry.name()),
+                "Restart it with the same flags and check its log. If its data is lost, it rejoins by itself while the \
+                 other members have a quorum",
             ),
             _ if member.name.is_empty() => {
                 let mut advice = "Start it with --initial-cluster-state=existing".to_owned();
@@ -189,7 +199,7 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
                 "only {reachable} of {} voters responded, and the quorum is {quorum}: writes are unavailable",
                 voters.len()
             ),
-            "Start the other members. If they are lost, restore a snapshot or use --force-new-cluster",
+            quorum_advice(&voters, quorum),
         );
     } else if reachable < voters.len() && reachable == quorum {
         findings.problem("one more member failure will stop all writes", "Bring the unreachable members back first");
@@ -198,6 +208,27 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
             format!("{} voters tolerate no more failures than {}", voters.len(), voters.len() - 1),
             "Use an odd number of voters: kelson ctl member add, or kelson ctl member remove",
         );
+    }
+}
+
+/// Returns the way back to a quorum. Starting members does not help once too many are wiped.
+fn quorum_advice(voters: &[&MemberStatus], quorum: usize) -> &'static str {
+    if voters.iter().filter(|entry| !entry.is_waiting()).count() >= quorum {
+        return "Start the other members. If they are lost, restore a snapshot or use --force-new-cluster";
+    }
+    "Too many voters have lost their data for an automatic repair. Reattach their disks if they still exist. \
+     Otherwise restore a snapshot, or restart a member that has data once with --force-new-cluster; both can lose \
+     recent writes"
+}
+
+/// Reports the repairs and features that are waiting.
+fn check_repairs(cluster: &Cluster, findings: &mut Findings) {
+    let Some(report) = &cluster.autopilot else { return };
+    for need in &report.waiting_for {
+        findings.problem(need, "The repair continues by itself as soon as it can");
+    }
+    for feature in &report.awaiting_upgrade {
+        findings.hint(feature, "Finish the upgrade, one member at a time");
     }
 }
 
@@ -426,7 +457,7 @@ fn check_lag(name: &str, cluster: &Cluster, sample: &Sample, previous: Option<&S
     let lag = cluster.max_raft_index().saturating_sub(sample.status.raft_applied_index);
     let applied = previous
         .map_or(0, |previous| sample.status.raft_applied_index.saturating_sub(previous.status.raft_applied_index));
-    match sample.status.is_learner {
+    match sample.status.is_learner && cluster.managed_role(sample.member_id()).is_none() {
         _ if lag > LAG_ENTRIES_MAX => findings.problem(
             format!("{name} is {lag} entries behind, and applied {applied} during this check"),
             "Check the member's other findings for a slow disk, a slow network or a busy CPU",
@@ -551,7 +582,7 @@ mod tests {
     fn findings(change: impl FnOnce(&mut Vec<MemberStatus>), reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
         let mut members = vec![member(1, ""), member(2, ""), member(3, "")];
         change(&mut members);
-        diagnose(&Cluster { id: 9, members }, &[], reports)
+        diagnose(&Cluster { id: 9, members, autopilot: None }, &[], reports)
     }
 
     #[test]
@@ -623,6 +654,34 @@ mod tests {
         let backup = Some("[-]backup failed: there are none: set --backup-dir or --backup-url\n".to_owned());
         let reports = BTreeMap::from([("e1".to_owned(), MemberReport { report: Value::Null, backup })]);
         assert_eq!(summaries_with(|_| (), reports), ["backups are not configured"]);
+    }
+
+    #[test]
+    fn pending_repairs_are_reported_and_a_spare_needs_no_promotion() {
+        let mut members = Vec::from([1, 2, 3, 4].map(|id| member(id, "")));
+        members[3].member.is_learner = true;
+        status(&mut members[3]).is_learner = true;
+        let spare = json!({ "id": "4", "role": "spare" });
+        let report = json!({ "members": [spare], "waiting_for": ["start b"], "awaiting_upgrade": ["upgrade c"] });
+        let cluster = Cluster { id: 9, members, autopilot: serde_json::from_value(report).unwrap() };
+        let findings = diagnose(&cluster, &[], &BTreeMap::new());
+        let actual: Vec<_> = findings.iter().map(|finding| (finding.is_problem, finding.summary.as_str())).collect();
+        assert_eq!(actual, [(true, "start b"), (false, "upgrade c")]);
+    }
+
+    #[test]
+    fn two_wiped_members_need_a_disk_or_a_forced_cluster() {
+        let waiting = kelson::internal::bootstrap::self_heal::WAITING;
+        let diagnosis = |third: &str| {
+            let change = |members: &mut Vec<MemberStatus>| {
+                status(&mut members[0]).leader = 0;
+                (members[1].sample, members[2].sample) = (Err(waiting.into()), Err(third.into()));
+            };
+            findings(change, &BTreeMap::new())
+        };
+        assert!(diagnosis(waiting)[0].summary.starts_with("m2 is waiting to join the cluster"));
+        assert!(diagnosis(waiting)[2].advice.starts_with("Too many voters have lost their data"));
+        assert!(diagnosis("refused")[2].advice.starts_with("Start the other members"));
     }
 
     #[test]

@@ -145,6 +145,7 @@ fn cluster_json(cluster: &Cluster, findings: &[Finding], reports: &BTreeMap<Stri
     json!({
         "id": hex(cluster.id),
         "leader": cluster.leader().and_then(hex),
+        "autopilot": cluster.autopilot,
         "members": members.collect::<Vec<_>>(),
         "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
     })
@@ -229,6 +230,7 @@ fn write_bundle(
     let bundle = json!({
         "unix_seconds": Clock::system().unix_millis() / 1000,
         "version": env!("CARGO_PKG_VERSION"),
+        "autopilot": clusters.iter().filter_map(|cluster| cluster.autopilot.as_ref()).collect::<Vec<_>>(),
         "findings": findings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "members": members.collect::<Vec<_>>(),
     });
