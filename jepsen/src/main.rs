@@ -18,7 +18,7 @@ use jepsen::operator::{self, Action};
 use jepsen::plan::Plan;
 use jepsen::report::{RunDir, Verdict, campaign, overview};
 use jepsen::run::faults::Situation;
-use jepsen::run::{alone, chaos, crash, endurance, faults, load, prove, shrink, suite};
+use jepsen::run::{alone, chaos, crash, endurance, faults, load, prove, repair, shrink, suite};
 use jepsen::siege::{self, Attack};
 use jepsen::target::Template;
 use jepsen::tls::Credentials;
@@ -75,6 +75,11 @@ enum Command {
     Operator {
         #[command(flatten)]
         args: OperatorArgs,
+    },
+    /// Measure how three kelson members with --self-heal repair themselves under a write load
+    Repair {
+        #[command(flatten)]
+        args: RepairArgs,
     },
     /// Run workloads against a server or cluster, optionally with nemeses, and check the history
     Run {
@@ -298,6 +303,51 @@ const SHRINK_EXAMPLES: &str = "Examples:
 Exit code: 0 if the failure was reproduced and shrunk; 2 if it was never reproduced.";
 
 #[derive(Args)]
+struct RepairArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// Run only these scenarios
+    #[arg(long, value_enum, value_delimiter = ',')]
+    only: Vec<repair::Scenario>,
+    /// Rounds per scenario, except slow-disks [default: 50 for wipe, 12 for interrupted, else 2]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: Option<u16>,
+    /// Writes per second
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000), default_value_t = 200)]
+    rate: u32,
+    /// The members' --replace-dead-after
+    #[arg(long, value_parser = duration, default_value = "10s")]
+    grace: Duration,
+    /// Duration of slow-disks
+    #[arg(long, value_parser = duration, default_value = "5m")]
+    time: Duration,
+    /// Use mutual TLS for client and peer connections
+    #[arg(long)]
+    tls: bool,
+    /// Seed for the choice of members
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Output directory [default: a new one in jepsen/runs]
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+impl RepairArgs {
+    fn options(self) -> std::io::Result<repair::Options> {
+        Ok(repair::Options {
+            template: Template { tls: self.tls, ..self.target.template()? },
+            scenarios: if self.only.is_empty() { repair::Scenario::value_variants().to_vec() } else { self.only },
+            rounds: self.rounds.map(usize::from),
+            rate: self.rate,
+            grace: self.grace,
+            slow_time: self.time,
+            seed: self.seed,
+            out: self.out,
+        })
+    }
+}
+
+#[derive(Args)]
 struct OperatorArgs {
     /// Seed range, such as 0..2000 (end exclusive); each seed is one sequence
     #[arg(long, value_parser = seeds, default_value = "0..200")]
@@ -388,6 +438,9 @@ struct EnduranceArgs {
     /// endurance: total requests per second across all clients
     #[arg(long, default_value_t = 1200)]
     rate: u64,
+    /// endurance: run kelson with --self-heal, and add wipes, spares or priorities to every run
+    #[arg(long)]
+    self_heal: bool,
 }
 
 #[derive(Args)]
@@ -621,7 +674,8 @@ fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<V
         [one] if one == "all" => Ok(possible(template)),
         [one] if one == "swarm" => Ok(schedule::swarm(&possible(template), seed)),
         names => {
-            let known = || Nemesis::ALL.map(Nemesis::name).join(", ");
+            let known =
+                || Nemesis::ALL.into_iter().chain(Nemesis::SELF_HEAL).map(Nemesis::name).collect::<Vec<_>>().join(", ");
             let of = |name: &String| {
                 Nemesis::of(name)
                     .ok_or_else(|| anyhow::anyhow!("unknown nemesis {name}; expected one of: all, swarm, {}", known()))
@@ -898,17 +952,26 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
             let is_verbose = args.verbose;
             jepsen::run::operator::run(args.options()?, is_verbose, None).await
         }
+        Command::Repair { args } => {
+            move_into_namespace()?;
+            repair::run(args.options()?).await
+        }
         Command::Run { run } => run_workloads(run).await,
         Command::Suite { suite, target, only, tls, seed, dirs, out, each, endurance } => {
             move_into_namespace()?;
             let template = Template { tls, ..target.template()? };
-            let (directories, possible) = (rules(dirs, &template), possible(&template));
+            let (directories, mut possible) = (rules(dirs, &template), possible(&template));
             let suite = match suite {
                 SuiteName::Smoke => suite::Suite::Smoke,
                 SuiteName::Nightly => suite::Suite::Nightly,
                 SuiteName::Endurance => {
                     anyhow::ensure!(only.is_empty(), "--only does not apply to the endurance suite");
-                    let EnduranceArgs { time, members, clients, rate } = endurance;
+                    let EnduranceArgs { time, members, clients, rate, self_heal } = endurance;
+                    if self_heal {
+                        // These two do by hand what the leader now does, and would race with it.
+                        possible.retain(|kind| !matches!(kind, Nemesis::Member | Nemesis::Ghost));
+                        possible.extend(Nemesis::SELF_HEAL);
+                    }
                     let time =
                         time.ok_or_else(|| anyhow::anyhow!("the endurance suite requires --time, such as --time 90m"))?;
                     let each = each.unwrap_or(ENDURANCE_EACH);

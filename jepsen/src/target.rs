@@ -31,6 +31,8 @@ const IO_THREADS: (&str, [&str; 3]) = ("KELSON_IO_THREADS", ["1", "2", "4"]);
 const INSTALLS: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=10"];
 /// The variable that kelson needs in addition to [`INSTALLS`].
 const INSTALLS_VARIABLE: (&str, &str) = ("KELSON_SNAPSHOT_LOG_BYTES", "1");
+/// The flag with which kelson members repair their cluster.
+const SELF_HEAL: &str = "--self-heal";
 /// Number of log lines shown when a server fails.
 const TAIL_LINES: usize = 8;
 /// Number of bytes read from the end of the log to find those lines.
@@ -83,6 +85,8 @@ pub struct Launch {
     pub inside: Vec<String>,
     /// Extra environment variables.
     pub environment: Vec<(String, String)>,
+    /// Flags for this member only.
+    pub arguments: Vec<String>,
     /// The member's certificates, if the URLs use `https`.
     pub tls: Option<Files>,
 }
@@ -185,6 +189,20 @@ impl Template {
         self
     }
 
+    /// Makes kelson repair itself, and replace a dead voter by a spare after `grace`. Flags that
+    /// are already set come later and so take precedence.
+    #[must_use]
+    pub fn with_self_heal(mut self, grace: Duration) -> Self {
+        let flags = vec![SELF_HEAL.to_owned(), format!("--replace-dead-after={}s", grace.as_secs())];
+        self.arguments = [flags, self.arguments].concat();
+        self
+    }
+
+    /// Returns true if the members run with `--self-heal`.
+    pub fn self_heals(&self) -> bool {
+        self.arguments.iter().any(|argument| argument == SELF_HEAL)
+    }
+
     /// Returns the client URL.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
@@ -245,7 +263,7 @@ impl Template {
         for (flag, file) in launch.tls.iter().flat_map(Files::flags) {
             command.arg(flag).args(file);
         }
-        command.args(&self.arguments);
+        command.args(&self.arguments).args(&launch.arguments);
         command
     }
 

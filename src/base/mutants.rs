@@ -191,6 +191,10 @@ mutants! {
     OvertakenBatch = "overtaken-batch",
     /// A read is released by an overlapping ReadIndex round that began before the read arrived.
     EarlierRound = "earlier-round",
+    /// A self-healing member that lost its data starts under its former ID, and so votes under it.
+    OldIdVotes = "old-id-votes",
+    /// Self-healing members without data found a cluster although an initial member is unreachable.
+    SecondCluster = "second-cluster",
 }
 
 impl Mutant {

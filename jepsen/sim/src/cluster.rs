@@ -48,6 +48,8 @@ pub struct Cluster {
     failures: Vec<(u64, Option<Duration>)>,
     /// IDs of members that have had a disk. A member that has lost its disk is never restarted.
     used: BTreeSet<u64>,
+    /// The disks that [`Cluster::detach`] took from their slots.
+    detached: Vec<(usize, TracedDisk, SharedEngine, Option<Seat>)>,
     cluster_id: u64,
 }
 
@@ -82,7 +84,8 @@ impl Cluster {
             .tcp_capacity(1 << 12)
             .enable_random_order()
             .build();
-        let founders = member::founders(plan.members);
+        let founders = if plan.self_heals { vec![Seat::default(); plan.slots] } else { member::founders(plan.members) };
+        let running: BTreeSet<usize> = (0..founders.len()).collect();
         let cluster_id = founders[0].cluster_id;
         for (slot, seat) in slots.iter().zip(founders) {
             *slot.seat.lock() = Some(seat);
@@ -102,7 +105,6 @@ impl Cluster {
                 }
             });
         }
-        let running: BTreeSet<usize> = (0..plan.members).collect();
         let used = slots.iter().filter_map(|slot| slot.seat.lock().as_ref().map(|seat| seat.member_id)).collect();
         let (count, mutant) = (plan.slots, plan.mutant);
         let cluster = Self {
@@ -116,6 +118,7 @@ impl Cluster {
             running,
             failures: vec![(0, None); count],
             used,
+            detached: Vec::new(),
             cluster_id,
         };
         if mutant == Some(Mutant::LyingSync) {
@@ -164,6 +167,9 @@ impl Cluster {
                 let role = node.role();
                 if role.is_leader {
                     self.world.witness.leads(role.term, node.status().member_id);
+                }
+                if self.world.plan.self_heals && role.is_leader {
+                    self.world.witness.votes(node.settled_voters().unwrap_or_default());
                 }
                 if !node.store().alarms().is_empty() {
                     self.world.witness.breaks("alarm", format!("{:?} on {number}", node.store().alarms()));
@@ -265,9 +271,43 @@ impl Cluster {
         self.world.clients.reseat(slot);
     }
 
+    /// Stops a self-healing member and wipes its disk. It obtains an ID when it is started.
+    pub fn wipe(&mut self, slot: usize) {
+        self.vacate(slot);
+        *self.slots[slot].seat.lock() = Some(Seat::default());
+    }
+
+    /// Like [`Cluster::wipe`], but keeps the disk for [`Cluster::reattach`].
+    pub fn detach(&mut self, slot: usize) {
+        self.end(slot);
+        let Slot { disk, engine, seat, .. } = &*self.slots[slot];
+        self.detached.push((slot, disk.lock().clone(), engine.lock().clone(), seat.lock().clone()));
+        self.wipe(slot);
+    }
+
+    /// Returns true if any disk is detached.
+    pub fn has_detached(&self) -> bool {
+        !self.detached.is_empty()
+    }
+
+    /// Restarts the members whose disks were detached, on those disks.
+    pub fn reattach(&mut self) {
+        for (slot, disk, engine, seat) in std::mem::take(&mut self.detached) {
+            self.end(slot);
+            *self.slots[slot].disk.lock() = disk;
+            *self.slots[slot].engine.lock() = engine;
+            *self.slots[slot].seat.lock() = seat;
+            self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
+            self.start(slot);
+        }
+    }
+
     /// Starts each newly added member in its slot, replacing any removed member that is still
-    /// there.
+    /// there. Self-healing members need no such help.
     pub fn follow_membership(&mut self) {
+        if self.world.plan.self_heals {
+            return;
+        }
         let Some(members) = self.members() else { return };
         let by_url: BTreeMap<String, u64> =
             members.iter().filter_map(|member| Some((member.peer_ur_ls.first()?.clone(), member.id))).collect();

@@ -13,6 +13,7 @@ pub mod member;
 pub mod nemesis;
 pub mod network;
 pub mod plan;
+pub mod repair;
 pub mod run;
 pub mod trace;
 pub mod witness;

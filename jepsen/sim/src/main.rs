@@ -40,7 +40,8 @@ struct Args {
     /// Inject only these fault kinds, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Inject a known bug: no-sync, lying-sync, batch-twice, overtaken-batch or earlier-round.
+    /// Inject a known bug: no-sync, lying-sync, batch-twice, overtaken-batch or earlier-round; with
+    /// --self-heal also old-id-votes or second-cluster.
     #[arg(long)]
     mutant: Option<String>,
     /// Simulate a data set larger than memory: flush records to blob files and treat reads of them
@@ -51,6 +52,9 @@ struct Args {
     /// members, instead of a quarter of them.
     #[arg(long)]
     pipelined: bool,
+    /// Run the members with --self-heal, and add wipes, spares and leader priorities to the faults.
+    #[arg(long)]
+    self_heal: bool,
     /// Print only the result, as JSON.
     #[arg(long)]
     json: bool,
@@ -68,6 +72,9 @@ fn kinds(names: &[String]) -> anyhow::Result<Vec<Kind>> {
 
 fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     let mut plan = Plan::new(seed);
+    if args.self_heal {
+        plan.self_heal();
+    }
     if args.pipelined {
         plan.pipeline();
     }
@@ -75,6 +82,11 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     plan.kinds.retain(|kind| !without.contains(kind));
     if !only.is_empty() {
         plan.kinds = only;
+    }
+    if plan.self_heals {
+        anyhow::ensure!(!plan.kinds.contains(&Kind::Member), "fault kind `member` cannot be used with --self-heal");
+    } else if let Some(kind) = plan.kinds.iter().find(|kind| Kind::SELF_HEAL.contains(kind)) {
+        anyhow::bail!("fault kind `{}` requires --self-heal", kind.name());
     }
     if let Some(name) = &args.mutant {
         plan.mutant = Some(
@@ -176,6 +188,7 @@ fn passed_on(args: &Args) -> Vec<String> {
     passed.extend(args.mutant.iter().map(|mutant| format!("--mutant={mutant}")));
     passed.extend(args.cold.then(|| "--cold".to_owned()));
     passed.extend(args.pipelined.then(|| "--pipelined".to_owned()));
+    passed.extend(args.self_heal.then(|| "--self-heal".to_owned()));
     passed
 }
 

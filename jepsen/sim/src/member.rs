@@ -16,11 +16,14 @@ use kelson::internal::api::grpc::lease::Lease;
 use kelson::internal::api::grpc::limits::quota::Quota;
 use kelson::internal::api::grpc::limits::response_budget::ResponseBudget;
 use kelson::internal::api::grpc::peer::PeerService;
+use kelson::internal::autopilot;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::bootstrap::self_heal::{self, Applicant};
 use kelson::internal::lease::{Lessor, ttl_seconds_min};
 use kelson::internal::metrics::Metrics;
 use kelson::internal::persist::raft_types::MemberInfo;
 use kelson::internal::raft::membership::Change;
+use kelson::internal::raft::transport::Dial;
 use kelson::internal::raft::{Identity, Node, NodeParts, Options};
 use kelson::internal::state::Command;
 use kelson::internal::storage::fs::Disk;
@@ -34,8 +37,8 @@ use crate::clients;
 use crate::copies::Copies;
 use crate::disk::{SharedEngine, TracedDisk};
 use crate::live::Live;
-use crate::network::{SimDial, Wires, host, peer_url, serve};
-use crate::plan::{Mutant, Plan};
+use crate::network::{SimDial, Wires, host, peer_url, serve, serve_applicant};
+use crate::plan::{GRACE, Mutant, Plan};
 use crate::witness::{Eye, Witness};
 
 /// WAL segment size, small enough that a run fills several segments.
@@ -51,9 +54,9 @@ pub const STOPPED: &str = "graceful shutdown";
 pub const NOT_STARTED: &str = "failed to start";
 
 /// The identity of the member that occupies a slot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seat {
-    /// The member ID.
+    /// The member ID, or 0 while a self-healing member has none.
     pub member_id: u64,
     /// The cluster ID.
     pub cluster_id: u64,
@@ -99,6 +102,10 @@ pub struct Slot {
     pub sync_micros: Mutex<(u64, u64)>,
     /// Duplicates incoming peer requests.
     pub copies: Arc<Copies>,
+    /// `--leader-priority` in a self-healing run.
+    pub priority: Mutex<Option<u32>>,
+    /// The member ID of the previous process, if it exited because it was removed.
+    removed: Mutex<Option<u64>>,
     /// True if a graceful shutdown has been requested.
     is_to_stop: Mutex<bool>,
     told: Notify,
@@ -122,6 +129,8 @@ impl Slot {
             ended: Mutex::new(None),
             sync_micros: Mutex::new(plan.sync_micros),
             copies: Copies::new(number, plan, witness.trace.clone()),
+            priority: Mutex::new(None),
+            removed: Mutex::new(None),
             is_to_stop: Mutex::new(false),
             told: Notify::new(),
             asks: Mutex::default(),
@@ -129,6 +138,11 @@ impl Slot {
             answers: Mutex::default(),
             chance: Mutex::new(jepsen::rng::Rng::new(plan.seed).fork(1000 + number as u64)),
         })
+    }
+
+    /// Returns the ID of the member whose data is in this slot.
+    pub fn member_id(&self) -> Option<u64> {
+        self.seat.lock().as_ref().map(|seat| seat.member_id).filter(|id| *id != 0)
     }
 
     /// Queues a request for the member. The result, if there is one, is tagged with `id`.
@@ -192,6 +206,48 @@ fn config(plan: &Plan) -> Config {
     Config { heartbeat_interval_ms: plan.timing_ms.0, election_timeout_ms: plan.timing_ms.1, ..Config::for_test() }
 }
 
+/// Returns the flags of a self-healing member.
+fn self_heal_config(plan: &Plan, slot: &Slot) -> Config {
+    let urls = |slot: usize| vec![kelson::config::Url::parse(&peer_url(slot)).expect("generated peer URLs are valid")];
+    Config {
+        name: host(slot.number),
+        data_dir: Some("/data".into()),
+        initial_cluster: (0..plan.slots).map(|slot| (host(slot), urls(slot))).collect(),
+        initial_cluster_token: "sim".to_owned(),
+        initial_advertise_peer_urls: urls(slot.number),
+        self_heal: true,
+        spare: slot.number >= plan.members,
+        replace_dead_after: GRACE,
+        leader_priority: *slot.priority.lock(),
+        ..config(plan)
+    }
+}
+
+/// Founds or joins a cluster with kelson's own startup code. Returns `None` if the member already
+/// has an identity on its disk.
+async fn obtain_identity(
+    world: &World,
+    slot: &Slot,
+    disk: &Arc<dyn Disk>,
+    dial: &Arc<dyn Dial>,
+) -> Result<Option<Identity>, Box<dyn std::error::Error>> {
+    let (config, random) = (self_heal_config(&world.plan, slot), || slot.chance.lock().bits());
+    self_heal::resume(&config, disk)?;
+    let removed = slot.removed.lock().take();
+    if removed.is_some() && removed == slot.member_id() {
+        let applicant = Applicant::with_old_data(&config, disk.clone(), dial.clone(), random());
+        if !serve_applicant(&applicant, applicant.replace()).await?? {
+            return Err("the leader replaced this member and refuses to readmit it".into());
+        }
+    }
+    let Some(applicant) = Applicant::open(&config, disk.clone(), dial.clone(), random())? else { return Ok(None) };
+    // The simulated backend is not on the disk, so a quarantine does not move it.
+    *slot.engine.lock() = SharedEngine::default();
+    *slot.seat.lock() = Some(Seat::default());
+    world.clients.reseat(slot.number);
+    Ok(Some(serve_applicant(&applicant, applicant.run()).await??))
+}
+
 fn options(plan: &Plan, seat: &Seat) -> Options {
     Options {
         initial_members: seat.initial_members.clone(),
@@ -220,12 +276,15 @@ pub async fn run(world: World, slot: Arc<Slot>) -> String {
 }
 
 async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box<dyn std::error::Error>> {
-    let seat = slot.seat.lock().clone().ok_or("the slot has no member")?;
+    let mut seat = slot.seat.lock().clone().ok_or("the slot has no member")?;
     let (plan, witness, node_number) = (&world.plan, &world.witness, slot.number as u32);
     *slot.is_to_stop.lock() = false;
     let acknowledged = witness.acknowledged();
     let metrics = Arc::new(Metrics::new(&config(plan)));
     let disk: Arc<dyn Disk> = Arc::new(slot.disk.lock().clone());
+    let dial: Arc<dyn Dial> =
+        Arc::new(SimDial { slot: slot.number, wires: world.wires.clone(), trace: witness.trace.clone() });
+    let obtained = if plan.self_heals { obtain_identity(&world, slot, &disk, &dial).await? } else { None };
     let latency = slot.clone();
     let options_log = WalOptions {
         segment_bytes: SEGMENT_BYTES,
@@ -245,6 +304,19 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         &metrics,
         move || Box::new(engine.clone()),
     )?;
+    let mut settings = None;
+    if plan.self_heals {
+        let (flags, data_dir) = (self_heal_config(plan, slot), opened.data_dir.as_ref().ok_or("no data directory")?);
+        if let Some(identity) = &obtained {
+            data_dir.set_ids(identity.member_id, identity.cluster_id)?;
+        }
+        let (member_id, cluster_id) = data_dir.ids()?.ok_or("the data directory has no identity")?;
+        seat = Seat { member_id, cluster_id, initial_members: BTreeMap::new() };
+        let record = self_heal::complete(&flags, data_dir, &mut seat.initial_members)?;
+        witness.identifies(node_number, member_id, obtained.is_none(), &record);
+        *slot.seat.lock() = Some(seat.clone());
+        settings = Some(autopilot::Settings::new(&flags, record));
+    }
     witness.starts(node_number, opened.applied_state.log_id.map_or(0, |id| id.index), &opened.store);
     let identity = Arc::new(Identity::new(seat.member_id, seat.cluster_id));
     let hub = {
@@ -263,7 +335,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         checkpoint: opened.checkpoint,
         snapshots: opened.snapshots,
         disk_space: opened.disk_space,
-        dial: Arc::new(SimDial { slot: slot.number, wires: world.wires.clone(), trace: witness.trace.clone() }),
+        dial,
         links: None,
         on_lease: {
             let lessor = lessor.clone();
@@ -276,6 +348,9 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
     let origin = slot.chance.lock().bits();
     let node = Node::start(options(plan, &seat), origin, parts).await?;
     kelson::internal::maintenance::start_storage_tasks(&node, false);
+    if let Some(settings) = settings {
+        autopilot::start(&node, settings);
+    }
     *slot.node.lock() = Some(node.clone());
     let _data_dir = opened.data_dir;
     let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());
@@ -292,6 +367,7 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
             STOPPED.to_owned()
         }
     };
+    *slot.removed.lock() = node.was_removed().then_some(seat.member_id);
     slot.forget();
     Ok(reason)
 }

@@ -11,7 +11,8 @@ use kelson::internal::storage::fs::Faults;
 use crate::cluster::{Cluster, Ended};
 use crate::member::{Ask, STOPPED};
 use crate::network::peer_url;
-use crate::plan::Kind;
+use crate::plan::{GRACE, Kind};
+use crate::repair::may_wipe;
 
 /// Maximum downtime before a process is restarted.
 const DOWN_MS_MAX: u64 = 2_500;
@@ -29,6 +30,11 @@ const KEEPS: [f64; 4] = [0.0, 0.3, 0.6, 0.95];
 /// Choices for the fraction of requests to duplicate.
 const COPIED: [f64; 3] = [0.1, 0.4, 1.0];
 
+/// Time for which a majority runs with empty disks. Enough to found a cluster, if it wrongly tries.
+const DETACHED: Duration = Duration::from_secs(9);
+/// Choices for `--leader-priority`.
+const PRIORITIES: [Option<u32>; 4] = [None, Some(0), Some(5), Some(10)];
+
 /// The action that heals a fault.
 #[derive(Clone, Debug)]
 enum Undo {
@@ -39,6 +45,7 @@ enum Undo {
     Sync(usize),
     Start(usize),
     Copies(usize),
+    Reattach,
 }
 
 /// Schedules the faults of one run.
@@ -76,11 +83,11 @@ impl Nemesis {
             self.crashes += 1;
             self.note(cluster, format!("node {slot} exited: {reason}"));
             let was_removed = reason.contains("removed from the cluster");
-            if was_removed {
+            if was_removed && !cluster.world.plan.self_heals {
                 cluster.vacate(slot);
                 continue;
             }
-            if !disk_failed && reason != STOPPED {
+            if !disk_failed && !was_removed && reason != STOPPED {
                 cluster.world.witness.breaks("member", format!("node {slot} exited unexpectedly: {reason}"));
             }
             if reason == STOPPED && self.rng.chance(0.4) {
@@ -94,7 +101,7 @@ impl Nemesis {
         self.undo = later;
         let due: Vec<(Duration, Undo)> = due;
         due.into_iter().for_each(|(_, undo)| self.end(cluster, undo));
-        if now >= self.next_at {
+        if now >= self.next_at.max(cluster.world.plan.warm_up) {
             let calm = cluster.world.plan.calm_ms;
             self.next_at = now + Duration::from_millis(self.rng.between(1, 2 * calm));
             let kind = *self.rng.pick(&cluster.world.plan.kinds);
@@ -133,6 +140,7 @@ impl Nemesis {
             Undo::Latency(a, b) => cluster.set_latency(a, b, cluster.world.plan.latency_ms.1),
             Undo::Disk(slot) => cluster.set_faults(slot, Faults::default()),
             Undo::Sync(slot) => *cluster.slots[slot].sync_micros.lock() = cluster.world.plan.sync_micros,
+            Undo::Reattach => cluster.reattach(),
             Undo::Start(slot) => cluster.start(slot),
             Undo::Copies(slot) => cluster.slots[slot].copies.close(),
         }
@@ -173,6 +181,10 @@ impl Nemesis {
                 Some(format!("node {slot} by {by} ms"))
             }
             Kind::Transfer | Kind::Snapshot | Kind::Compact | Kind::Member => self.ask(cluster, kind),
+            Kind::Wipe | Kind::WipeMajority | Kind::Spare | Kind::Priority => {
+                let slot = *self.rng.pick(&running);
+                self.begin_repair(cluster, kind, slot)
+            }
             Kind::Stop => {
                 let live = cluster.live();
                 let slot = *live.get(self.rng.below(live.len().max(1) as u64) as usize)?;
@@ -187,6 +199,48 @@ impl Nemesis {
                 Some(format!("requests to node {slot}, with probability {share}"))
             }
         }
+    }
+
+    fn begin_repair(&mut self, cluster: &mut Cluster, kind: Kind, slot: usize) -> Option<String> {
+        if cluster.has_detached() {
+            return None;
+        }
+        let now = cluster.elapsed();
+        let what = match kind {
+            Kind::Wipe if may_wipe(cluster, slot) => {
+                cluster.wipe(slot);
+                self.start_later(now, slot);
+                format!("node {slot}")
+            }
+            // If the survivor had no data either, founding a cluster would be correct. The outage
+            // is long, so a run has at most one.
+            Kind::WipeMajority if cluster.live().contains(&slot) && !self.counts.contains_key(&kind) => {
+                cluster.kill(slot);
+                for other in (0..cluster.slots.len()).filter(|other| *other != slot) {
+                    cluster.detach(other);
+                    cluster.start(other);
+                }
+                self.start_later(now + DETACHED - Duration::from_millis(DOWN_MS_MAX), slot);
+                self.undo.push((now + DETACHED, Undo::Reattach));
+                format!("all except node {slot}")
+            }
+            // A second outage would cost the quorum that the replacement needs.
+            Kind::Spare if cluster.down().is_empty() => {
+                cluster.kill(slot);
+                self.start_later(now + 2 * GRACE, slot);
+                format!("node {slot} is down beyond the grace time")
+            }
+            Kind::Priority => {
+                let priority = *self.rng.pick(&PRIORITIES);
+                cluster.kill(slot);
+                *cluster.slots[slot].priority.lock() = priority;
+                cluster.start(slot);
+                format!("node {slot} to {priority:?}")
+            }
+            _ => return None,
+        };
+        self.crashes += 1;
+        Some(what)
     }
 
     fn begin_network(&mut self, cluster: &mut Cluster, kind: Kind, running: &[usize]) -> Option<String> {
@@ -335,6 +389,7 @@ impl Nemesis {
     pub fn heal(&mut self, cluster: &mut Cluster) {
         self.undo.clear();
         cluster.heal();
+        cluster.reattach();
         for slot in 0..cluster.slots.len() {
             cluster.set_faults(slot, Faults::default());
             cluster.slots[slot].copies.close();

@@ -18,10 +18,12 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kelson::config::Url;
 use kelson::internal::api::grpc::peer::PeerService;
+use kelson::internal::bootstrap::self_heal::Applicant;
 use kelson::internal::raft::transport::{Dial, DialFuture, Io, MESSAGE_BYTES_MAX};
 use kelson::proto::peer::peer_server::PeerServer;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
@@ -181,6 +183,29 @@ pub async fn serve(peer: PeerService, copies: Arc<Copies>) -> io::Result<Infalli
         biased;
         never = copies.clone().run(service.clone()) => match never {},
         accepted = accept(&listener, &service, &copies) => accepted,
+    }
+}
+
+/// Serves the peer port of a member without an ID while `work` runs, and closes it afterwards.
+///
+/// # Errors
+/// Fails if the port is in use.
+pub async fn serve_applicant<T>(applicant: &Arc<Applicant>, work: impl Future<Output = T>) -> io::Result<T> {
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
+    let mut connections = JoinSet::new();
+    tokio::pin!(work);
+    loop {
+        let (stream, _) = tokio::select! {
+            biased;
+            result = &mut work => return Ok(result),
+            accepted = listener.accept() => accepted?,
+        };
+        let applicant = applicant.clone();
+        let handler = service_fn(move |request: Request<Incoming>| {
+            let applicant = applicant.clone();
+            async move { Ok::<_, Infallible>(applicant.respond(request.map(Body::new)).await) }
+        });
+        connections.spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), handler));
     }
 }
 

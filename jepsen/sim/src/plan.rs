@@ -47,6 +47,14 @@ pub enum Kind {
     Duplicate,
     /// Shuts a member down gracefully.
     Stop,
+    /// Restarts a member with an empty disk.
+    Wipe,
+    /// Kills one member and restarts all others with empty disks. Their disks return later.
+    WipeMajority,
+    /// Kills a member for longer than the grace time, so that a spare can replace it.
+    Spare,
+    /// Restarts a member with another leader priority.
+    Priority,
 }
 
 /// Number of kinds drawn from the plan's main RNG. The rest use a separate stream, so adding a kind
@@ -54,7 +62,10 @@ pub enum Kind {
 const FIRST_KINDS: usize = 17;
 
 impl Kind {
-    /// All kinds. Append new ones, because plans depend on the order.
+    /// The kinds that need [`Plan::self_heal`].
+    pub const SELF_HEAL: [Self; 4] = [Self::Wipe, Self::WipeMajority, Self::Spare, Self::Priority];
+
+    /// All other kinds. Append new ones, because plans depend on the order.
     pub const ALL: [Self; 19] = [
         Self::Partition,
         Self::OneWay,
@@ -99,12 +110,16 @@ impl Kind {
             Self::Member => "member",
             Self::Duplicate => "duplicate",
             Self::Stop => "stop",
+            Self::Wipe => "wipe",
+            Self::WipeMajority => "wipe-majority",
+            Self::Spare => "spare",
+            Self::Priority => "priority",
         }
     }
 
     /// Parses a kind from its name.
     pub fn of(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
+        Self::ALL.into_iter().chain(Self::SELF_HEAL).find(|kind| kind.name() == name)
     }
 }
 
@@ -130,6 +145,8 @@ impl Mutant {
             "batch-twice" => Some(Self::BatchTwice),
             "overtaken-batch" => Some(Self::Planted(mutants::Mutant::OvertakenBatch)),
             "earlier-round" => Some(Self::Planted(mutants::Mutant::EarlierRound)),
+            "old-id-votes" => Some(Self::Planted(mutants::Mutant::OldIdVotes)),
+            "second-cluster" => Some(Self::Planted(mutants::Mutant::SecondCluster)),
             _ => None,
         }
     }
@@ -160,6 +177,10 @@ pub struct Plan {
     pub pause_ms: u64,
     /// True after [`Plan::pipeline`].
     pub is_pipelined: bool,
+    /// True after [`Plan::self_heal`]. A machine beyond the initial cluster size is then a spare.
+    pub self_heals: bool,
+    /// No fault is injected before this time.
+    pub warm_up: Duration,
     /// Number of keys in the workload.
     pub keys: u64,
     /// Clock drift of each slot, in thousandths. Positive means fast.
@@ -174,6 +195,8 @@ pub struct Plan {
 
 /// Maximum clock drift, in thousandths.
 pub const DRIFT_PERMILLE_MAX: u64 = 50;
+/// `--replace-dead-after` in a self-healing run. Some ordinary faults last longer.
+pub const GRACE: Duration = Duration::from_secs(2);
 /// Fraction of the seeds that use [`Plan::pipeline`].
 const PIPELINED: f64 = 0.25;
 /// Clients per member in a pipelined run.
@@ -214,6 +237,8 @@ impl Plan {
             clients,
             pause_ms: (members * clients) as u64 * 1000 / *rng.pick(&[20, 50, 100]),
             is_pipelined: false,
+            self_heals: false,
+            warm_up: Duration::ZERO,
             keys: rng.between(2, 8),
             drift_permille,
             calm_ms: *rng.pick(&[150, 400, 900]),
@@ -224,6 +249,31 @@ impl Plan {
             plan.pipeline();
         }
         plan
+    }
+
+    /// Runs every member with `--self-heal` from an empty disk, and replaces manual membership
+    /// changes with wipes, spares and priorities. No seed does this by itself.
+    pub fn self_heal(&mut self) {
+        let mut rng = Rng::new(self.seed).fork(7);
+        let has_spare = rng.chance(0.6);
+        self.self_heals = true;
+        self.members = self.members.max(3);
+        self.slots = self.members + usize::from(has_spare);
+        self.drift_permille.resize(self.slots, 0);
+        // Repairs take many election timeouts, so the run is longer and less dense.
+        self.timing_ms = (100, 500);
+        self.load = self.load * 2 + Duration::from_secs(4);
+        self.pause_ms *= 3;
+        self.calm_ms *= 2;
+        // In the remaining seeds, faults also hit the founding.
+        if rng.chance(0.85) {
+            self.warm_up = Duration::from_secs(4);
+        }
+        self.kinds.retain(|kind| *kind != Kind::Member);
+        self.kinds.extend([Kind::Wipe, Kind::Wipe]);
+        self.kinds.extend(has_spare.then_some(Kind::Spare));
+        self.kinds.extend(rng.chance(0.5).then_some(Kind::Priority));
+        self.kinds.extend(rng.chance(0.25).then_some(Kind::WipeMajority));
     }
 
     /// Makes leaders change while each member has several batches and ReadIndex rounds in flight.
@@ -268,6 +318,9 @@ impl fmt::Display for Plan {
         )?;
         if self.is_pipelined {
             f.write_str("; pipelined")?;
+        }
+        if self.self_heals {
+            write!(f, "; self-healing, spares: {}", self.slots - self.members)?;
         }
         if let Some(mutant) = self.mutant { write!(f, "; mutant {mutant:?}") } else { Ok(()) }
     }

@@ -15,9 +15,13 @@ use crate::invariant::Broken;
 use crate::member::{Ask, STOPPED};
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
+use crate::repair;
 
 /// Time allowed after healing for all members to serve, accept a write and converge.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(20);
+/// The same for a self-healing cluster, whose leader avoids a flapping member for 60 election
+/// timeouts.
+const REPAIR_DEADLINE: Duration = Duration::from_secs(75);
 /// Interval between polls for membership changes.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry interval of each member's probe write during recovery.
@@ -95,7 +99,9 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     }
     nemesis.heal(&mut cluster);
     let healed = cluster.elapsed();
-    if let Err(why) = recover(&mut cluster) {
+    // Waiting for the repair of a cluster that is already invalid would only cost time.
+    let is_decided = cluster.world.plan.self_heals && !cluster.world.witness.broken().is_empty();
+    if !is_decided && let Err(why) = recover(&mut cluster) {
         cluster.world.witness.breaks("liveness", why);
     }
     let recovery = cluster.elapsed() - healed;
@@ -147,7 +153,9 @@ fn describe(broken: &Broken) -> String {
 /// Waits until every member is serving, has accepted a write and has converged.
 fn recover(cluster: &mut Cluster) -> Result<(), String> {
     let healed = cluster.elapsed();
-    let deadline = healed + LIVENESS_DEADLINE;
+    let self_heals = cluster.world.plan.self_heals;
+    let limit = if self_heals { REPAIR_DEADLINE } else { LIVENESS_DEADLINE };
+    let deadline = healed + limit;
     let mut probes: BTreeMap<usize, Probe> = BTreeMap::new();
     let mut asked = 1 << 32;
     let mut clients_stopped = false;
@@ -155,7 +163,11 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
         for ended in cluster.step() {
             // A removed member may learn of its removal only after healing.
             if ended.reason.contains("removed from the cluster") {
-                cluster.vacate(ended.slot);
+                if self_heals {
+                    cluster.start(ended.slot);
+                } else {
+                    cluster.vacate(ended.slot);
+                }
                 probes.remove(&ended.slot);
             } else if ended.reason == STOPPED || ended.disk_failed && cluster.elapsed() <= healed + STOP_DEADLINE {
                 // The shutdown request or disk failure predates the healing, so a restart must
@@ -184,12 +196,14 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
             cluster.world.clients.stop();
             clients_stopped = true;
         }
-        if clients_stopped && agree(cluster, &seats) {
+        let repaired = repair::check_complete(cluster);
+        if clients_stopped && repaired.is_ok() && (all_probed || !self_heals) && agree(cluster, &seats) {
             return Ok(());
         }
         if now >= deadline {
             let states = seats.iter().map(|&slot| state(cluster, slot)).collect::<Vec<_>>();
-            return Err(format!("members did not recover and converge within {LIVENESS_DEADLINE:?}: {states:?}"));
+            repaired.map_err(|unmet| format!("the repair is incomplete after {limit:?}: {unmet}: {states:?}"))?;
+            return Err(format!("members did not recover and converge within {limit:?}: {states:?}"));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The simulation's global observer. Members and clients report events here. It traces them, checks
 //! the invariants, and records the history for the checkers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use crate::invariant::applied::{Place, Progress};
 use crate::invariant::batch::{BatchId, Batches};
+use crate::invariant::identity::Identities;
 use crate::invariant::leader::Leaders;
 use crate::invariant::lease::Leases;
 use crate::invariant::log::{Entry, Logs};
@@ -43,6 +44,7 @@ pub struct Witness {
 struct Seen {
     broken: Vec<Broken>,
     batches: Batches,
+    identities: Identities,
     leaders: Leaders,
     logs: Logs,
     progress: Progress,
@@ -98,6 +100,7 @@ impl Witness {
         let seen = Seen {
             broken: Vec::new(),
             batches: Batches::default(),
+            identities: Identities::default(),
             leaders: Leaders::default(),
             logs: Logs::default(),
             progress: Progress::default(),
@@ -133,6 +136,24 @@ impl Witness {
         let mut seen = self.seen.lock();
         let held = seen.leaders.leads(term, member);
         seen.check(&self.trace, held);
+    }
+
+    /// Records the voters of an applied membership.
+    pub fn votes(&self, voters: BTreeSet<u64>) {
+        self.seen.lock().identities.votes(voters);
+    }
+
+    /// Checks the identity with which a self-healing member starts.
+    pub fn identifies(&self, node: u32, id: u64, has_data: bool, founders: &[u64]) {
+        let mut seen = self.seen.lock();
+        self.trace.note(format_args!("{node} is {id:x}, has data: {has_data}"));
+        let held = seen.identities.starts(id, has_data, founders);
+        seen.check(&self.trace, held);
+    }
+
+    /// Returns the highest index that any member has applied.
+    pub fn committed(&self) -> u64 {
+        self.seen.lock().logs.last_committed()
     }
 
     /// Checks the state that a member recovered from disk.

@@ -54,3 +54,21 @@ fn detects_pipelining_bugs() {
         assert!(shown(&output).contains(finding), "{mutant}: {}", shown(&output));
     }
 }
+
+#[test]
+fn self_healing_seeds_are_valid_and_deterministic() {
+    let output = sim(&["--seeds", "1..3", "--self-heal", "--only=wipe,spare,priority", "--twice"]);
+    assert!(output.status.success(), "{}", shown(&output));
+}
+
+#[test]
+fn detects_self_healing_bugs() {
+    for (fault, mutant, finding) in [
+        ("--only=wipe", "--mutant=old-id-votes", "wiped-id: "),
+        ("--only=wipe-majority", "--mutant=second-cluster", "one-cluster: "),
+    ] {
+        let output = sim(&["--seed", "1", "--self-heal", fault, mutant]);
+        assert_eq!(output.status.code(), Some(1), "{mutant}: {}", shown(&output));
+        assert!(shown(&output).contains(finding), "{mutant}: {}", shown(&output));
+    }
+}

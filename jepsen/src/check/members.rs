@@ -9,8 +9,19 @@ use crate::history::op::{Member, Op, Reply, Request};
 
 /// Faults that restart a member. Its applied index and revision may then be lower until it catches
 /// up.
-const ENDS: [&str; 9] =
-    ["kill", "power", "rolling", "disk-full", "sync-error", "member", "ghost", "impostor", "broken"];
+const ENDS: [&str; 11] = [
+    "kill",
+    "power",
+    "rolling",
+    "disk-full",
+    "sync-error",
+    "member",
+    "ghost",
+    "impostor",
+    "broken",
+    "spare",
+    "priority",
+];
 
 /// Checks all Status and HashKV responses.
 pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
@@ -62,9 +73,15 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
                     && fault.start <= op.end
                     && fault.end >= earlier.start
             });
+            // While a spare runs, a partition can get any member replaced, not only the target.
+            let replaced = member.member != old.member
+                && faults.iter().any(|fault| {
+                    let hit = fault.name == "spare" || (fault.name == "wipe" && fault.nodes.contains(&op.node));
+                    hit && fault.start <= op.end && fault.end >= earlier.start
+                });
             let went_back = match () {
                 // A new member has replaced the old one under the same name.
-                () if wiped => None,
+                () if wiped || replaced => None,
                 () if member.term < old.term => Some(format!("term regressed to {} from {}", member.term, old.term)),
                 () if ended => None,
                 () if reply.rev < old_reply.rev => {
@@ -82,4 +99,25 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
         before.insert(op.node, (op, reply, member));
     }
     finding
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::op::Outcome;
+
+    #[test]
+    fn wiped_member_may_regress_only_under_a_new_id() {
+        let status = |id: u64, member: &str, term: u64| {
+            let member = Some(Box::new(Member { member: member.into(), term, ..Member::default() }));
+            let outcome = Outcome::Ok { out: Reply { member, ..Reply::default() } };
+            Op { id, process: 1, node: 0, start: 10 * id, end: 10 * id + 1, request: Request::Status, outcome }
+        };
+        let anomalies = |name: &str, target: u32, member: &str| {
+            let fault = Fault { name: name.into(), nodes: vec![target], start: 12, end: 18, ..Fault::default() };
+            check(&[status(1, "7", 5), status(2, member, 0)], &[fault]).anomalies.len()
+        };
+        assert_eq!([anomalies("wipe", 0, "8"), anomalies("spare", 1, "8")], [0, 0]);
+        assert_eq!([anomalies("wipe", 0, "7"), anomalies("wipe", 1, "8"), anomalies("kill", 0, "8")], [1, 1, 1]);
+    }
 }

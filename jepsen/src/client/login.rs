@@ -62,6 +62,12 @@ impl Login {
         Ok(())
     }
 
+    /// Returns the current token, if there is one.
+    pub(super) fn token(&self) -> Option<String> {
+        let token = self.0.as_ref()?.token.lock().clone()?;
+        token.to_str().ok().map(str::to_owned)
+    }
+
     /// Discards the token if the error text `refusal` says that it is invalid.
     pub(super) fn heed(&self, refusal: &str) {
         if let Some(user) = self.0.as_ref().filter(|_| refusal.contains(UNKNOWN_TOKEN)) {

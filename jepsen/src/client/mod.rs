@@ -5,6 +5,7 @@
 //! [`Client::watch`], and observers use the read methods.
 
 mod admin;
+mod autopilot;
 pub mod call;
 mod credentials;
 mod login;

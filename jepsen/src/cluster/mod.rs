@@ -4,6 +4,7 @@
 //! Every member is a child process, tracked by PID. Network namespaces are anonymous and disappear
 //! with their processes. Dropping the cluster kills all members.
 
+mod membership;
 mod party;
 pub mod place;
 pub mod proxy;
@@ -27,6 +28,7 @@ use crate::run_dir::RunDir;
 use crate::target::{Launch, Server, ServerFailed, Template};
 use crate::tls::{self, Credentials, Files};
 
+pub use membership::{Goal, Membership};
 pub use place::Place;
 pub use traffic::{Dropped, Party, Traffic};
 
@@ -80,6 +82,8 @@ struct Body {
     joins: bool,
     /// True if an exit is expected, for example during a disk fault.
     may_end: bool,
+    /// The member's `--leader-priority`.
+    priority: Option<u64>,
 }
 
 /// The members and their network.
@@ -103,13 +107,14 @@ impl Cluster {
     /// Creates the disks and the network without starting any member. To use namespaces, the
     /// process must have entered its own first.
     pub fn new(options: Options) -> anyhow::Result<Self> {
-        for member in 0..options.members {
+        let machines = options.members + u32::from(options.template.self_heals());
+        for member in 0..machines {
             // An earlier run in this directory may have left a logged panic or a clock offset.
             options.dir.remove(&log_name(member))?;
             options.dir.remove(&clock_name(member))?;
         }
         let mut bodies = Vec::new();
-        for _ in 0..options.members {
+        for _ in 0..machines {
             let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
             let fs = match options.disks {
                 Some(directories) => Some(ChaosFs::mount(dir.path(), directories).context(chaosfs::MOUNTING)?),
@@ -120,12 +125,12 @@ impl Cluster {
             }
             std::fs::create_dir(dir.path().join("data"))?;
             std::fs::File::open(dir.path())?.sync_all()?;
-            bodies.push(Mutex::new(Body { server: None, fs, dir, joins: false, may_end: false }));
+            bodies.push(Mutex::new(Body { server: None, fs, dir, joins: false, may_end: false, priority: None }));
         }
         let link_delay = Duration::from_millis(options.template.link_delay_ms);
-        let place = Place::new(options.members, link_delay).context("cannot set up the cluster network")?;
+        let place = Place::new(machines, link_delay).context("cannot set up the cluster network")?;
         let Options { mut template, dir: run_dir, clocks, is_poor, has_users, .. } = options;
-        let addresses: Vec<_> = (0..options.members).map(|member| place.addresses(member)).collect();
+        let addresses: Vec<_> = (0..machines).map(|member| place.addresses(member)).collect();
         let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("cannot generate TLS certificates");
         let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
         if has_users {
@@ -149,8 +154,19 @@ impl Cluster {
         self.ends_when_full
     }
 
-    /// Returns the number of members.
+    /// Returns the number of initial members.
     pub fn size(&self) -> u32 {
+        self.machines() - u32::from(self.template.self_heals())
+    }
+
+    /// Returns the index of the machine that runs with `--spare`. Only a self-healing cluster has
+    /// one, and [`Cluster::start_all`] does not start it.
+    pub fn spare(&self) -> u32 {
+        self.size()
+    }
+
+    /// Returns the number of machines, including the spare's.
+    pub fn machines(&self) -> u32 {
         self.bodies.len() as u32
     }
 
@@ -203,7 +219,7 @@ impl Cluster {
         self.run_dir.join(&clock_name(member))
     }
 
-    fn launch(&self, member: u32, joins: bool) -> Launch {
+    fn launch(&self, member: u32, body: &Body) -> Launch {
         let name = |member: u32| format!("m{member}");
         let named = |one| format!("{}={}", name(one), self.peer_url(one));
         let mut environment = Vec::new();
@@ -219,6 +235,9 @@ impl Cluster {
         if self.is_poor {
             inside.extend(["prlimit", FILES_MAX, "--"].map(str::to_owned));
         }
+        let mut arguments = Vec::new();
+        arguments.extend(body.priority.map(|priority| format!("--leader-priority={priority}")));
+        arguments.extend((member == self.spare()).then(|| "--spare".to_owned()));
         Launch {
             name: name(member),
             client_url: self.url(member),
@@ -227,8 +246,9 @@ impl Cluster {
                 .place
                 .listens(member)
                 .map(|(clients, peers)| (self.with_scheme(&clients), self.with_scheme(&peers))),
-            initial_cluster: (0..self.size()).map(named).collect::<Vec<_>>().join(","),
-            joins,
+            initial_cluster: (0..self.size().max(member + 1)).map(named).collect::<Vec<_>>().join(","),
+            joins: body.joins,
+            arguments,
             inside,
             environment,
             tls: self.tls.as_ref().map(|files| files[member as usize].clone()),
@@ -244,7 +264,7 @@ impl Cluster {
             if self.clocks && !self.clock_file(member).exists() {
                 std::fs::write(self.clock_file(member), "+0\n")?;
             }
-            let server = self.template.start_as(&self.launch(member, body.joins), &data, &self.log(member))?;
+            let server = self.template.start_as(&self.launch(member, &body), &data, &self.log(member))?;
             self.place.runs(member, server.pid());
             body.server = Some(server);
         }
@@ -349,7 +369,8 @@ impl Cluster {
         self.body(member).lock().may_end = may;
     }
 
-    /// Kills a member and deletes its data. On its next start it joins the existing cluster.
+    /// Kills a member and deletes its data. On its next start it joins the existing cluster. A
+    /// self-healing member has to do so with unchanged flags.
     pub fn wipe(&self, member: u32) -> io::Result<()> {
         self.kill(member)?;
         let mut body = self.body(member).lock();
@@ -357,14 +378,32 @@ impl Cluster {
         std::fs::remove_dir_all(&data)?;
         std::fs::create_dir(&data)?;
         std::fs::File::open(body.dir.path())?.sync_all()?;
-        body.joins = true;
+        body.joins = !self.template.self_heals();
         Ok(())
+    }
+
+    /// Kills a member and exchanges its data directory for a second one, which is empty at first.
+    pub fn swap_disk(&self, member: u32) -> io::Result<()> {
+        self.kill(member)?;
+        let body = self.body(member).lock();
+        let [data, second, moving] = ["data", "second", "moving"].map(|name| body.dir.path().join(name));
+        std::fs::create_dir_all(&second)?;
+        std::fs::rename(&data, &moving)?;
+        std::fs::rename(&second, &data)?;
+        std::fs::rename(&moving, &second)
+    }
+
+    /// Kills a member and starts it with this `--leader-priority`, or without the flag.
+    pub fn restart_with_priority(&self, member: u32, priority: Option<u64>) -> io::Result<()> {
+        self.kill(member)?;
+        self.body(member).lock().priority = priority;
+        self.start(member)
     }
 
     /// Returns the unexpected exits since the last call, as (member, exit status, log tail).
     pub fn ended(&self) -> Vec<(u32, String, String)> {
         let mut all = Vec::new();
-        for member in 0..self.size() {
+        for member in 0..self.machines() {
             let mut body = self.body(member).lock();
             let may_end = body.may_end;
             let Some(server) = &mut body.server else { continue };

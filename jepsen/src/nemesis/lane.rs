@@ -112,6 +112,7 @@ impl Lane {
             Kind::Kill | Kind::Rolling | Kind::Pause | Kind::PowerCut | Kind::Clock => fault.of_process().await,
             Kind::DiskFull | Kind::SyncError | Kind::SlowSync => fault.of_disk().await,
             Kind::Member | Kind::Ghost => fault.of_membership().await,
+            Kind::Wipe | Kind::Spare | Kind::Priority => fault.of_repair().await,
             Kind::Impostor => fault.impostor().await,
             Kind::Stranger => fault.of_stranger().await,
             Kind::LongWork | Kind::Unread | Kind::Flood => fault.of_clients().await,

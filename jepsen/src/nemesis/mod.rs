@@ -11,6 +11,7 @@ mod membership;
 mod network;
 mod operator;
 mod process;
+mod repair;
 pub mod schedule;
 mod stranger;
 

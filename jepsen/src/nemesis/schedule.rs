@@ -61,6 +61,12 @@ pub enum Kind {
     Unread,
     /// Clients flood a member with connections and streams.
     Flood,
+    /// A member is wiped and restarted with the same flags.
+    Wipe,
+    /// A spare replaces a killed member, which then returns as the spare.
+    Spare,
+    /// A member is restarted with the highest leader priority.
+    Priority,
 }
 
 /// A lane of the schedule. Faults in the same lane never overlap.
@@ -107,7 +113,10 @@ pub struct Step {
 }
 
 impl Kind {
-    /// All fault kinds.
+    /// The kinds that make the members run with kelson's `--self-heal`.
+    pub const SELF_HEAL: [Self; 3] = [Self::Wipe, Self::Spare, Self::Priority];
+
+    /// All kinds except [`Kind::SELF_HEAL`]. The swarm of a seed depends on this list.
     pub const ALL: [Self; 23] = [
         Self::Kill,
         Self::Rolling,
@@ -160,12 +169,15 @@ impl Kind {
             Self::LongWork => "long-work",
             Self::Unread => "unread",
             Self::Flood => "flood",
+            Self::Wipe => "wipe",
+            Self::Spare => "spare",
+            Self::Priority => "priority",
         }
     }
 
     /// Looks up a kind by name.
     pub fn of(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
+        Self::ALL.into_iter().chain(Self::SELF_HEAL).find(|kind| kind.name() == name)
     }
 
     /// Returns true if the data directories must be on chaosfs.
@@ -209,7 +221,8 @@ impl Kind {
             Self::DiskFull | Self::SyncError => (&[Leader, Follower, Minority], (2000, 6000)),
             Self::SlowSync => (&[Leader, Follower, Minority, All], (2000, 6000)),
             Self::Clock => (&[Leader, Follower, Minority, All], (3000, 9000)),
-            Self::Member => (&[Leader, Follower, Follower], (0, 2000)),
+            Self::Priority => (&[Follower], (2000, 8000)),
+            Self::Member | Self::Wipe | Self::Spare => (&[Leader, Follower, Follower], (0, 2000)),
             Self::Ghost => (&[Follower], (0, 2000)),
             Self::Impostor => (&[Leader, Follower], (2000, 8000)),
             Self::Stranger => (&[All], (500, 3000)),
@@ -304,6 +317,6 @@ mod tests {
 
     #[test]
     fn kind_names_are_unique() {
-        assert!(Kind::ALL.iter().all(|kind| Kind::of(kind.name()) == Some(*kind)));
+        assert!(Kind::ALL.iter().chain(&Kind::SELF_HEAL).all(|kind| Kind::of(kind.name()) == Some(*kind)));
     }
 }

@@ -19,6 +19,8 @@ use crate::target::{ServerFailed, Template};
 
 /// Cluster startup timeout.
 const START_MAX: Duration = Duration::from_secs(60);
+/// `--replace-dead-after` of self-healing clusters. Some partitions last longer, and some do not.
+pub(super) const GRACE: Duration = Duration::from_secs(6);
 /// Name of the schedule file in a run directory.
 pub const SCHEDULE: &str = "schedule.json";
 /// Log fragments that indicate a panic or crash.
@@ -99,8 +101,12 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let name = format!("{}-{}", options.load.kind.name(), options.members);
     let dir = RunDir::begin(options.load.out.as_deref(), &name, options.load.seed)?;
     let arguments = options.arguments(&dir);
-    let Options { template, members, kinds, schedule: given, directories, mut load } = options;
+    let Options { mut template, members, kinds, schedule: given, directories, mut load } = options;
     load.arguments = arguments;
+    if kinds.iter().any(|kind| Kind::SELF_HEAL.contains(kind)) {
+        anyhow::ensure!(members >= 3 && template.is_kelson(), "wipe, spare and priority need 3 or more kelson members");
+        template = template.with_self_heal(GRACE);
+    }
     let schedule = given.unwrap_or_else(|| schedule(&kinds, load.seed, load.time));
     dir.write_json(SCHEDULE, &schedule)?;
     load.target = template.binary.display().to_string();
@@ -140,7 +146,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     for (member, status, log) in ended {
         history.faults.push(broken("ended by itself", member, format!("{status}: {log}"), history.plan.healed));
     }
-    for member in 0..members {
+    for member in (0..cluster.machines()).filter(|member| cluster.log(*member).exists()) {
         if let Some(text) = panics(&cluster.log(member))? {
             history.faults.push(broken("panic", member, text, history.plan.healed));
         }

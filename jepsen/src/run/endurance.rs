@@ -77,6 +77,10 @@ impl Options {
         if cuts && self.possible.contains(&Nemesis::PowerCut) && !kinds.contains(&Nemesis::PowerCut) {
             kinds.push(Nemesis::PowerCut);
         }
+        let repair = *Rng::new(seed).fork(14).pick(&Nemesis::SELF_HEAL);
+        if self.possible.contains(&repair) && !kinds.contains(&repair) {
+            kinds.push(repair);
+        }
         let slower = SLOWER.into_iter().find(|(kind, _)| *kind == workload).map_or(u64::MAX, |(_, rate)| rate);
         let entry = Entry {
             workload,

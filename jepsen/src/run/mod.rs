@@ -9,6 +9,7 @@ pub mod load;
 pub mod operator;
 pub mod prove;
 mod reading;
+pub mod repair;
 pub mod shrink;
 mod state;
 pub mod suite;

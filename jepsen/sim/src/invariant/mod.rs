@@ -4,6 +4,7 @@
 
 pub mod applied;
 pub mod batch;
+pub mod identity;
 pub mod leader;
 pub mod lease;
 pub mod log;

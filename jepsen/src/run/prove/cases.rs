@@ -197,6 +197,8 @@ fn mutants() -> Vec<Case> {
         ),
         // An openraft assertion fails. The panic is logged whether or not the process then exits.
         mutant("purged-twice", &plans::INSTALL_WATCH, &["liveness/broken: panic", "liveness/broken: ended by itself"]),
+        mutant("old-id-votes", &plans::WIPE, &["faults/wipe"]),
+        mutant("second-cluster", &plans::WIPE_TWO, &["faults/wipe-two"]),
         mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
         mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
     ]

@@ -20,7 +20,7 @@ use serde::Serialize;
 use self::cases::{Case, Target};
 pub use self::plans::Plan;
 use self::plans::Shape;
-use super::{chaos, crash, faults, load};
+use super::{chaos, crash, faults, load, repair};
 use crate::chaosfs::Directories;
 use crate::cluster::space;
 use crate::nemesis::schedule;
@@ -252,6 +252,10 @@ async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyh
             .await
         }
         Shape::Faults(situations) => faults::run(template, situations, out).await,
+        Shape::Repair(scenario) => {
+            let (scenarios, rounds, grace, slow_time) = (vec![*scenario], Some(1), chaos::GRACE, Duration::ZERO);
+            repair::run(repair::Options { template, scenarios, rounds, rate: 200, grace, slow_time, seed, out }).await
+        }
         Shape::Operator { actions, members, sequences } => {
             let options = operator::Options {
                 environment: template.environment,

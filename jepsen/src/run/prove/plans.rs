@@ -4,6 +4,7 @@ use crate::nemesis::schedule::{Kind as Nemesis, Step, Whom};
 use crate::operator::Action;
 use crate::rng::Rng;
 use crate::run::faults::Situation;
+use crate::run::repair::Scenario;
 use crate::workload::Kind;
 
 /// A test to run against a target.
@@ -33,6 +34,8 @@ pub enum Shape {
     },
     /// Scripted fault scenarios.
     Faults(&'static [Situation]),
+    /// One round of a self-healing scenario.
+    Repair(Scenario),
     /// Sequences of the operator nemesis.
     Operator {
         /// The actions to choose from.
@@ -481,6 +484,11 @@ pub static WIDE: Plan = on_kelson_and_etcd(
         ..LOAD
     }),
 );
+/// A self-healing member is wiped.
+pub static WIPE: Plan = Plan { for_etcd: false, ..on_kelson_and_etcd("wipe", Shape::Repair(Scenario::Wipe)) };
+/// Two self-healing members are wiped while the third is down.
+pub static WIPE_TWO: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("wipe-two", Shape::Repair(Scenario::WipeTwo)) };
 
 /// The plans that known-good targets must pass.
 pub static SOUND: &[&Plan] = &[
@@ -542,4 +550,6 @@ pub static SOUND: &[&Plan] = &[
     &INSTALL_LEASE,
     &GHOST,
     &WIDE,
+    &WIPE,
+    &WIPE_TWO,
 ];

@@ -1,0 +1,60 @@
+//! Invariants of self-healing: only one cluster is ever founded, and a member without data never
+//! starts under the ID of a voter that has run before.
+
+use std::collections::BTreeSet;
+
+use super::{Broken, Held};
+
+/// The identities that members have used.
+#[derive(Debug, Default)]
+pub struct Identities {
+    /// The first founding record. Cluster IDs cannot tell two foundings apart, because they derive
+    /// from the flags.
+    founders: Option<Vec<u64>>,
+    started: BTreeSet<u64>,
+    voters: BTreeSet<u64>,
+}
+
+impl Identities {
+    /// Records the voters of an applied membership.
+    pub fn votes(&mut self, voters: BTreeSet<u64>) {
+        self.voters.extend(voters);
+    }
+
+    /// Records that a member starts Raft. `founders` is empty unless it is a founder.
+    ///
+    /// # Errors
+    /// Fails if its founding record is a second one, or if it has a voter's ID without that voter's
+    /// data.
+    pub fn starts(&mut self, id: u64, has_data: bool, founders: &[u64]) -> Held {
+        if !founders.is_empty() {
+            self.voters.insert(id);
+            let first = self.founders.get_or_insert_with(|| founders.to_vec());
+            if first.as_slice() != founders {
+                let text = format!("{id:x} founded a cluster with the tokens {founders:x?}, after {first:x?}");
+                return Err(Broken { invariant: "one-cluster", text });
+            }
+        }
+        if self.started.insert(id) || has_data || !self.voters.contains(&id) {
+            return Ok(());
+        }
+        Err(Broken { invariant: "wiped-id", text: format!("voter {id:x} lost its data and started under the same ID") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_second_founding_and_reused_voter_id() {
+        let mut identities = Identities::default();
+        assert_eq!(identities.starts(1, false, &[7, 8]), Ok(()));
+        assert_eq!(identities.starts(1, true, &[7, 8]), Ok(()));
+        assert_eq!(identities.starts(2, false, &[7, 9]).unwrap_err().invariant, "one-cluster");
+        assert_eq!(identities.starts(3, false, &[]), Ok(()));
+        assert_eq!(identities.starts(3, false, &[]), Ok(()), "a learner has cast no vote");
+        identities.votes(BTreeSet::from([3]));
+        assert_eq!(identities.starts(3, false, &[]).unwrap_err().invariant, "wiped-id");
+    }
+}
