@@ -35,6 +35,9 @@ type Config struct {
 	StartTimeout time.Duration
 	// Program is the server's path. Without it, $KELSON or the first `kelson` on the PATH.
 	Program string
+	// ChaosSeed, if set, runs a repeating schedule of all faults. The same seed and number of
+	// members give the same schedule, which Cluster.Log shows.
+	ChaosSeed *uint64
 }
 
 // Cluster is one or more members in a process of their own.
@@ -86,6 +89,9 @@ func New(config Config) (*Cluster, error) {
 	flags := []string{fmt.Sprintf("--members=%d", config.Members)}
 	if config.Dir != "" {
 		flags = append(flags, "--data-dir="+config.Dir)
+	}
+	if config.ChaosSeed != nil {
+		flags = append(flags, fmt.Sprintf("--chaos=%d", *config.ChaosSeed))
 	}
 	cluster := &Cluster{log: log}
 	if cluster.process, err = process.Start(program, append(flags, config.Flags...), log, nil); err != nil {

@@ -13,6 +13,11 @@ export interface Options {
   timeout?: number;
   /** The server's path. Without it, `$KELSON`, the program in this package, or the first `kelson` on the PATH. */
   program?: string;
+  /**
+   * Runs a repeating schedule of all faults. The same seed and number of members give the same
+   * schedule, which `Cluster.log` shows.
+   */
+  chaosSeed?: number | bigint;
 }
 
 /** One of a cluster, and the faults that may befall it. What it acknowledged it has again after a restart, also in memory. */
@@ -33,6 +38,14 @@ export interface Member {
   resume(): Promise<void>;
   /** Turns its clock forward, until it is restarted. If it leads, leases end by so much earlier. */
   skew(seconds: number): Promise<void>;
+  /** Delays each of the member's WAL syncs, by at most 60 seconds. Zero undoes it. */
+  slowDisk(seconds: number): Promise<void>;
+  /** Delays each of the member's responses, by at most 60 seconds. Zero undoes it. */
+  slowResponses(seconds: number): Promise<void>;
+  /** Raises the member's NOSPACE alarm, so that puts fail on all members. */
+  fillDisk(): Promise<void>;
+  /** Undoes `fillDisk` and disarms the alarm. */
+  freeDisk(): Promise<void>;
 }
 
 /** Members that serve until they are stopped, or this program ends. */
@@ -54,6 +67,24 @@ export class Cluster {
   partition(...groups: Member[][]): Promise<void>;
   /** Lets all members reach each other again. */
   heal(): Promise<void>;
+  /** Commits the next `count` writes, but fails them with Unavailable. Zero undoes it. */
+  loseResponses(count?: number): Promise<void>;
+  /** Ends all watch streams. New streams wait until `compactWatches` or `clearFaults`. */
+  disconnectWatches(): Promise<void>;
+  /** Disconnects all watches, compacts past their revisions and lets them reconnect. */
+  compactWatches(): Promise<void>;
+  /** Expires all leases now. */
+  expireLeases(): Promise<void>;
+  /** Expires one lease now. Fails if it does not exist. */
+  expireLease(id: string | bigint): Promise<void>;
+  /** Expires all authentication tokens issued so far. */
+  expireTokens(): Promise<void>;
+  /** Transfers leadership to another member. Fails if none is reachable. */
+  changeLeader(): Promise<void>;
+  /** Transfers leadership to the given member. */
+  changeLeaderTo(member: Member): Promise<void>;
+  /** Undoes lost responses, disconnected watches, delays and full disks. */
+  clearFaults(): Promise<void>;
   /** Ends all members at once. What they acknowledged is in their directory, if there is one. A second call does nothing. */
   stop(): Promise<void>;
 }

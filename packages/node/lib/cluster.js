@@ -37,6 +37,22 @@ class Member {
   async skew(seconds) {
     await this._cluster._server.ask("skew", { member: this.number, seconds });
   }
+
+  async slowDisk(seconds) {
+    await this._cluster._server.ask("slow-disk", { member: this.number, seconds });
+  }
+
+  async slowResponses(seconds) {
+    await this._cluster._server.ask("slow-responses", { member: this.number, seconds });
+  }
+
+  async fillDisk() {
+    await this._cluster._server.ask("fill-disk", this.number);
+  }
+
+  async freeDisk() {
+    await this._cluster._server.ask("free-disk", this.number);
+  }
 }
 
 const numbers = (members) => members.map((member) => member.number);
@@ -48,12 +64,13 @@ class Cluster {
     this.members = server.endpoints.map((endpoint, number) => new Member(this, number, endpoint));
   }
 
-  static async start({ members: size = 1, directory, flags = [], timeout = 30_000, program: given } = {}) {
+  static async start({ members: size = 1, directory, flags = [], timeout = 30_000, program: given, chaosSeed } = {}) {
     if (!Number.isInteger(size) || size < 1 || size > MEMBERS_MAX) {
       throw new RangeError(`a cluster has 1 to ${MEMBERS_MAX} members, not ${size}`);
     }
     const own = [`--members=${size}`];
     if (directory) own.push(`--data-dir=${directory}`);
+    if (chaosSeed !== undefined) own.push(`--chaos=${chaosSeed}`);
     return new Cluster(await Server.start(program(given), [...own, ...flags], timeout));
   }
 
@@ -79,6 +96,42 @@ class Cluster {
 
   async heal() {
     await this._server.ask("heal", null);
+  }
+
+  async loseResponses(count = 1) {
+    await this._server.ask("lose-responses", count);
+  }
+
+  async disconnectWatches() {
+    await this._server.ask("disconnect-watches", null);
+  }
+
+  async compactWatches() {
+    await this._server.ask("compact-watches", null);
+  }
+
+  async expireLeases() {
+    await this._server.ask("expire-leases", null);
+  }
+
+  async expireLease(id) {
+    await this._server.ask("expire-leases", String(id));
+  }
+
+  async expireTokens() {
+    await this._server.ask("expire-tokens", null);
+  }
+
+  async changeLeader() {
+    await this._server.ask("change-leader", null);
+  }
+
+  async changeLeaderTo(member) {
+    await this._server.ask("change-leader", member.number);
+  }
+
+  async clearFaults() {
+    await this._server.ask("clear", null);
   }
 
   async stop() {

@@ -9,6 +9,12 @@ test("types", async (t) => {
   await cluster.members[0]?.restart();
   // @ts-expect-error a number is no directory
   await start({ directory: 1 });
+  await start({ chaosSeed: 7n });
+  await cluster.loseResponses();
+  await cluster.changeLeaderTo(await cluster.leader());
+  await cluster.members[0]?.slowDisk(0.2);
+  // @ts-expect-error a number cannot hold a 64-bit lease ID
+  await cluster.expireLease(1);
   await cluster.stop();
   return void hosts;
 });

@@ -38,11 +38,18 @@ class Cluster:
 
     `members` is their number, 1 to 7. `flags` are etcd's, such as `["--quota-backend-bytes=16777216"]`. `timeout` is how
     many seconds they have to start.
+
+    `chaos_seed` runs a repeating schedule of all faults. The same seed and number of members give
+    the same schedule, which `log` shows.
     """
 
-    def __init__(self, members: int = 1, flags: Sequence[str] = (), timeout: float = 30.0) -> None:
+    def __init__(
+        self, members: int = 1, flags: Sequence[str] = (), timeout: float = 30.0, chaos_seed: int | None = None
+    ) -> None:
         self._log = tempfile.TemporaryFile()
         command = [binary(), "dev", f"--members={members}", *flags]
+        if chaos_seed is not None:
+            command.append(f"--chaos={chaos_seed}")
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=self._log)
         try:
             said = json.loads(self._first_line(time.monotonic() + timeout))
@@ -100,6 +107,58 @@ class Cluster:
     def skew(self, member: int, seconds: float) -> None:
         """Turns a member's clock forward, until it is restarted. If it leads, leases end by so much earlier."""
         self._ask("skew", {"member": member, "seconds": seconds})
+
+    def lose_responses(self, count: int = 1) -> None:
+        """Commits the next `count` writes, but fails them with Unavailable. Zero undoes it."""
+        self._ask("lose-responses", count)
+
+    def disconnect_watches(self) -> None:
+        """Ends all watch streams. New streams wait until `compact_watches` or `clear_faults`."""
+        self._ask("disconnect-watches", None)
+
+    def compact_watches(self) -> None:
+        """Disconnects all watches, compacts past their revisions and lets them reconnect."""
+        self._ask("compact-watches", None)
+
+    def expire_leases(self) -> None:
+        """Expires all leases now."""
+        self._ask("expire-leases", None)
+
+    def expire_lease(self, lease_id: int) -> None:
+        """Expires one lease now. Fails if it does not exist."""
+        self._ask("expire-leases", str(lease_id))
+
+    def expire_tokens(self) -> None:
+        """Expires all authentication tokens issued so far."""
+        self._ask("expire-tokens", None)
+
+    def change_leader(self) -> None:
+        """Transfers leadership to another member. Fails if none is reachable."""
+        self._ask("change-leader", None)
+
+    def change_leader_to(self, member: int) -> None:
+        """Transfers leadership to the given member."""
+        self._ask("change-leader", member)
+
+    def slow_disk(self, member: int, seconds: float) -> None:
+        """Delays each of the member's WAL syncs, by at most 60 seconds. Zero undoes it."""
+        self._ask("slow-disk", {"member": member, "seconds": seconds})
+
+    def slow_responses(self, member: int, seconds: float) -> None:
+        """Delays each of the member's responses, by at most 60 seconds. Zero undoes it."""
+        self._ask("slow-responses", {"member": member, "seconds": seconds})
+
+    def fill_disk(self, member: int) -> None:
+        """Raises the member's NOSPACE alarm, so that puts fail on all members."""
+        self._ask("fill-disk", member)
+
+    def free_disk(self, member: int) -> None:
+        """Undoes `fill_disk` and disarms the alarm."""
+        self._ask("free-disk", member)
+
+    def clear_faults(self) -> None:
+        """Undoes lost responses, disconnected watches, delays and full disks."""
+        self._ask("clear", None)
 
     def _ask(self, path: str, *body: Any) -> Any:
         """Gets a path, or with a body posts to it."""

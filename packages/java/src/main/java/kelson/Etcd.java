@@ -21,6 +21,7 @@ public final class Etcd {
         List<String> additionalArgs = List.of();
         boolean isMounted = true;
         Path program;
+        Long chaosSeed;
 
         private Builder() {}
 
@@ -54,6 +55,15 @@ public final class Etcd {
         /** The server's path. Without it, {@code $KELSON} or the first {@code kelson} on the PATH. */
         public Builder withProgram(Path program) {
             this.program = program;
+            return this;
+        }
+
+        /**
+         * Runs a repeating schedule of all faults. The same seed (read as unsigned) and number of
+         * members give the same schedule, which {@link EtcdCluster#log} shows.
+         */
+        public Builder withChaosSeed(long seed) {
+            this.chaosSeed = seed;
             return this;
         }
 

@@ -57,6 +57,9 @@ public final class EtcdCluster implements AutoCloseable {
             command.add("--unsafe-no-fsync");
             command.add("--data-dir=" + directory.resolve("data"));
         }
+        if (how.chaosSeed != null) {
+            command.add("--chaos=" + Long.toUnsignedString(how.chaosSeed));
+        }
         command.addAll(how.additionalArgs);
         server = new Server(command, directory.resolve("log"));
         List<URI> endpoints = server.endpoints();
@@ -97,6 +100,51 @@ public final class EtcdCluster implements AutoCloseable {
     /** Lets all members reach each other again. */
     public void heal() {
         server.ask("heal", "");
+    }
+
+    /** Commits the next {@code count} writes, but fails them with Unavailable. Zero undoes it. */
+    public void loseResponses(int count) {
+        server.ask("lose-responses", String.valueOf(count));
+    }
+
+    /** Ends all watch streams. New streams wait until {@code compactWatches} or {@code clearFaults}. */
+    public void disconnectWatches() {
+        server.ask("disconnect-watches", "");
+    }
+
+    /** Disconnects all watches, compacts past their revisions and lets them reconnect. */
+    public void compactWatches() {
+        server.ask("compact-watches", "");
+    }
+
+    /** Expires all leases now. */
+    public void expireLeases() {
+        server.ask("expire-leases", "");
+    }
+
+    /** Expires one lease now. Fails if it does not exist. */
+    public void expireLease(long id) {
+        server.ask("expire-leases", String.valueOf(id));
+    }
+
+    /** Expires all authentication tokens issued so far. */
+    public void expireTokens() {
+        server.ask("expire-tokens", "");
+    }
+
+    /** Transfers leadership to another member. Fails if none is reachable. */
+    public void changeLeader() {
+        server.ask("change-leader", "");
+    }
+
+    /** Transfers leadership to the given member. */
+    public void changeLeaderTo(Member member) {
+        server.ask("change-leader", String.valueOf(member.number()));
+    }
+
+    /** Undoes lost responses, disconnected watches, delays and full disks. */
+    public void clearFaults() {
+        server.ask("clear", "");
     }
 
     /** Who leads, once somebody does. */

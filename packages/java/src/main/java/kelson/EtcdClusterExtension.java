@@ -106,6 +106,11 @@ public final class EtcdClusterExtension implements BeforeAllCallback, BeforeEach
             return this;
         }
 
+        public Builder withChaosSeed(long seed) {
+            builder.withChaosSeed(seed);
+            return this;
+        }
+
         public EtcdClusterExtension build() {
             return new EtcdClusterExtension(builder.build());
         }

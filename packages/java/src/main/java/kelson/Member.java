@@ -55,6 +55,31 @@ public final class Member {
 
     /** Turns its clock forward, until it is restarted. If it leads, leases end by so much earlier. */
     public void skew(Duration by) {
-        server.ask("skew", "{\"member\":" + number + ",\"seconds\":" + by.toMillis() / 1000.0 + "}");
+        server.ask("skew", withSeconds(by));
+    }
+
+    /** Delays each of the member's WAL syncs, by at most 60 seconds. Zero undoes it. */
+    public void slowDisk(Duration delay) {
+        server.ask("slow-disk", withSeconds(delay));
+    }
+
+    /** Delays each of the member's responses, by at most 60 seconds. Zero undoes it. */
+    public void slowResponses(Duration delay) {
+        server.ask("slow-responses", withSeconds(delay));
+    }
+
+    /** Raises the member's NOSPACE alarm, so that puts fail on all members. */
+    public void fillDisk() {
+        server.ask("fill-disk", String.valueOf(number));
+    }
+
+    /** Undoes {@code fillDisk} and disarms the alarm. */
+    public void freeDisk() {
+        server.ask("free-disk", String.valueOf(number));
+    }
+
+    private String withSeconds(Duration duration) {
+        double seconds = duration.getSeconds() + duration.getNano() / 1e9;
+        return "{\"member\":" + number + ",\"seconds\":" + seconds + "}";
     }
 }
