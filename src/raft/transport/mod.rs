@@ -155,7 +155,7 @@ impl Peers {
 
     /// Returns true once enough peers have confirmed that this member was removed from the cluster.
     pub fn is_removal_confirmed(&self) -> bool {
-        self.removal_confirmed.load(Ordering::Acquire)
+        self.removal_confirmed.load(Ordering::Acquire) && !planted(Mutant::RemovedReturns)
     }
 
     /// Asks every peer whether this member still belongs to the cluster. Called while there is no

@@ -14,7 +14,8 @@ use crate::target::{Launch, Template};
 /// Marker in the names of files that a member quarantines as corrupt.
 const SET_ASIDE: &str = ".bad";
 /// Time for a member under writes to create all its initial files, including a checkpoint.
-const FIRST_FILES: Duration = Duration::from_secs(4);
+/// On a slow host, the first checkpoint is due only after five seconds.
+const FIRST_FILES: Duration = Duration::from_secs(8);
 /// Polling interval for the data directory.
 const GLANCE: Duration = Duration::from_millis(1);
 /// A password variable, as container images set it.
