@@ -48,10 +48,11 @@ impl Settings {
     pub fn new(config: &Config, founders: Vec<u64>) -> Self {
         Self {
             name: config.name.clone(),
-            self_heal: config.self_heal,
-            spare: config.spare,
-            replace_dead_after: Some(config.replace_dead_after).filter(|time| *time != DEFAULT_REPLACE_DEAD_AFTER),
-            leader_priority: config.leader_priority,
+            self_heal: config.autopilot().self_heal,
+            spare: config.autopilot().spare,
+            replace_dead_after: Some(config.autopilot().replace_dead_after)
+                .filter(|time| *time != DEFAULT_REPLACE_DEAD_AFTER),
+            leader_priority: config.autopilot().leader_priority,
             peers_have_certificates: config.peer_tls.trusted_ca_file.is_some()
                 && config.listen_peer_urls.iter().all(Url::is_tls),
             founders,

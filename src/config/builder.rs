@@ -183,7 +183,7 @@ impl ConfigBuilder {
 
     /// Sets `--leader-priority`.
     pub fn set_leader_priority(&mut self, text: &str) -> Result<(), String> {
-        self.config.leader_priority = Some(parse_uint_up_to(text, u32::MAX.into())? as u32);
+        self.config.autopilot_mut().leader_priority = Some(parse_uint_up_to(text, u32::MAX.into())? as u32);
         Ok(())
     }
 

@@ -28,7 +28,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     check_spare(config)?;
     let Some(urls) = config.initial_cluster.get(&config.name) else {
         // Such a member can only join, so it may share the founders' list.
-        if (config.self_heal || config.spare) && !config.initial_cluster.is_empty() {
+        if (config.autopilot().self_heal || config.autopilot().spare) && !config.initial_cluster.is_empty() {
             return Ok(());
         }
         return Err(format!("couldn't find local name \"{}\" in the initial cluster configuration", config.name));
@@ -49,7 +49,7 @@ pub fn check(config: &Config) -> Result<(), String> {
 }
 
 fn check_spare(config: &Config) -> Result<(), String> {
-    if config.spare && config.initial_cluster.keys().all(|name| *name == config.name) {
+    if config.autopilot().spare && config.initial_cluster.keys().all(|name| *name == config.name) {
         return Err("--spare needs the other members in --initial-cluster".to_owned());
     }
     Ok(())

@@ -732,20 +732,20 @@ const EXTENSIONS: &[Flag] = &[
     Flag::extension(
         "self-heal",
         "false",
-        Kind::Bool(|b| &mut b.config.self_heal),
+        Kind::Bool(|b| &mut b.config.autopilot_mut().self_heal),
         "If this member's data is missing or corrupt, rejoin the cluster under a new ID. A new cluster is founded \
          only when every member in --initial-cluster reports that it has no data.",
     ),
     Flag::extension(
         "spare",
         "false",
-        Kind::Bool(|b| &mut b.config.spare),
+        Kind::Bool(|b| &mut b.config.autopilot_mut().spare),
         "Join as a learner that the leader promotes in place of a dead voter.",
     ),
     Flag::extension(
         "replace-dead-after",
         "5m",
-        Kind::Duration(|b| &mut b.config.replace_dead_after),
+        Kind::Duration(|b| &mut b.config.autopilot_mut().replace_dead_after),
         "Time for which a voter must be unreachable before a spare replaces it; 0 means never. If members differ, \
          the longest non-default value applies.",
     ),

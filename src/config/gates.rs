@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::Autopilot;
 use super::go_parse::parse_bool;
 
 /// The definition of an etcd feature gate.
@@ -86,11 +87,15 @@ const fn supported(gate: Gate) -> Gate {
 
 /// The enabled state of every feature gate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FeatureGates(BTreeMap<&'static str, bool>);
+pub struct FeatureGates {
+    gates: BTreeMap<&'static str, bool>,
+    /// Stored here because a new field of `Config` would break programs that name all its fields.
+    pub(super) autopilot: Autopilot,
+}
 
 impl Default for FeatureGates {
     fn default() -> Self {
-        Self(GATES.iter().map(|gate| (gate.name, gate.default)).collect())
+        Self { gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect(), autopilot: Autopilot::default() }
     }
 }
 
@@ -124,15 +129,15 @@ impl FeatureGates {
         }
         for (stage, on) in stages {
             let stage_gates = GATES.iter().filter(|gate| gate.stage == stage && !is_stage_wildcard(gate));
-            self.0.extend(stage_gates.map(|gate| (gate.name, on)));
+            self.gates.extend(stage_gates.map(|gate| (gate.name, on)));
         }
-        self.0.extend(named);
+        self.gates.extend(named);
         Ok(())
     }
 
     /// Returns true if the gate exists and is enabled.
     pub fn is_on(&self, name: &str) -> bool {
-        self.0.get(name).copied().unwrap_or(false)
+        self.gates.get(name).copied().unwrap_or(false)
     }
 
     /// Returns each gate with its value, sorted by name, for `etcd_server_feature_enabled`.

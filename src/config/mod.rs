@@ -5,6 +5,7 @@
 
 mod args;
 mod audit;
+mod autopilot;
 mod builder;
 mod cluster;
 #[doc(hidden)]
@@ -37,6 +38,7 @@ use std::time::Duration;
 
 pub use args::{Error, Parsed};
 pub use audit::{AuditFilter, AuditLog};
+pub use autopilot::{Autopilot, DEFAULT_REPLACE_DEAD_AFTER};
 // The former path of `logging`, for programs written against an earlier release.
 #[doc(hidden)]
 pub use crate::internal::logging;
@@ -54,8 +56,6 @@ pub(crate) fn missing_feature(feature: &str) -> String {
     )
 }
 
-/// The default of [`Config::replace_dead_after`], long enough for a machine to reboot.
-pub const DEFAULT_REPLACE_DEAD_AFTER: Duration = Duration::from_secs(5 * 60);
 /// The etcd release that kelson is compatible with, as reported by `/version` and
 /// `Maintenance.Status`.
 pub const ETCD_VERSION: &str = "3.7.3";
@@ -110,16 +110,6 @@ pub struct Config {
     pub migrate_from_etcd: bool,
     /// Replace corrupt local data with a copy from the other members. Kelson extension.
     pub resync_from_peers: bool,
-    /// Rejoin the cluster under a new ID if `data_dir` is empty or corrupt, and found a cluster
-    /// only if no initial member has data. Kelson extension.
-    pub self_heal: bool,
-    /// Join as a learner that the leader promotes in place of a dead voter. Kelson extension.
-    pub spare: bool,
-    /// Time for which a voter must be unreachable before a spare replaces it; zero means never.
-    /// Kelson extension.
-    pub replace_dead_after: Duration,
-    /// The healthy voter with the highest priority leads. `None` counts as 1. Kelson extension.
-    pub leader_priority: Option<u32>,
     /// Acknowledge writes before the WAL is synced. A machine crash can then lose acknowledged
     /// writes.
     pub unsafe_no_fsync: bool,
@@ -259,15 +249,16 @@ pub struct Config {
     pub io_threads: usize,
     /// Maximum number of concurrent client connections. Kelson extension.
     pub max_connections: usize,
-    /// Memory limit of the process; 0 uses the container's limit or the machine's memory. Kelson
+    /// Memory limit of the member; 0 uses the container's limit or the machine's memory. Kelson
     /// extension.
     ///
-    /// This field and `hot_bytes` are process-wide. If several members share a process, the values
-    /// of the last one started apply to all, and each member sizes its budgets from the whole
-    /// limit.
+    /// An embedded member compares the limit with an estimate of its own heap, so neither its host
+    /// nor other members count. The binary compares it with the whole process.
     pub memory_limit_bytes: u64,
     /// Bytes of records assumed to fit in memory; 0 means two thirds of the memory limit. Kelson
     /// extension.
+    ///
+    /// `u64::MAX` keeps all records on the heap; see [`Config::without_mapped_files`].
     pub hot_bytes: u64,
     /// Total memory for responses that clients have not read, and likewise for partly received
     /// requests; 0 means one eighth of the memory limit. Kelson extension.
@@ -521,10 +512,6 @@ impl Default for Config {
             force_new_cluster: false,
             migrate_from_etcd: false,
             resync_from_peers: false,
-            self_heal: false,
-            spare: false,
-            replace_dead_after: DEFAULT_REPLACE_DEAD_AFTER,
-            leader_priority: None,
             unsafe_no_fsync: false,
             listen_client_urls: client(),
             listen_client_http_urls: Vec::new(),
@@ -603,6 +590,19 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Keeps all records on the heap instead of in memory-mapped files, so that a failing disk
+    /// cannot raise SIGBUS. The store, with its history, must then fit in memory. Sets `hot_bytes`
+    /// to `u64::MAX`. A data directory can change modes at any start.
+    #[must_use]
+    pub fn without_mapped_files(self) -> Self {
+        Self { hot_bytes: u64::MAX, ..self }
+    }
+
+    /// Returns false after [`Config::without_mapped_files`].
+    pub fn maps_files(&self) -> bool {
+        self.hot_bytes != u64::MAX
+    }
+
     /// Returns the source address for outgoing peer connections, which peers may check against this
     /// member's certificate. `None` lets the kernel choose.
     ///

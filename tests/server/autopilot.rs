@@ -40,13 +40,13 @@ fn requiring_leader<T>(message: T) -> Request<T> {
 async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = configs(4);
-    let spare = Config {
-        spare: true,
-        replace_dead_after: Duration::from_secs(5),
+    let mut spare = Config {
         data_dir: Some(directory.path().join("spare")),
         initial_cluster_state: ClusterState::Existing,
         ..configs.pop().unwrap()
     };
+    spare.autopilot_mut().spare = true;
+    spare.autopilot_mut().replace_dead_after = Duration::from_secs(5);
     for config in &mut configs {
         config.initial_cluster.remove(&spare.name);
         config.strict_reconfig_check = false;
@@ -68,8 +68,8 @@ async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
     let read = KvClient::new(channel(&servers[2]).await).range(range("key", "")).await.unwrap();
     assert_eq!(read.into_inner().count, 1);
 
-    let returned =
-        Config { self_heal: true, data_dir: Some(directory.path().join("returned")), ..configs.remove(leader) };
+    let mut returned = Config { data_dir: Some(directory.path().join("returned")), ..configs.remove(leader) };
+    returned.autopilot_mut().self_heal = true;
     servers.extend(tokio::time::timeout(PATIENCE, start(vec![returned])).await.unwrap());
     let new_id = id(&servers[3]);
     assert_ne!(new_id, dead_id);
@@ -82,7 +82,8 @@ async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
 #[tokio::test]
 async fn preferred_member_takes_over_without_a_failed_call() {
     let mut configs = configs(3);
-    let preferred = Config { leader_priority: Some(5), ..configs.pop().unwrap() };
+    let mut preferred = configs.pop().unwrap();
+    preferred.autopilot_mut().leader_priority = Some(5);
     let mut servers = start(configs).await;
     assert!(!autopilot::status(servers[0].node()).is_enabled);
     servers.extend(start(vec![preferred]).await);

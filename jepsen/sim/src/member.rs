@@ -209,18 +209,20 @@ fn config(plan: &Plan) -> Config {
 /// Returns the flags of a self-healing member.
 fn self_heal_config(plan: &Plan, slot: &Slot) -> Config {
     let urls = |slot: usize| vec![kelson::config::Url::parse(&peer_url(slot)).expect("generated peer URLs are valid")];
-    Config {
+    let mut config = Config {
         name: host(slot.number),
         data_dir: Some("/data".into()),
         initial_cluster: (0..plan.slots).map(|slot| (host(slot), urls(slot))).collect(),
         initial_cluster_token: "sim".to_owned(),
         initial_advertise_peer_urls: urls(slot.number),
-        self_heal: true,
-        spare: slot.number >= plan.members,
-        replace_dead_after: GRACE,
-        leader_priority: *slot.priority.lock(),
         ..config(plan)
-    }
+    };
+    let autopilot = config.autopilot_mut();
+    autopilot.self_heal = true;
+    autopilot.spare = slot.number >= plan.members;
+    autopilot.replace_dead_after = GRACE;
+    autopilot.leader_priority = *slot.priority.lock();
+    config
 }
 
 /// Founds or joins a cluster with kelson's own startup code. Returns `None` if the member already

@@ -88,7 +88,7 @@ impl Applicant {
         }
         let mut applicant = Self::new(config, dir, dial, random);
         let may_found = config.initial_cluster.contains_key(&config.name)
-            && (config.spare || config.initial_cluster_state == ClusterState::New);
+            && (config.autopilot().spare || config.initial_cluster_state == ClusterState::New);
         match stage {
             // No peer has seen a record stored here, so the member can decide again.
             Some(Stage::Empty { token, .. }) if may_found => (applicant.token, applicant.is_empty) = (token, true),
@@ -326,7 +326,7 @@ impl Applicant {
         let config = &self.config;
         let agrees = self.may_found() && Instant::now() >= self.listen_until;
         let (member_id, cluster_id) = if agrees { (config.member_id(), config.cluster_id()) } else { (0, 0) };
-        let (token, name, spare) = (self.token, config.name.clone(), config.spare);
+        let (token, name, spare) = (self.token, config.name.clone(), config.autopilot().spare);
         ProbeResponse { token, name, cluster_id, member_id, spare, is_empty: self.is_empty, ..ProbeResponse::default() }
     }
 }

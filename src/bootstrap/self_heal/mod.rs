@@ -110,7 +110,7 @@ pub fn complete(
 
 /// Returns true if the flags allow this member to give up its data and join again.
 pub fn may_rejoin(config: &Config) -> bool {
-    config.self_heal
+    config.autopilot().self_heal
         && !config.force_new_cluster
         && config.data_dir.is_some()
         && identity::other_peer_urls(config).next().is_some()
@@ -132,7 +132,7 @@ pub fn is_data_loss(error: &Error) -> bool {
 
 /// Returns the data directory, if there is one and the flags ask for an [`Applicant`].
 fn lifecycle(config: &Config, disk: Arc<dyn Disk>) -> Option<Lifecycle> {
-    let data_dir = config.data_dir.as_ref().filter(|_| config.self_heal || config.spare)?;
+    let data_dir = config.data_dir.as_ref().filter(|_| config.autopilot().self_heal || config.autopilot().spare)?;
     Some(Lifecycle::new(disk, data_dir, config.wal_dir.as_deref()))
 }
 
