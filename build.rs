@@ -1,5 +1,5 @@
-//! Locates git's `HEAD` reflog. The binary takes its commit hash from the last line; see
-//! `src/bin/kelson/process/build_info.rs`.
+//! Rejects unsupported targets, and locates git's `HEAD` reflog. The binary takes its commit hash
+//! from the last line; see `src/bin/kelson/process/build_info.rs`.
 //!
 //! This script does not read the commit, because every rerun recompiles the library. The binary
 //! includes the reflog instead, so a new commit recompiles only the binary.
@@ -9,6 +9,11 @@ use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
+    if env::var_os("CARGO_CFG_UNIX").is_none() {
+        // Cargo.toml gives other targets no dependencies, so this is the first and only error.
+        println!("cargo::error=kelson supports only Linux and macOS. On Windows, use WSL 2 or a container.");
+        return Ok(());
+    }
     let log = match checkout() {
         Some(Checkout { log, witness }) => {
             println!("cargo::rerun-if-changed={}", witness.display());

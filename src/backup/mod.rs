@@ -243,6 +243,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn unreadable_directories_are_skipped_unless_they_may_hold_newer_backups() {
         use std::os::unix::fs::PermissionsExt;
 

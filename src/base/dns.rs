@@ -7,7 +7,8 @@ use hickory_resolver::Resolver;
 use hickory_resolver::config::{ResolverConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{Name, RData, Record};
-use hickory_resolver::system_conf::parse_resolv_conf;
+
+use super::os::net::resolver_settings;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// `MAXNS` of resolv.conf(5).
@@ -38,8 +39,8 @@ pub async fn srv(name: &str) -> Result<Vec<Srv>> {
 
 fn configure(resolv_conf: &[u8]) -> Result<(ResolverConfig, ResolverOpts)> {
     // hickory rejects a file that names no server; resolv.conf(5) defaults to the local one.
-    let (mut config, mut options) = parse_resolv_conf(resolv_conf)
-        .or_else(|_| parse_resolv_conf([resolv_conf, b"\nnameserver 127.0.0.1\n"].concat()))
+    let (mut config, mut options) = resolver_settings(resolv_conf)
+        .or_else(|_| resolver_settings(&[resolv_conf, b"\nnameserver 127.0.0.1\n"].concat()))
         .map_err(|error| Error::other(format!("{RESOLV_CONF}: {error}")))?;
     config.name_servers.truncate(SERVERS_MAX);
     // The host's own domain counts only without a search list. systemd-resolved writes `search .`.

@@ -1,12 +1,14 @@
 //! Foundations with no knowledge of the store: the clock, thread pools, mmap, memory budgets, DNS,
-//! request batching and the mutants that the test harness injects.
+//! OS-specific calls, request batching and the mutants that the test harness injects.
 
 pub mod blocking;
 pub mod clock;
 pub mod dns;
 pub mod escape;
+pub mod member_scope;
 pub mod memory_budget;
 pub mod mmap;
 pub mod mutants;
+pub mod os;
 pub mod rounds;
 pub mod tunable;

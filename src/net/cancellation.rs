@@ -1,39 +1,30 @@
 //! Detects connections and calls that the client has given up, so that `listener` can drop them
 //! before they cost any work.
 
+use std::os::fd::AsFd;
 use std::task::Poll;
 
+use rustix::net::{RecvFlags, recv};
+
+use super::authority_filter::PREFACE;
 use super::socket::AcceptedSocket;
+use crate::base::os;
 
 /// Returns true for a plaintext HTTP/2 connection that the client closed while it was in the listen
 /// backlog. `h2` would parse all its requests, only to cancel them at the end of the input.
 ///
 /// An HTTP/1 client may shut down its write side and still expect a response. A TLS client cannot
 /// send requests before it is accepted.
-#[cfg(target_os = "linux")]
 pub fn is_abandoned(socket: &AcceptedSocket) -> bool {
-    use std::os::fd::AsFd;
-
-    use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    use rustix::net::{RecvFlags, recv};
-
-    use super::authority_filter::PREFACE;
-
     let socket = match socket {
         AcceptedSocket::Tcp(stream, _) => stream.as_fd(),
         AcceptedSocket::Unix(stream) => stream.as_fd(),
     };
     let mut start = [0; PREFACE.len()];
     // After an error the connection is served as usual, which reports it.
-    poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
+    os::net::is_closed_by_peer(socket)
         && recv(socket, &mut start, RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok()
         && start == *PREFACE
-}
-
-/// Returns false, because seeing a close behind unread input needs `POLLRDHUP`.
-#[cfg(not(target_os = "linux"))]
-pub fn is_abandoned(_: &AcceptedSocket) -> bool {
-    false
 }
 
 /// Yields once if `may_be_reset`. `hyper` checks a stream for a reset only when its call is

@@ -11,6 +11,7 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, UnixListener};
 
+use crate::base::os;
 use crate::config::Address;
 
 /// The listen backlog, matching Go's default.
@@ -60,8 +61,9 @@ pub fn bind(address: &Address, reuse_port: bool) -> io::Result<BoundSocket> {
         Address::Unix(path) => {
             let with_context =
                 |error: io::Error| io::Error::new(error.kind(), format!("listen on {}: {error}", path.display()));
+            let address = os::net::path_address(path).map_err(with_context)?;
             remove_socket_file(path).map_err(with_context)?;
-            let listener = unix::UnixListener::bind(path).map_err(with_context)?;
+            let listener = unix::UnixListener::bind_addr(&address).map_err(with_context)?;
             listener.set_nonblocking(true).map_err(with_context)?;
             Ok(BoundSocket::Unix(listener, SocketFile(path.clone())))
         }

@@ -11,11 +11,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::data_dir::{checkpoint_path, snapshot_path, state_path, wal_path};
+use crate::base::os;
 
 /// The unit of `st_blocks`, regardless of the file system's block size.
 const BLOCK_BYTES: u64 = 512;
-/// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
-const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// A member's disk usage by component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +54,7 @@ impl Usage {
 pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<u64> {
     let (mut bytes, mut seen) = (0, BTreeSet::new());
     for dir in [state_path(data_dir), wal_path(data_dir, wal_dir)] {
-        if MEMORY_FILE_SYSTEMS.contains(&(rustix::fs::statfs(&dir)?.f_type as u32)) {
+        if os::fs::is_memory_backed(&dir)? {
             bytes += allocated_bytes(&dir, &mut seen)?;
         }
     }

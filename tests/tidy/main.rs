@@ -5,8 +5,10 @@
 
 mod confinement;
 mod files;
+mod host;
 mod layers;
 mod paths;
+mod portability;
 mod source;
 mod vocabulary;
 

@@ -24,6 +24,7 @@ use super::error::{describe, permanent, transient};
 use super::listing::ListingFilter;
 use super::redirect::{Redirects, Signer};
 use super::stall;
+use crate::base::os;
 
 /// Covers the TCP and TLS handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,13 +63,12 @@ impl Connector {
             .with_root_certificates(roots(env, prefix, ca_variable)?)
             .with_no_client_auth();
         let builder = || {
-            Client::builder()
+            os::net::http_client_builder(STALL_TIMEOUT)
                 .tls_backend_preconfigured(tls.clone())
                 .user_agent(concat!("kelson/", env!("CARGO_PKG_VERSION")))
                 .http1_only()
                 .redirect(reqwest::redirect::Policy::none())
                 .connect_timeout(CONNECT_TIMEOUT)
-                .tcp_user_timeout(STALL_TIMEOUT)
                 .pool_idle_timeout(IDLE_TIMEOUT)
         };
         // Without an explicit proxy, reqwest reads HTTPS_PROXY, HTTP_PROXY, ALL_PROXY and NO_PROXY.

@@ -23,6 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 #[cfg(not(feature = "simulation"))]
 use tokio::sync::oneshot;
 
+#[cfg(not(feature = "simulation"))]
+use super::member_scope;
+
 pub use deferred_drop::DropQueue;
 pub use single_flight::{SingleFlight, StartGuard};
 #[cfg(feature = "simulation")]
@@ -54,10 +57,10 @@ pub fn trim_allocator() {
     }
 }
 
-/// Runs `work` on the blocking pool.
+/// Runs `work` on the blocking pool, in the caller's member scope.
 #[cfg(not(feature = "simulation"))]
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    tokio::task::spawn_blocking(work)
+    tokio::task::spawn_blocking(member_scope::inherit(move || member_scope::supervise(work)))
 }
 
 /// Runs `work` as a task, because nothing blocks in a simulation.
@@ -78,7 +81,7 @@ pub async fn run_on_thread<T: Send + 'static>(
 ) -> std::io::Result<Option<T>> {
     let (sender, receiver) = oneshot::channel();
     // The send fails if the caller has stopped waiting.
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(sender.send(work())))?;
+    member_scope::spawn_thread(name, move || drop(sender.send(work())))?;
     Ok(receiver.await.ok())
 }
 
@@ -141,11 +144,7 @@ pub fn init_blocking_thread() {
 /// Sets the calling thread's nice value to the main thread's plus `nice`.
 #[cfg(not(feature = "simulation"))]
 pub fn lower_priority(nice: i32) {
-    use rustix::process::{getpid, getpriority_process, setpriority_process};
-    // Start from the main thread's value, because this thread may have inherited a lowered
-    // priority.
-    let nice = getpriority_process(Some(getpid())).map(|base_nice| base_nice + nice);
-    if let Err(error) = nice.and_then(|nice| setpriority_process(Some(rustix::thread::gettid()), nice)) {
+    if let Err(error) = super::os::thread::lower_priority(nice) {
         tracing::debug!(%error, "failed to lower the priority of a background thread");
     }
 }
@@ -341,9 +340,12 @@ mod tests {
     fn dedicated_thread_uses_requested_nice_increment() {
         use rustix::process::{getpid, getpriority_process};
         const NICE_MAX: i32 = 19;
+        if !crate::base::os::is_linux() {
+            return;
+        }
         let runtime =
             tokio::runtime::Builder::new_current_thread().on_thread_start(init_blocking_thread).build().unwrap();
-        let niceness = || getpriority_process(Some(rustix::thread::gettid())).unwrap();
+        let niceness = || getpriority_process(crate::base::os::thread::id()).unwrap();
         let base_nice = getpriority_process(Some(getpid())).unwrap();
         runtime.block_on(async {
             let pool = Pool::new(1, 0);

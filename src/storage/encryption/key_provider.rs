@@ -166,7 +166,11 @@ fn unwrap_with(key: &LessSafeKey, wrapped: &WrappedKey) -> Option<[u8; KEY_BYTES
 fn parse_kms(address: &str) -> Option<KeyProvider> {
     let path = address.strip_prefix(UNIX).filter(|path| path.starts_with('/'))?;
     // Kubernetes writes an abstract socket as `unix:///@name`. Tokio expects a leading NUL byte.
-    let path = path.strip_prefix("/@").map_or_else(|| path.to_owned(), |name| format!("\0{name}"));
+    let path = match path.strip_prefix("/@") {
+        Some(_) if !crate::base::os::is_linux() => return None,
+        Some(name) => format!("\0{name}"),
+        None => path.to_owned(),
+    };
     Some(KeyProvider::Kms(Kms::new(address, Path::new(&path))))
 }
 

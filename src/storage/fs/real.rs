@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::{fs, io};
 
-use rustix::fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock};
+use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::direct_writer::DirectWriter;
 use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
+use crate::base::os;
 
 /// As in etcd, only the owner may access a member's files.
 const FILE_MODE: u32 = 0o600;
@@ -31,10 +32,8 @@ struct RealMapping {
 static MAPPINGS: AtomicU64 = AtomicU64::new(0);
 /// Three quarters of `vm.max_map_count`. The allocator and thread stacks also need mappings, and
 /// the process dies if they get none.
-static MAPPINGS_MAX: LazyLock<u64> = LazyLock::new(|| {
-    let allowed = fs::read_to_string("/proc/sys/vm/max_map_count").ok();
-    allowed.and_then(|allowed| allowed.trim().parse::<u64>().ok()).map_or(u64::MAX, |allowed| allowed / 4 * 3)
-});
+static MAPPINGS_MAX: LazyLock<u64> =
+    LazyLock::new(|| os::memory::mappings_max().map_or(u64::MAX, |allowed| allowed / 4 * 3));
 
 /// Counts one mapping against [`MAPPINGS_MAX`] until dropped.
 struct MappingPermit;
@@ -67,7 +66,7 @@ impl Disk for RealDisk {
         match mode {
             OpenMode::Read => &mut options,
             OpenMode::Write => options.write(true),
-            OpenMode::Direct => options.write(true).custom_flags(OFlags::DIRECT.bits() as i32),
+            OpenMode::Direct => options.write(true).custom_flags(os::fs::direct_io_flag()?),
             OpenMode::Create => options.write(true).create(true).truncate(true),
         };
         Ok(Arc::new(RealFile(options.open(path)?)))
@@ -143,7 +142,7 @@ impl Disk for RealDisk {
     }
 
     fn boot_id(&self) -> Option<String> {
-        fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+        os::fs::boot_id()
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
@@ -169,6 +168,11 @@ fn take_lock(file: fs::File, operation: FlockOperation) -> io::Result<Option<Box
     }
 }
 
+/// Reports an exceeded quota as `ENOSPC`, so that callers wait for space in both cases.
+fn quota_as_no_space(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::QuotaExceeded { Errno::NOSPC.into() } else { error }
+}
+
 impl File for RealFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let mut read = 0;
@@ -184,22 +188,11 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        // Report an exceeded quota as `ENOSPC`, so that callers wait for space in both cases.
-        self.0.write_all_at(bytes, offset).map_err(|error| match error.kind() {
-            io::ErrorKind::QuotaExceeded => Errno::NOSPC.into(),
-            _ => error,
-        })
+        self.0.write_all_at(bytes, offset).map_err(quota_as_no_space)
     }
 
     fn preallocate(&self, len: u64) -> io::Result<()> {
-        match rustix::io::retry_on_intr(|| fallocate(&self.0, FallocateFlags::empty(), 0, len)) {
-            Ok(()) => Ok(()),
-            // Without `fallocate`, use a sparse file. `ENOSPC` then surfaces on a later write.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) if self.len()? < len => self.set_len(len),
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            Err(Errno::DQUOT) => Err(Errno::NOSPC.into()),
-            Err(errno) => Err(errno.into()),
-        }
+        os::fs::preallocate(&self.0, len).map_err(quota_as_no_space)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -6,6 +6,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kelson::internal::base::os;
 use libmimalloc_sys::{mi_malloc, mi_zalloc};
 use mimalloc::MiMalloc;
 
@@ -19,6 +20,9 @@ const SMALL_BYTES_MAX: usize = 4095;
 const TABLE_BYTES_MIN: usize = 256 << 10;
 
 static ALLOCATED_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+// mimalloc's first two pages would otherwise be huge, wasting 3 MB.
+kelson::disable_huge_pages_before_main!();
 
 /// Wraps mimalloc, which scales across threads. glibc's allocator would return large buffers to the
 /// kernel after every page of a range response.
@@ -74,24 +78,6 @@ fn record_free(block: usize, bytes: usize) {
     }
 }
 
-/// Returns the full pages within a zeroed range to the kernel, which zero-fills them on demand.
-/// mimalloc clears a reused block by writing it, which would leave every page resident.
-///
-/// # Safety
-/// The caller must own the range, and every byte in it must be zero.
-#[cold]
-#[expect(unsafe_code, reason = "madvise discards pages")]
-unsafe fn discard_zeroed_pages(zeroes: *mut u8, bytes: usize) {
-    let page_bytes = rustix::param::page_size();
-    let offset = zeroes.addr().next_multiple_of(page_bytes) - zeroes.addr();
-    let aligned_bytes = bytes.saturating_sub(offset) / page_bytes * page_bytes;
-    // SAFETY: the range still reads as zero afterwards, even if the call fails, as it does for
-    // locked memory.
-    let _result = unsafe {
-        rustix::mm::madvise(zeroes.wrapping_add(offset).cast(), aligned_bytes, rustix::mm::Advice::LinuxDontNeed)
-    };
-}
-
 // SAFETY: every call is forwarded to mimalloc, which provides the requested size and alignment.
 #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 unsafe impl GlobalAlloc for CountingAllocator {
@@ -112,8 +98,9 @@ unsafe impl GlobalAlloc for CountingAllocator {
             if has_default_alignment(layout) { mi_zalloc(layout.size()).cast() } else { MiMalloc.alloc_zeroed(layout) }
         };
         if layout.size() >= TABLE_BYTES_MIN && layout.align() > 1 && !block.is_null() {
+            // mimalloc clears a reused block by writing it, which leaves every page resident.
             // SAFETY: the block is zeroed and has not been handed out yet.
-            unsafe { discard_zeroed_pages(block, layout.size()) }
+            unsafe { os::memory::discard_zeroed_pages(block, layout.size()) }
         }
         record_alloc(block, layout.size());
         block
@@ -154,6 +141,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     #[expect(unsafe_code, reason = "calls mincore")]
     fn zeroed_table_in_reused_block_is_not_resident() {
         let (page_bytes, len) = (rustix::param::page_size(), TABLE_BYTES_MIN / size_of::<u64>());

@@ -3,9 +3,10 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
+
+use kelson::internal::base::os;
 
 /// Sends a state such as `READY=1`, and logs a failure. Does nothing if `NOTIFY_SOCKET` is unset.
 pub fn notify_service_manager(state: &str) {
@@ -19,8 +20,8 @@ pub fn notify_service_manager(state: &str) {
 /// Sends `state` to a Unix socket. A leading `@` in `name` selects the abstract namespace.
 fn send_to(name: &OsStr, state: &str) -> io::Result<()> {
     let address = match name.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(name)?,
+        Some(name) => os::net::abstract_address(name)?,
+        None => os::net::path_address(name.as_ref())?,
     };
     UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
 }
@@ -41,9 +42,10 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn state_is_sent_to_abstract_socket() {
         let name = format!("kelson-test-{}", std::process::id());
-        let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+        let socket = UnixDatagram::bind_addr(&os::net::abstract_address(name.as_bytes()).unwrap()).unwrap();
         send_to(OsStr::new(&format!("@{name}")), "STOPPING=1").unwrap();
         let mut buffer = [0; 32];
         let length = socket.recv(&mut buffer).unwrap();

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use kelson::config::{self, LogFormat};
 use kelson::internal::base::clock::Clock;
+use kelson::internal::base::os;
 use kelson::internal::logging;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::memory_tuning;
 use crate::console::print_error;
@@ -28,9 +28,8 @@ pub fn init_log(log: &config::Log) -> Result<(), logging::Error> {
 
 /// Raises the soft open file limit to the hard limit, because each connection needs a descriptor.
 fn raise_open_file_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, current = limit.current, maximum = limit.maximum, "cannot raise the open file limit");
+    if let Err(error) = os::process::raise_descriptor_limit(u64::MAX) {
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
 }
 

@@ -1,0 +1,66 @@
+//! Direct I/O, preallocation and file system properties. Called by `storage`.
+//!
+//! # Durability
+//! On macOS, `fsync` leaves data in the drive's cache, and only `F_FULLFSYNC` flushes it. The
+//! standard library issues `F_FULLFSYNC` for both [`File::sync_all`] and [`File::sync_data`], on
+//! files and directories alike. Kelson and sled sync only through these two methods, and
+//! `tests/tidy` rejects the raw calls. A file system without `F_FULLFSYNC` fails the sync; nothing
+//! falls back to a weaker one.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::read_kernel_file;
+
+/// Returns the `open` flag that bypasses the page cache.
+///
+/// # Errors
+/// The fallback returns `Unsupported`. macOS's `F_NOCACHE` is no substitute: it still reads cached
+/// pages, and WAL recovery uses direct reads to learn what is on the disk.
+pub fn direct_io_flag() -> io::Result<i32> {
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        return Ok(libc::O_DIRECT);
+    }
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Extends `file` to at least `len` bytes, and reserves their blocks if possible. The fallback
+/// leaves a sparse file, so `ENOSPC` surfaces on a later write.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn preallocate(file: &File, len: u64) -> io::Result<()> {
+    // rustix also has `fallocate` on macOS, but there it truncates a longer file.
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::io::{Errno, retry_on_intr};
+        match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, len)) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+            result => return Ok(result?),
+        }
+    }
+    if file.metadata()?.len() < len { file.set_len(len) } else { Ok(()) }
+}
+
+/// Returns true if `dir` is on tmpfs or ramfs. The fallback returns false.
+///
+/// # Errors
+/// Fails if `dir` cannot be inspected.
+pub fn is_memory_backed(dir: &Path) -> io::Result<bool> {
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
+        const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
+        return Ok(MEMORY_FILE_SYSTEMS.contains(&(rustix::fs::statfs(dir)?.f_type as u32)));
+    }
+    dir.metadata().map(|_| false)
+}
+
+/// Returns an identifier that changes when the machine restarts. The fallback returns `None`, so
+/// every start assumes that the page cache was lost.
+pub fn boot_id() -> Option<String> {
+    read_kernel_file("/proc/sys/kernel/random/boot_id")
+}
