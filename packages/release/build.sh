@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Makes a whole release in packages/release/dist: static programs for x86-64 and arm64 with their manual pages and completions, what is inside of them
+# Makes a whole release in packages/release/dist: programs for Linux (x86-64, arm64) and macOS (arm64) with their manual pages and completions, what is inside of them
 # (SBOM), the packages for Python, Node, Go and Java, the image, and the checksums of all files.
 # usage: packages/release/build.sh [--profile PROFILE] [x86_64]
 #        PROFILE: one of Cargo.toml; default dist, which takes long; release takes less
-#        x86_64: leave arm64 out
+#        x86_64: leave arm64 and macOS out
 # Needs Linux on x86-64 with rustup, Python 3.11, npm, go, mvn and apt-get. The C compiler, zig, comes from PyPI. packages/release/test.sh tries what was made.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/../.." && pwd)
@@ -38,6 +38,11 @@ for architecture in $architectures; do
   (cd "$root" && cargo zigbuild --locked --bin kelson --target "$target" --profile "$profile" --config "profile.$profile.strip='symbols'")
   programs+=("$root/target/$target/$profile/kelson")
 done
+linux_programs=("${programs[@]}")
+if [ "$architectures" != x86_64 ]; then
+  "$release/macos.sh" "$profile"
+  programs+=("$root/target/aarch64-apple-darwin/$profile/kelson")
+fi
 
 rm -rf "$out"
 mkdir -p "$out"
@@ -47,6 +52,7 @@ trap 'rm -rf "$scratch"' EXIT
 for program in "${programs[@]}"; do
   target=$(basename "$(dirname "$(dirname "$program")")")
   case $target in
+  *-darwin) name=kelson-$version-darwin-arm64 ;;
   x86_64-*) name=kelson-$version-linux-amd64 ;;
   aarch64-*) name=kelson-$version-linux-arm64 ;;
   esac
@@ -61,7 +67,7 @@ done
 "$release/go.py" "$version" "$out/go"
 mvn --quiet --batch-mode --file "$root/packages/java" -Dmaven.test.skip package
 cp "$root/packages/java/target/kelson-launcher-$version.jar" "$out"
-"$root/packages/image/build.py" "${programs[@]}"
+"$root/packages/image/build.py" "${linux_programs[@]}"
 tar -C "$root/packages/image/dist" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - . | gzip -9n >"$out/kelson-$version-image.tar.gz"
 (cd "$out" && find . -type f ! -name SHA256SUMS -printf '%P\0' | sort -z | xargs -0 sha256sum >SHA256SUMS)
 ls -lh "$out"

@@ -128,13 +128,23 @@ image() {
   "$here/../image/test.sh" ./*/kelson
 }
 
-export -f checksums program small manual wheel npm_package go_module jar image
+macos() { # The binary cannot run here. Checks its format, and that both packages contain it.
+  tar -xzf "$out/kelson-$version-darwin-arm64.tar.gz" --strip-components=1
+  [ "$(od -An -N8 -tx1 kelson | tr -d ' \n')" = cffaedfe0c000001 ]
+  tar -xzf "$out/kelson-$version-darwin-arm64.tgz"
+  cmp kelson package/bin/kelson
+  python3 -m zipfile --extract "$out/kelson-$version"-*-macosx_*_arm64.whl wheel
+  cmp kelson wheel/kelson/bin/kelson
+}
+
+export -f macos checksums program small manual wheel npm_package go_module jar image
 check checksums checksums
 check "program for x86-64" program amd64
 check "size for x86-64" small amd64
 if ! [ -e "$out/kelson-$version-linux-arm64.tar.gz" ]; then
-  echo "left out: arm64, for which nothing was built"
+  echo "left out: arm64 and macOS, for which nothing was built"
 else
+  check "contents of the macOS packages" macos
   check "size for arm64" small arm64
   if have qemu-aarch64-static; then check "program for arm64" program arm64 qemu-aarch64-static; fi
 fi
