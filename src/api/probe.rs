@@ -201,6 +201,9 @@ impl Probe for NodeProbe {
     fn linearizable_read(&self) -> CheckFuture<'_> {
         Box::pin(async {
             self.node.read_barrier().await.map_err(|error| format!("etcdserver: {error}"))?;
+            if crate::autopilot::is_joining(&self.node) {
+                return Err("this member is not a voter yet".to_owned());
+            }
             self.serializable_read().await
         })
     }

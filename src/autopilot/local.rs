@@ -138,7 +138,7 @@ pub(super) fn report(node: &Node) -> ReportResponse {
 
 /// Joins the applied membership with the results of the last round.
 pub(super) fn view(node: &Node) -> View {
-    let (status, voters) = (node.status(), node.voters());
+    let (status, voters) = (node.status(), node.established_voters());
     let mut polled = Local::of(node).observations.lock().health.clone();
     let members = node.members().into_iter().map(|member| {
         let id = member.id;

@@ -12,6 +12,7 @@ mod driver;
 mod handlers;
 mod local;
 mod policy;
+mod promotion;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -22,5 +23,6 @@ pub use client::{Joined, Refusal, is_unimplemented, join, probe};
 pub use driver::{is_transferring, start, status};
 pub use handlers::{handle_join, handle_probe, handle_report};
 pub use local::Settings;
+pub use promotion::{await_promotion, is_joining, listed_members};
 pub use summary::{MemberStatus, Status};
 pub use view::Role;

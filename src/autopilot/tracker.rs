@@ -9,9 +9,11 @@ use crate::proto::peer::ReportResponse;
 
 /// Rounds for which a member must be reachable before it gets a vote or the leadership.
 const STABLE_ROUNDS: u32 = 5;
-/// The same for a flapping member.
-const FLAPPING_STABLE_ROUNDS: u32 = 60;
-/// A member flaps after this many outages, until it has been stable again.
+/// The same for a flapping member. It is short, because deliberate restarts look like flapping.
+const FLAPPING_STABLE_ROUNDS: u32 = 10;
+/// Rounds without an outage after which the earlier ones are forgotten.
+const OUTAGE_MEMORY_ROUNDS: u32 = 60;
+/// A member flaps after this many outages.
 const FLAPPING_OUTAGES: u32 = 4;
 /// Number of rounds with fsyncs whose median is the reported latency.
 const LATENCY_SAMPLES: usize = 5;
@@ -72,12 +74,13 @@ impl Tracker {
                 Sample::Busy | Sample::Unreachable => {}
             }
             *up_for = extend(*up_for, was_up && is_up);
-            if *up_for >= self.round * FLAPPING_STABLE_ROUNDS {
+            if *up_for >= self.round * OUTAGE_MEMORY_ROUNDS {
                 *outages = 0;
             } else if was_up && !is_up && has_quorum {
                 *outages = outages.saturating_add(1);
             }
-            let is_stable = *outages < FLAPPING_OUTAGES && *up_for >= self.round * STABLE_ROUNDS;
+            let stable_rounds = if *outages < FLAPPING_OUTAGES { STABLE_ROUNDS } else { FLAPPING_STABLE_ROUNDS };
+            let is_stable = *up_for >= self.round * stable_rounds;
             health.is_reachable = is_up;
             health.is_ready = has_reported && is_stable && health.report.applied_index >= local.applied_index;
             // Without a quorum, the local member may be the one that is cut off.

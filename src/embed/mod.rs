@@ -10,6 +10,7 @@ mod lifecycle_log;
 mod listeners;
 mod memory_report;
 mod pause;
+mod rejoin;
 mod status;
 mod storage_guard;
 mod tasks;
@@ -22,13 +23,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::faults::Faults;
+use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::authn::token::Tokens;
 use crate::api::services::Services;
+use crate::autopilot;
 use crate::backup;
 use crate::base::clock::Clock;
-use crate::base::{memory_budget, mmap};
+use crate::base::{blocking, member_scope, memory_budget, mmap};
 use crate::bootstrap::{
-    self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, wait_leader,
+    self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, self_heal,
+    wait_leader,
 };
 use crate::client::Client;
 use crate::config::{Config, Url};
@@ -68,6 +73,8 @@ const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Overrides {
     /// Simulated network partitions between members.
     pub links: Option<Links>,
+    /// Faults injected into the client API.
+    pub faults: Option<Arc<Faults>>,
     /// The clock that drives lease expiry.
     pub clock: Clock,
     /// The disk of an in-memory member, kept across restarts.
@@ -80,7 +87,7 @@ pub(crate) struct Overrides {
 
 impl Default for Overrides {
     fn default() -> Self {
-        Self { links: None, clock: Clock::system(), disk: None, ids: None, store: None }
+        Self { faults: None, links: None, clock: Clock::system(), disk: None, ids: None, store: None }
     }
 }
 
@@ -90,6 +97,13 @@ struct PeerDial {
     /// See [`Config::peer_source`].
     source: Option<IpAddr>,
     election_timeout: Duration,
+}
+
+impl PeerDial {
+    fn shared(config: &Config, transports: &Transports) -> Arc<dyn Dial> {
+        let election_timeout = Duration::from_millis(config.election_timeout_ms);
+        Arc::new(Self { tls: transports.dialer.clone(), source: config.peer_source(), election_timeout })
+    }
 }
 
 impl Dial for PeerDial {
@@ -179,7 +193,7 @@ impl Server {
         overrides: Overrides,
         may_restart: bool,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Box::pin(Self::open(config, overrides, may_restart))
+        Box::pin(member_scope::isolate(Box::pin(Self::open(config, overrides, may_restart)), Error::Recovery))
     }
 
     async fn open(config: Config, overrides: Overrides, may_restart: bool) -> Result<Self, Error> {
@@ -187,9 +201,10 @@ impl Server {
         let mut config = config;
         // Validate before creating anything, so that a failed first start leaves no directory or
         // certificates.
-        let needs_import = match etcd_import::needs_import(&config) {
+        let needs_import = match rejoin::resume(&config).and_then(|()| etcd_import::needs_import(&config)) {
             Err(error) if config.resync_from_peers && error.is_corruption() => false,
-            result => result?,
+            Err(error) => return rejoin::after_data_loss(&config, error).await,
+            Ok(needs_import) => needs_import,
         };
         if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
             listeners::check_available(&config)?;
@@ -211,35 +226,34 @@ impl Server {
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
         set_limit(config.memory_limit_bytes);
+        mmap::set_enabled(config.maps_files());
         mmap::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
             let disk = overrides.disk.clone();
-            tokio::task::spawn_blocking(move || {
+            blocking::spawn(move || {
                 config.data_dir.as_deref().map_or(Ok(()), cluster_guards::reject_rolled_back)?;
                 recover::open(&config, disk.as_ref(), &metrics, &clock)
             })
         };
-        let dial: Arc<dyn Dial> = Arc::new(PeerDial {
-            tls: transports.dialer.clone(),
-            source: config.peer_source(),
-            election_timeout: Duration::from_millis(config.election_timeout_ms),
-        });
+        let dial = PeerDial::shared(&config, &transports);
         // Query the peers before creating anything, so that a rejected member leaves no directory.
-        let first = match config.data_dir.is_some() && !is_initialized {
-            true => Some(identity::first_identity(&config, &dial).await?),
-            false => None,
-        };
+        let first = rejoin::first_identity(&config, is_initialized, &dial, &transports).await?;
         let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(bootstrap::Error::StateLost { index, reason }), Some(dir)) => {
-                resync::resync_state(&config, dir, index, reason, &dial, &transports).await?;
+                if let Err(error) = resync::resync_state(&config, dir, index, reason, &dial, &transports).await {
+                    return rejoin::after_data_loss(&config, error).await;
+                }
                 open().await.map_err(io::Error::other)??
             }
             (Err(error), Some(dir)) if config.resync_from_peers && error.is_corruption() => {
-                resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await?;
+                if let Err(error) = resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await {
+                    return rejoin::after_data_loss(&config, error).await;
+                }
                 open().await.map_err(io::Error::other)??
             }
-            (storage, _) => storage?,
+            (Err(error), _) => return rejoin::after_data_loss(&config, error).await,
+            (Ok(storage), _) => storage,
         };
         let storage = match force_new_cluster::apply_if_requested(&config, storage, &dial).await? {
             Some(storage) => storage,
@@ -251,8 +265,12 @@ impl Server {
             }
             None => storage,
         };
-        let identity::ResolvedIdentity { identity, initial_members } =
+        let identity::ResolvedIdentity { identity, mut initial_members } =
             identity::resolve(&config, &storage, overrides.ids, first, &dial).await?;
+        let founders = match &storage.data_dir {
+            Some(data_dir) => self_heal::complete(&config, data_dir, &mut initial_members)?,
+            None => Vec::new(),
+        };
         lifecycle_log::log_defrag_skipped(&config, &storage.store);
         let identity = Arc::new(cluster_guards::attach(identity, &storage).await?);
         metrics.set_member_id(identity.member_id);
@@ -295,18 +313,21 @@ impl Server {
             let (options, session_id) =
                 (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_session_id()?);
             let has_backups = backups.is_some();
+            let settings = autopilot::Settings::new(&config, founders);
             let start = async move {
                 let node = Node::start(options, session_id, parts).await?;
                 maintenance::start_storage_tasks(&node, has_backups);
+                autopilot::start(&node, settings);
                 Ok::<_, raft::Error>(node)
             };
             raft.run(start).await??
         };
         let io_threads = Arc::new(IoThreads::start(io_thread_count(&config), raft.handle(), &clock)?);
         let tasks = Tasks::start(&config, &node, &lessor, backups, raft.handle());
+        let access = Arc::new(Authenticator::new(node.clone(), tokens, &config).with_faults(overrides.faults.clone()));
         let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
         let services =
-            Arc::new(Services::new(&config, tokens, backup_status, disk_usage, &node, &lessor, raft.handle())?);
+            Arc::new(Services::new(&config, access, backup_status, disk_usage, &node, &lessor, raft.handle())?);
         let mut server = Self {
             config: config.clone(),
             endpoints: Vec::new(),
@@ -334,8 +355,17 @@ impl Server {
             if may_restart && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
                 tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
                 server.stop_within(Duration::ZERO).await;
-                let overrides = Overrides { links: overrides.links, clock, ..Overrides::default() };
+                let overrides =
+                    Overrides { faults: overrides.faults, links: overrides.links, clock, ..Overrides::default() };
                 return Self::start_with_repair(Config::clone(&config), overrides, false).await;
+            }
+            // A diverged member may hold the only copy of acknowledged writes.
+            let needs_new_id = (server.was_removed() || server.node.is_rolled_back()) && !server.node.has_diverged();
+            if needs_new_id && self_heal::may_rejoin(&config) {
+                server.stop_within(Duration::ZERO).await;
+                // These would keep the former member's state in memory.
+                drop((metrics, lessor));
+                return rejoin::as_new_member(&config, error).await;
             }
             if matches!(error, Error::Corrupt(_)) {
                 // The member may be the leader by now. Transfer leadership and close the files for
@@ -377,15 +407,7 @@ impl Server {
         tokio::select! {
             ready = ready => ready?,
             never = wait_leader::log_missing_peers(&self.node, &config) => match never {},
-            reason = self.node.failed() => {
-                return Err(if self.was_removed() {
-                    Error::Removed(reason)
-                } else if self.node.has_diverged() || self.node.is_rolled_back() {
-                    Error::Recovery(reason)
-                } else {
-                    raft::Error::Fatal(reason).into()
-                });
-            }
+            error = self.startup_failure() => return Err(error),
         }
         if !is_new {
             tracing::info!(revision = self.node.store().revision(), "applied all log entries");
@@ -398,6 +420,21 @@ impl Server {
             corrupt::initial_check(&self.node).await?;
         }
         self.services.probe().set_check_pending(false);
+        if autopilot::is_joining(&self.node) {
+            tracing::info!("waiting for the promotion to voter before serving clients");
+            let promoted = async {
+                // The leader promotes only a member that has published its name.
+                self.publish(&config).await?;
+                autopilot::await_promotion(&self.node).await;
+                Ok::<_, Error>(())
+            };
+            tokio::select! {
+                biased;
+                error = self.startup_failure() => return Err(error),
+                promoted = promoted => promoted?,
+            }
+        }
+        rejoin::free_last_quarantine(&config).await;
         self.listen_for_clients(&config, transports, metrics)?;
         self.publish(&config).await?;
         lifecycle_log::log_published(&config, identity);
@@ -407,6 +444,18 @@ impl Server {
         lifecycle_log::log_cluster_version(identity, is_new, self.node.store());
         self.log_serving();
         Ok(())
+    }
+
+    /// Waits until the node fails, and returns the error for [`Server::start`].
+    async fn startup_failure(&self) -> Error {
+        let reason = self.node.failed().await;
+        if self.was_removed() {
+            Error::Removed(reason)
+        } else if self.node.has_diverged() || self.node.is_rolled_back() {
+            Error::Recovery(reason)
+        } else {
+            raft::Error::Fatal(reason).into()
+        }
     }
 
     /// Publishes this member's name and client URLs to the cluster, if they have changed.

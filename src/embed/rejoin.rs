@@ -9,6 +9,7 @@ use crate::bootstrap::{self, identity};
 use crate::config::Config;
 use crate::raft::Identity;
 use crate::raft::transport::Dial;
+use crate::storage::data_dir::Lifecycle;
 use crate::storage::fs::{Disk, RealDisk};
 use crate::tls::Transports;
 
@@ -19,6 +20,15 @@ fn disk() -> Arc<dyn Disk> {
 /// See [`self_heal::resume`].
 pub(super) fn resume(config: &Config) -> Result<(), bootstrap::Error> {
     self_heal::resume(config, &disk())
+}
+
+/// Makes room for the next repair. Call this only once the member has caught up.
+pub(super) async fn free_last_quarantine(config: &Config) {
+    let Some(data_dir) = config.data_dir.as_ref().filter(|_| self_heal::may_rejoin(config)) else { return };
+    let dir = Lifecycle::new(disk(), data_dir, config.wal_dir.as_deref());
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir.free_last_quarantine()).await {
+        tracing::warn!(%error, "cannot delete the last quarantine directory");
+    }
 }
 
 /// Determines the IDs of a member whose data directory has none. Returns `None` for other members.

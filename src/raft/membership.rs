@@ -595,7 +595,14 @@ impl Node {
         self.applier.cluster_members().membership.voter_ids().collect()
     }
 
-    fn becomes_voter(&self, id: u64) -> bool {
+    /// Returns the voters whose promotion is complete, which excludes those that a joint
+    /// configuration adds.
+    pub(crate) fn established_voters(&self) -> BTreeSet<u64> {
+        let applied = self.applier.cluster_members();
+        applied.membership.membership().get_joint_config().first().cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn becomes_voter(&self, id: u64) -> bool {
         self.applier.cluster_members().membership.get_node(&id).is_some_and(|info| info.becomes_voter)
     }
 

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use kelson::proto::etcdserverpb as pb;
+use kelson::proto::etcdserverpb::auth_client::AuthClient;
 
+use crate::authority::Authority;
 use crate::clients::assert_same;
 use crate::common::until;
 use crate::processes::{Member, initial_cluster, start_all};
@@ -40,16 +42,6 @@ async fn waits_for(member: &Member, reason: &str) {
     .await;
 }
 
-/// Waits until three members vote. The member list cannot tell, because it shows a joining member
-/// as a voter.
-async fn tolerates_a_failure(member: &Member) {
-    let url = format!("{}/metrics", member.client_url);
-    until("three members vote", async || {
-        member.route.http(&url, &[], "").await.1.contains("\nkelson_autopilot_failure_tolerance 1")
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_not() {
     let root = tempfile::tempdir().unwrap();
@@ -61,9 +53,8 @@ async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_n
     wipe(&mut members[0]);
     members[0].restart();
     members[0].ready().await;
-    tolerates_a_failure(&members[0]).await;
 
-    // This repair needs the vote of the member that was just replaced.
+    // This repair needs the vote of the member that has only just become ready.
     members[1].kill();
     let wal = members[1].data.join("member/log");
     let mut segments: Vec<_> = wal.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -73,7 +64,6 @@ async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_n
     }
     members[1].restart();
     members[1].ready().await;
-    tolerates_a_failure(&members[1]).await;
     assert_eq!(std::fs::read(wal.join("damaged-1").join(segments[0].file_name().unwrap())).unwrap(), [0xa5; 8192]);
     let listed = members[2].client().members().await.unwrap();
     assert!(listed.len() == 3 && listed.iter().all(|member| !old_ids.contains(&member.id)), "{listed:?}");
@@ -138,10 +128,14 @@ async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
                 || client.members().await.is_ok_and(|listed| listed.len() > added)
         })
         .await;
+        let voters = async |member: &Member| {
+            member.client().members().await.unwrap().iter().filter(|listed| !listed.is_learner).count()
+        };
+        assert_eq!(voters(&members[0]).await, added, "a joining member is listed as a learner");
         members[added].start(&cluster, "new");
         members[added].ready().await;
+        assert_eq!(voters(&members[added]).await, added + 1, "a ready member votes");
     }
-    tolerates_a_failure(&members[0]).await;
 
     wipe(&mut members[0]);
     members[1].client().put("key", "value").await;
@@ -149,4 +143,50 @@ async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
     members[0].ready().await;
     assert!(!members[0].log().contains(FOUNDING), "{}", members[0].log());
     assert_same(&members, &keys).await;
+}
+
+#[tokio::test]
+async fn certificates_admit_new_and_wiped_members_with_authentication_on_but_no_impostor() {
+    let root = tempfile::tempdir().unwrap();
+    let (authority, ca) = (Authority::new("peers"), root.path().join("ca.crt"));
+    std::fs::write(&ca, authority.pem()).unwrap();
+    let (cert, key) = authority.issue("peer", &["127.0.0.1"]).write(root.path(), "peer");
+    let flags = [
+        "--self-heal".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
+        "--peer-client-cert-auth".to_owned(),
+        format!("--peer-trusted-ca-file={}", ca.display()),
+        format!("--peer-cert-file={}", cert.display()),
+        format!("--peer-key-file={}", key.display()),
+    ];
+    let member = |name: &str| Member::at(root.path(), name, "http", "https").with(&flags);
+    let mut members = [member("a"), member("b"), member("c")];
+    start_all(&mut members[..1]).await;
+    let auth = |member: &Member| AuthClient::new(member.route.channel(&member.client_url));
+    let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
+    auth(&members[0]).user_add(user).await.unwrap();
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    auth(&members[0]).user_grant_role(grant).await.unwrap();
+    auth(&members[0]).auth_enable(pb::AuthEnableRequest {}).await.unwrap();
+    let id_after_login = async |member: &Member| {
+        until("the member serves", async || member.log().contains("ready to serve client requests")).await;
+        let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+        auth(member).authenticate(login).await.unwrap().into_inner().header.unwrap().member_id
+    };
+
+    let cluster = initial_cluster(&members[..1]);
+    members[1].start(&cluster, "new");
+    id_after_login(&members[1]).await;
+    members[2].start(&cluster, "new");
+    let old_id = id_after_login(&members[2]).await;
+
+    wipe(&mut members[2]);
+    let mut impostor = member("impostor");
+    impostor.name.clone_from(&members[2].name);
+    impostor.start(&cluster, "new");
+    waits_for(&impostor, &format!("member c ({old_id:x}) has the same name")).await;
+    impostor.kill();
+
+    members[2].restart();
+    assert_ne!(id_after_login(&members[2]).await, old_id);
 }

@@ -57,6 +57,9 @@ fn id_is_reused_only_for_a_learner_that_never_ran() {
     case.view.members[3].has_acknowledged = false;
     assert_eq!(case.run(), Ok(Admission::Unused(3)));
     case.view.members[3].role = Role::Voter;
+    case.probe.spare = true;
+    case.assert_added(Some(3), false);
+    case.probe.spare = false;
     case.assert_added(Some(3), true);
 }
 

@@ -50,10 +50,10 @@ fn member_is_ready_once_it_is_stable_caught_up_and_upgraded() {
 fn flapping_member_must_stay_up_longer() {
     let mut tracker = Tracker::new(0, ROUND);
     for outages in 0..10 {
-        assert_eq!(run(&mut tracker, 20, [up(), up(), up()]).is_ready, outages < 4);
+        assert_eq!(run(&mut tracker, 10, [up(), up(), up()]).is_ready, outages < 4);
         run(&mut tracker, 1, [up(), up(), Sample::Unreachable]);
     }
-    assert!(run(&mut tracker, 61, [up(), up(), up()]).is_ready);
+    assert!(run(&mut tracker, 11, [up(), up(), up()]).is_ready);
 }
 
 #[test]

@@ -72,6 +72,8 @@ pub fn resume(config: &Config, disk: &Arc<dyn Disk>) -> Result<(), Error> {
         Some(Stage::Member { .. }) if may_rejoin(config) && dir.ids()?.is_none() && dir.has_member()? => {
             Err(Error::Recovery("member/identity and its copy are missing".to_owned()))
         }
+        // The flag may have been added after the first start.
+        None if may_rejoin(config) => Ok(dir.ids().map(drop)?),
         Some(_) | None => Ok(()),
     }
 }

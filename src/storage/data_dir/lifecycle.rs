@@ -103,6 +103,22 @@ impl Lifecycle {
         Ok([data, wal])
     }
 
+    /// Deletes the quarantine with the highest permitted number, if it exists. The caller must have
+    /// the data directory open, which locks it.
+    pub fn free_last_quarantine(&self) -> Result<(), Error> {
+        let [data, wal] = self.quarantine_dirs(QUARANTINES_MAX);
+        if kind(&*self.disk, &data)?.is_none() {
+            return Ok(());
+        }
+        tracing::warn!(dir = %data.display(), "deleting the last quarantine directory to allow another repair");
+        for dir in [wal, data] {
+            if kind(&*self.disk, &dir)?.is_some() {
+                super::remove_all(&*self.disk, &dir).map_err(io_error("remove", &dir))?;
+            }
+        }
+        Ok(())
+    }
+
     fn free_quarantine(&self) -> Result<u32, Error> {
         for number in 1..=QUARANTINES_MAX {
             let [data, wal] = self.quarantine_dirs(number);
@@ -218,5 +234,12 @@ mod tests {
         assert_eq!(classify(&RealDisk, root.path(), None).unwrap(), Contents::Empty);
         assert_eq!(dir.stage().unwrap(), Some(Stage::Joining));
         assert!(dir.quarantine().unwrap()[0].ends_with("damaged-2"));
+
+        for _ in 0..QUARANTINES_MAX {
+            dir.free_last_quarantine().unwrap();
+            dir.quarantine().unwrap();
+        }
+        assert!(dir.quarantine().is_err(), "only a completed repair makes room");
+        assert!(data.join("member/identity").exists());
     }
 }

@@ -1,0 +1,39 @@
+//! Keeps a member that joins a self-healing cluster from looking ready before it votes. Operators
+//! and Kubernetes take down the next member at that sign, which would lose the quorum.
+//!
+//! A promotion is complete once its final configuration is committed. A majority of the new voters
+//! then has that entry, so after the loss of any minority, a survivor can win an election under it.
+
+use std::time::Duration;
+
+use super::local::{self, Local};
+use crate::proto::etcdserverpb as pb;
+use crate::raft::Node;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns true if `node` has `--self-heal` and is meant to vote, but does not yet.
+pub fn is_joining(node: &Node) -> bool {
+    let id = node.status().member_id;
+    Local::of(node).settings.self_heal && node.becomes_voter(id) && !node.established_voters().contains(&id)
+}
+
+/// Waits until [`is_joining`] is false.
+pub async fn await_promotion(node: &Node) {
+    while is_joining(node) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the members for `MemberList`. If some member has `--self-heal`, a joining member is
+/// listed as a learner. Otherwise it is listed as a voter, as in etcd.
+pub fn listed_members(node: &Node) -> Vec<pb::Member> {
+    let mut members = node.members();
+    if local::is_enabled(node) && local::view(node).reports().any(|report| report.self_heal) {
+        let voters = node.established_voters();
+        for member in &mut members {
+            member.is_learner = !voters.contains(&member.id);
+        }
+    }
+    members
+}
