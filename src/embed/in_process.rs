@@ -49,8 +49,10 @@ impl Config {
     /// - It compacts the history to the last 10,000 revisions every five minutes.
     /// - It serves calls on one thread, however many cores the machine has.
     pub fn embedded(data_dir: impl Into<PathBuf>) -> Self {
+        let data_dir: PathBuf = data_dir.into();
         let config = Self {
-            data_dir: Some(data_dir.into()),
+            // The host may change its working directory while the member runs.
+            data_dir: Some(std::path::absolute(&data_dir).unwrap_or(data_dir)),
             listen_client_urls: Vec::new(),
             advertise_client_urls: Vec::new(),
             listen_peer_urls: Vec::new(),

@@ -82,7 +82,7 @@ pub async fn watch_files(node: Arc<Node>) -> Infallible {
 type FileStamp = (PathBuf, Option<(u64, SystemTime)>);
 
 /// Verifies the snapshot unless it still has the stamp `verified`, which quarantines a corrupt
-/// file and makes a new snapshot due. Returns the current stamp. Blocks.
+/// file and makes a new snapshot due. Returns the stamp of an intact file. Blocks.
 fn check_snapshot(storage: &Storage, verified: Option<FileStamp>) -> Option<FileStamp> {
     let file = storage.snapshots.finished()?.snapshot;
     let metadata = file.path().metadata().and_then(|metadata| Ok((metadata.len(), metadata.modified()?)));
@@ -91,8 +91,23 @@ fn check_snapshot(storage: &Storage, verified: Option<FileStamp>) -> Option<File
         && let Err(error) = file.verify()
     {
         tracing::warn!(%error, "cannot verify the snapshot");
+        return None;
     }
     Some(stamp)
+}
+
+/// Replaces a corrupt snapshot or WAL segment before an embedded member shuts down. The shutdown
+/// would cancel that repair, and lose the only intact copy of the state.
+pub async fn finish_repair(node: &Node) {
+    let storage = node.storage();
+    let is_pending =
+        storage.snapshots.is_missing() || storage.corrupt_wal_index.load(Ordering::Acquire) > storage.snapshot_index();
+    if is_pending && member_scope::is_embedded() {
+        tokio::select! {
+            () = save_sole_copy(node) => {}
+            _ = node.failed() => {}
+        }
+    }
 }
 
 /// Rejects further writes and saves a snapshot if there is no other member. Memory then holds the
@@ -121,5 +136,5 @@ async fn save_sole_copy(node: &Node) {
             break;
         }
     }
-    tracing::error!("cannot save the state of a member whose WAL is corrupt");
+    tracing::error!("cannot save the state of a member whose files are corrupt");
 }

@@ -138,6 +138,17 @@ async fn corrupt_snapshot_and_index_image_lose_nothing() {
 }
 
 #[tokio::test]
+async fn shutdown_first_replaces_a_corrupt_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_filled(unmapped(dir.path())).await;
+    let file = server.node().storage().snapshots.finished().unwrap().snapshot;
+    corrupt(file.path(), overwrite);
+    assert!(file.verify().is_err());
+    server.shutdown().await;
+    assert_restarts(unmapped(dir.path())).await;
+}
+
+#[tokio::test]
 async fn corrupt_blob_file_stops_only_its_member_and_is_rebuilt() {
     let root = tempfile::tempdir().unwrap();
     let healthy = start_filled(mapped(&root.path().join("healthy"))).await;

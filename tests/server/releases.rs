@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use kelson::config::{DiskReserve, Encryption};
+use kelson::internal::base::member_scope::standalone;
 use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use kelson::{Config, Server};
@@ -156,15 +157,51 @@ async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
         ..Config::for_test()
     };
     let recorded = fs::read_to_string(directory.path().join(format!("{name}.jsonl"))).unwrap();
-    let server = Server::start(config.clone()).await.unwrap();
+    let server = standalone(Server::start(config.clone())).await.unwrap();
     compare(&server.client_endpoint(), &recorded, &[]).await;
     assert!(server.node().storage().checkpoint.flush().await);
     server.kill();
     // Restart from the files that this release has written.
-    let server = Server::start(config).await.unwrap();
+    let server = standalone(Server::start(config)).await.unwrap();
     compare(&server.client_endpoint(), &recorded, &[]).await;
     server.shutdown().await;
     assert_eq!(set_aside(&data), Vec::<PathBuf>::new());
+}
+
+/// Opens untouched copies of the fixture's directory `name` in both ways that the library offers.
+/// The first start deletes the checkpoint, and the next one must serve everything without it.
+async fn assert_embeds(fixture: &Path, name: &str, responses: &str, is_encrypted: bool) {
+    // `open_dir` takes no key.
+    for uses_open_dir in [false].into_iter().chain((!is_encrypted).then_some(true)) {
+        println!("{name} in {}, open_dir: {uses_open_dir}", fixture.display());
+        let directory = tempfile::tempdir().unwrap();
+        unpack(fixture, directory.path());
+        let (data, key_file) = (directory.path().join(name), is_encrypted.then(|| directory.path().join("keys")));
+        let config = Config {
+            data_dir: Some(data.clone()),
+            disk_reserve: DiskReserve::Off,
+            encryption: Encryption { key_file, ..Encryption::default() },
+            ..Config::for_test()
+        };
+        let first = if uses_open_dir { Server::open_dir(&data).await } else { Server::start(config.clone()).await };
+        first.unwrap().kill();
+        assert!(!data.join("member/state/checkpoint").exists());
+        let server = Server::start(if uses_open_dir { config.without_mapped_files() } else { config }).await.unwrap();
+        let recorded = fs::read_to_string(directory.path().join(responses)).unwrap();
+        // The member now has the default name.
+        compare(&server.client_endpoint(), &recorded, &["name"]).await;
+        server.shutdown().await;
+        assert_eq!(set_aside(&data), Vec::<PathBuf>::new());
+    }
+}
+
+#[tokio::test]
+async fn library_opens_data_of_previous_release() {
+    for fixture in fixtures() {
+        for name in ["stopped", "killed", "encrypted"] {
+            assert_embeds(&fixture, name, &format!("{name}.jsonl"), name == "encrypted").await;
+        }
+    }
 }
 
 #[tokio::test]

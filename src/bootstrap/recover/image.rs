@@ -4,6 +4,7 @@
 use std::io;
 
 use super::span::Span;
+use crate::base::member_scope;
 use crate::base::tunable::Tunable;
 use crate::persist::index_image::{self, IndexImage, VerifyMode};
 use crate::storage::blob_store::BlobStore;
@@ -25,7 +26,8 @@ pub(super) fn read_during<T>(blob_store: Option<&BlobStore>, work: impl FnOnce()
     if !READ_IN_PARALLEL.get() {
         return (work(), read());
     }
-    std::thread::scope(|scope| match std::thread::Builder::new().name("image".to_owned()).spawn_scoped(scope, read) {
+    let builder = std::thread::Builder::new().name("image".to_owned());
+    std::thread::scope(|scope| match builder.spawn_scoped(scope, member_scope::inherit(read)) {
         Ok(thread) => (work(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
         Err(_) => (work(), read()),
     })

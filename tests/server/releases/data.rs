@@ -8,7 +8,7 @@ use std::process::Command;
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::{compare, unpack};
+use super::{assert_embeds, compare, unpack};
 use crate::common::until;
 use crate::port::free_url;
 use crate::stores::{KELSON, Member, spawn, text};
@@ -24,8 +24,7 @@ struct Fixture(tempfile::TempDir);
 impl Fixture {
     fn unpack(name: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let archive = format!("{}/tests/fixtures/816d222/{name}.tar.zst", env!("CARGO_MANIFEST_DIR"));
-        unpack(Path::new(&archive), directory.path());
+        unpack(&archive(name), directory.path());
         Self(directory)
     }
 
@@ -107,6 +106,10 @@ impl Fixture {
     }
 }
 
+fn archive(name: &str) -> PathBuf {
+    format!("{}/tests/fixtures/816d222/{name}.tar.zst", env!("CARGO_MANIFEST_DIR")).into()
+}
+
 fn peer_url(name: &str) -> String {
     format!("unix://{name}:2380")
 }
@@ -166,6 +169,13 @@ async fn a_killed_member_opens_with_all_its_data() {
 #[tokio::test]
 async fn an_encrypted_member_opens_with_all_its_data() {
     assert_each_source_is_served("encrypted", None, &["--encryption-key-file=keys"]).await;
+}
+
+#[tokio::test]
+async fn an_embedded_member_opens_with_all_its_data() {
+    for name in ["stopped", "killed", "encrypted", "imported", "restored"] {
+        assert_embeds(&archive(name), "a", RESPONSES, name == "encrypted").await;
+    }
 }
 
 /// One member was stopped, one was killed, and one lags.
