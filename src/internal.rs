@@ -11,4 +11,19 @@ macro_rules! export {
     };
 }
 
-export!(api, backup, base, bootstrap, lease, logging, maintenance, metrics, net, offline, persist, state, watch);
+export!(
+    api,
+    autopilot,
+    backup,
+    base,
+    bootstrap,
+    lease,
+    logging,
+    maintenance,
+    metrics,
+    net,
+    offline,
+    persist,
+    state,
+    watch
+);

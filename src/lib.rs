@@ -42,6 +42,9 @@
 //! | Handle a failed disk or a corrupt file | [`Server::failed`] |
 //! | See the member's log | Install a [tracing] subscriber |
 //!
+//! A single member keeps one copy of its data, so take backups. The library runs no other program,
+//! except `sync` if it must read a checkpoint left by the binary or by an earlier release.
+//!
 //! Each member has its own threads and memory limit, and a failure stops only that member. The
 //! repository has a guide in `docs/src/embedding.md` and two applications in `examples/`.
 //!
@@ -76,6 +79,7 @@
 #![deny(unsafe_code)]
 
 mod api;
+mod autopilot;
 mod backup;
 mod base;
 mod bootstrap;

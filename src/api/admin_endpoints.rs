@@ -58,6 +58,7 @@ const WEAK_LISTENER: HttpError = HttpError(
     StatusCode::FORBIDDEN,
     "this endpoint shows key names: give --listen-client-http-urls the scheme and host of --listen-client-urls\n",
 );
+const LOGIN_REQUIRED: HttpError = HttpError(StatusCode::FORBIDDEN, "this endpoint requires a user's token\n");
 const BUSY: HttpError =
     HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests for this endpoint: try again\n");
 
@@ -75,8 +76,8 @@ impl AdminEndpoints {
     /// Returns true if `request` is for one of these endpoints.
     pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
-        let is_known_path =
-            [REPORT_PATH, PREFIXES_PATH].contains(&path) || path == LOAD_PATH && self.conn_stats.is_some();
+        let is_known_path = [REPORT_PATH, PREFIXES_PATH, http::autopilot::PATH].contains(&path)
+            || path == LOAD_PATH && self.conn_stats.is_some();
         is_known_path && request.method() == Method::GET
     }
 
@@ -92,6 +93,7 @@ impl AdminEndpoints {
             let result = match parts.uri.path() {
                 _ if parts.extensions.get::<http::key_names::Visible>().is_none() => Err(WEAK_LISTENER),
                 REPORT_PATH => this.report(&credentials).await,
+                http::autopilot::PATH => this.autopilot(&credentials).await,
                 LOAD_PATH => this.client_load(&credentials).await,
                 _ => this.prefixes(&credentials).await,
             };
@@ -120,6 +122,13 @@ impl AdminEndpoints {
             "warnings": self.config.log.recent.lines(),
         });
         Ok(format!("{report:#}\n"))
+    }
+
+    /// Returns the state of automatic repair to any user, as the Status RPC does for its data.
+    async fn autopilot(&self, credentials: &Credentials) -> Result<String, HttpError> {
+        self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
+        let report = http::autopilot::Report::from(crate::autopilot::status(self.authn.node()));
+        Ok(format!("{:#}\n", json!(report)))
     }
 
     /// Returns the busiest clients and the slowest calls.

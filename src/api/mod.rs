@@ -3,6 +3,7 @@
 //! service, and `gateway` translates JSON to gRPC.
 
 pub mod admin_endpoints;
+pub mod faults;
 #[cfg_attr(not(feature = "full"), path = "gateway/absent.rs")]
 pub mod gateway;
 pub mod grpc;

@@ -572,7 +572,10 @@ impl Server {
         }
         self.peer_listeners.close();
         let node = self.node.clone();
-        let raft_stopped = self.raft.run(async move { node.shutdown().await });
+        let raft_stopped = self.raft.run(async move {
+            maintenance::supervisor::finish_repair(&node).await;
+            node.shutdown().await;
+        });
         // The node rejects the remaining calls as soon as its shutdown begins.
         let rejected = tokio::time::timeout(REJECT_TIMEOUT, self.io_threads.wait_idle());
         let (raft_stopped, rejected, ()) = tokio::join!(raft_stopped, rejected, self.peer_listeners.join());

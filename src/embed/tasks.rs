@@ -2,14 +2,13 @@
 //! compaction, disk usage, alarms, corruption checks and backups. They stop before calls drain at
 //! shutdown, unlike the tasks of `maintenance::start_storage_tasks`.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 
 use crate::backup::store::BackupStore;
 use crate::backup::{self, BackupStatus, EncryptedStore};
+use crate::base::member_scope;
 use crate::config::Config;
 use crate::lease::Lessor;
 use crate::maintenance::compactor::Compactor;
@@ -17,12 +16,13 @@ use crate::maintenance::corrupt;
 use crate::maintenance::disk_usage::DiskUsage;
 use crate::maintenance::space_alarm::memory::MemoryGuard;
 use crate::maintenance::space_alarm::{self, AlarmMarker};
+use crate::maintenance::supervisor::{self, SupervisedTasks};
 use crate::raft::Node;
 use crate::storage::fs::RealDisk;
 
 /// Owns the tasks. Dropping it aborts them.
 pub(super) struct Tasks {
-    running: JoinSet<Infallible>,
+    running: SupervisedTasks,
     /// `None` for an in-memory member.
     pub disk_usage: Option<Arc<DiskUsage>>,
     /// `None` if backups are not configured.
@@ -39,7 +39,11 @@ impl Tasks {
         raft: &Handle,
     ) -> Self {
         let (storage, clock) = (node.storage(), &node.meter().clock);
-        let mut running = JoinSet::new();
+        let mut running = SupervisedTasks::default();
+        running.spawn_on(supervisor::halt_on_failure(node.clone()), raft);
+        if config.data_dir.is_some() && member_scope::is_embedded() {
+            running.spawn_on(supervisor::watch_files(node.clone()), raft);
+        }
         {
             let (lessor, node) = (lessor.clone(), node.clone());
             running.spawn_on(async move { lessor.run(&node, node.election_timeout()).await }, raft);

@@ -22,6 +22,7 @@ use super::scheduler::{ConnQueue, Scheduler};
 use crate::api::grpc::peer::PeerAuthFlag;
 use crate::base::blocking::{BACKGROUND_NICE, init_blocking_thread, lower_priority};
 use crate::base::clock::Clock;
+use crate::base::member_scope;
 
 /// Connections that a listener accepts per thread before it waits for them to be served.
 pub const ACCEPT_BATCH: usize = 32;
@@ -121,7 +122,7 @@ impl RuntimeThread {
         let runtime = Builder::new_current_thread().enable_all().on_thread_start(init_blocking_thread).build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        let thread = member_scope::spawn_thread(name, move || {
             runtime.block_on(async {
                 // Stop on the signal, or when the sender is dropped.
                 drop(stopped.await);

@@ -53,6 +53,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::base::clock::Clock;
+use crate::base::member_scope;
 
 /// Time that clients run before the thread is yielded. A small fraction of the heartbeat interval.
 const ROUND_MAX: Duration = Duration::from_millis(2);
@@ -489,8 +490,9 @@ impl Task {
         let waker = Waker::from(self.clone());
         let mut slot = self.future.lock();
         let Some(future) = slot.as_mut() else { return };
-        let poll = AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker)));
-        // As in tokio, a panic ends only this task. The panic hook has already logged it.
+        let poll = || future.as_mut().poll(&mut Context::from_waker(&waker));
+        let poll = AssertUnwindSafe(|| member_scope::supervise(poll));
+        // In the binary, a panic ends only this task. The panic hook has already logged it.
         if self.connection.is_closed.load(Ordering::Relaxed) || !matches!(catch_unwind(poll), Ok(Poll::Pending)) {
             let finished = slot.take();
             drop(slot);

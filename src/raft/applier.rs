@@ -20,6 +20,7 @@ use super::batcher::{Batcher, Reply};
 use super::change_logging::{self, Members};
 use super::metrics::Meter;
 use super::quota::Quota;
+use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::LiveState;
 use crate::persist::applied_state::{AppliedState, ClusterMembers, LoadedState};
@@ -203,7 +204,8 @@ impl Applier {
         match &entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) if is_new || planted(Mutant::BatchTwice) => {
-                self.apply_proposal(entry.log_id.index, proposal, commands);
+                // Record a panic under the lock, so that half an entry is never persisted.
+                member_scope::supervise(|| self.apply_proposal(entry.log_id.index, proposal, commands));
             }
             EntryPayload::Normal(_) => {
                 tracing::debug!(index = entry.log_id.index, "skipping a duplicate batch");

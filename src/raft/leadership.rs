@@ -12,6 +12,7 @@ use tokio::sync::watch as channel;
 
 use super::transport::REMOVED;
 use super::{Node, POLL_INTERVAL};
+use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::Membership;
 
@@ -86,8 +87,21 @@ impl Node {
         }
     }
 
+    /// Stops a failed member whose process keeps running: rejects commands, ends the watches,
+    /// resolves [`Node::failed`] and stops Raft.
+    pub async fn halt(&self, reason: String) {
+        self.reject_proposals();
+        self.hub().close(tonic::Status::unavailable("etcdserver: server stopped"));
+        self.fail_with(reason);
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "raft did not shut down cleanly");
+        }
+    }
+
     /// Makes [`Node::failed`] resolve with `reason`. Only the first reason is kept.
     pub(super) fn fail_with(&self, reason: String) {
+        // A recorded failure is the cause of any error that openraft reports afterwards.
+        let reason = member_scope::failure().unwrap_or(reason);
         self.exit_reason.send_if_modified(|exit_reason| {
             let is_first = exit_reason.is_none();
             exit_reason.get_or_insert(reason);

@@ -41,6 +41,7 @@ use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
 
 use crate::base::clock::Clock;
+use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted, triggers_once_in};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::AppliedState;
@@ -380,7 +381,7 @@ impl Node {
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
     /// before the checkpoint closes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().push(tokio::spawn(task));
+        self.tasks.lock().push(tokio::spawn(member_scope::supervise_task(task)));
     }
 
     /// Measures the round-trip time to each peer. Probes also keep followers connected to each
@@ -692,12 +693,17 @@ impl Node {
         }
     }
 
-    /// Rejects new commands, stops Raft and checkpoints up to the last applied entry.
-    pub async fn shutdown(&self) {
+    /// Fails the pending commands and rejects new ones.
+    pub fn reject_proposals(&self) {
         self.batcher.close();
         self.leader_batcher.close();
         // Wake reads that wait for an entry, which may now never be applied.
         self.applier.progress.notify_waiters();
+    }
+
+    /// Rejects new commands, stops Raft and checkpoints up to the last applied entry.
+    pub async fn shutdown(&self) {
+        self.reject_proposals();
         self.storage.snapshots.stop();
         self.storage.wal.stop_waiting_for_space();
         if let Err(error) = self.raft.shutdown().await {

@@ -1,5 +1,7 @@
 //! Hooks through which the simulator observes a member's log and state as they change.
 
+use std::collections::BTreeSet;
+
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::vote::RaftLeaderId as _;
@@ -30,6 +32,11 @@ pub struct Role {
 }
 
 impl Node {
+    /// Returns the voters of the applied membership, or `None` while it is joint.
+    pub fn settled_voters(&self) -> Option<BTreeSet<u64>> {
+        self.membership_id().map(|_| self.voters())
+    }
+
     /// Returns this member's role according to openraft.
     pub fn role(&self) -> Role {
         let server = self.raft.server_metrics().borrow_watched().clone();

@@ -95,7 +95,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all, try_join_all};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::api::faults::ClusterFaults;
 use crate::client::{Client, Route};
@@ -586,11 +585,7 @@ impl Cluster {
 
 /// Raises the soft open-file limit, typically 1024, to [`OPEN_FILES_TARGET`] or the hard limit.
 fn raise_files_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_TARGET);
-    if limit.current.is_some_and(|current| current < wanted)
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit })
-    {
-        tracing::warn!(%error, current = limit.current, wanted, "cannot raise the open-file limit");
+    if let Err(error) = crate::base::os::process::raise_descriptor_limit(OPEN_FILES_TARGET) {
+        tracing::warn!(%error, "cannot raise the open-file limit");
     }
 }

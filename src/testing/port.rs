@@ -1,14 +1,16 @@
 //! Reserves a port on 127.0.0.1, so that a test member keeps its address while it is down.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Socket;
 
-/// A port that is bound but not listening. A member can still listen on it. Until then connections
-/// are refused, and the kernel does not assign the port to other sockets.
+use crate::base::os;
+
+/// A reserved port. A member can still listen on it. Until then connections are refused, and the
+/// kernel does not assign the port to other sockets. On macOS the reservation expires with TCP's
+/// `TIME_WAIT`.
 pub struct Port {
-    _holder: Socket,
+    _holder: Option<Socket>,
     number: u16,
 }
 
@@ -18,13 +20,8 @@ impl Port {
     /// # Errors
     /// Fails if no port is available.
     pub fn reserve() -> io::Result<Self> {
-        let holder = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
-        holder.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
-        // Two sockets can share a port if both set `SO_REUSEADDR` and at most one listens.
-        holder.set_reuse_address(true)?;
-        let address =
-            holder.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the bound socket has no port"))?;
-        Ok(Self { _holder: holder, number: address.port() })
+        let (number, holder) = os::net::reserve_port()?;
+        Ok(Self { _holder: holder, number })
     }
 
     /// Returns the port number.

@@ -9,6 +9,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use kelson::internal::base::member_scope::standalone;
 use kelson::internal::state::{Command, HashKv};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
@@ -39,7 +40,7 @@ impl MemberDirectory {
         let directory = in_memory();
         let data_dir = directory.path().join("data");
         let hash = runtime.block_on(async {
-            let server = Server::start(config(&data_dir)).await.unwrap();
+            let server = standalone(Server::start(config(&data_dir))).await.unwrap();
             for command in every_kind() {
                 server.node().propose(command).await.unwrap();
             }
@@ -117,7 +118,9 @@ impl Target for MemberDirectory {
         files.iter().for_each(|(name, bytes)| write_sparse(&data_dir.join(name), bytes));
         let kind = name.extension().or(name.file_name()).map_or_else(String::new, |name| name.display().to_string());
         self.runtime.block_on(async {
-            match tokio::time::timeout(std::time::Duration::from_secs(60), Server::start(config(&data_dir))).await {
+            match tokio::time::timeout(std::time::Duration::from_secs(60), standalone(Server::start(config(&data_dir))))
+                .await
+            {
                 Ok(Ok(server)) => {
                     let hash = server.node().store().hash_kv(0).unwrap();
                     server.shutdown().await;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use kelson::config::FeatureGates;
+use kelson::internal::base::member_scope::standalone;
 use kelson::internal::state::Command;
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
@@ -138,19 +139,20 @@ async fn initial_corrupt_check_stops_diverged_member() {
 
     servers.pop().unwrap().shutdown().await;
     let revision = write(&servers[0], "b").await;
-    let healthy = Server::start(last.clone()).await.unwrap();
+    // The planted write bypasses the WAL, so only the checkpoint keeps it across a restart.
+    let healthy = standalone(Server::start(last.clone())).await.unwrap();
     assert_eq!(healthy.node().store().revision(), revision, "it serves what the others have");
 
     let member = id(&healthy);
     plant(&healthy);
     healthy.shutdown().await;
     write(&servers[0], "c").await;
-    let error = Server::start(last.clone()).await.err().expect("a refusal").to_string();
+    let error = standalone(Server::start(last.clone())).await.err().expect("a refusal").to_string();
     assert!(error.starts_with(&format!("corruption check: member {member:x} found data inconsistency")), "{error}");
     for server in &servers {
         assert!(error.contains(&format!("{:x}", id(server))), "{error}");
     }
     let without = Config { feature_gates: FeatureGates::default(), ..last };
-    servers.push(Server::start(without).await.unwrap());
+    servers.push(standalone(Server::start(without)).await.unwrap());
     shutdown(servers).await;
 }

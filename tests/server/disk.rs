@@ -230,7 +230,6 @@ async fn member_with_corrupt_state_fetches_it_from_a_peer() {
     until("its log is purged", || async { damaged.node().storage().wal.state().first_index > 10 }).await;
     damaged.shutdown().await;
     let state = dir.path().join(&configs[2].name).join("member/state");
-    std::fs::remove_dir_all(state.join("checkpoint")).unwrap();
     for file in std::fs::read_dir(state.join("snapshot")).unwrap() {
         let path = file.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();

@@ -58,6 +58,22 @@ fn explain_prints_json_with_the_same_exit_codes() {
     assert!(finding["severity"] == "problem" && finding["advice"].is_string(), "{report}");
 }
 
+#[tokio::test]
+async fn views_show_priorities_and_failure_tolerance() {
+    let directory = tempfile::tempdir().unwrap();
+    let flags = ["--leader-priority=7".to_owned()];
+    let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
+    start_all(&mut members).await;
+    let endpoint = &members[0].client_url;
+    let is_shown = async || {
+        let (text, _) = ask("top", endpoint, &["--interval=100ms"]);
+        text.contains("tolerates 1 more failure; spares: none; leader priorities: a=7, b=7, c=7")
+    };
+    common::until("the summary", is_shown).await;
+    let is_reported = async || explain_json(endpoint, &[]).0["clusters"][0]["autopilot"]["failure_tolerance"] == 1;
+    common::until("the report", is_reported).await;
+}
+
 /// Returns the sum of the members' `kelson_leader_timeouts_total`.
 async fn leader_timeouts(members: &[Member]) -> u64 {
     let mut sum = 0;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use kelson::config::ClusterState;
+use kelson::internal::base::member_scope::standalone;
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -99,7 +100,8 @@ const NEEDED: [&str; 47] = [
 
 async fn on_disk() -> (tempfile::TempDir, Member) {
     let dir = tempfile::tempdir().unwrap();
-    let member = Member::start_with(Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() }).await;
+    let config = Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() };
+    let member = standalone(Member::start_with(config)).await;
     (dir, member)
 }
 
@@ -369,7 +371,8 @@ async fn db_size_matches_files_and_shrinks_after_compaction() {
     const VALUE_BYTES: usize = 1200 << 10;
     const VALUES: usize = 20;
     let dir = tempfile::tempdir().unwrap();
-    let member = Member::start_with(Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() }).await;
+    let config = Config { data_dir: Some(dir.path().join("m")), ..Config::for_test() };
+    let member = standalone(Member::start_with(config)).await;
     for key in 0..VALUES {
         // Use incompressible values.
         let mut value = vec![0; VALUE_BYTES];
@@ -412,7 +415,7 @@ async fn disk_usage_metrics_match_du() {
     let dir = tempfile::tempdir().unwrap();
     let (data, log) = (dir.path().join("data"), dir.path().join("log"));
     let config = Config { data_dir: Some(data.clone()), wal_dir: Some(log.clone()), ..Config::for_test() };
-    let server = Server::start(config).await.unwrap();
+    let server = standalone(Server::start(config)).await.unwrap();
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect_lazy();
     let mut kv = pb::kv_client::KvClient::new(channel);
     for key in 0..VALUES {

@@ -194,6 +194,55 @@ fn control_api_injects_faults() {
 }
 
 #[test]
+fn client_faults_reach_the_gateway() {
+    let (_member, mut stdout) = start(Command::new(KELSON).arg("dev"));
+    let line = first_line(&mut stdout);
+    let (control, member) = (line["control"].as_str().unwrap(), line["endpoint"].as_str().unwrap());
+    let key = r#"{"key":"YQ=="}"#;
+    for (url, path, body, status, expected) in [
+        (member, "/lose-responses", "", 404, ""),
+        (control, "/lose-responses", "", 200, r#""responses_to_lose":1"#),
+        (member, "/v3/kv/put", key, 503, "etcdserver: request timed out"),
+        (member, "/v3/kv/range", key, 200, r#""count":"1""#),
+        (control, "/compact-watches", "", 200, r#""watches_disconnected":false"#),
+        (member, "/v3/kv/range", r#"{"key":"YQ==","revision":3}"#, 400, "has been compacted"),
+        (control, "/fill-disk", "", 200, r#""disk_full":true"#),
+        (member, "/v3/kv/put", key, 429, "database space exceeded"),
+        (control, "/slow-disk", r#"{"seconds":60}"#, 200, r#""slow_disk_seconds":60"#),
+        (control, "/clear", "", 200, r#""disk_full":false"#),
+        (member, "/v3/kv/put", key, 200, "revision"),
+        (control, "/fill-disk", "1", 400, "there is no member 1"),
+        (control, "/expire-leases", "7", 404, "no lease"),
+        (control, "/change-leader", "", 409, "another running voter"),
+        (control, "/change-leader", "0", 200, r#""leader":0"#),
+        (control, "/kill", "0", 200, "down"),
+        (control, "/expire-leases", "", 503, "needs a quorum"),
+    ] {
+        let response = ask(url, &format!("POST {path}"), body);
+        let has_status = response.starts_with(&format!("HTTP/1.1 {status} "));
+        assert!(has_status && response.contains(expected), "{path} {body}: {response}");
+    }
+}
+
+#[test]
+fn chaos_runs_the_printed_schedule() {
+    for size in ["1", "3"] {
+        let mut command = Command::new(KELSON);
+        command.args(["dev", "--members", size, "--chaos", "7", "--chaos-interval", "10ms"]);
+        let mut cluster = Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+        let line = first_line(&mut BufReader::new(cluster.0.stdout.as_mut().unwrap()));
+        let log = BufReader::new(cluster.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+        // A step that timed out on a busy machine is retried. Any other failure is an extra line.
+        let mut steps = log.filter(|line| line.starts_with("chaos: ") && !line.contains("did not confirm"));
+        for step in line["chaos"]["schedule"].as_array().unwrap() {
+            let logged = steps.next().unwrap();
+            assert!(logged.contains(&format!("POST {}", step["path"].as_str().unwrap())), "{step}: {logged}");
+        }
+        assert!(steps.next().unwrap().starts_with("chaos: round 2 "));
+    }
+}
+
+#[test]
 fn dev_ui_serves_control_page_and_counts_writes() {
     let (_cluster, mut stdout) = start(Command::new(KELSON).args(["dev", "--ui"]));
     let line = first_line(&mut stdout);

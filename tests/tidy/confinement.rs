@@ -8,8 +8,15 @@ const NONDETERMINISTIC: [&str; 7] = ["std::time", "tokio", "getrandom", "HashMap
 
 /// The modules that `state` may use. It does no I/O: `proto::Record` and `Block` tell it where a
 /// record is and what reading it costs.
-const STATE_DEPENDENCIES: [&[&str]; 6] =
-    [&["state"], &["config"], &["proto"], &["base", "mutants"], &["base", "memory_budget"], &["base", "tunable"]];
+const STATE_DEPENDENCIES: [&[&str]; 7] = [
+    &["state"],
+    &["config"],
+    &["proto"],
+    &["base", "mutants"],
+    &["base", "member_scope"],
+    &["base", "memory_budget"],
+    &["base", "tunable"],
+];
 
 fn nondeterminism_in_state(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();

@@ -20,6 +20,10 @@ restore() {
   kelson "$@"
 }
 
+# A member that only waited for its peers has no data, and must not prevent a restore.
+if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && [ "$(ls -A "$ETCD_DATA_DIR/member" 2>/dev/null)" = self-heal ]; then
+  rm -r "$ETCD_DATA_DIR/member"
+fi
 # New data know no password yet.
 [ -d "$ETCD_DATA_DIR/member" ] || rm -f "$is_protected"
 # A lone member has nobody to join.
@@ -31,9 +35,11 @@ if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
   elif is_yes "${ETCD_DISASTER_RECOVERY:-}" && [ -n "$newest" ]; then
     case ${ETCD_INITIAL_CLUSTER:-} in
     # Others may have gone on since then, and one that came back from the past would fork the cluster.
-    *,*) fail "this member has no data, but there is $newest. If others still serve: remove this member, add it again, and start it with" \
+    *,*) is_yes "${KELSON_SELF_HEAL:-}" || fail "this member has no data, but there is $newest. If others still serve: remove this member, add it again, and start it with" \
       "ETCD_INITIAL_CLUSTER_STATE=existing (initialClusterState of the chart)." \
-      "If all data are lost: start all with ETCD_START_FROM_SNAPSHOT=yes, ETCD_INIT_SNAPSHOTS_DIR and ETCD_INIT_SNAPSHOT_FILENAME" ;;
+      "If all data are lost: start all with ETCD_START_FROM_SNAPSHOT=yes, ETCD_INIT_SNAPSHOTS_DIR and ETCD_INIT_SNAPSHOT_FILENAME"
+      # The snapshot shows that a cluster existed, so rejoin it and never found an empty one.
+      export ETCD_INITIAL_CLUSTER_STATE=existing ;;
     *) restore "$newest" ;;
     esac
   fi

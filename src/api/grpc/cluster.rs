@@ -85,7 +85,7 @@ impl Cluster {
             self.node.read_barrier().await?;
         }
         self.access.require_user(credentials).await?;
-        let members = self.node.members();
+        let members = crate::autopilot::listed_members(&self.node);
         Ok(pb::MemberListResponse { header: header::without_revision(&self.node), members })
     }
 

@@ -349,7 +349,7 @@ impl ClientServices {
         let version = grpc::validate::client_api_version(request.headers()).map_err(grpc::Error::from)?;
         self.metrics.server.client_requests.count(version, is_streaming);
         let needs_leader = grpc::validate::requires_leader(request.headers());
-        if needs_leader && self.node.leadership().leader.is_none() {
+        if needs_leader && self.node.leadership().leader.is_none() && !crate::autopilot::is_transferring(&self.node) {
             return Err(grpc::Error::from(raft::Error::NoLeader).into());
         }
         let started = self.slow_log.clock.now();

@@ -9,6 +9,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use parking_lot::{Condvar, MutexGuard};
 
+use crate::base::member_scope;
+
 /// Handle to a running background loop.
 pub struct WorkerLoop(JoinHandle<()>);
 
@@ -19,7 +21,7 @@ impl WorkerLoop {
     /// Fails if the thread cannot be spawned.
     pub fn start(name: &str, body: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         let run = move || body.now_or_never().expect("a worker only awaits notifiers, which block instead of yielding");
-        std::thread::Builder::new().name(name.to_owned()).spawn(run).map(Self)
+        member_scope::spawn_thread(name, run).map(Self)
     }
 
     /// Returns true if the loop has exited.

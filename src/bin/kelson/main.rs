@@ -19,6 +19,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use kelson::config::{ETCD_VERSION, help, suggest};
+use kelson::internal::base::member_scope;
 use kelson::internal::metrics;
 
 use args::native::{self, ROOT};
@@ -63,6 +64,7 @@ const ETCD_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 
 fn main() -> ExitCode {
     memory_tuning::tune_for_footprint();
+    member_scope::claim_process(std::process::abort);
     metrics::set_allocated(allocator::allocated_bytes);
     help::set_commit(build_info::commit_hash());
     let mut args: Vec<_> = std::env::args_os().skip(1).collect();

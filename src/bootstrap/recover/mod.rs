@@ -35,6 +35,7 @@ use std::time::Duration;
 use self::span::{Span, index_of};
 use super::etcd_lineage;
 use crate::base::clock::Clock;
+use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::Error;
 use crate::config::{Config, DiskReserve};
@@ -171,10 +172,20 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     let probe = Probe { checkpoint: unthrottled.clone(), temp_dir: data_dir.state_dir().join("probe") };
     let purpose = if config.force_new_cluster { Purpose::LastCopy } else { Purpose::Rejoin };
     let survey = survey(&data_dir, options, Some(&probe), purpose)?;
+    // The backend runs another program and can leak threads. An embedded member uses it only if an
+    // inherited checkpoint holds data that no other file does.
+    let has_backend = !member_scope::is_embedded() || !survey.is_checkpoint_redundant(&probe, purpose)?;
     probe.remove_copy();
-    let opened = commit(survey, &mut data_dir, clock, metrics, reopen, |span, snapshot_index, blob_store| {
-        open_checkpoint(unthrottled, span, snapshot_index, blob_store)
+    let mut opened = commit(survey, &mut data_dir, clock, metrics, reopen, |span, snapshot_index, blob_store| {
+        if has_backend { open_checkpoint(unthrottled, span, snapshot_index, blob_store) } else { Ok((None, None)) }
     })?;
+    if !has_backend {
+        // An unused checkpoint would keep deleted values and old encryption keys on the disk.
+        open::discard(&probe.checkpoint)?;
+        opened.checkpoint = opened.checkpoint.without_backend();
+    } else if member_scope::is_embedded() {
+        tracing::warn!("the snapshot and the WAL are incomplete; using the checkpoint until the next start");
+    }
     let dirs = vec![data_dir.state_dir(), data_dir.wal_dir().to_owned()];
     let disk_space = Arc::new(DiskSpace::new(Arc::new(RealDisk), dirs, config.disk_reserve));
     Ok(MemberStorage { data_dir: Some(data_dir), disk_space, ..opened })

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use super::image;
 use super::probe::{Depth, Probe, ProbeOutcome};
 use super::span::{Span, index_of};
+use crate::base::mmap;
 use crate::bootstrap::Error;
 use crate::persist::index_image::{IndexImage, read_header};
 use crate::persist::snapshot::Snapshots;
@@ -58,9 +59,9 @@ pub fn watermark_path(data_dir: &DataDir) -> PathBuf {
     data_dir.state_dir().join("wal-watermark")
 }
 
-/// Returns true if records may be stored in blob files, which are not encrypted.
+/// Returns true if records may be stored in blob files, which are mapped and not encrypted.
 pub fn uses_blob_files(data_dir: &DataDir) -> bool {
-    data_dir.cipher().is_none_or(|cipher| cipher.current().is_none())
+    mmap::is_enabled() && data_dir.cipher().is_none_or(|cipher| cipher.current().is_none())
 }
 
 /// Lists the blob files and the index image.
@@ -124,6 +125,31 @@ fn check_snapshot(data_dir: &DataDir, span: &Span, snapshots: &Snapshots) -> Res
 }
 
 impl Survey {
+    /// Returns true if there is no checkpoint, or if an intact snapshot and the WAL hold everything
+    /// that it does. Opens a copy of the checkpoint only if its hint does not settle that.
+    pub(super) fn is_checkpoint_redundant(&self, probe: &Probe, purpose: Purpose) -> Result<bool, Error> {
+        if !probe.checkpoint.dir.exists() {
+            return Ok(true);
+        }
+        let snapshot = self.snapshots.newest_verified()?.unwrap_or_default();
+        let last = self.span.last.max(index_of(&snapshot));
+        if self.span.check_continues(&snapshot).is_err()
+            || self.wal.verify_from(index_of(&snapshot)).is_err()
+            || self.image.as_ref().is_some_and(|image| index_of(&image.loaded.applied_state) > last)
+        {
+            return Ok(false);
+        }
+        // The hint is not synced, so it does not decide about the last copy of a cluster's data.
+        if purpose == Purpose::Rejoin && probe.applied_hint().is_some_and(|hint| hint <= last) {
+            return Ok(true);
+        }
+        Ok(match probe.examine(Depth::AppliedState, u64::MAX) {
+            ProbeOutcome::State(state) => index_of(&state) <= last,
+            ProbeOutcome::Unusable(_) => true,
+            ProbeOutcome::Unknown => false,
+        })
+    }
+
     /// Checks whether the checkpoint is ahead of the WAL, unless its hint rules that out.
     fn check_checkpoint_ahead(&mut self, probe: &Probe, purpose: Purpose) -> Result<(), Error> {
         let hint = probe.applied_hint();

@@ -113,7 +113,7 @@ impl Acks {
     /// `matching`.
     pub fn record(&self, member: u64, term: u64, matching: Option<LogId>) {
         let mut state = self.state.lock();
-        if !state.tracked.contains(&member) || planted(Mutant::RollbackUndetected) {
+        if !state.tracked.contains(&member) || planted(Mutant::RollbackUndetected) || planted(Mutant::OldIdVotes) {
             return;
         }
         let ack = state.by_member.entry(member).or_default();

@@ -162,6 +162,21 @@ impl EntryIndex {
         self.offsets.purge_before(first);
     }
 
+    /// Returns the locations of the written entries from `start` on, cached or not, up to about
+    /// `bytes_max` bytes.
+    pub fn written(&self, start: u64, bytes_max: usize) -> Vec<EntryLocation> {
+        let (mut locations, mut bytes) = (Vec::new(), 0);
+        for index in start.max(self.first())..self.next() {
+            let location = self.offsets.get(index);
+            if location.position == UNWRITTEN || bytes >= bytes_max {
+                break;
+            }
+            bytes += location.memory_bytes();
+            locations.push(location);
+        }
+        locations
+    }
+
     /// Selects the entries in `start..end`, up to `bytes_max` bytes of payload but at least one
     /// entry. Returns the locations of the uncached entries, and the cached entries that follow
     /// them.

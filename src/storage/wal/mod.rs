@@ -34,6 +34,7 @@ mod segment_buf;
 mod segment_index;
 #[cfg(test)]
 mod tests;
+pub mod verify;
 mod watermark;
 mod writer;
 
@@ -338,6 +339,8 @@ struct Shared {
     queue_not_full: Condvar,
     written_bytes: AtomicU64,
     fsyncs: AtomicU64,
+    /// See [`Wal::set_sync_delay`].
+    sync_delay_micros: AtomicU64,
     cipher: Option<Cipher>,
 }
 
@@ -442,6 +445,7 @@ impl Wal {
             queue_not_full: Condvar::new(),
             written_bytes: AtomicU64::new(0),
             fsyncs: AtomicU64::new(0),
+            sync_delay_micros: AtomicU64::new(0),
             cipher: options.cipher.clone(),
         });
         let tail = &scan.plan.tail;
@@ -643,6 +647,11 @@ impl Wal {
     /// Returns the lowest index that has at most `bytes` of payload after it.
     pub fn purge_index_retaining(&self, bytes: u64) -> u64 {
         self.0.shared.state.lock().index.purge_index_retaining(bytes)
+    }
+
+    /// Simulates a slow disk for `testing::Cluster`. Also affects a sync that is already delayed.
+    pub(crate) fn set_sync_delay(&self, delay: Duration) {
+        self.0.shared.sync_delay_micros.store(delay.as_micros().try_into().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Returns the current sizes and counters.

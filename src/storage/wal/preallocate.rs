@@ -103,7 +103,7 @@ impl Preallocator {
         let (state, changed) = (state.into(), Condvar::new());
         let pool = Arc::new(SegmentPool { disk, dir, segment_bytes, spares_max, cipher, state, changed });
         let worker = pool.clone();
-        let spawn = || std::thread::Builder::new().name("log-prepare".to_owned()).spawn(move || worker.run());
+        let spawn = || crate::base::member_scope::spawn_thread("log-prepare", move || worker.run());
         let thread = background.then(spawn).transpose()?;
         Ok(Self { pool, thread })
     }

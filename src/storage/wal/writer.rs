@@ -26,6 +26,8 @@ use crate::storage::wal::format::{
 
 /// The buffer is written out at this size, so that it stays small however much is queued.
 const WRITE_BYTES_MAX: usize = 1 << 20;
+/// The interval at which a delayed sync checks whether the delay has changed.
+const SYNC_DELAY_STEP_MICROS: u64 = 10_000;
 /// A buffer that a large entry has grown is shrunk back to this capacity.
 const BUFFER_RETAINED_BYTES: usize = 4 << 20;
 /// Interval between retries on a full disk.
@@ -506,10 +508,21 @@ impl Writer {
         Ok(())
     }
 
+    /// Returns at once, unless a test cluster simulates a slow disk.
+    fn sleep_for_sync_delay(&self) {
+        let mut slept_micros = 0;
+        while let left @ 1.. = self.shared.sync_delay_micros.load(Ordering::Relaxed).saturating_sub(slept_micros) {
+            let step_micros = left.min(SYNC_DELAY_STEP_MICROS);
+            std::thread::sleep(Duration::from_micros(step_micros));
+            slept_micros += step_micros;
+        }
+    }
+
     /// Syncs the active segment.
     fn sync(&mut self) -> io::Result<()> {
         let clock = &self.options.clock;
         let started = self.options.observe_fsync.as_ref().map(|observe| (observe, clock.now()));
+        self.sleep_for_sync_delay();
         self.segment.file.sync_data()?;
         if let Some((observe, started)) = started {
             observe(clock.now().saturating_sub(started));

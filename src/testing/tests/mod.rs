@@ -245,10 +245,13 @@ async fn removed_leader_makes_no_further_membership_changes() {
 /// Test runners use all cores, and the usual limit of 1024 is too low for twenty clusters.
 #[tokio::test]
 async fn open_file_limit_is_raised() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES_TARGET);
     setrlimit(Resource::Nofile, Rlimit { current: Some(wanted.min(OPEN_FILES_TARGET / 4)), ..limit }).unwrap();
     Cluster::start(1).await.unwrap().shutdown().await;
+    let wanted = if crate::base::os::is_linux() { wanted } else { wanted.min(10_240) };
     assert!(getrlimit(Resource::Nofile).current.is_none_or(|current| current >= wanted));
 }
 

@@ -156,7 +156,7 @@ async fn run_rounds(fixture: &mut Fixture, scenario: Scenario, options: &Options
             Scenario::Spare => scenarios::spare(fixture, round).await?,
             Scenario::WipeTwo => scenarios::wipe_two(fixture, round).await?,
             Scenario::Interrupted => scenarios::interrupted(fixture, round).await?,
-            Scenario::Priority => scenarios::priority(fixture, round).await?,
+            Scenario::Priority => scenarios::priority(fixture).await?,
             Scenario::SlowDisks => scenarios::slow_disks(fixture, options.slow_time).await?,
         }
     }

@@ -11,9 +11,6 @@ use crate::cluster::Goal;
 const OUTAGE: Duration = Duration::from_secs(4);
 /// Time for which two wiped members are watched, first without the third member and then with it.
 const NO_QUORUM_TIME: Duration = Duration::from_secs(10);
-/// With more outages than this, a member counts as flapping until it has run for [`STABLE_TIME`].
-const OUTAGES_MAX: usize = 3;
-const STABLE_TIME: Duration = Duration::from_secs(65);
 /// Range of fsync latencies when all disks are slow, in milliseconds.
 const SLOW_SYNC_MS: (u64, u64) = (100, 300);
 /// Each slow disk gets a new latency this often.
@@ -139,11 +136,8 @@ pub async fn interrupted(fixture: &mut Fixture, round: usize) -> anyhow::Result<
     Ok(())
 }
 
-pub async fn priority(fixture: &mut Fixture, round: usize) -> anyhow::Result<()> {
+pub async fn priority(fixture: &mut Fixture) -> anyhow::Result<()> {
     const PREFERRED: u32 = 0;
-    if round > 0 && round.is_multiple_of(OUTAGES_MAX) {
-        sleep(STABLE_TIME).await;
-    }
     fixture.cluster.kill(PREFERRED)?;
     sleep(OUTAGE).await;
     fixture.leader().await?;

@@ -13,7 +13,7 @@ use pprof::{ProfilerGuard, ProfilerGuardBuilder, Report, Symbol};
 use prost::Message;
 
 use super::response::{self, HttpResponse, Query};
-use crate::base::blocking;
+use crate::base::{blocking, member_scope};
 use crate::config::without_passwords;
 use crate::proto::profile as pb;
 
@@ -59,6 +59,9 @@ pub async fn handle(path: &str, query: &Query) -> HttpResponse {
 
 /// Samples the whole process for `duration`. Dropping the future stops the profiler.
 async fn cpu_profile(duration: Duration) -> Result<Vec<u8>, String> {
+    if member_scope::is_embedded() {
+        return Err("an embedded member installs no signal handler; profile the host program instead".to_owned());
+    }
     let profiler = ProfilerGuardBuilder::default().frequency(SAMPLES_PER_SECOND).blocklist(&UNWIND_BLOCKLIST);
     let profiler = profiler.build().map_err(|error| error.to_string())?;
     tokio::time::sleep(duration).await;

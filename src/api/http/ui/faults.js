@@ -37,6 +37,31 @@ function findApart(members) {
   return new Set(groups.slice(1).flat());
 }
 
+/** The buttons for client faults. A lasting fault has a test for being active and a request that undoes it. */
+const clientFaults = [
+  { text: 'Lose a response', inject: ['/lose-responses', 1], undo: ['/lose-responses', 0], isActive: (state) => state.responses_to_lose > 0 },
+  { text: 'Compact watches', inject: ['/compact-watches', null] },
+  { text: 'Expire leases', inject: ['/expire-leases', null] },
+  { text: 'Expire tokens', inject: ['/expire-tokens', null] },
+  { text: 'Change leader', inject: ['/change-leader', null] },
+  { text: 'Slow disk', inject: ['/slow-disk', { seconds: 0.2 }], undo: ['/slow-disk', { seconds: 0 }],
+    isActive: ({ members }) => members.some((member) => member.slow_disk_seconds > 0) },
+  { text: 'Slow responses', inject: ['/slow-responses', { seconds: 0.2 }], undo: ['/slow-responses', { seconds: 0 }],
+    isActive: ({ members }) => members.some((member) => member.slow_responses_seconds > 0) },
+  { text: 'Full disk', inject: ['/fill-disk', null], undo: ['/free-disk', null], isActive: ({ members }) => members.some((member) => member.disk_full) },
+].map(({ text, inject, undo, isActive }) => {
+  const button = faultButton(text, () => ask(...(button.getAttribute('aria-pressed') === 'true' ? undo : inject)));
+  return { button, isActive };
+});
+
+function showClientFaults(state) {
+  at('client-faults').hidden = state.members.length === 0;
+  for (const { button, isActive } of clientFaults) {
+    if (!button.isConnected) at('client-buttons').append(button);
+    if (isActive) button.setAttribute('aria-pressed', String(isActive(state)));
+  }
+}
+
 let shown = '';
 export async function lookAtFaults() {
   if (!control) return;
@@ -48,6 +73,7 @@ export async function lookAtFaults() {
     said = { members: [] };
   }
   const { members, writes } = said;
+  showClientFaults(said);
   // This page may have come from nobody who has keys, or from one that is no more.
   if (!here() && location.origin === control) lookFrom(members.find(({ state }) => state === 'running')?.endpoint ?? '');
   at('writes').hidden = !writes;
@@ -91,7 +117,11 @@ function choices({ member, state, isApart }) {
 /** Buttons for a member by its name; none where `kelson dev` does not run it. */
 export function buttonsFor(name) {
   const one = states.get(name);
-  return Object.entries(one ? choices(one) : {}).map(([text, act]) => make('button', { type: 'button', onclick: async () => {
+  return Object.entries(one ? choices(one) : {}).map(([text, act]) => faultButton(text, act));
+}
+
+function faultButton(text, act) {
+  return make('button', { type: 'button', onclick: async () => {
     try {
       await act();
       complain(null);
@@ -99,5 +129,5 @@ export function buttonsFor(name) {
       complain(error);
     }
     await lookAtFaults();
-  } }, text));
+  } }, text);
 }

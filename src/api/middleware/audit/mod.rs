@@ -45,6 +45,7 @@ use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::router::ResponseFuture;
 use crate::base::blocking::init_blocking_thread;
 use crate::base::clock::Clock;
+use crate::base::member_scope;
 use crate::config::{AuditFilter, AuditLog};
 use crate::logging::{RotatingFile, Rotation};
 use crate::metrics::code_name;
@@ -104,7 +105,7 @@ impl Audit {
             has_partial_line: false,
             message_bytes_max,
         };
-        std::thread::Builder::new().name("audit".into()).spawn(move || {
+        member_scope::spawn_thread("audit", move || {
             init_blocking_thread();
             writer.run(&receiver);
             // The receiver is gone if the flush timed out.

@@ -355,7 +355,9 @@ fn hung_open_is_quarantined_before_timeout() {
     let (dir, (_sender, receiver)) = (tempfile::tempdir().unwrap(), sync_channel::<()>(0));
     drop(open(dir.path()));
     let hang = move |_: &SledBackend| receiver.recv().map_err(|error| error.to_string());
-    let long_timeout = SledConfig { open_timeout: Duration::from_secs(120), ..config(dir.path()) };
+    // The portable fallback has only the timeout.
+    let open_timeout = Duration::from_secs(if crate::base::os::is_linux() { 120 } else { 1 });
+    let long_timeout = SledConfig { open_timeout, ..config(dir.path()) };
     let reason = SledBackend::open_or_quarantine(long_timeout, hang).unwrap().1.unwrap().reason;
     // This reads the `wchan` of the main thread, which is blocked waiting for the test.
     let has_wchan =
