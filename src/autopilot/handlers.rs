@@ -7,7 +7,9 @@ use super::client::{self, Refusal};
 use super::local::{self, Local};
 use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::MemberInfo;
-use crate::proto::peer::{ConfirmRequest, JoinRequest, JoinResponse, ProbeResponse, ReportRequest, ReportResponse};
+use crate::proto::peer::{
+    ConfirmRequest, JoinRequest, JoinResponse, ProbeRequest, ProbeResponse, ReportRequest, ReportResponse,
+};
 use crate::raft::Node;
 use crate::raft::membership::Incoming;
 
@@ -16,8 +18,11 @@ const NO_QUORUM: &str = "the cluster has no leader with a quorum, so nothing is 
 const CHANGE_IN_PROGRESS: &str = "another membership change or a leader change is in progress";
 
 /// Responds to `Probe`.
-pub fn handle_probe(node: &Node) -> ProbeResponse {
+pub fn handle_probe(node: &Node, request: &ProbeRequest) -> ProbeResponse {
     let (settings, status) = (&Local::of(node).settings, node.status());
+    if settings.self_heal && !request.contacts.is_empty() {
+        node.suggest_contacts(request.contacts.iter().take(super::CONTACTS_MAX));
+    }
     ProbeResponse {
         has_data: true,
         name: settings.name.clone(),

@@ -26,3 +26,6 @@ pub use local::Settings;
 pub use promotion::{await_promotion, is_joining, listed_members};
 pub use summary::{MemberStatus, Status};
 pub use view::Role;
+
+/// Maximum number of peer URLs accepted from a `Probe`.
+pub const CONTACTS_MAX: usize = 16;

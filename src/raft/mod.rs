@@ -242,6 +242,8 @@ pub struct Node {
     membership_lock: tokio::sync::Mutex<()>,
     /// Earliest time of the next member list query to peers. Locked during a query.
     next_member_query: tokio::sync::Mutex<Duration>,
+    /// See [`Node::suggest_contacts`].
+    suggested_contacts: parking_lot::Mutex<Vec<Vec<String>>>,
     /// Set once the startup handshakes are complete. Vote requests wait for this.
     handshakes_done: channel::Sender<bool>,
     /// Signalled by each handshake that a peer starts.
@@ -336,6 +338,7 @@ impl Node {
             leader_start_index: AtomicU64::new(0),
             membership_lock: tokio::sync::Mutex::new(()),
             next_member_query: tokio::sync::Mutex::default(),
+            suggested_contacts: parking_lot::Mutex::default(),
             handshake_received: tokio::sync::Notify::new(),
             handshakes_done: channel::Sender::new(false),
             exit_reason: channel::channel(None).0,

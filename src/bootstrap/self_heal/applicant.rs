@@ -29,8 +29,6 @@ const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Election timeouts for which an applicant listens before it agrees to found a cluster. A running
 /// cluster calls a missing member at least once per election timeout.
 const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
-/// Maximum number of peer URLs accepted from a `Probe`.
-const CONTACTS_MAX: usize = 16;
 
 /// A member that needs an ID. Its peer port must serve [`Applicant::respond`] while
 /// [`Applicant::run`] or [`Applicant::replace`] is in progress.
@@ -314,7 +312,7 @@ impl Applicant {
             self.note_running_cluster();
             let known: Vec<String> = self.config.initial_cluster.values().flatten().map(ToString::to_string).collect();
             let contacts = request.contacts.iter().filter(|url| !known.contains(*url));
-            self.progress.lock().contacts = contacts.take(CONTACTS_MAX).cloned().collect();
+            self.progress.lock().contacts = contacts.take(autopilot::CONTACTS_MAX).cloned().collect();
         }
         let status = self.status();
         let is_finished = self.progress.lock().is_finished;

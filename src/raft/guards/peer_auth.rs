@@ -116,6 +116,14 @@ impl Node {
         Ok(envelope)
     }
 
+    /// Adds `urls` to the next lookup, for a wiped member whose `--initial-cluster` names no running
+    /// member. The source is anonymous, so a member that knows of any other ignores it.
+    pub fn suggest_contacts<'a>(&self, urls: impl Iterator<Item = &'a String>) {
+        if self.member_ids().is_empty() && self.peers.all().is_empty() {
+            *self.suggested_contacts.lock() = urls.map(|url| vec![url.clone()]).collect();
+        }
+    }
+
     /// Looks up a member that is not in the applied membership.
     async fn find_member(&self, id: u64) -> Option<Arc<Peer>> {
         // Serialize lookups, so that concurrent callers reuse the first result.
@@ -170,8 +178,15 @@ impl Node {
             (self.peers.clone(), self.identity.clone(), self.applier.cluster_members());
         let known = peers.all();
         let known_urls: BTreeSet<Vec<String>> = known.iter().map(|peer| peer.urls().to_vec()).collect();
-        let contacts: Vec<Vec<String>> =
-            self.options.contacts.iter().filter(|urls| !known_urls.contains(*urls)).cloned().collect();
+        let suggested = std::mem::take(&mut *self.suggested_contacts.lock());
+        let contacts: Vec<Vec<String>> = self
+            .options
+            .contacts
+            .iter()
+            .chain(&suggested)
+            .filter(|urls| !known_urls.contains(*urls))
+            .cloned()
+            .collect();
         async move {
             let merge = |response: Result<MembersResponse, CallError>| {
                 let Ok(response) = response else { return };

@@ -405,8 +405,8 @@ impl peer_server::Peer for PeerService {
         Ok(Response::new(self.node.handle_members(request.get_ref().linearizable).await))
     }
 
-    async fn probe(&self, _: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeResponse>, Status> {
-        Ok(Response::new(autopilot::handle_probe(&self.node)))
+    async fn probe(&self, request: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeResponse>, Status> {
+        Ok(Response::new(autopilot::handle_probe(&self.node, request.get_ref())))
     }
 
     async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinResponse>, Status> {
