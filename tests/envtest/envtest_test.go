@@ -1,5 +1,4 @@
-//go:build envtest
-
+// Package envtest runs controller-runtime's envtest on kelson and on etcd. See README.md.
 package envtest
 
 import (
