@@ -72,6 +72,10 @@ fn upgrade_notice(view: &View, member: &Member) -> String {
 }
 
 fn waiting_for(view: &View) -> Vec<String> {
+    // A new member replays old memberships, whose voters may be long gone.
+    if view.member(view.local_id).is_none() {
+        return vec!["this member has not applied its own addition yet, so its member list is outdated".to_owned()];
+    }
     let missing = view.with_role(Role::Voter).filter(|voter| !voter.health.is_reachable);
     let missing: Vec<String> = missing.map(ToString::to_string).collect();
     if view.failure_tolerance().is_none() && !missing.is_empty() {

@@ -135,6 +135,13 @@ fn status_says_what_a_repair_needs() {
 }
 
 #[test]
+fn member_that_replays_old_memberships_does_not_advise_a_forced_restart() {
+    let view = View { local_id: 9, ..with_dead(cluster(3, &[]), &[1, 2]) };
+    let waiting_for = summarize(&view, true).waiting_for.concat();
+    assert!(waiting_for.contains("outdated") && !waiting_for.contains("--force-new-cluster"), "{waiting_for}");
+}
+
+#[test]
 fn status_names_the_features_that_wait_for_an_upgrade() {
     let mut view = cluster(3, &[]);
     view.members[1].health.needs_upgrade = true;
