@@ -368,6 +368,10 @@ fn hung_open_is_quarantined_before_timeout() {
 /// A healthy backend must outlast the open timeout for as long as reads make progress.
 #[test]
 fn slow_open_with_read_progress_is_not_quarantined() {
+    // The portable fallback cannot observe reads, so its timeout is fixed.
+    if !crate::base::os::is_linux() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()));
     let large = dir.path().join("large");
