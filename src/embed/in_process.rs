@@ -49,10 +49,8 @@ impl Config {
     /// - It compacts the history to the last 10,000 revisions every five minutes.
     /// - It serves calls on one thread, however many cores the machine has.
     pub fn embedded(data_dir: impl Into<PathBuf>) -> Self {
-        let data_dir: PathBuf = data_dir.into();
         let config = Self {
-            // The host may change its working directory while the member runs.
-            data_dir: Some(std::path::absolute(&data_dir).unwrap_or(data_dir)),
+            data_dir: Some(data_dir.into()),
             listen_client_urls: Vec::new(),
             advertise_client_urls: Vec::new(),
             listen_peer_urls: Vec::new(),
@@ -60,7 +58,19 @@ impl Config {
             io_threads: 1,
             ..Self::default()
         };
-        config.without_mapped_files()
+        config.without_mapped_files().with_absolute_paths()
+    }
+
+    /// Resolves the storage paths, because the host may change its working directory while the
+    /// member runs. A path that cannot be resolved is left for the code that opens it to report.
+    pub(super) fn with_absolute_paths(mut self) -> Self {
+        let paths = [&mut self.data_dir, &mut self.wal_dir, &mut self.backup.dir, &mut self.encryption.key_file];
+        for path in paths.into_iter().flatten() {
+            if let Ok(absolute) = std::path::absolute(path.as_path()) {
+                *path = absolute;
+            }
+        }
+        self
     }
 }
 

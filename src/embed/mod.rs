@@ -198,7 +198,7 @@ impl Server {
 
     async fn open(config: Config, overrides: Overrides, may_restart: bool) -> Result<Self, Error> {
         let clock = overrides.clock.clone();
-        let mut config = config;
+        let mut config = if member_scope::is_embedded() { config.with_absolute_paths() } else { config };
         // Validate before creating anything, so that a failed first start leaves no directory or
         // certificates.
         let needs_import = match rejoin::resume(&config).and_then(|()| etcd_import::needs_import(&config)) {

@@ -246,6 +246,30 @@ fn no_program_is_run() {
     assert!(dir.path().join("ran").exists(), "a run would have been noticed");
 }
 
+/// Reruns itself in a child process, because all tests share the working directory.
+#[tokio::test]
+async fn relative_paths_survive_a_change_of_the_working_directory() {
+    const IS_CHILD: &str = "HOST_TEST_IS_CHILD";
+    if std::env::var_os(IS_CHILD).is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut test = Command::new(std::env::current_exe().unwrap());
+        test.args(["--exact", "host::relative_paths_survive_a_change_of_the_working_directory"]);
+        let output = test.env(IS_CHILD, "1").current_dir(dir.path()).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        return;
+    }
+    let config = Config { wal_dir: Some("wal".into()), ..unmapped(Path::new("data")) };
+    let server = Server::start(config.clone()).await.unwrap();
+    fs::create_dir("elsewhere").unwrap();
+    std::env::set_current_dir("elsewhere").unwrap();
+    assert!(server.node().storage().wal.verify_files(0, 1 << 20).is_ok());
+    fill(&server).await;
+    server.shutdown().await;
+    assert_eq!(fs::read_dir(".").unwrap().count(), 0);
+    std::env::set_current_dir("..").unwrap();
+    assert_restarts(config).await;
+}
+
 #[tokio::test]
 async fn checkpoint_is_kept_while_it_is_the_only_copy() {
     let dir = tempfile::tempdir().unwrap();
