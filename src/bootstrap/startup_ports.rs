@@ -3,7 +3,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::watch as channel;
@@ -43,21 +42,10 @@ impl<'a> StartupPorts<'a> {
     pub(super) fn new(config: &'a Config, transports: &'a Transports) -> Self {
         let clock = Clock::system();
         let io_threads = Arc::new(IoThreads::for_peers(&Handle::current(), &clock));
+        let budget = RequestBudget::new(REQUEST_BYTES_MAX, ResponseBudget::new(UNREAD_BYTES_MAX));
         let options = listener::Options {
-            max_concurrent_streams: STREAMS_MAX,
-            keepalive_interval: Duration::ZERO,
-            keepalive_timeout: Duration::ZERO,
-            ping_min_interval: None,
-            preface_timeout: listener::PREFACE_TIMEOUT,
-            header_timeout: listener::HEADER_TIMEOUT,
-            traffic: None,
-            conn_stats: None,
-            tls: None,
-            allows_plaintext: false,
             side: Side::Peer,
-            conn_limit: ConnLimits::new(config.max_connections).peers,
-            clock,
-            request_budget: RequestBudget::new(REQUEST_BYTES_MAX, ResponseBudget::new(UNREAD_BYTES_MAX)),
+            ..listener::Options::new(STREAMS_MAX, ConnLimits::new(config.max_connections).peers, clock, budget)
         };
         let (closed, accept_tasks) = (channel::Sender::new(false), JoinSet::new());
         Self { config, transports, io_threads, options, closed, accept_tasks }

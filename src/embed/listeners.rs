@@ -179,21 +179,11 @@ impl Server {
 
     /// Returns the options of a plaintext client listener.
     pub(super) fn base_options(&self, config: &Config, conn_limit: &ConnLimit) -> listener::Options {
+        let (clock, budget) = (self.node.meter().clock.clone(), self.services.request_budget());
         listener::Options {
-            max_concurrent_streams: config.max_concurrent_streams,
             keepalive_interval: config.grpc_keepalive_interval,
             keepalive_timeout: config.grpc_keepalive_timeout,
-            ping_min_interval: None,
-            preface_timeout: listener::PREFACE_TIMEOUT,
-            header_timeout: listener::HEADER_TIMEOUT,
-            traffic: None,
-            conn_stats: None,
-            tls: None,
-            allows_plaintext: false,
-            side: Side::Client,
-            conn_limit: conn_limit.clone(),
-            clock: self.node.meter().clock.clone(),
-            request_budget: self.services.request_budget(),
+            ..listener::Options::new(config.max_concurrent_streams, conn_limit.clone(), clock, budget)
         }
     }
 

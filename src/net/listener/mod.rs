@@ -75,9 +75,9 @@ const PENDING_RESETS_MAX: usize = 1 << 14;
 /// Maximum number of HTTP/1 headers. Go limits only their size.
 const HEADERS_MAX: usize = 1024;
 /// The [`Options::preface_timeout`] of all listeners.
-pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The [`Options::header_timeout`] of all listeners.
-pub const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle timeout between HTTP/1 requests. Go's server has none, and client pools keep connections
 /// for minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
@@ -116,6 +116,28 @@ pub struct Options {
     pub clock: Clock,
     /// The memory budget for requests and responses.
     pub request_budget: RequestBudget,
+}
+
+impl Options {
+    /// Returns the options of a plaintext client listener without keepalive pings or statistics.
+    pub fn new(streams_max: u32, conn_limit: ConnLimit, clock: Clock, request_budget: RequestBudget) -> Self {
+        Self {
+            max_concurrent_streams: streams_max,
+            keepalive_interval: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            ping_min_interval: None,
+            preface_timeout: PREFACE_TIMEOUT,
+            header_timeout: HEADER_TIMEOUT,
+            traffic: None,
+            conn_stats: None,
+            tls: None,
+            allows_plaintext: false,
+            side: Side::Client,
+            conn_limit,
+            clock,
+            request_budget,
+        }
+    }
 }
 
 /// Everything needed to serve one connection.
