@@ -466,6 +466,36 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
     assert!(is_below(&in_clear(&member.data), "log"));
 }
 
+/// An embedded member has no checkpoint, so the rotation must not wait for one.
+#[tokio::test]
+async fn embedded_member_rotates_its_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, data) = (KeyFile::new(directory.path(), &KEYS[..1]), directory.path().join("data"));
+    let config = kelson::Config {
+        encryption: Encryption { key_file: Some(file.0.clone()), ..Encryption::default() },
+        disk_reserve: kelson::config::DiskReserve::Off,
+        ..kelson::Config::embedded(&data)
+    };
+    let server = kelson::Server::start(config.clone()).await.unwrap();
+    server.client().put("hidden-name/snapshot", NAMES[1]).await.unwrap();
+    server.node().snapshot_now().await.unwrap();
+    server.client().put("hidden-name/wal", NAMES[1]).await.unwrap();
+    let cipher = server.node().storage().wal.cipher().unwrap().clone();
+    let first = cipher.current_id();
+    file.set(&[KEYS[1], KEYS[0]]);
+    until("a new data key", async || cipher.current_id() != first).await;
+    until("the old data key to be deleted", async || cipher.key(first).is_none()).await;
+    drop(cipher);
+    server.kill();
+
+    file.set(&KEYS[1..2]);
+    let server = kelson::Server::start(config).await.unwrap();
+    let found = server.client().get_prefix(NAMES[0]).await.unwrap();
+    assert!(found.len() == 2 && found.iter().all(|found| found.value == NAMES[1]), "{found:?}");
+    server.shutdown().await;
+    assert_eq!(in_clear(&data), Vec::<PathBuf>::new());
+}
+
 #[tokio::test]
 async fn snapshot_transfer_works_between_members_with_different_keys() {
     let directory = tempfile::tempdir().unwrap();
