@@ -8,6 +8,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -157,19 +158,52 @@ fn remove<'a>(quarantined: impl Iterator<Item = &'a (u32, PathBuf)>) {
     }
 }
 
-/// Truncates the files under `dir`. A leaked sled instance keeps them open, so unlinking alone
-/// would free no space.
-fn truncate_files(dir: &Path) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path();
-        if entry.file_name() == BLOB_DIR {
+/// Truncates the files under `path`. A leaked sled instance keeps them open, so unlinking alone
+/// would free no space. Symbolic links and files with several hard links are skipped, because their
+/// contents may belong to an operator's copy.
+fn truncate_files(path: &Path) {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return };
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path).into_iter().flatten().flatten() {
             // Blob files may still be memory-mapped and in use.
-            continue;
+            if entry.file_name() != BLOB_DIR {
+                truncate_files(&entry.path());
+            }
         }
-        if path.is_dir() {
-            truncate_files(&path);
-        } else if let Err(error) = fs::File::create(&path) {
-            tracing::debug!(%error, path = %path.display(), "cannot truncate a quarantined file");
+    } else if metadata.is_file()
+        && metadata.nlink() == 1
+        && let Err(error) = fs::File::create(path)
+    {
+        tracing::debug!(%error, path = %path.display(), "cannot truncate a quarantined file");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn removal_frees_open_files_and_spares_linked_copies() {
+        let root = tempfile::tempdir().unwrap();
+        let [dir, link, copy] = ["dir", "link", "copy"].map(|name| root.path().join(name));
+        for parent in [&dir, &copy] {
+            fs::create_dir(parent).unwrap();
+            fs::write(parent.join("own"), "data").unwrap();
+        }
+        fs::write(dir.join("shared"), "data").unwrap();
+        fs::hard_link(dir.join("shared"), copy.join("shared")).unwrap();
+        symlink(copy.join("own"), dir.join("symlink")).unwrap();
+        symlink(&copy, &link).unwrap();
+        let leaked = fs::File::open(dir.join("own")).unwrap();
+
+        remove([(1, dir.clone()), (2, link.clone())].iter());
+
+        assert!(!dir.exists() && !link.exists());
+        assert_eq!(leaked.metadata().unwrap().len(), 0);
+        for name in ["own", "shared"] {
+            assert_eq!(fs::read_to_string(copy.join(name)).unwrap(), "data", "{name}");
         }
     }
 }
