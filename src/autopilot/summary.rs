@@ -92,7 +92,11 @@ fn waiting_for(view: &View) -> Vec<String> {
 }
 
 fn pending_repair(view: &View, member: &Member) -> Option<String> {
-    if member.health.is_reachable || !policy::is_replaceable(view, member) {
+    /// Rounds that a member may take to start after its admission.
+    const START_ROUNDS: u32 = 10;
+
+    let is_starting = member.role == Role::Joining && member.health.down_for < view.round * START_ROUNDS;
+    if member.health.is_reachable || is_starting || !policy::is_replaceable(view, member) {
         return (member.role == Role::Joining).then(|| format!("member {member} votes once it has caught up"));
     }
     let next_step = match (view.grace_period(), policy::ready_spare(view)) {

@@ -135,6 +135,14 @@ fn status_says_what_a_repair_needs() {
 }
 
 #[test]
+fn admitted_member_gets_time_to_start_before_a_restart_is_advised() {
+    let mut view = with_dead(cluster(2, &[Role::Joining]), &[2]);
+    assert!(summarize(&view, true).waiting_for[0].contains("is unreachable; restart it"));
+    view.members[2].health.down_for = ROUND;
+    assert_eq!(summarize(&view, true).waiting_for, ["member m2 (2) votes once it has caught up"]);
+}
+
+#[test]
 fn member_that_replays_old_memberships_does_not_advise_a_forced_restart() {
     let view = View { local_id: 9, ..with_dead(cluster(3, &[]), &[1, 2]) };
     let waiting_for = summarize(&view, true).waiting_for.concat();
