@@ -35,6 +35,7 @@ class Plane:
         self.api = Api(self.api_port, TOKEN)
         self.running = {}
         self.more_flags = {}  # for the API server
+        self.store_flags = {}
         os.makedirs(folder, exist_ok=True)
         self.write("tokens.csv", f'{TOKEN},admin,admin,"system:masters"\n')
         self.write("kubeconfig", KUBECONFIG.format(port=self.api_port, token=TOKEN))
@@ -68,7 +69,7 @@ class Plane:
             "initial-cluster": ",".join(f"{one}=http://127.0.0.1:{port}" for one, (_, port) in self.members.items()),
             "watch-progress-notify-interval": "5s",  # as kubeadm sets it
             "log-level": "warn",
-        }
+        } | self.store_flags
         self.start(name, [os.environ[self.store.upper()]] + [f"--{flag}={value}" for flag, value in flags.items()])
 
     def leader(self):

@@ -20,6 +20,9 @@
 # keeps a control plane with 5,000 objects for an hour, changes two a second, says what the store takes meanwhile, and finds all at the end.
 #   --etcd        a second control plane on etcd, at the same time
 #
+#        tests/kubernetes/run.sh heal [--keep DIR]
+# wipes and restarts each of three --self-heal members in turn, under API writes.
+#
 # environment:
 #   KELSON     the binary (default target/release/kelson)
 #   KUBE_BIN   folder of the control plane's binaries (default ~/.cache/kelson-kube/bin, filled by build.sh)
@@ -47,7 +50,7 @@ for program in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ]; then
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ]; then
   scenario=$1
   shift
 fi
