@@ -43,6 +43,9 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on attempts of a chaos step while the cluster is unavailable.
 const CHAOS_ATTEMPTS_MAX: usize = 3;
+/// The limit on one clock skew: etcd's longest lease TTL. Slightly more would saturate the clock's
+/// 63 bits of nanoseconds, and leases would no longer expire.
+const SKEW_SECONDS_MAX: u64 = 9_000_000_000;
 
 const PATHS: &str = "GET /state and /leader; POST /kill, /stop, /restart, /pause and /resume with a member's \
                      number or a list, /skew with {\"member\":0,\"seconds\":60}, /partition with groups as \
@@ -267,6 +270,9 @@ impl Action {
                 let Skew { member, seconds } = parse_body(body, shape)?;
                 let offset = Duration::try_from_secs_f64(seconds)
                     .map_err(|_| HttpError::bad_request(invalid_body_message(shape)))?;
+                if offset.as_secs() > SKEW_SECONDS_MAX {
+                    return Err(HttpError::bad_request(format!("seconds must be at most {SKEW_SECONDS_MAX}")));
+                }
                 Ok(Self::Skew(member, offset))
             }
             "/partition" => parse_body(body, "groups of member numbers, such as [[0],[1,2]]").map(Self::Partition),
@@ -570,6 +576,7 @@ mod tests {
             ("/kill", "", "a member's number"),
             ("/kill", "-1", "a member's number"),
             ("/skew", r#"{"member":1,"seconds":-1}"#, "not negative"),
+            ("/skew", r#"{"member":1,"seconds":1e18}"#, "at most 9000000000"),
             ("/partition", "[0]", "[[0],[1,2]]"),
             ("/nothing", "", "POST /kill"),
         ] {
