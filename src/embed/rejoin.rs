@@ -27,7 +27,7 @@ pub(super) async fn free_last_quarantine(config: &Config) {
     let Some(data_dir) = config.data_dir.as_ref().filter(|_| self_heal::may_rejoin(config)) else { return };
     let dir = Lifecycle::new(disk(), data_dir, config.wal_dir.as_deref());
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir.free_last_quarantine()).await {
-        tracing::warn!(%error, "cannot delete the last quarantine directory");
+        tracing::warn!(%error, "cannot renumber the last quarantine directory");
     }
 }
 

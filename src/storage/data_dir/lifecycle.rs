@@ -15,6 +15,7 @@
 //! `member/damaged-N`, and its WAL directory is `damaged-N` inside the WAL directory.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,6 +28,8 @@ use super::{DataDir, Error, LOCK, LOST_AND_FOUND, MEMBER, Paths, ensure_dir, ide
 use crate::storage::fs::{self, Disk};
 
 const FILE: &str = "self-heal";
+/// Highest number that [`Lifecycle::free_last_quarantine`] assigns.
+const RENUMBERED_MAX: u32 = 1000;
 
 /// The progress of a data directory towards membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +96,7 @@ impl Lifecycle {
         let _locks = self.lock()?;
         let number = match self.stage()? {
             Some(Stage::Quarantining { number }) => number,
-            _ => self.free_quarantine()?,
+            _ => self.free_quarantine(1..=QUARANTINES_MAX)?,
         };
         write(&*self.disk, &self.paths, &Stage::Quarantining { number })?;
         let [data, wal] = self.quarantine_dirs(number);
@@ -103,24 +106,29 @@ impl Lifecycle {
         Ok([data, wal])
     }
 
-    /// Deletes the quarantine with the highest permitted number, if it exists. The caller must have
-    /// the data directory open, which locks it.
+    /// Renumbers the last quarantine that a repair may use, so that another repair can follow. It
+    /// is never deleted: it may hold an operator's files, or writes that the cluster dropped in a
+    /// restore. The caller must have the data directory open, which locks it.
     pub fn free_last_quarantine(&self) -> Result<(), Error> {
         let [data, wal] = self.quarantine_dirs(QUARANTINES_MAX);
         if kind(&*self.disk, &data)?.is_none() {
             return Ok(());
         }
-        tracing::warn!(dir = %data.display(), "deleting the last quarantine directory to allow another repair");
-        for dir in [wal, data] {
-            if kind(&*self.disk, &dir)?.is_some() {
-                super::remove_all(&*self.disk, &dir).map_err(io_error("remove", &dir))?;
+        let number = self.free_quarantine(QUARANTINES_MAX + 1..=RENUMBERED_MAX)?;
+        let [new_data, new_wal] = self.quarantine_dirs(number);
+        // The data moves last, so that the next start finishes an interrupted call.
+        for (from, to, parent) in [(&wal, &new_wal, &self.paths.wal), (&data, &new_data, &self.paths.member)] {
+            if kind(&*self.disk, from)?.is_some() {
+                self.disk.rename(from, to).map_err(io_error("rename", from))?;
+                self.disk.sync_dir(parent).map_err(io_error("sync", parent))?;
             }
         }
+        tracing::warn!(dir = %new_data.display(), "renumbered the last quarantine; delete old ones to free disk space");
         Ok(())
     }
 
-    fn free_quarantine(&self) -> Result<u32, Error> {
-        for number in 1..=QUARANTINES_MAX {
+    fn free_quarantine(&self, numbers: RangeInclusive<u32>) -> Result<u32, Error> {
+        for number in numbers {
             let [data, wal] = self.quarantine_dirs(number);
             if kind(&*self.disk, &data)?.is_none() && kind(&*self.disk, &wal)?.is_none() {
                 return Ok(number);
@@ -135,13 +143,14 @@ impl Lifecycle {
     }
 
     /// Durably moves the member's files from `dir` to `target`. The WAL directory itself stays,
-    /// because it may be a mount point.
+    /// because it may be a mount point. So does a data directory inside it.
     fn move_contents(&self, dir: &Path, target: &Path) -> Result<(), Error> {
         ensure_dir(&*self.disk, target)?;
         for name in list(&*self.disk, dir)? {
             let path = dir.join(&name);
             let stays = [FILE, LOCK, LOST_AND_FOUND].contains(&name.as_str())
                 || name.starts_with(QUARANTINE_PREFIX)
+                || self.paths.member.ancestors().any(|ancestor| is_same_dir(&path, ancestor))
                 || self.paths.wal.ancestors().any(|ancestor| is_same_dir(&path, ancestor));
             if !stays {
                 self.disk.rename(&path, &target.join(&name)).map_err(io_error("quarantine", &path))?;
@@ -240,6 +249,32 @@ mod tests {
             dir.quarantine().unwrap();
         }
         assert!(dir.quarantine().is_err(), "only a completed repair makes room");
+        assert!(data.join("member/identity").exists());
+    }
+
+    #[test]
+    fn freeing_the_last_quarantine_keeps_its_files() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = Lifecycle::new(Arc::new(RealDisk), root.path(), None);
+        for number in [QUARANTINES_MAX + 1, QUARANTINES_MAX + 2] {
+            for path in dir.quarantine_dirs(QUARANTINES_MAX) {
+                std::fs::create_dir_all(&path).unwrap();
+                std::fs::write(path.join("backup.db"), number.to_string()).unwrap();
+            }
+            dir.free_last_quarantine().unwrap();
+            for path in dir.quarantine_dirs(number) {
+                assert_eq!(std::fs::read_to_string(path.join("backup.db")).unwrap(), number.to_string());
+            }
+        }
+    }
+
+    #[test]
+    fn data_directory_inside_the_wal_directory_stays_in_place() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = Lifecycle::new(Arc::new(RealDisk), &root.path().join("data"), Some(root.path()));
+        dir.set_stage(&Stage::Joining).unwrap();
+        std::fs::write(root.path().join("data/member/identity"), "old").unwrap();
+        let [data, _] = dir.quarantine().unwrap();
         assert!(data.join("member/identity").exists());
     }
 }
