@@ -369,8 +369,10 @@ pub static HOSTILE: Plan = Plan {
         }),
     )
 };
-/// Clients that send expensive requests.
+/// Clients that send expensive requests. The election timeout is short, so that applying one of
+/// them outlasts it.
 pub static LONG_WORK: Plan = Plan {
+    arguments: &["--heartbeat-interval=20", "--election-timeout=200"],
     for_etcd: false,
     ..on_kelson_and_etcd(
         "long-work",
@@ -391,7 +393,7 @@ pub static UNREAD: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "unread",
-        Shape::Load(Load { seconds: 45, faults: &[(3000, Nemesis::Unread, Whom::Leader, 18_000)], ..LOAD }),
+        Shape::Load(Load { seconds: 90, faults: &[(3000, Nemesis::Unread, Whom::Leader, 40_000)], ..LOAD }),
     )
 };
 /// A disk that is full while a snapshot is due every second.
