@@ -204,7 +204,8 @@ impl ConfigBuilder {
     pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
         // etcd does not validate the value in a file.
         if !self.is_from_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
-            return Err(format!("expected one of {}", V2_DEPRECATIONS.join(", ")));
+            // etcd's end-to-end tests match the first part.
+            return Err(format!("invalid value {text:?}; expected one of {}", V2_DEPRECATIONS.join(", ")));
         }
         self.warn(
             "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, \

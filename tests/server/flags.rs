@@ -110,7 +110,7 @@ fn parse_errors_name_the_flag_and_exit_with_2() {
         (&["---name=a"], "bad flag syntax: ---name=a"),
         (
             &["--v2-deprecation=not-yet"],
-            "invalid value \"not-yet\" for flag -v2-deprecation: expected one of write-only",
+            "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"; expected one of write-only",
         ),
         (&["--cors=x"], "invalid value \"x\" for flag -cors: URL scheme must be http, https, unix, or unixs: x"),
         (&["--max-wals=-1"], "invalid value \"-1\" for flag -max-wals: expected an integer"),
