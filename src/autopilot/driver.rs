@@ -9,17 +9,16 @@ use futures_util::future::join_all;
 use super::client::is_unimplemented;
 use super::local::{self, Local, Settings};
 use super::policy::{self, Action, Cause};
+use super::reservation;
 use super::summary::{Status, summarize};
 use super::tracker::{FsyncLatency, Sample, Tracker};
 use super::view::{Member, Role, View};
 use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::LogId;
-use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::{ProbeRequest, ReportRequest};
 use crate::raft::membership::{Change, ChangeError, Incoming};
 use crate::raft::transport::{call_once, first_response_timeout, response_timeout};
 use crate::raft::{self, Node};
-use crate::state::Command;
 
 /// Rounds for which a new leader keeps its leadership.
 const TENURE_ROUNDS: u32 = 10;
@@ -138,7 +137,7 @@ async fn act(node: &Node, view: &View, base: LogId, action: Option<Action<'_>>) 
         Some(Action::ReplaceDead { dead, spare }) => replace_dead(node, base, dead, spare).await?,
         Some(Action::Transfer { to, cause }) => transfer(node, to, cause).await?,
         None => {
-            release_reservations(node, view).await?;
+            reservation::release_returned(node, view, base).await?;
             send_contacts(node, view).await;
         }
     }
@@ -146,10 +145,8 @@ async fn act(node: &Node, view: &View, base: LogId, action: Option<Action<'_>>) 
 }
 
 async fn replace_dead(node: &Node, base: LogId, dead: &Member, spare: &Member) -> Result<(), raft::Error> {
-    // See `local::reservations`. Committing this entry also proves a quorum without the dead member.
-    let attributes = node.store().members().into_iter().find(|member| member.id == dead.id).unwrap_or_default();
-    let reservation = pb::Member { id: dead.id, peer_ur_ls: dead.peer_urls.clone(), ..attributes };
-    node.propose_as_leader(Command::Publish(reservation)).await?;
+    // Committing the reservation also proves a quorum without the dead member.
+    reservation::create(node, dead).await?;
     if node.substitute(base, Some(dead.id), Incoming::Promoted(spare.id)).await?.is_some() {
         node.meter().metrics.autopilot.count(AutopilotAction::ReplaceDead);
         let reason = format!("{dead} was unreachable for {:.0?}", dead.health.down_for);
@@ -171,17 +168,6 @@ async fn transfer(node: &Node, to: &Member, cause: Cause) -> Result<(), ChangeEr
     tracing::info!(reason, "autopilot transfers leadership to {:x} in term {}", to.id, node.leadership().term);
     if node.change_as_leader(Change::MoveLeader(to.id)).await?.is_some() {
         node.meter().metrics.autopilot.count(action);
-    }
-    Ok(())
-}
-
-/// Ends the reservations of members that are back, so that an operator can remove them for good.
-async fn release_reservations(node: &Node, view: &View) -> Result<(), raft::Error> {
-    for reserved in local::reservations(node) {
-        let holder = view.members.iter().find(|member| member.has_any_url(&reserved.peer_ur_ls));
-        if holder.is_some_and(|holder| holder.id != reserved.id || holder.health.is_reachable) {
-            node.propose_as_leader(Command::Publish(pb::Member { peer_ur_ls: Vec::new(), ..reserved })).await?;
-        }
     }
     Ok(())
 }

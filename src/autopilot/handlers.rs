@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::admission::{self, Admission, Claim, Context};
 use super::client::{self, Refusal};
 use super::local::{self, Local};
+use super::reservation;
 use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::MemberInfo;
 use crate::proto::peer::{
@@ -78,7 +79,7 @@ async fn admit(node: &Node, request: &JoinRequest) -> Result<u64, Refusal> {
     let base = node.membership_id().ok_or_else(|| Refusal::temporary(CHANGE_IN_PROGRESS))?;
     let view = local::view(node);
     let context = Context {
-        replaced: local::reservations(node).into_iter().filter(|member| node.is_removed(member.id)).collect(),
+        replaced: reservation::list(node).into_iter().filter(|member| node.is_removed(member.id)).collect(),
         contacts: node.options().contacts.clone(),
         peers_have_certificates: state.settings.peers_have_certificates,
         max_learners: node.options().max_learners,

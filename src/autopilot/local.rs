@@ -10,7 +10,6 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::view::{Health, Member, Role, View};
 use crate::config::{Config, DEFAULT_REPLACE_DEAD_AFTER, Url};
-use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::ReportResponse;
 use crate::raft::Node;
 
@@ -173,12 +172,4 @@ pub(super) fn view(node: &Node) -> View {
 pub(super) fn has_responded(node: &Node, id: u64, period: Duration) -> bool {
     let peer = node.peers().get(id).filter(|peer| peer.connected_for().is_some());
     peer.and_then(|peer| peer.time_since_response()).is_some_and(|silence| silence < period)
-}
-
-/// Returns the published attributes of the members that may return as spares.
-///
-/// Attributes outlive their member, and members publish no peer URLs. The leader adds those before
-/// it replaces a member, which tells that removal from an operator's.
-pub(super) fn reservations(node: &Node) -> Vec<pb::Member> {
-    node.store().members().into_iter().filter(|member| !member.peer_ur_ls.is_empty()).collect()
 }

@@ -13,6 +13,7 @@ mod handlers;
 mod local;
 mod policy;
 mod promotion;
+mod reservation;
 mod summary;
 #[cfg(test)]
 mod tests;

@@ -307,6 +307,12 @@ impl Node {
         applied.membership.log_id().filter(|_| !is_joint(applied.membership.membership()))
     }
 
+    /// Returns true if the last membership entry in the log, committed or not, is at `id`.
+    pub(crate) async fn is_latest_membership(&self, id: LogId) -> Result<bool, error::Error> {
+        let latest = self.raft.with_raft_state(|state| *state.membership_state.effective().log_id());
+        Ok(latest.await.map_err(|error| error::Error::Fatal(error.to_string()))? == Some(id))
+    }
+
     /// Removes `outgoing` and brings in `incoming` in a single change, so that no leader ever finds
     /// one done without the other. The caller has validated the change against the membership at
     /// `base`; etcd's checks do not apply.

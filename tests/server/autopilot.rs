@@ -5,6 +5,8 @@ use std::time::Duration;
 use kelson::config::ClusterState;
 use kelson::internal::autopilot::{self, Role};
 use kelson::internal::raft::membership::Change;
+use kelson::internal::state::Command;
+use kelson::proto::etcdserverpb::Member;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::peer::JoinRequest;
 use kelson::{Config, Server};
@@ -67,6 +69,10 @@ async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
     until("one failure is tolerated", async || autopilot::status(servers[0].node()).failure_tolerance == 1).await;
     let read = KvClient::new(channel(&servers[2]).await).range(range("key", "")).await.unwrap();
     assert_eq!(read.into_inner().count, 1);
+
+    // A member that restarts during its replacement publishes its attributes after the reservation.
+    let attributes = Member { id: dead_id, name: configs[leader].name.clone(), ..Member::default() };
+    servers[0].node().propose(Command::Publish(attributes)).await.unwrap();
 
     let mut returned = Config { data_dir: Some(directory.path().join("returned")), ..configs.remove(leader) };
     returned.autopilot_mut().self_heal = true;
