@@ -188,10 +188,21 @@ impl Node {
                 self.peers.check_removal_applied().await;
             }
             if self.leadership().leader.is_none() && !self.peers.is_removal_confirmed() {
+                if self.is_awaiting_first_membership() {
+                    // Peers are otherwise discovered when they call, and none calls a removed member.
+                    self.query_member_lists(None).await;
+                }
                 // A peer that has no leader takes one election timeout to respond.
                 tokio::join!(self.peers.check_still_member(self.election_timeout() * 2), self.handshake_all());
             }
         }
+    }
+
+    /// Returns true if this member has joined a cluster but has applied no membership yet. A voter
+    /// that is only replaying its log does not count.
+    fn is_awaiting_first_membership(&self) -> bool {
+        let server = self.raft.server_metrics().borrow_watched().clone();
+        self.member_ids().is_empty() && server.membership_config.voter_ids().all(|id| id != self.identity.member_id)
     }
 
     /// Returns true if the latest membership in the log is a joint configuration that removes this

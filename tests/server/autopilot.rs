@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kelson::config::ClusterState;
+use kelson::config::{ClusterState, Url};
 use kelson::internal::autopilot::{self, Role};
 use kelson::internal::raft::membership::Change;
 use kelson::internal::state::Command;
@@ -13,6 +13,7 @@ use kelson::{Config, Server};
 use tonic::Request;
 
 use crate::common::members::{channel, configs, id, leader_at, shutdown, start};
+use crate::common::port::free_url;
 use crate::common::{PATIENCE, put, range, until};
 
 fn role(observer: &Server, id: u64) -> Option<Role> {
@@ -82,6 +83,31 @@ async fn spare_replaces_a_dead_leader_which_returns_as_the_spare() {
     until("it is the spare", async || role(&servers[0], new_id) == Some(Role::Spare)).await;
     let is_released = || servers[0].node().store().members().iter().all(|member| member.peer_ur_ls.is_empty());
     until("its reservation is released", async || is_released()).await;
+    shutdown(servers).await;
+}
+
+/// A spare may replace a member that is still joining, which must notice that in order to return.
+#[tokio::test]
+async fn member_that_no_peer_has_reached_learns_of_its_removal() {
+    let mut configs = configs(2);
+    // It does not listen at its advertised URL, so it receives nothing.
+    let listen_url = Url::parse(&free_url()).unwrap();
+    let address = ("127.0.0.1", listen_url.port().unwrap());
+    let joining = Config {
+        initial_cluster_state: ClusterState::Existing,
+        listen_peer_urls: vec![listen_url],
+        ..configs.pop().unwrap()
+    };
+    configs[0].initial_cluster.remove(&joining.name);
+    let servers = start(configs).await;
+    let add = Change::Add { peer_urls: peer_urls(&joining), is_learner: true };
+    let added = servers[0].node().change_membership(add).await.unwrap().added.unwrap();
+    let starting = tokio::spawn(Server::start(joining));
+    until("it has an ID and listens", async || tokio::net::TcpStream::connect(address).await.is_ok()).await;
+
+    servers[0].node().change_membership(Change::Remove(added.id)).await.unwrap();
+    let error = tokio::time::timeout(PATIENCE, starting).await.unwrap().unwrap().map(drop).unwrap_err();
+    assert!(error.to_string().contains("permanently removed"), "{error}");
     shutdown(servers).await;
 }
 

@@ -140,7 +140,7 @@ impl Node {
         if now >= *next_query {
             *next_query = now + MEMBER_QUERY_INTERVAL;
             // Spawn the query, so that it completes even if the sender cancels its request.
-            if let Err(error) = tokio::spawn(self.query_member_lists(id)).await {
+            if let Err(error) = tokio::spawn(self.query_member_lists(Some(id))).await {
                 tracing::warn!(%error, "member list query was aborted");
             }
         }
@@ -167,13 +167,16 @@ impl Node {
             && now >= *next_query
         {
             *next_query = now + MEMBER_QUERY_INTERVAL;
-            tokio::spawn(self.query_member_lists(id));
+            tokio::spawn(self.query_member_lists(Some(id)));
         }
     }
 
     /// Requests member lists from all known peers and configured contacts, and merges each response
     /// on arrival. `sender_id` has priority if the limit on unconfirmed peers is reached.
-    fn query_member_lists(&self, sender_id: u64) -> impl Future<Output = ()> + Send + 'static {
+    pub(in crate::raft) fn query_member_lists(
+        &self,
+        sender_id: Option<u64>,
+    ) -> impl Future<Output = ()> + Send + 'static {
         let (peers, identity, cluster_members) =
             (self.peers.clone(), self.identity.clone(), self.applier.cluster_members());
         let known = peers.all();
@@ -195,7 +198,7 @@ impl Node {
                 }
                 for member in response.members.into_iter().take(MEMBERS_PER_RESPONSE_MAX) {
                     if member.id != identity.member_id && !cluster_members.removed.contains(&member.id) {
-                        peers.add_discovered(member.id, member.peer_ur_ls, member.id == sender_id);
+                        peers.add_discovered(member.id, member.peer_ur_ls, Some(member.id) == sender_id);
                     }
                 }
             };
