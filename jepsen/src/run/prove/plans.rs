@@ -393,7 +393,7 @@ pub static UNREAD: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "unread",
-        Shape::Load(Load { seconds: 90, faults: &[(3000, Nemesis::Unread, Whom::Leader, 40_000)], ..LOAD }),
+        Shape::Load(Load { seconds: 60, faults: &[(3000, Nemesis::Unread, Whom::Leader, 56_000)], ..LOAD }),
     )
 };
 /// A disk that is full while a snapshot is due every second.
