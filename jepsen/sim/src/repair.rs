@@ -30,7 +30,7 @@ pub fn may_wipe(cluster: &Cluster, slot: usize) -> bool {
     let intact = slots_of(cluster, &voters).into_iter().filter(|other| *other != slot).count();
     // Wiped learners count too, because their promotion may be in flight.
     let wiped = cluster.slots.iter().filter(|other| other.number == slot || other.member_id().is_none()).count();
-    intact > voters.len() / 2 && wiped <= cluster.world.plan.members / 2
+    intact > voters.len() / 2 && intact > wiped && wiped <= cluster.world.plan.members / 2
 }
 
 /// Checks that every machine is a member again, that the initial number of them vote, and that the
