@@ -2,11 +2,13 @@
 //! same responses. It must also avoid proposing entries that older members cannot read.
 //!
 //! `tests/fixtures/record.py` builds the fixtures and lists the recorded requests at its end. The
-//! tests in this file cover release dbee5a8, and those in the submodules cover 816d222.
+//! tests in this file cover release dbee5a8, and those in the submodules cover [`RELEASES`]; see
+//! `tests/fixtures/README.md`.
 
 mod data;
 mod interface;
 mod rust_api;
+mod rust_api_a1a0f98;
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -26,11 +28,17 @@ use tonic::Code;
 use crate::common::{put_op, refusal, refused, then, txn_op, until};
 use crate::gateway::{Http, result};
 
+/// The releases that have a directory in `tests/fixtures`, oldest first.
+const RELEASES: [&str; 2] = ["816d222", "a1a0f98"];
 /// Fields that differ between runs.
 const OWN: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
 /// The tar format's block size.
 const BLOCK_BYTES: usize = 512;
 const PIECE_BYTES: usize = 64 << 10;
+
+fn recorded_file(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(release).join(name)
+}
 
 /// Returns the fixture archives of all releases.
 fn fixtures() -> Vec<PathBuf> {

@@ -1,30 +1,35 @@
-//! Data written by release 816d222: every key, revision, lease, user and role is served as that
+//! Data written by each release: every key, revision, lease, user and role is served as that
 //! release served it. `tests/fixtures/record_data.py` recorded the fixtures.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::{assert_embeds, compare, unpack};
+use super::{RELEASES, assert_embeds, compare, recorded_file, unpack};
 use crate::common::until;
+use crate::gateway::Http;
 use crate::port::free_url;
 use crate::stores::{KELSON, Member, spawn, text};
 
 const RECORDS: &str = "a/member/state/records";
 const CHECKPOINT: &str = "a/member/state/checkpoint";
+const LOG: &str = "a.log";
 const RESPONSES: &str = "responses.jsonl";
+/// The releases with embedded members, self-healing and a WAL watermark.
+const SINCE_A1A0F98: &[&str] = RELEASES.split_at(1).1;
 
 /// An unpacked fixture. It is the members' working directory, because their peer URLs are Unix
 /// sockets with relative paths.
 struct Fixture(tempfile::TempDir);
 
 impl Fixture {
-    fn unpack(name: &str) -> Self {
+    fn unpack(release: &str, name: &str) -> Self {
+        println!("{name} of {release}");
         let directory = tempfile::tempdir().unwrap();
-        unpack(&archive(name), directory.path());
+        unpack(&archive(release, name), directory.path());
         Self(directory)
     }
 
@@ -48,19 +53,26 @@ impl Fixture {
         assert!(output.status.success(), "{args:?}: {output:?}");
     }
 
-    /// Starts members with the flags that the release was given.
+    /// Spawns a member with the flags that the release was given.
+    fn spawn(&self, name: &str, initial: &[&str], flags: &[&str], stderr: Stdio) -> Member {
+        let cluster = initial.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
+        let (url, peer_url) = (free_url(), peer_url(name));
+        let mut command = self.command();
+        command.args(["--name", name, "--data-dir", name, "--initial-cluster", &cluster]);
+        command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
+        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        command.args(["--log-level=error", "--disk-reserve-bytes=-1"]).args(flags).stderr(stderr);
+        Member { child: spawn(&mut command), url, peer_url }
+    }
+
+    /// Spawns the single member `a`, which logs to the file [`LOG`].
+    fn spawn_logging(&self) -> Member {
+        self.spawn("a", &["a"], &["--log-level=info"], fs::File::create(self.path(LOG)).unwrap().into())
+    }
+
+    /// Starts a cluster's initial members and waits until they serve requests.
     async fn start(&self, names: &[&str], flags: &[&str]) -> Vec<Member> {
-        let cluster = names.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
-        let start = |name: &&str| {
-            let (url, peer_url) = (free_url(), peer_url(name));
-            let mut command = self.command();
-            command.args(["--name", name, "--data-dir", name, "--initial-cluster", &cluster]);
-            command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
-            command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-            command.args(["--log-level=error", "--disk-reserve-bytes=-1"]).args(flags);
-            Member { child: spawn(&mut command), url, peer_url }.answering()
-        };
-        join_all(names.iter().map(start)).await
+        join_all(names.iter().map(|name| self.spawn(name, names, flags, Stdio::inherit()).answering())).await
     }
 
     /// Compares the responses at the first start and after a kill, then checks that a new write
@@ -100,14 +112,22 @@ impl Fixture {
         self.run(&[command, &member].concat());
         let members = self.start(&["a"], &[]).await;
         // A restore creates a new cluster, with new ids.
-        let recorded = self.read(responses);
-        let lines: Vec<_> = recorded.lines().filter(|line| !line.contains("cluster/member/list")).collect();
-        compare(&members[0].url, &lines.join("\n"), &["cluster_id", "member_id"]).await;
+        compare(&members[0].url, &without_member_list(&self.read(responses)), &["cluster_id", "member_id"]).await;
     }
 }
 
-fn archive(name: &str) -> PathBuf {
-    format!("{}/tests/fixtures/816d222/{name}.tar.zst", env!("CARGO_MANIFEST_DIR")).into()
+fn archive(release: &str, name: &str) -> PathBuf {
+    recorded_file(release, &format!("{name}.tar.zst"))
+}
+
+/// Returns the name of a fixture's index image, if it was recorded to have one.
+fn image_name(release: &str, name: &str) -> Option<&'static str> {
+    match (release, name) {
+        ("816d222", "stopped") => Some("hibernated"),
+        ("816d222", "killed") => Some("still"),
+        (_, "stopped" | "killed") => Some("image"),
+        _ => None,
+    }
 }
 
 fn peer_url(name: &str) -> String {
@@ -117,6 +137,10 @@ fn peer_url(name: &str) -> String {
 fn ctl(member: &Member, args: &[&str]) -> String {
     let flags = ["ctl", "--endpoints", &member.url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
     text(KELSON, &[&flags, args].concat())
+}
+
+fn without_member_list(recorded: &str) -> String {
+    recorded.lines().filter(|line| !line.contains("cluster/member/list")).collect::<Vec<_>>().join("\n")
 }
 
 /// The revision of the last event in the watch that ends a recording.
@@ -141,10 +165,11 @@ fn quarantined(directory: &Path) -> Vec<PathBuf> {
 
 /// Opens a fixture intact, without the index image and blob files, and without the checkpoint, so
 /// that each of the formats has to be read.
-async fn assert_each_source_is_served(name: &str, image: Option<&str>, flags: &[&str]) {
+async fn assert_each_source_is_served(release: &str, name: &str, flags: &[&str]) {
+    let image = image_name(release, name);
     for lost in [None, Some(CHECKPOINT)].into_iter().chain(image.map(|_| Some(RECORDS))) {
         println!("{name}, without {lost:?}");
-        let fixture = Fixture::unpack(name);
+        let fixture = Fixture::unpack(release, name);
         if let Some(image) = image {
             fixture.assert_has_image_and_blob_files(image);
         }
@@ -158,79 +183,201 @@ async fn assert_each_source_is_served(name: &str, image: Option<&str>, flags: &[
 
 #[tokio::test]
 async fn a_stopped_member_opens_with_all_its_data() {
-    assert_each_source_is_served("stopped", Some("hibernated"), &[]).await;
+    for release in RELEASES {
+        assert_each_source_is_served(release, "stopped", &[]).await;
+    }
 }
 
 #[tokio::test]
 async fn a_killed_member_opens_with_all_its_data() {
-    assert_each_source_is_served("killed", Some("still"), &[]).await;
+    for release in RELEASES {
+        assert_each_source_is_served(release, "killed", &[]).await;
+    }
 }
 
 #[tokio::test]
 async fn an_encrypted_member_opens_with_all_its_data() {
-    assert_each_source_is_served("encrypted", None, &["--encryption-key-file=keys"]).await;
+    for release in RELEASES {
+        assert_each_source_is_served(release, "encrypted", &["--encryption-key-file=keys"]).await;
+    }
 }
 
 #[tokio::test]
 async fn an_embedded_member_opens_with_all_its_data() {
-    for name in ["stopped", "killed", "encrypted", "imported", "restored"] {
-        assert_embeds(&archive(name), "a", RESPONSES, name == "encrypted").await;
+    for release in RELEASES {
+        for name in ["stopped", "killed", "encrypted", "imported", "restored"] {
+            assert_embeds(&archive(release, name), "a", RESPONSES, name == "encrypted").await;
+        }
     }
 }
 
 /// One member was stopped, one was killed, and one lags.
 #[tokio::test]
 async fn three_members_open_with_all_their_data() {
-    Fixture::unpack("cluster").assert_served(&["a", "b", "c"], &[]).await;
+    for release in RELEASES {
+        Fixture::unpack(release, "cluster").assert_served(&["a", "b", "c"], &[]).await;
+    }
 }
 
 #[tokio::test]
 async fn a_member_with_a_wal_dir_opens_with_all_its_data() {
-    Fixture::unpack("wal-dir").assert_served(&["a"], &["--wal-dir=wal"]).await;
+    for release in RELEASES {
+        Fixture::unpack(release, "wal-dir").assert_served(&["a"], &["--wal-dir=wal"]).await;
+    }
 }
 
 /// etcd's files are still in the directory, and are older than kelson's.
 #[tokio::test]
 async fn a_member_imported_from_etcd_keeps_its_later_writes() {
-    for name in ["imported", "imported-restore"] {
-        for flags in [&[][..], &["--migrate-from-etcd"]] {
-            println!("{name}, with {flags:?}");
-            let fixture = Fixture::unpack(name);
-            assert!(fixture.path("a/member/snap/db").exists());
-            fixture.assert_served(&["a"], flags).await;
+    for release in RELEASES {
+        for name in ["imported", "imported-restore"] {
+            for flags in [&[][..], &["--migrate-from-etcd"]] {
+                println!("{name}, with {flags:?}");
+                let fixture = Fixture::unpack(release, name);
+                // The database is named `db` or `INDEX.snap.db`, depending on the release.
+                let mut files = fixture.path("a/member/snap").read_dir().unwrap();
+                assert!(files.any(|file| file.unwrap().file_name().to_str().unwrap().ends_with("db")));
+                fixture.assert_served(&["a"], flags).await;
+            }
         }
     }
 }
 
 #[tokio::test]
 async fn a_restored_member_that_never_started_opens_with_all_its_data() {
-    Fixture::unpack("restored").assert_served(&["a"], &[]).await;
+    for release in RELEASES {
+        Fixture::unpack(release, "restored").assert_served(&["a"], &[]).await;
+    }
 }
 
 #[tokio::test]
 async fn a_snapshot_file_restores_all_its_data() {
-    Fixture::unpack("restored").assert_restores(&["snapshot", "restore", "snapshot.db"], RESPONSES).await;
+    for release in RELEASES {
+        Fixture::unpack(release, "restored").assert_restores(&["snapshot", "restore", "snapshot.db"], RESPONSES).await;
+    }
 }
 
 #[tokio::test]
 async fn a_backup_restores_the_newest_and_an_earlier_revision() {
-    let fixture = Fixture::unpack("backup");
-    fixture.run(&["backup", "verify", "--from=backups"]);
-    fixture.assert_restores(&["restore", "--from=backups"], RESPONSES).await;
-    let earlier = last_revision(&fixture.read("earlier.jsonl")).to_string();
-    fixture.assert_restores(&["restore", "--from=backups", "--at", &earlier], "earlier.jsonl").await;
+    for release in RELEASES {
+        let fixture = Fixture::unpack(release, "backup");
+        fixture.run(&["backup", "verify", "--from=backups"]);
+        fixture.assert_restores(&["restore", "--from=backups"], RESPONSES).await;
+        let earlier = last_revision(&fixture.read("earlier.jsonl")).to_string();
+        fixture.assert_restores(&["restore", "--from=backups", "--at", &earlier], "earlier.jsonl").await;
+    }
 }
 
 #[tokio::test]
 async fn a_member_continues_its_backup() {
-    let fixture = Fixture::unpack("backup");
-    let flags = ["--backup-dir=backups", "--backup-log-interval=50ms"];
-    fixture.assert_served(&["a"], &flags).await;
-    let members = fixture.start(&["a"], &flags).await;
-    let written = (last_revision(&fixture.read(RESPONSES)) + 1).to_string();
-    let save = ["backup", "save", "continued.db", "--from=backups", "--at", &written];
-    until("the new write is in the backup", async || fixture.command().args(save).output().unwrap().status.success())
+    for release in RELEASES {
+        let fixture = Fixture::unpack(release, "backup");
+        let flags = ["--backup-dir=backups", "--backup-log-interval=50ms"];
+        fixture.assert_served(&["a"], &flags).await;
+        let members = fixture.start(&["a"], &flags).await;
+        let written = (last_revision(&fixture.read(RESPONSES)) + 1).to_string();
+        let save = ["backup", "save", "continued.db", "--from=backups", "--at", &written];
+        until("the new write is in the backup", async || {
+            fixture.command().args(save).output().unwrap().status.success()
+        })
         .await;
-    members.into_iter().for_each(Member::stop);
-    fixture.run(&["backup", "verify", "--from=backups"]);
+        members.into_iter().for_each(Member::stop);
+        fixture.run(&["backup", "verify", "--from=backups"]);
+    }
+}
+
+/// A member ignores an image that it cannot read, so the responses alone do not show that it can.
+/// `image.rs` covers the images of 816d222.
+#[tokio::test]
+async fn the_first_start_loads_the_index_image() {
+    for release in SINCE_A1A0F98 {
+        for name in ["stopped", "killed"] {
+            let fixture = Fixture::unpack(release, name);
+            let _member = fixture.spawn_logging();
+            until("the member is ready", async || fixture.read(LOG).contains("ready to serve client requests")).await;
+            assert!(fixture.read(LOG).contains(r#""from_image":true"#), "{}", fixture.read(LOG));
+        }
+    }
+}
+
+/// A member ignores a watermark that it cannot read, so only a failed start shows that it can.
+#[tokio::test]
+async fn the_watermark_exposes_an_older_copy_of_the_wal() {
+    for release in SINCE_A1A0F98 {
+        let fixture = Fixture::unpack(release, "stale-wal");
+        let mut member = fixture.spawn_logging();
+        until("the member exits", || std::future::ready(member.child.try_wait().unwrap().is_some())).await;
+        assert!(fixture.read(LOG).contains("an older copy"), "{}", fixture.read(LOG));
+        // No other file shows the loss.
+        fs::remove_file(fixture.path("a/member/state/wal-watermark")).unwrap();
+        fixture.start(&["a"], &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn the_directory_of_an_embedded_member_opens_in_the_library_and_the_binary() {
+    for release in SINCE_A1A0F98 {
+        for name in ["embedded-stopped", "embedded-killed"] {
+            assert_embeds(&archive(release, name), "a", RESPONSES, false).await;
+            let fixture = Fixture::unpack(release, name);
+            assert!(!fixture.path(CHECKPOINT).exists());
+            fixture.run(&["verify", "a"]);
+            fixture.assert_served(&["a"], &[]).await;
+        }
+    }
+}
+
+/// Returns the ID of the member `name`, if `observer` lists it as a learner.
+fn learner_id(observer: &Member, name: &str) -> Option<String> {
+    let list: Value = serde_json::from_str(&ctl(observer, &["member", "list", "-w=json"])).unwrap();
+    let member = list["members"].as_array().unwrap().iter().find(|member| member["name"] == name)?;
+    (member["isLearner"] == true).then(|| format!("{:x}", member["ID"].as_u64().unwrap()))
+}
+
+/// Waits until `observer` reports the member `name` as its one reachable spare.
+async fn await_spare(observer: &Member, name: &str) {
+    until(&format!("{name} is the spare"), async || {
+        let mut http = Http::to(&observer.url).await;
+        http.send("GET /metrics", &[], "").await;
+        let head = http.head().await;
+        http.body(&head).await.contains("\nkelson_autopilot_spares 1\n") && learner_id(observer, name).is_some()
+    })
+    .await;
+}
+
+/// `b` lost its WAL and rejoined, the spare `d` replaced `c`, and `e` is the new spare.
+#[tokio::test]
+async fn a_healed_cluster_keeps_its_data_and_its_spare_and_readmits_the_replaced_member() {
+    for release in SINCE_A1A0F98 {
+        let fixture = Fixture::unpack(release, "healed");
+        let (recorded, quarantines) = (fixture.read(RESPONSES), quarantined(fixture.0.path()));
+        assert!(quarantines.contains(&fixture.path("b/member/damaged-1")));
+        let spawn = |name: &str, flags: &[&str]| {
+            fixture.spawn(name, &["a", "b", "c"], &[&["--self-heal"], flags].concat(), Stdio::inherit())
+        };
+        let spare = spawn("e", &["--spare"]);
+        let voters = [spawn("a", &[]), spawn("b", &[]), spawn("d", &["--spare"])];
+        let voters = join_all(voters.map(Member::answering)).await;
+        await_spare(&voters[0], "e").await;
+        // A member that could not read its files would heal, but the member list would show a new ID.
+        for voter in &voters {
+            compare(&voter.url, &recorded, &["member_id"]).await;
+        }
+
+        // A learner rejects most of the recorded requests.
+        let id = learner_id(&voters[0], "e").unwrap();
+        let promote = ["ctl", "--endpoints", &voters[0].url, "--user=root:secret", "member", "promote", &id];
+        until("the spare is promoted", async || {
+            let output = fixture.command().args(promote).output().unwrap();
+            output.status.success() || learner_id(&voters[0], "e").is_none()
+        })
+        .await;
+        let promoted = spare.answering().await;
+        compare(&promoted.url, &without_member_list(&recorded), &["member_id"]).await;
+        assert_eq!(quarantined(fixture.0.path()).len(), quarantines.len());
+
+        // Without the release's record of the replacement, `c` would count as removed by an operator.
+        let _replaced = spawn("c", &[]);
+        await_spare(&voters[0], "c").await;
+    }
 }

@@ -1,5 +1,5 @@
-//! The subcommands, flags, HTTP routes and metric names of release 816d222 still exist.
-//! `tests/fixtures/record_interface.py` recorded the lists from that release's binary.
+//! The subcommands, flags, HTTP routes and metric names of every release still exist.
+//! `tests/fixtures/record_interface.py` recorded the lists from the releases' binaries.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,16 +11,22 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::{RELEASES, recorded_file};
 use crate::common::until;
 use crate::port::free_url;
 use crate::stores::{KELSON, text};
 
 /// A command on each line, followed by all its flags with a value of the right type.
-const COMMANDS: &str = include_str!("../../fixtures/816d222/commands.txt");
+const COMMANDS: &str = "commands.txt";
 /// `LISTENER METHOD PATH STATUS`
-const ROUTES: &str = include_str!("../../fixtures/816d222/routes.txt");
+const ROUTES: &str = "routes.txt";
 /// `LISTENER PATH NAME [TYPE]`, or `reference NAME TYPE LABEL...`
-const METRICS: &str = include_str!("../../fixtures/816d222/metrics.txt");
+const METRICS: &str = "metrics.txt";
+
+/// Joins a list of all releases. Each has only the lines that no earlier release has.
+fn recorded(list: &str) -> String {
+    RELEASES.map(|release| fs::read_to_string(recorded_file(release, list)).unwrap()).concat()
+}
 
 /// With `--help` last, a command parses its flags and does nothing else.
 fn help(args: &[&str]) -> Output {
@@ -29,7 +35,7 @@ fn help(args: &[&str]) -> Output {
 
 #[test]
 fn every_subcommand_accepts_all_its_flags() {
-    for line in COMMANDS.lines() {
+    for line in recorded(COMMANDS).lines() {
         let args: Vec<_> = line.split(' ').collect();
         let (command, flags) = args.split_at(args.partition_point(|word| !word.starts_with('-')));
         let output = help(&args);
@@ -154,12 +160,13 @@ async fn scrape(url: &str, path: &str) -> String {
 async fn every_route_responds_and_every_metric_is_exported() {
     let directory = tempfile::tempdir().unwrap();
     let servers = Servers::start(directory.path()).await;
-    for line in ROUTES.lines() {
+    for line in recorded(ROUTES).lines() {
         let [listener, method, path, status] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         await_status(&servers.urls[listener], method, path, status).await;
     }
+    let metrics = recorded(METRICS);
     let mut pages = BTreeMap::new();
-    for line in METRICS.lines().filter(|line| !line.starts_with("reference ")) {
+    for line in metrics.lines().filter(|line| !line.starts_with("reference ")) {
         let [listener, path, family] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let wanted = if family.contains(' ') { format!("# TYPE {family}\n") } else { format!("\n{family} ") };
         let url = &servers.urls[listener];
@@ -176,7 +183,7 @@ async fn every_route_responds_and_every_metric_is_exported() {
 #[test]
 fn every_metric_keeps_its_type_and_labels() {
     let page = include_str!("../../../docs/src/reference/metrics.md");
-    for line in METRICS.lines().filter_map(|line| line.strip_prefix("reference ")) {
+    for line in recorded(METRICS).lines().filter_map(|line| line.strip_prefix("reference ")) {
         let [name, kind, ref labels @ ..] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let start = format!("| `{name}` | {kind} | ");
         let row = page.lines().find_map(|row| row.strip_prefix(&start)).unwrap_or_else(|| panic!("no {kind} {name}"));
