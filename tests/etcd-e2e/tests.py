@@ -83,7 +83,9 @@ class Runner:
             log.seek(0)
             output = log.read().decode(errors="replace")
         if self.keep:
-            (self.keep / f"{suite}.{test}.log").write_text(output)
+            # Appends, so that a second attempt does not erase the failure of the first.
+            with open(self.keep / f"{suite}.{test}.log", "a") as kept:
+                kept.write(output)
         shutil.rmtree(directory, ignore_errors=True)
 
         results = {f"{suite}/{case}": result for result, case in RESULT.findall(output)}

@@ -3,10 +3,12 @@
 # which are installed into ${KELSON_STORES:-~/.cache/kelson-stores}. Each server listens on 127.0.0.1 and ends with the script.
 #
 #   cargo build && tests/stores/run.sh [s3] [az]
+#
+# KELSON names another binary. The arguments install_s3 and install_az only install the servers.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-kelson=$PWD/${KELSON:-target/debug/kelson}
+kelson=$(realpath -m "${KELSON:-target/debug/kelson}")
 cache=${KELSON_STORES:-$HOME/.cache/kelson-stores}
 scratch=$(mktemp -d)
 started=()
@@ -89,11 +91,15 @@ round_trip() {
     echo "ok: $url"
 }
 
-s3() {
+install_s3() {
     if [ ! -x "$cache/moto/bin/moto_server" ]; then
         python3 -m venv "$cache/moto"
         "$cache/moto/bin/pip" install --quiet 'moto[s3,server]==5.2.5'
     fi
+}
+
+s3() {
+    install_s3
     AWS_ENDPOINT_URL=http://127.0.0.1:$(port)
     export AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID=key AWS_SECRET_ACCESS_KEY=secret AWS_REGION=us-east-1
     "$cache/moto/bin/moto_server" --host 127.0.0.1 --port "${AWS_ENDPOINT_URL##*:}" >"$scratch/moto.log" 2>&1 &
@@ -102,10 +108,14 @@ s3() {
     round_trip s3://backups/of/kelson s3
 }
 
-az() {
+install_az() {
     if [ ! -x "$cache/node_modules/.bin/azurite-blob" ]; then
         npm install --silent --prefix "$cache" azurite@3
     fi
+}
+
+az() {
+    install_az
     AZURITE_BLOB_STORAGE_URL=http://127.0.0.1:$(port)
     AZURE_STORAGE_ACCOUNT_KEY=$(head -c 32 /dev/urandom | base64)
     export AZURITE_BLOB_STORAGE_URL AZURE_STORAGE_USE_EMULATOR=true
