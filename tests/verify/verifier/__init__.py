@@ -1,0 +1,1 @@
+"""The implementation of `tests/verify/run`. To add a suite, start in `catalog.py`."""

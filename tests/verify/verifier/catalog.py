@@ -1,0 +1,268 @@
+"""Every suite, in the order of a run: the most valuable first, and those with long builds last."""
+
+from . import formats, tools
+from .suite import Suite
+
+DISK_FAULTS = (tools.ROOT, tools.FUSE, tools.JEPSEN)
+CLUSTER_FAULTS = (*DISK_FAULTS, tools.NETWORK, tools.FAKETIME)
+CONTROL_PLANE = (tools.OPENSSL, tools.KUBERNETES)
+IMAGE_TOOLS = (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.CC, tools.IMAGE_PACKAGES)
+
+DIFFERENTIAL = 'KELSON_DIFFERENTIAL=1 KELSON_BIN="$KELSON" cargo test --test differential --'
+OPERATOR = 'jepsen operator --binary "$KELSON" --etcd "$PEERS" --keep'
+SIEGE = (
+    'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --no-etcd --directory "$TMPDIR" --results "$OUT"'
+)
+STORES = "tests/stores/run.sh s3 az"
+DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
+IMAGE = 'PACKAGES="$TOOLS/image-packages" packages/image/test.sh "$KELSON"'
+QUICK_SCENARIOS = (
+    "full-disk one-failed-sync all-syncs-fail one-failed-write read-only torn-tail truncated-segment flipped-bit "
+    "rotten-snapshot second-process restore-killed leftovers added-at-once last-term odd-requests empty-hash"
+)
+
+
+def jepsen(arguments: str) -> str:
+    return f'jepsen {arguments} --binary "$KELSON" --out "$OUT"'
+
+
+def kubernetes(arguments: str) -> str:
+    return f'tests/kubernetes/run.sh {arguments} --keep "$OUT"'
+
+
+def upgrade(commit: str, is_quick: bool) -> Suite:
+    command = f'tests/upgrade.py "$(tests/build-release {commit})" "$KELSON"'
+    return Suite(
+        f"upgrade-{commit}", "faults",
+        f"A cluster of release {commit} is upgraded one member at a time, and rolled back, under writes.",
+        formats.UPGRADE, (tools.release(commit),),
+        full=command,
+        quick=command if is_quick else None,
+    )
+
+
+SUITES = (
+    Suite(
+        "power-cuts", "faults",
+        "One member keeps every acknowledged write when unsynced pages are lost or torn.",
+        formats.POWER_CUTS, DISK_FAULTS,
+        full=jepsen("power-cut --cuts 200 --seed 1"),
+        quick=jepsen("power-cut --cuts 25 --seed 1"),
+        timeout_minutes=60,
+    ),
+    Suite(
+        "endurance", "faults",
+        "Three and five members stay consistent under kills, pauses, partitions, power cuts, wipes and membership "
+        "changes.",
+        formats.ENDURANCE, CLUSTER_FAULTS,
+        full=jepsen("suite endurance --self-heal --time 60m --members 3,3,5 --seed 1 --rate 200"),
+        quick=jepsen("suite endurance --self-heal --time 3m --members 3,5 --seed 1 --rate 200"),
+        timeout_minutes=90,
+    ),
+    upgrade("a1a0f98", is_quick=True),
+    Suite(
+        "differential", "compatibility",
+        "kelson and etcd give the same responses to random requests, except for "
+        "[known etcd bugs](../../tests/differential/allowed.rs).",
+        formats.DIFFERENTIAL, (tools.ETCD, tools.cargo_test("differential")),
+        full=f'for seed in $(seq 100); do {DIFFERENTIAL} --requests 20000 --seed "$seed"; done',
+        quick=f"{DIFFERENTIAL} --requests 10000 --seed 1",
+        timeout_minutes=480,
+    ),
+    Suite(
+        "kubernetes-cluster", "compatibility",
+        f"A [Kubernetes](../../tests/kubernetes/README.md) {tools.KUBERNETES_VERSION} control plane on three members "
+        "survives a killed leader.",
+        formats.COUNTED_CHECKS, CONTROL_PLANE,
+        full=kubernetes("--members 3 --quick"),
+        quick=kubernetes("--members 3 --quick --configmaps 1000 --pods 50"),
+    ),
+    Suite(
+        "clients", "compatibility",
+        "etcdctl and the Go, Python, Node and Rust [clients](../../tests/clients/README.md) work unchanged. "
+        "The short form omits Rust.",
+        formats.COUNTED_CHECKS, (tools.ETCD, tools.GO, tools.VENV, tools.NODE),
+        full="tests/clients/run.sh",
+        quick="tests/clients/run.sh etcdctl go aetcd etcd3 node",
+    ),
+    Suite(
+        "etcd-e2e", "compatibility",
+        "[etcd's end-to-end tests](../../tests/etcd-e2e/README.md) accept kelson as `etcd`, `etcdctl` and `etcdutl`, "
+        "except for [listed reasons](../../tests/etcd-e2e/expected.txt).",
+        formats.ETCD_TESTS, (tools.NETWORK, tools.NAMESPACES, tools.CURL, tools.ETCD_TESTS),
+        full='tests/etcd-e2e/run.sh --keep "$OUT"',
+        quick='tests/etcd-e2e/run.sh --keep "$OUT" TestCtlV3 TestCurlV3 TestKV TestTxn TestUser TestRole',
+        timeout_minutes=90,
+    ),
+    Suite(
+        "self-healing", "faults",
+        "Wiped and dead members are replaced, and the preferred member leads, under 200 writes a second.",
+        formats.REPAIR, CLUSTER_FAULTS,
+        full=jepsen("repair"),
+        quick=jepsen("repair --only wipe,spare,interrupted,priority --rounds 2"),
+        timeout_minutes=60,
+    ),
+    Suite(
+        "operator", "faults",
+        "After files are copied, moved, deleted or restored, a member serves every acknowledged write or refuses "
+        "to start.",
+        formats.OPERATOR, (tools.JEPSEN, tools.ETCD),
+        full=f"{OPERATOR} --seeds 0..2000",
+        quick=f"{OPERATOR} --seeds 0..48",
+        timeout_minutes=240,
+    ),
+    Suite(
+        "fault-scenarios", "faults",
+        "Members handle full disks, failed fsyncs, corrupt files and similar events.",
+        formats.SCENARIOS, DISK_FAULTS,
+        full=jepsen("faults"),
+        quick=jepsen("faults " + " ".join(f"--only {name}" for name in QUICK_SCENARIOS.split())),
+        timeout_minutes=60,
+    ),
+    Suite(
+        "power-cuts-large", "faults",
+        "Values in blob files survive power cuts as well.",
+        formats.POWER_CUTS, DISK_FAULTS,
+        full=jepsen("power-cut --workload large --cuts 200 --seed 5"),
+        quick=jepsen("power-cut --workload large --cuts 15 --seed 5"),
+        timeout_minutes=90,
+    ),
+    Suite(
+        "simulation", "faults",
+        "Raft, lease and watch invariants hold on a deterministic network, disk and clock.",
+        formats.SIMULATION, (tools.SIM,),
+        full='sim --seeds 1..2001 --jobs "$(nproc)"',
+        quick='sim --seeds 1..81 --jobs "$(nproc)"',
+        timeout_minutes=240,
+        from_source=True,
+    ),
+    Suite(
+        "simulation-healing", "faults",
+        "The invariants also hold under wipes, spares and priorities, and every repair completes.",
+        formats.SIMULATION, (tools.SIM,),
+        full='sim --seeds 1..2001 --self-heal --jobs "$(nproc)"',
+        quick='sim --seeds 1..21 --self-heal --jobs "$(nproc)"',
+        timeout_minutes=240,
+        from_source=True,
+    ),
+    Suite(
+        "object-stores", "deployment",
+        "Backups to third-party S3 and Azure servers (moto and Azurite) can be verified and restored.",
+        formats.CHECKS, (tools.CURL, tools.OBJECT_STORES),
+        full=STORES,
+        quick=STORES,
+    ),
+    Suite(
+        "abusive-clients", "faults",
+        "Expensive requests, unread responses, cancelled puts and idle connections do not starve other clients.",
+        formats.SIEGE, (tools.JEPSEN,),
+        full=SIEGE,
+        quick=f"{SIEGE} --only each --rounds 1 --seconds 1 --attacks read-txns,unread-lists,connections,cancels",
+        timeout_minutes=60,
+    ),
+    Suite(
+        "kubernetes-healing", "compatibility",
+        "The control plane keeps every object while its three members are wiped in turn.",
+        formats.KUBERNETES_HEAL, CONTROL_PLANE,
+        full=kubernetes("heal"),
+        quick=kubernetes("heal"),
+    ),
+    Suite(
+        "deploy", "deployment",
+        "The chart, units, alerts and dashboard are valid, and the [deployment guides](../../deploy/guides/README.md) "
+        "work.",
+        formats.CHECKS,
+        (tools.ETCD, tools.VENV, tools.OPENSSL, tools.SYSTEMD, tools.PROMTOOL, tools.KUSTOMIZE, tools.PATRONI),
+        full=DEPLOY,
+        quick=DEPLOY,
+    ),
+    Suite(
+        "image", "deployment",
+        "The container image is reproducible, and both of its tags serve requests.",
+        formats.CHECKS, IMAGE_TOOLS,
+        full=IMAGE,
+        quick=IMAGE,
+    ),
+    Suite(
+        "status-page", "deployment",
+        "No view of the status page has an empty panel, an overflow or a script error.",
+        formats.STATUS_PAGE, (tools.NODE, tools.CHROMIUM),
+        full='node tests/ui/pictures.mjs "$KELSON"',
+        quick='node tests/ui/pictures.mjs "$KELSON" --seconds 10',
+    ),
+    Suite(
+        "kubernetes-migration", "compatibility",
+        "The control plane migrates from etcd and back under load.",
+        formats.COUNTED_CHECKS, (*CONTROL_PLANE, tools.ETCD),
+        full=kubernetes("move"),
+        quick=kubernetes("move --quick --pods 10"),
+    ),
+    Suite(
+        "kubernetes", "compatibility",
+        "The control plane survives the kill of its only member, and its caches match the store.",
+        formats.COUNTED_CHECKS, CONTROL_PLANE,
+        full=kubernetes("--members 1"),
+    ),
+    Suite(
+        "kubernetes-soak", "compatibility",
+        "5,000 objects stay correct through an hour of updates.",
+        formats.KUBERNETES_SOAK, CONTROL_PLANE,
+        full=kubernetes("soak"),
+        timeout_minutes=90,
+    ),
+    Suite(
+        "envtest", "compatibility",
+        "controller-runtime's [envtest](../../tests/envtest/README.md) runs a real kube-apiserver on kelson.",
+        formats.ENVTEST, (tools.KUBERNETES, tools.ENVTEST),
+        full='KUBEBUILDER_ASSETS="$KUBE_BIN" go -C tests/envtest test -v -count 1 -run /kelson -rounds 3',
+    ),
+    Suite(
+        "leaks", "faults",
+        "Starting and stopping 1,000 members leaks no threads, descriptors or mappings.",
+        formats.CARGO_TEST, (tools.cargo_test("server"),),
+        full="KELSON_LEAK_MEMBERS=1000 cargo test --test server leaks::",
+        timeout_minutes=60,
+        from_source=True,
+    ),
+    Suite(
+        "fuzzing", "faults",
+        "The parsers withstand an hour of [fuzzing](#fuzzing), shared by all targets.",
+        formats.FUZZING, (tools.cargo_test("fuzz"),),
+        # member_directory runs only when it is named.
+        full="export KELSON_FUZZ_SEED=7; KELSON_FUZZ_SECONDS=3600 cargo test --test fuzz -- --show-output; "
+        "KELSON_FUZZ_SECONDS=300 cargo test --test fuzz member_directory -- --show-output",
+        timeout_minutes=120,
+        from_source=True,
+    ),
+    upgrade("816d222", is_quick=False),
+    Suite(
+        "known-bugs", "faults",
+        "The harness detects [planted bugs and known etcd bugs](../../jepsen/FOUND.md).",
+        formats.KNOWN_BUGS,
+        (*CLUSTER_FAULTS, tools.ETCD, tools.old_etcd("3.5.0"), tools.old_etcd("3.5.1"), tools.MUTANTS),
+        full='jepsen prove --bad --binary "$TARGET_DIR/mutants/debug/kelson" --out "$OUT" --etcd "$ETCD" '
+        '--etcd-3-5-0 "$TOOLS/etcd-3.5.0" --etcd-3-5-1 "$TOOLS/etcd-3.5.1"',
+        timeout_minutes=480,
+        from_source=True,
+    ),
+    Suite(
+        "kubernetes-latest", "compatibility",
+        "The `kubernetes` suite also passes with Kubernetes 1.37.2.",
+        formats.COUNTED_CHECKS, (tools.OPENSSL, tools.LATEST_KUBERNETES),
+        full="env -u KUBE_BIN " + kubernetes("--members 1"),
+    ),
+    Suite(
+        "testcontainers", "deployment",
+        "The image works in a private Docker engine, with Testcontainers for Go and Node and with jetcd's launcher.",
+        formats.TESTCONTAINERS, (*IMAGE_TOOLS, tools.DOCKER, tools.GO, tools.NODE, tools.MAVEN),
+        full='PACKAGES="$TOOLS/image-packages" packages/image/modules/test.sh "$KELSON"',
+        timeout_minutes=60,
+    ),
+    Suite(
+        "release-packages", "deployment",
+        "The [release binaries and packages](../../packages/release/README.md) install and run.",
+        formats.CHECKS, (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.QEMU, tools.GROFF, tools.RELEASE_PACKAGES),
+        full="packages/release/test.sh",
+        from_source=True,
+    ),
+)
