@@ -28,8 +28,8 @@ use crate::config::tls::Side;
 const READ_ATTEMPTS_MAX: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Threads that read files for handshakes.
-const READ_THREADS: usize = 2;
+/// Threads that read files for handshakes. A second one would only wait for the cache's lock.
+const READ_THREADS: usize = 1;
 const QUEUED_READS_MAX: usize = 4096;
 
 /// A file and the flag that names it.
@@ -129,7 +129,8 @@ pub struct Reloader<T> {
     provider: Arc<CryptoProvider>,
     build: BuildFn<T>,
     read_pool: Pool,
-    // Held while parsing. Handshakes lock it on the read pool, so it never blocks an async task.
+    // Held while reading and parsing, so that older contents never replace newer ones. Handshakes
+    // lock it on the read pool, so it never blocks an async task.
     cached: Mutex<Option<Cached<T>>>,
 }
 
@@ -192,8 +193,8 @@ impl<T: Send + Sync + 'static> Reloader<T> {
     }
 
     fn load(&self) -> Result<Arc<T>, Error> {
-        let contents = self.sources.read()?;
         let mut cached = self.cached.lock();
+        let contents = self.sources.read()?;
         if let Some(cached) = cached.as_ref().filter(|cached| cached.contents == contents) {
             return Ok(cached.value.clone());
         }

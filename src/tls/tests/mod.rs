@@ -4,6 +4,7 @@
 #[path = "../../../tests/common/authority.rs"]
 pub mod authority;
 mod key_files;
+mod reload;
 mod verifier;
 
 use std::io;
