@@ -18,6 +18,7 @@ mod strangers;
 use std::time::Duration;
 
 use common::*;
+use kelson::internal::base::tunable::test_size;
 use kelson::proto::etcdserverpb as pb;
 use kelson::testing::Cluster;
 use pb::cluster_client::ClusterClient;
@@ -549,7 +550,7 @@ async fn slow_txn_causes_no_election_and_blocks_no_reads() {
     let config = |config: &mut kelson::Config| config.max_txn_ops = 2_000;
     let cluster = Cluster::builder().timing(50, 1000).config(config).start().await.expect("a cluster starts");
     write(&cluster, 0, "a", "1").await;
-    for round in 0..150 {
+    for round in 0..test_size(50, 150) {
         let keys = (0..2_000).map(|n| put_op(&format!("k{round:03}{n:04}"), "v"));
         kv(&cluster, 0).txn(then(keys.collect())).await.expect("many puts");
     }

@@ -35,6 +35,11 @@ impl<T: Copy> Tunable<T> {
     }
 }
 
+/// Returns the size of a slow test: `long` if `KELSON_TEST_LONG` is set, and otherwise `short`.
+pub fn test_size<T>(short: T, long: T) -> T {
+    if std::env::var_os("KELSON_TEST_LONG").is_some() { long } else { short }
+}
+
 #[cfg(test)]
 const SCALE_VARIABLE: &str = "KELSON_TEST_SCALE";
 

@@ -110,8 +110,12 @@ impl Block {
 impl RecordBuf {
     /// Allocates `len` zeroed bytes on the heap and lets `write` fill them.
     pub(super) fn heap(len: usize, write: impl FnOnce(&mut [u8])) -> Self {
-        // Write directly into the final allocation, to avoid copying from a `Vec`.
-        let mut bytes = ThinArc::from_header_and_iter((), std::iter::repeat_n(0, len));
+        // Write directly into the final allocation, to avoid copying from a `Vec`. Unoptimised, the
+        // iterator would cost several calls per byte, which dominates tests with large values.
+        let mut bytes = match cfg!(debug_assertions) {
+            false => ThinArc::from_header_and_iter((), std::iter::repeat_n(0, len)),
+            true => ThinArc::from_header_and_slice((), &vec![0; len]),
+        };
         bytes.with_arc_mut(|bytes| {
             write(triomphe::Arc::get_mut(bytes).expect("a new allocation is not shared").slice_mut());
         });

@@ -17,6 +17,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use kelson::internal::base::tunable::test_size;
 use kelson::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -442,7 +443,7 @@ async fn kill_again_and_again(program: &Path) {
     for kill in 0..KILLS {
         let mut child = Command::new(KELSON).arg("migrate").args(args).stderr(Stdio::null()).spawn().unwrap();
         // Lifetimes increase, so early kills hit the snapshot phase and later ones the watch phase.
-        let until = written.load(Relaxed) + LONGER_PUTS * (kill + 1);
+        let until = written.load(Relaxed) + test_size(LONGER_PUTS / 6, LONGER_PUTS) * (kill + 1);
         while written.load(Relaxed) < until {
             tokio::time::sleep(LOOK_PAUSE).await;
         }
@@ -739,7 +740,7 @@ async fn stand_by(program: &Path) {
         reaches(last).await;
     }
     wire.is_cut.send(true).unwrap();
-    for number in 0..LAST_PUTS {
+    for number in 0..test_size(LAST_PUTS / 10, LAST_PUTS) {
         last = source.client().await.put(&format!("/cut/{number}"), b"off", 0).await;
     }
     wire.is_cut.send(false).unwrap();

@@ -1,5 +1,7 @@
 //! A short run of the operator nemesis. `jepsen operator` runs the full version.
 
+use kelson::internal::base::tunable::test_size;
+
 use crate::operator::report::Report;
 use crate::operator::{self, Action, Options};
 use crate::stores::KELSON;
@@ -17,7 +19,7 @@ fn run_each(members: usize, actions: &[Action], length: usize) {
 
 #[test]
 fn single_member_keeps_writes_or_refuses_start_after_operator_action() {
-    run_each(1, Action::ALL, 2);
+    run_each(1, Action::ALL, test_size(1, 2));
 }
 
 #[test]

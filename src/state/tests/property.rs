@@ -9,6 +9,7 @@ use proptest::test_runner::TestRunner;
 
 use super::model::{Model, ModelEvent, in_range, record};
 use super::*;
+use crate::base::tunable::test_size;
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
 /// prefixes of others, some contain zero bytes, and some are long.
@@ -526,7 +527,7 @@ fn generated_sequences_cover_every_packed_representation() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: test_size(100, 400), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn store_matches_the_model(ops in vec(any_op(), 1..160)) {

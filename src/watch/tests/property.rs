@@ -9,6 +9,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use prost::Message;
 
 use super::*;
+use crate::base::tunable::test_size;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 use crate::watch::range_index::KeyRange;
@@ -468,7 +469,7 @@ fn publish(hub: &Hub, unpublished: &mut Vec<Arc<EventBatch>>, fault: Fault) {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 512, failure_persistence: None, ..Config::default() })]
+    #![proptest_config(Config { cases: test_size(128, 512), failure_persistence: None, ..Config::default() })]
 
     #[test]
     fn events_are_delivered_once_in_order_and_atomically(actions in prop::collection::vec(action(), 1..160)) {
@@ -479,7 +480,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 2048, failure_persistence: None, ..Config::default() })]
+    #![proptest_config(Config { cases: test_size(512, 2048), failure_persistence: None, ..Config::default() })]
 
     #[test]
     fn mixed_synced_and_unsynced_watchers_miss_nothing(actions in watcher_bursts()) {
@@ -494,8 +495,10 @@ fn checker_detects_every_injected_fault() {
     use Fault::*;
     for fault in [LostInHistory, LostOnPublish, ReorderedOnPublish, NoPrevious, ProgressAhead, SilentCompaction] {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[7; 32]);
-        let mut runner =
-            TestRunner::new_with_rng(Config { cases: 200, failure_persistence: None, ..Config::default() }, rng);
+        let mut runner = TestRunner::new_with_rng(
+            Config { cases: 200, max_shrink_iters: 0, failure_persistence: None, ..Config::default() },
+            rng,
+        );
         let result = runner.run(&prop::collection::vec(action(), 100..160), |actions| {
             run(&actions, small_limits(), fault).map_err(TestCaseError::fail)
         });

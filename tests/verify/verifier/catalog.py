@@ -225,6 +225,14 @@ SUITES = (
         from_source=True,
     ),
     Suite(
+        "long-tests", "faults",
+        "The test suite passes with the long form of every slow test.",
+        formats.CARGO_TEST, (tools.ETCD, tools.cargo_test("server")),
+        full="KELSON_TEST_LONG=1 cargo test --no-fail-fast",
+        timeout_minutes=90,
+        from_source=True,
+    ),
+    Suite(
         "fuzzing", "faults",
         "The parsers withstand an hour of [fuzzing](#fuzzing), shared by all targets.",
         formats.FUZZING, (tools.cargo_test("fuzz"),),

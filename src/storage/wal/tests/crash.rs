@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::base::tunable::test_size;
 use crate::storage::fs::Faults;
 
 /// One operation in a test script.
@@ -256,8 +257,10 @@ fn script() -> Vec<Step> {
 fn check_all_crash_points(options: &WalOptions, stride: usize, crash_modes: &[(f64, u64)]) {
     for boundary in (0..).step_by(stride) {
         let mut reached = false;
-        for (keep, seeds) in crash_modes {
-            for seed in 0..*seeds {
+        // The short form tries every boundary too, but with half of the modes, in rotation.
+        let modes = crash_modes.iter().cycle().skip(boundary as usize / stride);
+        for (keep, seeds) in modes.take(test_size(crash_modes.len().div_ceil(2), crash_modes.len())) {
+            for seed in 0..test_size(1, *seeds) {
                 let seed = seed * 1_000 + boundary;
                 let faults = Faults { power_off_after: Some(boundary), ..Faults::default() };
                 match check_crash(&script(), options, faults, *keep, seed) {
