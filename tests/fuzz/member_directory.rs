@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use kelson::internal::base::member_scope::standalone;
+use kelson::internal::state::auth::Caller;
 use kelson::internal::state::{Command, HashKv};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
@@ -45,7 +46,9 @@ impl MemberDirectory {
                 server.node().propose(command).await.unwrap();
             }
             let put = pb::PutRequest { key: "last".into(), ..Default::default() };
-            server.node().propose(Command::Put(put)).await.unwrap().response.unwrap();
+            // The commands above have enabled authentication.
+            let put = Command::WithCaller(Box::new((Caller::Cluster, Command::Put(put))));
+            server.node().propose(put).await.unwrap().response.unwrap();
             assert!(server.node().storage().checkpoint.flush().await);
             let hash = server.node().store().hash_kv(0).unwrap();
             server.shutdown().await;
