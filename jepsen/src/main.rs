@@ -136,7 +136,7 @@ enum Command {
         /// Run only cases whose names start with one of these prefixes
         #[arg(long, value_delimiter = ',')]
         only: Vec<String>,
-        /// Path to kelson with mutants, from: cargo build --profile test --features mutants
+        /// Path to kelson with mutants, from: cargo build --features mutants
         /// --target-dir target/mutants
         #[arg(long)]
         binary: Option<PathBuf>,

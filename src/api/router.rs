@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt;
-use futures_util::future::Either;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -22,14 +21,10 @@ use crate::tls::Encrypted;
 /// A boxed response future, as tonic's generated services return.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
-/// A request handler, cloned for each connection.
-pub trait Handler: Clone + Send + Sync + 'static {
+/// A request handler, shared by a listener's connections.
+pub trait Handler: Send + Sync + 'static {
     /// Handles a request. `remote_addr` is `None` for a Unix socket.
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        remote_addr: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<Self>;
+    fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture;
 }
 
 /// Serves a listener's gRPC calls.
@@ -54,21 +49,17 @@ pub struct Router {
 }
 
 impl Handler for Router {
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        remote_addr: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<> {
+    fn call(&self, request: Request<Incoming>, remote_addr: Option<SocketAddr>) -> ResponseFuture {
         let is_h2c = request.version() == http::Version::HTTP_2 && request.extensions().get::<Encrypted>().is_none();
         match (is_grpc(&request), &self.services, &self.endpoints) {
-            (true, Some(services), _) => Either::Left(services.call(request, remote_addr)),
-            (false, Some(_), _) if is_h2c => Either::Right(std::future::ready(invalid_content_type(&request))),
+            (true, Some(services), _) => services.call(request, remote_addr),
+            (false, Some(_), _) if is_h2c => Box::pin(std::future::ready(invalid_content_type(&request))),
             (false, _, Some(endpoints)) if request.version() == http::Version::HTTP_2 => {
-                Either::Left(with_date(endpoints.call(path::decode_unreserved(request))))
+                with_date(endpoints.call(path::decode_unreserved(request)))
             }
-            (false, _, Some(endpoints)) => Either::Left(endpoints.call(path::decode_unreserved(request))),
-            (true, None, _) => Either::Right(std::future::ready(unknown_method(&request, false).into_http())),
-            (false, _, None) => Either::Right(std::future::ready(not_found())),
+            (false, _, Some(endpoints)) => endpoints.call(path::decode_unreserved(request)),
+            (true, None, _) => Box::pin(std::future::ready(unknown_method(&request, false).into_http())),
+            (false, _, None) => Box::pin(std::future::ready(not_found())),
         }
     }
 }

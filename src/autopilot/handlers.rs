@@ -6,6 +6,7 @@ use super::admission::{self, Admission, Claim, Context};
 use super::client::{self, Refusal};
 use super::local::{self, Local};
 use super::reservation;
+use crate::base::task;
 use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::MemberInfo;
 use crate::proto::peer::{
@@ -57,7 +58,7 @@ pub async fn handle_join(node: &Arc<Node>, request: JoinRequest) -> JoinResponse
     };
     let node = node.clone();
     // Spawn the change, so that it is logged and counted even if the sender disconnects.
-    let task = tokio::spawn(async move {
+    let task = task::spawn(async move {
         let (_slot, timeout) = (slot, client::join_timeout(&*node.peers().dial()));
         tokio::time::timeout(timeout, admit(&node, &request)).await
     });

@@ -11,8 +11,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
-
 use super::BackupStatus;
 use super::catalog::{BaseBackup, Catalog, Segment};
 use super::encrypted::is_missing_key;
@@ -21,6 +19,7 @@ use super::source::BackupSource;
 use super::store::BackupStore;
 use crate::backup::source::{TimeMark, has_commands};
 use crate::base::blocking;
+use crate::base::task::Task;
 use crate::config::Backup;
 use crate::raft::Node;
 use crate::storage::etcd_snapshot::SnapshotReader;
@@ -122,7 +121,7 @@ struct Uploader {
     segment_backoff: Backoff,
     base_backoff: Backoff,
     /// The base backup in progress.
-    base_task: Option<JoinHandle<io::Result<BaseBackup>>>,
+    base_task: Option<Task<io::Result<BaseBackup>>>,
 }
 
 impl Uploader {
@@ -235,7 +234,7 @@ impl Uploader {
     }
 
     async fn drive_base_backup(&mut self) {
-        if self.base_task.as_ref().is_some_and(JoinHandle::is_finished)
+        if self.base_task.as_ref().is_some_and(Task::is_finished)
             && let Some(base) = self.base_task.take()
         {
             match base.await.unwrap_or_else(|error| Err(io::Error::other(error))) {

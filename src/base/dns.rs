@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::io::{Error, ErrorKind, Result};
 
+use futures_util::future::BoxFuture;
 use hickory_resolver::Resolver;
 use hickory_resolver::config::{ResolverConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -31,10 +32,13 @@ pub struct Srv {
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] if the name has no records; otherwise the last server's failure.
-pub async fn srv(name: &str) -> Result<Vec<Srv>> {
-    // As in Go, a missing or unreadable file selects the defaults.
-    let (config, options) = configure(&std::fs::read(RESOLV_CONF).unwrap_or_default())?;
-    lookup(&config, &options, name).await
+// Boxed, so that the binary does not compile the resolver again.
+pub fn srv(name: &str) -> BoxFuture<'_, Result<Vec<Srv>>> {
+    Box::pin(async move {
+        // As in Go, a missing or unreadable file selects the defaults.
+        let (config, options) = configure(&std::fs::read(RESOLV_CONF).unwrap_or_default())?;
+        lookup(&config, &options, name).await
+    })
 }
 
 fn configure(resolv_conf: &[u8]) -> Result<(ResolverConfig, ResolverOpts)> {

@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::{io, thread};
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 
 /// The state of code outside any scope.
@@ -167,6 +168,8 @@ pub fn inherit<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
 /// # Errors
 /// Fails if the thread cannot be spawned.
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<thread::JoinHandle<()>> {
+    // Boxed, so that the code that starts a thread is compiled once.
+    let work: Box<dyn FnOnce() + Send> = Box::new(work);
     thread::Builder::new().name(name.to_owned()).spawn(inherit(move || supervise(work)))
 }
 
@@ -180,8 +183,7 @@ pub fn supervise<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Like [`supervise`], for a task on one of the member's runtimes.
-pub fn supervise_task<F: Future>(task: F) -> impl Future<Output = F::Output> {
-    let mut task = Box::pin(task);
+pub fn supervise_task<T>(mut task: BoxFuture<'static, T>) -> impl Future<Output = T> {
     poll_fn(move |context| supervise(|| task.as_mut().poll(context)))
 }
 

@@ -11,4 +11,5 @@ pub mod mmap;
 pub mod mutants;
 pub mod os;
 pub mod rounds;
+pub mod task;
 pub mod tunable;

@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 
 use super::recover::MemberStorage;
+use crate::base::task;
 use crate::bootstrap::Error;
 use crate::raft::Identity;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
@@ -52,7 +53,7 @@ pub async fn attach(identity: Identity, opened: &MemberStorage) -> Result<Identi
         }
         Some(first) => {
             let store = opened.store.clone();
-            let origin = tokio::task::spawn_blocking(move || Origin::compute(&store, first));
+            let origin = task::spawn_blocking(move || Origin::compute(&store, first));
             let origin = origin.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
             if stored.as_deref().and_then(Origin::from_file) != Some(origin) {
                 files.write(ORIGIN_FILE, origin.to_file()).await?;

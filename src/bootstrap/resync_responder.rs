@@ -7,14 +7,13 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use http::{Request, Response};
+use http::Request;
 use hyper::body::Incoming;
 use tonic::Status;
-use tonic::body::Body;
 use tonic::server::{Grpc, UnaryService};
 
 use super::startup_ports::{REQUEST_BYTES_MAX, StartupPorts};
-use crate::api::router::Handler;
+use crate::api::router::{Handler, ResponseFuture};
 use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::proto::{Codec, peer};
@@ -33,7 +32,7 @@ pub async fn serve_during(
     fetch: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
     let mut ports = StartupPorts::new(config, transports);
-    ports.listen_for_peers(&ConfirmService(fetcher.clone()))?;
+    ports.listen_for_peers(Arc::new(ConfirmService(fetcher.clone())))?;
     let fetched = fetch.await;
     fetched.and(ports.close().await)
 }
@@ -43,13 +42,9 @@ pub async fn serve_during(
 struct ConfirmService(Arc<ResyncClient>);
 
 impl Handler for ConfirmService {
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        _: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<> {
+    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
         let service = self.clone();
-        async move {
+        Box::pin(async move {
             match request.uri().path() {
                 "/kelson_peer.Peer/Confirm" => {
                     let mut grpc = Grpc::new(Codec::default()).max_decoding_message_size(REQUEST_BYTES_MAX);
@@ -59,7 +54,7 @@ impl Handler for ConfirmService {
                 "/kelson_peer.Peer/Talk" => Status::unimplemented("Talk").into_http(),
                 _ => resyncing_status().into_http(),
             }
-        }
+        })
     }
 }
 

@@ -52,7 +52,7 @@ impl<'a> StartupPorts<'a> {
     }
 
     /// Serves `handler` on the peer URLs.
-    pub(super) fn listen_for_peers(&mut self, handler: &impl Handler) -> Result<(), Error> {
+    pub(super) fn listen_for_peers(&mut self, handler: Arc<dyn Handler>) -> Result<(), Error> {
         let config = self.config;
         for url in &config.listen_peer_urls {
             let tls = self.transports.peer.clone().filter(|_| url.is_tls());
@@ -63,7 +63,7 @@ impl<'a> StartupPorts<'a> {
     }
 
     /// Serves `handler` on the client and metrics URLs, which may share ports.
-    pub(super) fn listen_for_clients(&mut self, handler: &impl Handler) -> Result<(), Error> {
+    pub(super) fn listen_for_clients(&mut self, handler: Arc<dyn Handler>) -> Result<(), Error> {
         let (config, mut urls) = (self.config, Vec::new());
         for url in config.listen_client_urls.iter().chain(&config.listen_client_http_urls) {
             urls.push((with_url_context(url, url.listen_address())?, url.is_tls()));
@@ -87,7 +87,12 @@ impl<'a> StartupPorts<'a> {
         Ok(())
     }
 
-    fn listen(&mut self, address: &Address, handler: impl Handler, options: listener::Options) -> Result<(), Error> {
+    fn listen(
+        &mut self,
+        address: &Address,
+        handler: Arc<dyn Handler>,
+        options: listener::Options,
+    ) -> Result<(), Error> {
         let bound = socket::bind(address, self.config.socket_reuse_port)?;
         let accept = listener::accept(bound, self.io_threads.clone(), handler, options, self.closed.subscribe());
         self.accept_tasks.spawn(accept);

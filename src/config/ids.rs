@@ -1,7 +1,7 @@
 //! Computes cluster and member IDs with etcd's algorithm, so that IDs known to tools and operators
 //! stay valid after a migration.
 
-use sha1::{Digest, Sha1};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::{Config, Url};
 
@@ -44,8 +44,8 @@ impl Config {
 }
 
 fn truncated_sha1(bytes: &[u8]) -> u64 {
-    let digest: [u8; 20] = Sha1::digest(bytes).into();
-    u64::from_be_bytes(digest[..8].try_into().expect("the slice is 8 bytes long"))
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
+    u64::from_be_bytes(hash.as_ref()[..8].try_into().expect("the slice is 8 bytes long"))
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{Error, Server};
 use crate::api::router::{GrpcHandler, ResponseFuture, Router};
+use crate::base::task;
 use crate::client::{ChannelPool, Client, Route};
 use crate::config::{AutoCompaction, Config};
 use crate::net::listener;
@@ -126,8 +127,8 @@ impl Server {
         let handler = Router { services: Some(services), endpoints: None };
         let (pipes, backlog) = mpsc::channel(BACKLOG_MAX);
         let draining = self.client_listeners.watch_closed();
-        let accept = listener::pipe::accept(backlog, self.io_threads.clone(), handler, options, draining);
-        self.client_listeners.add(self.raft.handle().spawn(accept));
+        let accept = listener::pipe::accept(backlog, self.io_threads.clone(), Arc::new(handler), options, draining);
+        self.client_listeners.add(task::spawn_on(self.raft.handle(), accept));
         self.client_listeners.pipes = Some(Arc::new(pipes));
     }
 }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch as channel;
-use tokio::task::JoinHandle;
 
 use super::in_process::Backlog;
 use super::lifecycle_log::{self, TrafficKind};
 use super::{Error, Server};
 use crate::api::probe::ListenerHandler;
 use crate::api::router::Router;
+use crate::base::task::{self, Task};
 use crate::config::tls::Side;
 use crate::config::{Address, Config, Url};
 use crate::metrics::Metrics;
@@ -35,14 +35,14 @@ const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Listeners {
     closed: channel::Sender<bool>,
     // Taken by `join`.
-    accept_tasks: Mutex<Vec<JoinHandle<()>>>,
+    accept_tasks: Mutex<Vec<Task<()>>>,
     /// The in-process listener. Only the client group has one.
     pub(super) pipes: Option<Arc<Backlog>>,
 }
 
 impl Listeners {
     /// Takes ownership of a listener's accept loop.
-    pub(super) fn add(&self, accept_task: JoinHandle<()>) {
+    pub(super) fn add(&self, accept_task: Task<()>) {
         self.accept_tasks.lock().push(accept_task);
     }
 
@@ -199,8 +199,8 @@ impl Server {
             // Accept off the Raft thread, so that a connection flood cannot stall Raft.
             Side::Peer => (&self.peer_listeners, self.io_threads.offload_handle()),
         };
-        let accept = listener::accept(bound, io_threads.clone(), handler, options, listeners.watch_closed());
-        let task = thread.spawn(async move {
+        let accept = listener::accept(bound, io_threads.clone(), Arc::new(handler), options, listeners.watch_closed());
+        let task = task::spawn_on(thread, async move {
             if let Err(error) = accept.await {
                 tracing::error!(%error, "listener failed");
             }

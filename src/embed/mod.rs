@@ -30,7 +30,7 @@ use crate::api::services::Services;
 use crate::autopilot;
 use crate::backup;
 use crate::base::clock::Clock;
-use crate::base::{blocking, member_scope, memory_budget, mmap};
+use crate::base::{blocking, member_scope, memory_budget, mmap, task};
 use crate::bootstrap::{
     self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, self_heal,
     wait_leader,
@@ -168,7 +168,7 @@ impl Server {
             file.verify_hash()?;
             restore::read(&file, &source)
         };
-        let read = tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?;
+        let read = task::spawn_blocking(read).await.map_err(io::Error::other)?;
         let (store, _) = read.map_err(|error| Error::Recovery(error.to_string()))?;
         Self::start_with(config, Overrides { store: Some(store), ..Overrides::default() }).await
     }
@@ -212,7 +212,7 @@ impl Server {
         // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, &clock)?;
         if needs_import {
-            let migrated = tokio::task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
+            let migrated = task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
         }
         let backups = backup::configured_store(&config).map_err(Error::Backup)?;
@@ -592,7 +592,7 @@ impl Server {
     /// Drops the server on a blocking thread, because dropping joins threads and waits for file
     /// writers.
     async fn teardown(self) {
-        if tokio::task::spawn_blocking(move || drop(self)).await.is_err() {
+        if task::spawn_blocking(move || drop(self)).await.is_err() {
             tracing::warn!("a thread panicked during shutdown");
         }
     }

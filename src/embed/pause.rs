@@ -8,6 +8,8 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+use crate::base::task;
+
 /// Keeps the threads blocked until it is dropped.
 pub struct PauseGuard(Arc<Gate>);
 
@@ -41,7 +43,7 @@ impl PauseGuard {
         for handle in handles {
             let (blocked_sender, blocked) = oneshot::channel();
             let gate = gate.clone();
-            drop(handle.spawn(async move {
+            drop(task::spawn_on(handle, async move {
                 if blocked_sender.send(()).is_ok() {
                     gate.wait(timeout);
                 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Error, Overrides, PeerDial, Server, random_session_id};
 use crate::base::clock::Clock;
+use crate::base::task;
 use crate::bootstrap::self_heal::{self, Applicant};
 use crate::bootstrap::{self, identity};
 use crate::config::Config;
@@ -26,7 +27,7 @@ pub(super) fn resume(config: &Config) -> Result<(), bootstrap::Error> {
 pub(super) async fn free_last_quarantine(config: &Config) {
     let Some(data_dir) = config.data_dir.as_ref().filter(|_| self_heal::may_rejoin(config)) else { return };
     let dir = Lifecycle::new(disk(), data_dir, config.wal_dir.as_deref());
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir.free_last_quarantine()).await {
+    if let Ok(Err(error)) = task::spawn_blocking(move || dir.free_last_quarantine()).await {
         tracing::warn!(%error, "cannot renumber the last quarantine directory");
     }
 }

@@ -6,6 +6,7 @@ use futures_util::FutureExt;
 use tokio::sync::watch as channel;
 
 use super::Server;
+use crate::base::task;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::{self, Node};
 
@@ -82,7 +83,7 @@ impl Server {
         let (node, publisher, mut closed) =
             (self.node.clone(), Publisher(sender), self.client_listeners.watch_closed());
         // The task ends with its last receiver or with the member.
-        drop(self.raft.handle().spawn(async move {
+        drop(task::spawn_on(self.raft.handle(), async move {
             loop {
                 tokio::select! {
                     _ = tokio::time::timeout(POLL_INTERVAL, leadership.changed()) => {}

@@ -15,8 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
-
+use crate::base::task::Task;
 use crate::persist::{Storage, snapshot};
 use crate::storage::encryption::{self, Cipher};
 
@@ -30,7 +29,7 @@ pub(super) struct KeyRotation {
     /// Time of the next key provider poll.
     next_poll: Duration,
     /// The poll in flight. It is not awaited until it has finished, because a KMS can be slow.
-    poll_task: Option<JoinHandle<Result<bool, encryption::Error>>>,
+    poll_task: Option<Task<Result<bool, encryption::Error>>>,
     /// The stale data at the last check. `None` before the first check.
     stale: Option<StaleData>,
     /// True if a rotation has started and its completion has not been logged yet.
@@ -63,7 +62,7 @@ impl KeyRotation {
 
     /// Collects the result of the last key provider poll, and starts another one if it is due.
     async fn poll_key_provider(&mut self, cipher: &Cipher, now: Duration) {
-        if self.poll_task.as_ref().is_some_and(JoinHandle::is_finished)
+        if self.poll_task.as_ref().is_some_and(Task::is_finished)
             && let Some(task) = self.poll_task.take()
         {
             let result = task.await.map_err(|error| error.to_string());

@@ -14,6 +14,7 @@ use std::task::Poll;
 use std::thread::JoinHandle;
 
 use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, FutureExt};
 use hyper::rt::Executor;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch as channel};
@@ -23,6 +24,7 @@ use crate::api::grpc::peer::PeerAuthFlag;
 use crate::base::blocking::{BACKGROUND_NICE, init_blocking_thread, lower_priority};
 use crate::base::clock::Clock;
 use crate::base::member_scope;
+use crate::base::task;
 
 /// Connections that a listener accepts per thread before it waits for them to be served.
 pub const ACCEPT_BATCH: usize = 32;
@@ -72,21 +74,16 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnExecutor {
     fn execute(&self, future: F) {
         match self {
             Self::Client(queue) => queue.spawn(future),
-            Self::Peer { runtime, auth, .. } if auth.is_member() => drop(runtime.spawn(future)),
+            Self::Peer { runtime, auth, .. } if auth.is_member() => drop(runtime.spawn(future.boxed())),
             Self::Peer { runtime, queue, auth } => {
-                queue.spawn(run_until_authenticated(future, runtime.clone(), auth.clone()))
+                queue.spawn(run_until_authenticated(future.boxed(), runtime.clone(), auth.clone()))
             }
         }
     }
 }
 
 /// Polls `future` until its connection is authenticated, then moves it to `runtime`.
-async fn run_until_authenticated(
-    future: impl Future<Output = ()> + Send + 'static,
-    runtime: Handle,
-    auth: PeerAuthFlag,
-) {
-    let mut future = Box::pin(future);
+async fn run_until_authenticated(mut future: BoxFuture<'static, ()>, runtime: Handle, auth: PeerAuthFlag) {
     let is_finished = std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(()) => Poll::Ready(true),
         Poll::Pending if auth.is_member() => Poll::Ready(false),
@@ -143,7 +140,7 @@ impl RuntimeThread {
     /// # Errors
     /// Fails if the runtime has stopped or the future panicked.
     pub async fn run<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
-        self.handle.spawn(future).await.map_err(io::Error::other)
+        task::spawn_on(&self.handle, future).await.map_err(io::Error::other)
     }
 }
 
@@ -184,7 +181,7 @@ impl IoThreads {
             handles.push(raft.clone());
         }
         let offload = RuntimeThread::start("io-offload")?;
-        drop(offload.handle().spawn(async { lower_priority(BACKGROUND_NICE) }));
+        drop(task::spawn_on(offload.handle(), async { lower_priority(BACKGROUND_NICE) }));
         let schedulers = handles.iter().map(|handle| Scheduler::start(handle, offload.handle(), clock)).collect();
         let (next, open_count) = (AtomicUsize::new(0), channel::channel(0).0);
         Ok(Self { dedicated, handles, offload: Some(offload), schedulers, serves_peers: false, next, open_count })

@@ -1,4 +1,4 @@
-//! Wire types: the code that `tests/generated.rs` generates from `proto/`, plus hand-written
+//! Wire types: the code that `proto/generator/` generates from `proto/`, plus hand-written
 //! replacements for `mvccpb.KeyValue` ([`Record`]) and for transaction operations ([`txn`]).
 //!
 //! This module only encodes and decodes; `api::grpc` interprets the fields. Any higher layer may

@@ -38,11 +38,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch as channel;
-use tokio::task::JoinHandle;
 
 use crate::base::clock::Clock;
 use crate::base::member_scope;
 use crate::base::mutants::{Mutant, planted, triggers_once_in};
+use crate::base::task::{self, Task};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::checkpoint::Checkpoint;
@@ -254,7 +254,7 @@ pub struct Node {
     transfer_seen_at: parking_lot::Mutex<Option<Duration>>,
     /// The state of `autopilot`, whose type belongs to a higher layer.
     pub(crate) autopilot: OnceLock<Box<dyn Any + Send + Sync>>,
-    tasks: parking_lot::Mutex<Vec<JoinHandle<()>>>,
+    tasks: parking_lot::Mutex<Vec<Task<()>>>,
 }
 
 impl Node {
@@ -384,7 +384,7 @@ impl Node {
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
     /// before the checkpoint closes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().push(tokio::spawn(member_scope::supervise_task(task)));
+        self.tasks.lock().push(task::spawn(member_scope::supervise_task(Box::pin(task))));
     }
 
     /// Measures the round-trip time to each peer. Probes also keep followers connected to each

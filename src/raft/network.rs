@@ -26,7 +26,6 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, Sleep};
 use tokio_stream::wrappers::{IntervalStream, ReceiverStream};
 use tonic::Code;
@@ -34,6 +33,7 @@ use tonic::Code;
 use super::transport::lazy_replication::{LAZY_DELAY, StreamTracker};
 use crate::base::blocking::DeferredDrop;
 use crate::base::memory_budget;
+use crate::base::task::{self, Task};
 use crate::persist::raft_types::{LogId, MemberInfo, TypeConfig, Vote};
 use crate::persist::snapshot::SnapshotFile;
 use crate::proto::peer;
@@ -257,7 +257,7 @@ async fn heartbeat(
     let last = codec::last_log_id(&request);
     peer.record_heartbeat(started);
     let (target, mut responses) = (peer.clone(), peer.heartbeat_ack.subscribe());
-    let call = tokio::spawn(async move {
+    let call = task::spawn(async move {
         let response = target.call_control(target.heartbeat_timeout(), &request).await.map_err(to_rpc_error)?;
         target.record_round_trip(started);
         let result = baseline.check(&target, validate_response(&target, response, last)?)?;
@@ -673,12 +673,12 @@ fn snapshot_timeout(bytes: u64) -> Duration {
 /// Streams a file at the snapshot rate limit. Returns the reader task and the chunks.
 pub(crate) fn stream_file(
     file: Arc<dyn File>,
-) -> (JoinHandle<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
+) -> (Task<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     #[cfg(not(feature = "simulation"))]
-    let reader = tokio::task::spawn_blocking(move || read_chunks(&*file, &sender));
+    let reader = task::spawn_blocking(move || read_chunks(&*file, &sender));
     #[cfg(feature = "simulation")]
-    let reader = tokio::spawn(async move { read_chunks(&*file, &sender).await });
+    let reader = task::spawn(async move { read_chunks(&*file, &sender).await });
     (reader, throttled(ReceiverStream::new(chunks)))
 }
 

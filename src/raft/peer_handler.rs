@@ -20,6 +20,7 @@ use super::transport::commit_notify::ClientActivity;
 use super::{Leadership, Node};
 use crate::base::blocking::DeferredDrop;
 use crate::base::mutants::{Mutant, planted};
+use crate::base::task;
 use crate::persist::raft_types::{LogId, Proposal, TypeConfig, Vote};
 use crate::persist::snapshot::Snapshot;
 use crate::proto::peer;
@@ -110,7 +111,7 @@ impl Node {
 
     fn stream_append(
         &self,
-        requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+        requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
         let (contact_ms, clock, hub) =
             (self.leader_contact_ms.clone(), self.meter().clock.clone(), self.applier.hub.clone());
@@ -142,7 +143,7 @@ impl Node {
         let request: AppendEntriesRequest<TypeConfig> = codec::decode_append(request)?;
         self.divergence_guard.check_append(&request).map_err(Rejection::from)?;
         let (vote, previous, is_heartbeat) = (request.vote, request.prev_log_id, request.entries.is_empty());
-        let mut results = Box::pin(self.raft.stream_append(Box::pin(futures_util::stream::iter([request]))));
+        let mut results = Box::pin(self.raft.stream_append(futures_util::stream::iter([request]).boxed()));
         // Stay well below the heartbeat interval, which is how long the leader waits.
         let disk_wait = Duration::from_millis(self.options.heartbeat_interval_ms) / 4;
         let mut result = tokio::time::timeout(disk_wait, results.next()).await.ok();
@@ -281,7 +282,7 @@ impl Node {
         );
         // Spawn the install, so that it survives the sender's timeout. Otherwise a large snapshot
         // would be resent forever.
-        let vote = tokio::spawn(self.install_received(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
+        let vote = task::spawn(self.install_received(snapshot, vote)).await.map_err(|_| Error::Stopped)??;
         if let Some(transfer) = transfer {
             transfer.succeeded(self.meter().since(started).as_secs_f64());
         }

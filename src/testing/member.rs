@@ -15,6 +15,7 @@ use super::port::Port;
 use super::{Error, State};
 use crate::api::faults::{ClusterFaults, Faults};
 use crate::base::clock::Clock;
+use crate::base::task;
 use crate::client::{ChannelPool, Client, Route};
 use crate::config::{ClusterState, Config, Url};
 use crate::embed::{MemoryDisk, Overrides, PauseGuard, Server};
@@ -263,7 +264,7 @@ impl Member {
     pub(super) fn state(&self) -> Option<impl Future<Output = Option<State>> + use<>> {
         let store = self.server.as_ref()?.node().store().clone();
         Some(async move {
-            let hashed = tokio::task::spawn_blocking(move || store.hash_kv(0)).await.ok()?.ok()?;
+            let hashed = task::spawn_blocking(move || store.hash_kv(0)).await.ok()?.ok()?;
             Some(State { revision: hashed.revision, hash: hashed.hash })
         })
     }
@@ -340,5 +341,5 @@ fn url(scheme: &str, port: u16) -> Url {
 
 /// Runs `work` on a blocking thread, because stopping a member joins threads.
 async fn run_blocking(work: impl FnOnce() + Send + 'static) {
-    tokio::task::spawn_blocking(work).await.expect("the member's threads stop without panicking");
+    task::spawn_blocking(work).await.expect("the member's threads stop without panicking");
 }

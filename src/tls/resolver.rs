@@ -15,7 +15,8 @@ use hickory_resolver::proto::op::{DnsRequestOptions, Query};
 use hickory_resolver::proto::rr::{RData, RecordType};
 use hickory_resolver::system_conf::read_system_conf;
 use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
-use tokio::task::spawn_blocking;
+
+use crate::base::task::spawn_blocking;
 
 const HOSTS_FILE: &str = "/etc/hosts";
 

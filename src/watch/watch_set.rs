@@ -11,6 +11,7 @@ use super::group::{Group, Inbox};
 use super::hub::Hub;
 use super::range_index::KeyRange;
 use super::watcher::{Watcher, Watchers};
+use crate::base::task;
 
 /// A stream's subscription to a group, with the stream's watchers on that key range.
 #[derive(Debug)]
@@ -225,7 +226,7 @@ impl Drop for WatchSet {
         let count = subscriptions.len();
         let mut remaining = subscriptions.into_iter().map(|(_, subscription)| (subscription.group, subscription.slot));
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) if count > LEAVE_BATCH_SIZE => drop(runtime.spawn(async move {
+            Ok(runtime) if count > LEAVE_BATCH_SIZE => drop(task::spawn_on(&runtime, async move {
                 loop {
                     let batch: Vec<_> = remaining.by_ref().take(LEAVE_BATCH_SIZE).collect();
                     if batch.is_empty() {

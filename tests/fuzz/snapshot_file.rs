@@ -14,7 +14,7 @@ use kelson::internal::state::Store;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::{Disk, RealDisk};
 use kelson::restore::{Source, restore};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use tempfile::TempDir;
 
 use super::commands::every_kind;
@@ -214,6 +214,6 @@ fn mend_metas(file: &mut [u8]) {
 fn mend_hash(file: &mut Vec<u8>) {
     let len = file.len().saturating_sub(HASH_BYTES).next_multiple_of(512);
     file.resize(len, 0);
-    let hash = Sha256::digest(&*file);
-    file.extend_from_slice(&hash);
+    let hash = digest(&SHA256, file);
+    file.extend_from_slice(hash.as_ref());
 }

@@ -1,7 +1,7 @@
 //! Tests of the Maintenance and health services over gRPC.
 
 use kelson::proto::etcdserverpb as pb;
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -150,7 +150,7 @@ async fn snapshot_stream_ends_with_sha256() {
     assert!(remaining.is_sorted_by(|a, b| a >= b) && remaining.ends_with(&[0, 0]), "{remaining:?}");
     let (image, checksum) = file.split_at(file.len() - 32);
     assert_eq!(image.len() % 512, 0);
-    assert_eq!(Sha256::digest(image).as_slice(), checksum);
+    assert_eq!(digest(&SHA256, image).as_ref(), checksum);
 }
 
 #[tokio::test]

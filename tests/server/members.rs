@@ -7,8 +7,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use kelson::proto::etcdserverpb as pb;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use rustix::process::Signal;
-use sha1::{Digest, Sha1};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
@@ -21,7 +21,7 @@ use crate::processes::{KELSON, Member, initial_cluster, leader, skip, start_thre
 use crate::{common, processes};
 
 fn first_eight_bytes(bytes: &[u8]) -> u64 {
-    u64::from_be_bytes(Sha1::digest(bytes)[..8].try_into().unwrap())
+    u64::from_be_bytes(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref()[..8].try_into().unwrap())
 }
 
 #[tokio::test]

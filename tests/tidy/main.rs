@@ -11,6 +11,7 @@ mod paths;
 mod portability;
 mod source;
 mod vocabulary;
+mod workspaces;
 
 /// Fails with all findings at once.
 #[track_caller]

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::authn::password::PasswordHasher;
 use super::authn::{Authenticator, Credentials};
+use super::service_impl::service_impl;
 use super::{Error, Limits, header, validate};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
@@ -117,177 +118,179 @@ impl Auth {
     }
 }
 
-#[tonic::async_trait]
-impl pb::auth_server::Auth for Auth {
-    async fn auth_enable(
-        &self,
-        request: Request<pb::AuthEnableRequest>,
-    ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::Enable).await?;
-        Ok(Response::new(pb::AuthEnableResponse { header }))
-    }
+service_impl!(
+    /// The RPCs of `etcdserverpb.Auth`.
+    impl pb::auth_server::Auth for Auth {
+        async fn auth_enable(
+            &self,
+            request: Request<pb::AuthEnableRequest>,
+        ) -> Result<Response<pb::AuthEnableResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::Enable).await?;
+            Ok(Response::new(pb::AuthEnableResponse { header }))
+        }
 
-    async fn auth_disable(
-        &self,
-        request: Request<pb::AuthDisableRequest>,
-    ) -> Result<Response<pb::AuthDisableResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::Disable).await?;
-        Ok(Response::new(pb::AuthDisableResponse { header }))
-    }
+        async fn auth_disable(
+            &self,
+            request: Request<pb::AuthDisableRequest>,
+        ) -> Result<Response<pb::AuthDisableResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::Disable).await?;
+            Ok(Response::new(pb::AuthDisableResponse { header }))
+        }
 
-    async fn user_delete(
-        &self,
-        request: Request<pb::AuthUserDeleteRequest>,
-    ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::UserDelete).await?;
-        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
-    }
+        async fn user_delete(
+            &self,
+            request: Request<pb::AuthUserDeleteRequest>,
+        ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::UserDelete).await?;
+            Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+        }
 
-    async fn user_grant_role(
-        &self,
-        request: Request<pb::AuthUserGrantRoleRequest>,
-    ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::UserGrantRole).await?;
-        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
-    }
+        async fn user_grant_role(
+            &self,
+            request: Request<pb::AuthUserGrantRoleRequest>,
+        ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::UserGrantRole).await?;
+            Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+        }
 
-    async fn user_revoke_role(
-        &self,
-        request: Request<pb::AuthUserRevokeRoleRequest>,
-    ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::UserRevokeRole).await?;
-        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
-    }
+        async fn user_revoke_role(
+            &self,
+            request: Request<pb::AuthUserRevokeRoleRequest>,
+        ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::UserRevokeRole).await?;
+            Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
+        }
 
-    async fn role_add(
-        &self,
-        request: Request<pb::AuthRoleAddRequest>,
-    ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let request = request.into_inner();
-        validate::name(&request.name).map_err(Error::from)?;
-        let header = self.propose_change(&credentials, request, Change::RoleAdd).await?;
-        Ok(Response::new(pb::AuthRoleAddResponse { header }))
-    }
+        async fn role_add(
+            &self,
+            request: Request<pb::AuthRoleAddRequest>,
+        ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let request = request.into_inner();
+            validate::name(&request.name).map_err(Error::from)?;
+            let header = self.propose_change(&credentials, request, Change::RoleAdd).await?;
+            Ok(Response::new(pb::AuthRoleAddResponse { header }))
+        }
 
-    async fn role_delete(
-        &self,
-        request: Request<pb::AuthRoleDeleteRequest>,
-    ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::RoleDelete).await?;
-        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
-    }
+        async fn role_delete(
+            &self,
+            request: Request<pb::AuthRoleDeleteRequest>,
+        ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::RoleDelete).await?;
+            Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
+        }
 
-    async fn role_grant_permission(
-        &self,
-        request: Request<pb::AuthRoleGrantPermissionRequest>,
-    ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::RoleGrantPermission).await?;
-        Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
-    }
+        async fn role_grant_permission(
+            &self,
+            request: Request<pb::AuthRoleGrantPermissionRequest>,
+        ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::RoleGrantPermission).await?;
+            Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
+        }
 
-    async fn role_revoke_permission(
-        &self,
-        request: Request<pb::AuthRoleRevokePermissionRequest>,
-    ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.propose_change(&credentials, request.into_inner(), Change::RoleRevokePermission).await?;
-        Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
-    }
+        async fn role_revoke_permission(
+            &self,
+            request: Request<pb::AuthRoleRevokePermissionRequest>,
+        ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.propose_change(&credentials, request.into_inner(), Change::RoleRevokePermission).await?;
+            Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
+        }
 
-    async fn user_add(
-        &self,
-        request: Request<pb::AuthUserAddRequest>,
-    ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.add_user(&credentials, request.into_inner()).await?;
-        Ok(Response::new(pb::AuthUserAddResponse { header }))
-    }
+        async fn user_add(
+            &self,
+            request: Request<pb::AuthUserAddRequest>,
+        ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.add_user(&credentials, request.into_inner()).await?;
+            Ok(Response::new(pb::AuthUserAddResponse { header }))
+        }
 
-    async fn user_change_password(
-        &self,
-        request: Request<pb::AuthUserChangePasswordRequest>,
-    ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        let header = self.change_password(&credentials, request.into_inner()).await?;
-        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
-    }
+        async fn user_change_password(
+            &self,
+            request: Request<pb::AuthUserChangePasswordRequest>,
+        ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            let header = self.change_password(&credentials, request.into_inner()).await?;
+            Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+        }
 
-    async fn authenticate(
-        &self,
-        request: Request<pb::AuthenticateRequest>,
-    ) -> Result<Response<pb::AuthenticateResponse>, Status> {
-        Ok(Response::new(Self::authenticate(self, request.into_inner()).await?))
-    }
+        async fn authenticate(
+            &self,
+            request: Request<pb::AuthenticateRequest>,
+        ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+            Ok(Response::new(Self::authenticate(self, request.into_inner()).await?))
+        }
 
-    async fn auth_status(
-        &self,
-        request: Request<pb::AuthStatusRequest>,
-    ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let read = |auth: &auth::Auth, _: Option<&Caller>| Ok((auth.is_enabled(), auth.revision()));
-        let (header, (enabled, auth_revision)) = self.read(&Credentials::from(&request), read).await?;
-        Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
-    }
+        async fn auth_status(
+            &self,
+            request: Request<pb::AuthStatusRequest>,
+        ) -> Result<Response<pb::AuthStatusResponse>, Status> {
+            let read = |auth: &auth::Auth, _: Option<&Caller>| Ok((auth.is_enabled(), auth.revision()));
+            let (header, (enabled, auth_revision)) = self.read(&Credentials::from(&request), read).await?;
+            Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
+        }
 
-    async fn user_list(
-        &self,
-        request: Request<pb::AuthUserListRequest>,
-    ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
-            auth.check_root(caller).map(|()| auth.users().map(str::to_owned).collect())
-        };
-        let (header, users) = self.read(&Credentials::from(&request), read).await?;
-        Ok(Response::new(pb::AuthUserListResponse { header, users }))
-    }
+        async fn user_list(
+            &self,
+            request: Request<pb::AuthUserListRequest>,
+        ) -> Result<Response<pb::AuthUserListResponse>, Status> {
+            let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+                auth.check_root(caller).map(|()| auth.users().map(str::to_owned).collect())
+            };
+            let (header, users) = self.read(&Credentials::from(&request), read).await?;
+            Ok(Response::new(pb::AuthUserListResponse { header, users }))
+        }
 
-    async fn role_list(
-        &self,
-        request: Request<pb::AuthRoleListRequest>,
-    ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
-            auth.check_root(caller).map(|()| auth.roles().map(str::to_owned).collect())
-        };
-        let (header, roles) = self.read(&Credentials::from(&request), read).await?;
-        Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
-    }
+        async fn role_list(
+            &self,
+            request: Request<pb::AuthRoleListRequest>,
+        ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+            let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+                auth.check_root(caller).map(|()| auth.roles().map(str::to_owned).collect())
+            };
+            let (header, roles) = self.read(&Credentials::from(&request), read).await?;
+            Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
+        }
 
-    async fn user_get(
-        &self,
-        request: Request<pb::AuthUserGetRequest>,
-    ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (credentials, name) = (Credentials::from(&request), request.into_inner().name);
-        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
-            // Users may read their own record. No user has an empty name.
-            if caller.map_or("", Caller::name) != name {
-                auth.check_root(caller)?;
-            }
-            auth.user(&name).map(|user| user.roles().to_vec()).ok_or(auth::Error::UserNotFound)
-        };
-        let (header, roles) = self.read(&credentials, read).await?;
-        Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
-    }
+        async fn user_get(
+            &self,
+            request: Request<pb::AuthUserGetRequest>,
+        ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+            let (credentials, name) = (Credentials::from(&request), request.into_inner().name);
+            let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+                // Users may read their own record. No user has an empty name.
+                if caller.map_or("", Caller::name) != name {
+                    auth.check_root(caller)?;
+                }
+                auth.user(&name).map(|user| user.roles().to_vec()).ok_or(auth::Error::UserNotFound)
+            };
+            let (header, roles) = self.read(&credentials, read).await?;
+            Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+        }
 
-    async fn role_get(
-        &self,
-        request: Request<pb::AuthRoleGetRequest>,
-    ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (credentials, role) = (Credentials::from(&request), request.into_inner().role);
-        let read = |auth: &auth::Auth, caller: Option<&Caller>| {
-            // Users may read the roles that they hold.
-            let user = caller.and_then(|caller| auth.user(caller.name()));
-            if !user.is_some_and(|user| user.roles().contains(&role)) {
-                auth.check_root(caller)?;
-            }
-            auth.role(&role).ok_or(auth::Error::RoleNotFound)
-        };
-        let (header, perm) = self.read(&credentials, read).await?;
-        Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+        async fn role_get(
+            &self,
+            request: Request<pb::AuthRoleGetRequest>,
+        ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+            let (credentials, role) = (Credentials::from(&request), request.into_inner().role);
+            let read = |auth: &auth::Auth, caller: Option<&Caller>| {
+                // Users may read the roles that they hold.
+                let user = caller.and_then(|caller| auth.user(caller.name()));
+                if !user.is_some_and(|user| user.roles().contains(&role)) {
+                    auth.check_root(caller)?;
+                }
+                auth.role(&role).ok_or(auth::Error::RoleNotFound)
+            };
+            let (header, perm) = self.read(&credentials, read).await?;
+            Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+        }
     }
-}
+);

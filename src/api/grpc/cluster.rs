@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::authn::{Authenticator, Credentials};
+use super::service_impl::service_impl;
 use super::{Error, header, validate};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
@@ -104,45 +105,47 @@ impl Cluster {
     }
 }
 
-#[tonic::async_trait]
-impl pb::cluster_server::Cluster for Cluster {
-    async fn member_add(
-        &self,
-        request: Request<pb::MemberAddRequest>,
-    ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.add(&credentials, request.into_inner()).await?))
-    }
+service_impl!(
+    /// The RPCs of `etcdserverpb.Cluster`.
+    impl pb::cluster_server::Cluster for Cluster {
+        async fn member_add(
+            &self,
+            request: Request<pb::MemberAddRequest>,
+        ) -> Result<Response<pb::MemberAddResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.add(&credentials, request.into_inner()).await?))
+        }
 
-    async fn member_remove(
-        &self,
-        request: Request<pb::MemberRemoveRequest>,
-    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.remove(&credentials, request.into_inner()).await?))
-    }
+        async fn member_remove(
+            &self,
+            request: Request<pb::MemberRemoveRequest>,
+        ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.remove(&credentials, request.into_inner()).await?))
+        }
 
-    async fn member_update(
-        &self,
-        request: Request<pb::MemberUpdateRequest>,
-    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.update(&credentials, request.into_inner()).await?))
-    }
+        async fn member_update(
+            &self,
+            request: Request<pb::MemberUpdateRequest>,
+        ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.update(&credentials, request.into_inner()).await?))
+        }
 
-    async fn member_list(
-        &self,
-        request: Request<pb::MemberListRequest>,
-    ) -> Result<Response<pb::MemberListResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.list(&credentials, request.into_inner()).await?))
-    }
+        async fn member_list(
+            &self,
+            request: Request<pb::MemberListRequest>,
+        ) -> Result<Response<pb::MemberListResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.list(&credentials, request.into_inner()).await?))
+        }
 
-    async fn member_promote(
-        &self,
-        request: Request<pb::MemberPromoteRequest>,
-    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.promote(&credentials, request.into_inner()).await?))
+        async fn member_promote(
+            &self,
+            request: Request<pb::MemberPromoteRequest>,
+        ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.promote(&credentials, request.into_inner()).await?))
+        }
     }
-}
+);

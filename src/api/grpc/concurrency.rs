@@ -26,6 +26,7 @@ use super::authn::{Credentials, ValidUntil};
 use super::kv::Kv;
 use super::lease::Lease;
 use super::{Error, SessionError};
+use crate::base::task;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::{Record, etcdserverpb as pb, mvccpb};
 use crate::raft;
@@ -165,7 +166,7 @@ impl Sessions {
         let (sender, receiver) = oneshot::channel();
         // Spawned because the proposal may commit after the call is cancelled. The undelivered
         // waiter is then dropped, which deletes its key.
-        tokio::spawn(async move { drop(sender.send(sessions.create_waiter(name, lease, value, connection).await)) });
+        task::spawn(async move { drop(sender.send(sessions.create_waiter(name, lease, value, connection).await)) });
         receiver.await.map_err(|_| Error::from(raft::Error::Stopped))?.map_err(SessionError::from)
     }
 
@@ -358,7 +359,7 @@ impl Drop for Waiter {
             // Stop renewing, so that the key expires even if the delete fails.
             sessions.implicit_leases.lock().remove(&self.lease);
         }
-        runtime.spawn(async move {
+        task::spawn_on(&runtime, async move {
             let delete = op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }));
             let txn = pb::TxnRequest {
                 compare: vec![compare_create_revision(key, create_revision)],

@@ -6,12 +6,13 @@ use std::pin::Pin;
 use bytes::Bytes;
 use etcdserverpb::request_op::Request as Op;
 use tokio_stream::Stream;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::authn::ValidUntil;
 use super::concurrency::{self, ConnectionHandle, EventStream, Sessions};
+use super::service_impl::service_impl;
 use super::{Error, SessionError};
+use crate::base::task;
 use crate::proto::etcdserverpb::{self, DeleteRangeRequest, WatchCreateRequest};
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::v3electionpb as pb;
@@ -133,7 +134,7 @@ impl Observer {
         // Spawned because this stream is not polled while the client does not read, and would keep
         // its slot in the read pool.
         let (sessions, name) = (self.election.sessions.clone(), self.name.clone());
-        let owner = AbortOnDropHandle::new(tokio::spawn(async move { sessions.owner(&name).await }));
+        let owner = task::spawn(async move { sessions.owner(&name).await }).abort_on_drop();
         let owner = owner.await.map_err(|_| Error::from(raft::Error::Stopped))??;
         let Some(kv) = owner.kvs.into_iter().next() else {
             let start_revision = owner.header.map_or(0, |header| header.revision) + 1;
@@ -155,47 +156,55 @@ impl Observer {
     }
 }
 
-#[tonic::async_trait]
-impl pb::election_server::Election for Election {
-    type ObserveStream = LeaderStream;
+service_impl!(
+    /// The RPCs of `v3electionpb.Election`.
+    impl pb::election_server::Election for Election {
+        type ObserveStream = LeaderStream;
 
-    async fn campaign(&self, request: Request<pb::CampaignRequest>) -> Result<Response<pb::CampaignResponse>, Status> {
-        let connection = request.extensions().get().cloned();
-        let election =
-            Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
-        Ok(Response::new(Self::campaign(&election, request.into_inner(), connection).await?))
-    }
+        async fn campaign(
+            &self,
+            request: Request<pb::CampaignRequest>,
+        ) -> Result<Response<pb::CampaignResponse>, Status> {
+            let connection = request.extensions().get().cloned();
+            let election =
+                Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
+            Ok(Response::new(Self::campaign(&election, request.into_inner(), connection).await?))
+        }
 
-    async fn proclaim(&self, request: Request<pb::ProclaimRequest>) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let election = Self::new(self.sessions.for_request(&request));
-        let pb::ProclaimRequest { leader, value } = request.into_inner();
-        let leader = leader.ok_or(SessionError::MissingLeaderField)?;
-        let header = Self::proclaim(&election, leader.key, leader.rev, leader.lease, value).await?;
-        Ok(Response::new(pb::ProclaimResponse { header: Some(header) }))
-    }
+        async fn proclaim(
+            &self,
+            request: Request<pb::ProclaimRequest>,
+        ) -> Result<Response<pb::ProclaimResponse>, Status> {
+            let election = Self::new(self.sessions.for_request(&request));
+            let pb::ProclaimRequest { leader, value } = request.into_inner();
+            let leader = leader.ok_or(SessionError::MissingLeaderField)?;
+            let header = Self::proclaim(&election, leader.key, leader.rev, leader.lease, value).await?;
+            Ok(Response::new(pb::ProclaimResponse { header: Some(header) }))
+        }
 
-    async fn leader(&self, request: Request<pb::LeaderRequest>) -> Result<Response<pb::LeaderResponse>, Status> {
-        let election = Self::new(self.sessions.for_request(&request));
-        Ok(Response::new(Self::leader(&election, request.into_inner()).await?))
-    }
+        async fn leader(&self, request: Request<pb::LeaderRequest>) -> Result<Response<pb::LeaderResponse>, Status> {
+            let election = Self::new(self.sessions.for_request(&request));
+            Ok(Response::new(Self::leader(&election, request.into_inner()).await?))
+        }
 
-    async fn observe(&self, request: Request<pb::LeaderRequest>) -> Result<Response<LeaderStream>, Status> {
-        let election =
-            Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::UserDeletion).await);
-        let name = request.into_inner().name;
-        let observer = Observer { election, name, state: ObserverState::Initial };
-        let leaders = futures_util::stream::unfold(Some(observer), |observer| async {
-            let mut observer = observer?;
-            let next = observer.next().await.map_err(Status::from);
-            let is_ok = next.is_ok();
-            Some((next, is_ok.then_some(observer)))
-        });
-        Ok(Response::new(Box::pin(leaders)))
-    }
+        async fn observe(&self, request: Request<pb::LeaderRequest>) -> Result<Response<LeaderStream>, Status> {
+            let election =
+                Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::UserDeletion).await);
+            let name = request.into_inner().name;
+            let observer = Observer { election, name, state: ObserverState::Initial };
+            let leaders = futures_util::stream::unfold(Some(observer), |observer| async {
+                let mut observer = observer?;
+                let next = observer.next().await.map_err(Status::from);
+                let is_ok = next.is_ok();
+                Some((next, is_ok.then_some(observer)))
+            });
+            Ok(Response::new(Box::pin(leaders)))
+        }
 
-    async fn resign(&self, request: Request<pb::ResignRequest>) -> Result<Response<pb::ResignResponse>, Status> {
-        let election = Self::new(self.sessions.for_request(&request));
-        let leader = request.into_inner().leader.ok_or(SessionError::MissingLeaderField)?;
-        Ok(Response::new(Self::resign(&election, leader).await?))
+        async fn resign(&self, request: Request<pb::ResignRequest>) -> Result<Response<pb::ResignResponse>, Status> {
+            let election = Self::new(self.sessions.for_request(&request));
+            let leader = request.into_inner().leader.ok_or(SessionError::MissingLeaderField)?;
+            Ok(Response::new(Self::resign(&election, leader).await?))
+        }
     }
-}
+);

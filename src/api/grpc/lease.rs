@@ -14,6 +14,7 @@ use super::authn::{Authenticator, Credentials};
 use super::keepalive_batch::KeepAliveBatcher;
 use super::limits::quota::{self, Quota};
 use super::limits::request_size;
+use super::service_impl::service_impl;
 use super::{Error, header, validate};
 use crate::base::blocking::Pool;
 use crate::base::mutants::{Mutant, planted};
@@ -340,48 +341,50 @@ fn whole_seconds(duration: &Duration) -> i64 {
     i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
 }
 
-#[tonic::async_trait]
-impl pb::lease_server::Lease for Lease {
-    type LeaseKeepAliveStream = KeepAliveStream;
+service_impl!(
+    /// The RPCs of `etcdserverpb.Lease`.
+    impl pb::lease_server::Lease for Lease {
+        type LeaseKeepAliveStream = KeepAliveStream;
 
-    async fn lease_grant(
-        &self,
-        request: Request<pb::LeaseGrantRequest>,
-    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.grant(&credentials, request.into_inner()).await?))
-    }
+        async fn lease_grant(
+            &self,
+            request: Request<pb::LeaseGrantRequest>,
+        ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.grant(&credentials, request.into_inner()).await?))
+        }
 
-    async fn lease_revoke(
-        &self,
-        request: Request<pb::LeaseRevokeRequest>,
-    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.revoke(&credentials, request.into_inner()).await?))
-    }
+        async fn lease_revoke(
+            &self,
+            request: Request<pb::LeaseRevokeRequest>,
+        ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.revoke(&credentials, request.into_inner()).await?))
+        }
 
-    async fn lease_keep_alive(
-        &self,
-        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<KeepAliveStream>, Status> {
-        Ok(Response::new(serve_keep_alives(Credentials::from(&request), request.into_inner(), self.clone())))
-    }
+        async fn lease_keep_alive(
+            &self,
+            request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+        ) -> Result<Response<KeepAliveStream>, Status> {
+            Ok(Response::new(serve_keep_alives(Credentials::from(&request), request.into_inner(), self.clone())))
+        }
 
-    async fn lease_time_to_live(
-        &self,
-        request: Request<pb::LeaseTimeToLiveRequest>,
-    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(self.time_to_live(&credentials, request.into_inner()).await?))
-    }
+        async fn lease_time_to_live(
+            &self,
+            request: Request<pb::LeaseTimeToLiveRequest>,
+        ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(self.time_to_live(&credentials, request.into_inner()).await?))
+        }
 
-    async fn lease_leases(
-        &self,
-        request: Request<pb::LeaseLeasesRequest>,
-    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        Ok(Response::new(self.leases(&Credentials::from(&request)).await?))
+        async fn lease_leases(
+            &self,
+            request: Request<pb::LeaseLeasesRequest>,
+        ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+            Ok(Response::new(self.leases(&Credentials::from(&request)).await?))
+        }
     }
-}
+);
 
 #[cfg(test)]
 mod tests {

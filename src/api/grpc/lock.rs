@@ -6,6 +6,7 @@ use tonic::{Request, Response, Status};
 use super::SessionError;
 use super::authn::ValidUntil;
 use super::concurrency::{ConnectionHandle, Sessions};
+use super::service_impl::service_impl;
 use crate::proto::v3lockpb as pb;
 
 /// etcd's `Lock` service.
@@ -41,16 +42,19 @@ impl Lock {
     }
 }
 
-#[tonic::async_trait]
-impl pb::lock_server::Lock for Lock {
-    async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
-        let connection = request.extensions().get().cloned();
-        let lock = Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
-        Ok(Response::new(Self::lock(&lock, request.into_inner(), connection).await?))
-    }
+service_impl!(
+    /// The RPCs of `v3lockpb.Lock`.
+    impl pb::lock_server::Lock for Lock {
+        async fn lock(&self, request: Request<pb::LockRequest>) -> Result<Response<pb::LockResponse>, Status> {
+            let connection = request.extensions().get().cloned();
+            let lock =
+                Self::new(self.sessions.for_request(&request).with_verified_login(ValidUntil::PasswordChange).await);
+            Ok(Response::new(Self::lock(&lock, request.into_inner(), connection).await?))
+        }
 
-    async fn unlock(&self, request: Request<pb::UnlockRequest>) -> Result<Response<pb::UnlockResponse>, Status> {
-        let header = self.sessions.for_request(&request).remove(request.into_inner().key).await?;
-        Ok(Response::new(pb::UnlockResponse { header }))
+        async fn unlock(&self, request: Request<pb::UnlockRequest>) -> Result<Response<pb::UnlockResponse>, Status> {
+            let header = self.sessions.for_request(&request).remove(request.into_inner().key).await?;
+            Ok(Response::new(pb::UnlockResponse { header }))
+        }
     }
-}
+);

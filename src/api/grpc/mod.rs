@@ -22,6 +22,7 @@ pub mod limits;
 pub mod lock;
 pub mod maintenance;
 pub mod peer;
+mod service_impl;
 pub mod validate;
 pub mod watch;
 

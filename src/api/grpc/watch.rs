@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::authn::{Authenticator, Credentials};
+use super::service_impl::service_impl;
 use super::validate;
 use crate::proto::etcdserverpb as pb;
 use crate::watch::{Hub, StreamOptions, WatchStream};
@@ -25,24 +26,26 @@ impl WatchService {
     }
 }
 
-#[tonic::async_trait]
-impl pb::watch_server::Watch for WatchService {
-    type WatchStream = WatchStream<Streaming<pb::WatchRequest>>;
+service_impl!(
+    /// The RPCs of `etcdserverpb.Watch`.
+    impl pb::watch_server::Watch for WatchService {
+        type WatchStream = WatchStream<Streaming<pb::WatchRequest>>;
 
-    async fn watch(
-        &self,
-        request: Request<Streaming<pb::WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        let options = StreamOptions { require_leader: validate::requires_leader(request.metadata().as_ref()) };
-        let credentials = Credentials::from(&request);
-        let stream = self.hub.stream(request.into_inner(), options);
-        let Some(access) = &self.access else { return Ok(Response::new(stream)) };
-        // Catch up first, in case this member has not applied the client's login yet. The result is
-        // ignored because each watch is authorized when it is created.
-        drop(access.require_user(&credentials).await);
-        Ok(Response::new(stream.with_access_policy(Box::new(access.watch_authorizer(credentials)))))
+        async fn watch(
+            &self,
+            request: Request<Streaming<pb::WatchRequest>>,
+        ) -> Result<Response<WatchStream<Streaming<pb::WatchRequest>>>, Status> {
+            let options = StreamOptions { require_leader: validate::requires_leader(request.metadata().as_ref()) };
+            let credentials = Credentials::from(&request);
+            let stream = self.hub.stream(request.into_inner(), options);
+            let Some(access) = &self.access else { return Ok(Response::new(stream)) };
+            // Catch up first, in case this member has not applied the client's login yet. The result is
+            // ignored because each watch is authorized when it is created.
+            drop(access.require_user(&credentials).await);
+            Ok(Response::new(stream.with_access_policy(Box::new(access.watch_authorizer(credentials)))))
+        }
     }
-}
+);
 
 #[cfg(test)]
 mod tests {

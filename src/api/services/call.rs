@@ -94,9 +94,9 @@ where
     }
 }
 
-pub(super) fn serve<S, B>(service: &S, request: Request<B>, call: Option<Call>) -> ResponseFuture
+pub(super) fn serve<S>(service: &S, request: Request<Body>, call: Option<Call>) -> ResponseFuture
 where
-    S: Service<Request<B>, Response = Response<Body>, Error = Infallible> + Clone,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone,
     S::Future: Send + 'static,
 {
     let outcome = service.clone().call(request).map(|response| {

@@ -12,7 +12,6 @@ use ::http::Request;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch as channel;
-use tokio::task::JoinHandle;
 use tonic::body::Body;
 use tonic_health::pb::health_server::HealthServer;
 
@@ -34,6 +33,7 @@ use crate::api::router::{GrpcHandler, HttpHandler, ResponseFuture};
 use crate::api::{http, probe};
 use crate::backup;
 use crate::base::memory_budget;
+use crate::base::task::{self, Task};
 use crate::config::Config;
 use crate::lease::Lessor;
 use crate::maintenance::disk_usage::DiskUsage;
@@ -61,7 +61,7 @@ pub struct Services {
     peer_http: Arc<http::HttpEndpoints>,
     serving: channel::Sender<bool>,
     // Drained by `stop`.
-    tasks: Mutex<Vec<JoinHandle<()>>>,
+    tasks: Mutex<Vec<Task<()>>>,
 }
 
 impl Services {
@@ -141,16 +141,18 @@ impl Services {
             reflection: reflection(),
         };
         let shared_access = access.clone();
-        let logins = raft.spawn(async move { match access.run().await {} });
-        let mut tasks =
-            vec![logins, raft.spawn(require_leader::monitor_leader(node.clone(), hub.clone(), leader_lost_tx))];
-        tasks.push(raft.spawn(async move { match sessions.run().await {} }));
+        let logins = task::spawn_on(raft, async move { match access.run().await {} });
+        let mut tasks = vec![
+            logins,
+            task::spawn_on(raft, require_leader::monitor_leader(node.clone(), hub.clone(), leader_lost_tx)),
+        ];
+        tasks.push(task::spawn_on(raft, async move { match sessions.run().await {} }));
         if let Some(exporter) = exporter {
-            tasks.push(raft.spawn(async move { match exporter.run().await {} }));
+            tasks.push(task::spawn_on(raft, async move { match exporter.run().await {} }));
         }
         if config.enable_ui {
             let node = node.clone();
-            tasks.push(raft.spawn(async move { match probe::record_history(node).await {} }));
+            tasks.push(task::spawn_on(raft, async move { match probe::record_history(node).await {} }));
         }
         probe::register_gauges(metrics, node, hub);
         let probe = Arc::new(probe::NodeProbe::new(node.clone(), backups));

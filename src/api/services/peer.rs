@@ -79,7 +79,7 @@ impl PeerServices {
             "/kelson_peer.Peer/Renew" => {
                 self.unary(request, control_bytes_max, async move |message| peer.renew(message).await)
             }
-            path if service_name(path) == "kelson_peer.Peer" => serve(&self.peer, request, None),
+            path if service_name(path) == "kelson_peer.Peer" => serve(&self.peer, request.map(Body::new), None),
             _ => reject(unknown_method(&request, false)),
         }
     }

@@ -17,14 +17,13 @@ mod threads;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
-use tokio_util::task::AbortOnDropHandle;
 
 #[cfg(not(feature = "simulation"))]
 use tokio::sync::oneshot;
 
 #[cfg(not(feature = "simulation"))]
 use super::member_scope;
+use crate::base::task::{self, Task};
 
 pub use deferred_drop::DropQueue;
 pub use single_flight::{SingleFlight, StartGuard};
@@ -59,14 +58,14 @@ pub fn trim_allocator() {
 
 /// Runs `work` on the blocking pool, in the caller's member scope.
 #[cfg(not(feature = "simulation"))]
-pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    tokio::task::spawn_blocking(member_scope::inherit(move || member_scope::supervise(work)))
+pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+    task::spawn_blocking(member_scope::inherit(move || member_scope::supervise(work)))
 }
 
 /// Runs `work` as a task, because nothing blocks in a simulation.
 #[cfg(feature = "simulation")]
-pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(async move { work() })
+pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+    task::spawn(async move { work() })
 }
 
 /// Runs `work` on a dedicated thread, where other work cannot delay it. Returns `None` if it
@@ -204,7 +203,7 @@ impl Pool {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PoolError> {
         let pool = self.clone();
-        match AbortOnDropHandle::new(tokio::spawn(async move { pool.run(work).await })).await {
+        match task::spawn(async move { pool.run(work).await }).abort_on_drop().await {
             Ok(result) => result,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => Err(PoolError::ShuttingDown),

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
+
+use crate::base::task::{self, Task};
 
 /// Handle to a running background loop.
-pub struct WorkerLoop(JoinHandle<()>);
+pub struct WorkerLoop(Task<()>);
 
 impl WorkerLoop {
     /// Spawns `body` as a task.
@@ -17,7 +18,7 @@ impl WorkerLoop {
     /// # Errors
     /// Never fails.
     pub fn start(_name: &str, body: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
-        Ok(Self(tokio::spawn(body)))
+        Ok(Self(task::spawn(body)))
     }
 
     /// Returns true if the loop has exited.

@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal, Read};
 
+use kelson::internal::base::task;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
 use crate::args::{ExitError, print};
@@ -55,7 +56,7 @@ pub fn quit_requested() -> impl Future<Output = ()> {
 async fn wait_for_quit_key() {
     let is_not_quit = |byte: &io::Result<u8>| !matches!(byte, Ok(b'q' | b'Q') | Err(_));
     let read_until_quit = move || io::stdin().lock().bytes().take_while(is_not_quit).count();
-    if !io::stdin().is_terminal() || tokio::task::spawn_blocking(read_until_quit).await.is_err() {
+    if !io::stdin().is_terminal() || task::spawn_blocking(read_until_quit).await.is_err() {
         std::future::pending().await
     }
 }

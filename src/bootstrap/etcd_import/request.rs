@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use prost::{Message, Oneof};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use crate::proto::etcdserverpb as pb;
 use crate::state::Command;
@@ -193,8 +193,8 @@ fn hash_password(password: &mut String, hashed: &mut String, request_id: u64) ->
         return Ok(());
     }
     // The request ID is unique. A salt is public, so it must not depend on the password.
-    let seed = Sha256::digest(request_id.to_be_bytes());
-    let salt: [u8; 16] = *seed.first_chunk().expect("a SHA-256 digest has 32 bytes");
+    let seed = digest(&SHA256, &request_id.to_be_bytes());
+    let salt: [u8; 16] = *seed.as_ref().first_chunk().expect("a SHA-256 digest has 32 bytes");
     let parts = bcrypt::hash_with_salt(std::mem::take(password), BCRYPT_COST, salt)
         .map_err(|error| format!("cannot hash the password: {error}"))?;
     *hashed = BASE64.encode(parts.format_for_version(bcrypt::Version::TwoA));

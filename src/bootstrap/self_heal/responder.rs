@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::server::{Grpc, UnaryService};
 
 use super::Applicant;
-use crate::api::router::Handler;
+use crate::api::router::{Handler, ResponseFuture};
 use crate::bootstrap::Error;
 use crate::bootstrap::startup_ports::{REQUEST_BYTES_MAX, StartupPorts};
 use crate::config::Config;
@@ -38,10 +38,10 @@ pub async fn serve_during<T>(
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let mut ports = StartupPorts::new(config, transports);
-    ports.listen_for_peers(&PeerPort(applicant.clone()))?;
+    ports.listen_for_peers(Arc::new(PeerPort(applicant.clone())))?;
     let serve_clients = async {
         tokio::time::sleep(CLIENT_PORTS_DELAY).await;
-        match ports.listen_for_clients(&ClientPort(applicant.clone())) {
+        match ports.listen_for_clients(Arc::new(ClientPort(applicant.clone()))) {
             Ok(()) => pending::<Error>().await,
             Err(error) => error,
         }
@@ -75,16 +75,11 @@ impl Applicant {
     }
 }
 
-#[derive(Clone)]
 struct PeerPort(Arc<Applicant>);
 
 impl Handler for PeerPort {
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        _: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<> {
-        self.0.clone().respond(request.map(Body::new))
+    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
+        Box::pin(self.0.clone().respond(request.map(Body::new)))
     }
 }
 
@@ -98,24 +93,19 @@ impl UnaryService<ProbeRequest> for PeerPort {
     }
 }
 
-#[derive(Clone)]
 struct ClientPort(Arc<Applicant>);
 
 impl Handler for ClientPort {
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        _: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<> {
+    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
         let reason = format!("{WAITING}: {}", self.0.needs());
         let content_type = request.headers().get(header::CONTENT_TYPE);
-        ready(if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        Box::pin(ready(if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
             Status::unavailable(reason).into_http()
         } else if request.uri().path() == "/livez" {
             text_response(StatusCode::OK, "ok")
         } else {
             text_response(StatusCode::SERVICE_UNAVAILABLE, &reason)
-        })
+        }))
     }
 }
 

@@ -16,7 +16,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, OptionFuture};
+use futures_util::future::OptionFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -48,6 +48,7 @@ use crate::api::router::{Handler, format_remote_addr};
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
+use crate::raft::transport::Io;
 use crate::tls::{self, ClientIdentity, Encrypted, HandshakeInfo, SniffedStream, TlsStream};
 
 /// HTTP/2 flow-control window per client stream. Large enough that a big request does not stall
@@ -140,12 +141,16 @@ impl Options {
     }
 }
 
+/// A socket, TLS session or pipe. Streams and handlers are trait objects, because every combination
+/// of their types would compile its own copy of `hyper` and `h2`.
+type Stream = Box<dyn Io>;
+
 /// Everything needed to serve one connection.
-struct ConnContext<H> {
+struct ConnContext {
     /// The remote address; `None` for a Unix socket or a pipe.
     address: Option<SocketAddr>,
     executor: ConnExecutor,
-    handler: H,
+    handler: Arc<dyn Handler>,
     options: Arc<Options>,
     draining: channel::Receiver<bool>,
 }
@@ -158,10 +163,10 @@ type ConnFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 ///
 /// # Errors
 /// Fails if the socket cannot be registered with the runtime.
-pub async fn accept<H: Handler>(
+pub async fn accept(
     bound: BoundSocket,
     io_threads: Arc<IoThreads>,
-    handler: H,
+    handler: Arc<dyn Handler>,
     options: Options,
     mut draining: channel::Receiver<bool>,
 ) -> io::Result<()> {
@@ -212,24 +217,20 @@ pub async fn accept<H: Handler>(
 }
 
 /// Registers an accepted socket with the current runtime and serves it.
-fn serve_accepted<H: Handler>(accepted: AcceptedSocket, context: ConnContext<H>) -> io::Result<ConnFuture> {
+fn serve_accepted(accepted: AcceptedSocket, context: ConnContext) -> io::Result<ConnFuture> {
     Ok(match accepted {
         AcceptedSocket::Tcp(stream, _) => {
             let stream = TcpStream::from_std(stream)?;
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, "cannot set TCP_NODELAY");
             }
-            serve_stream(stream, context)
+            serve_stream(Box::new(stream), context)
         }
-        AcceptedSocket::Unix(stream) => serve_stream(UnixStream::from_std(stream)?, context),
+        AcceptedSocket::Unix(stream) => serve_stream(Box::new(UnixStream::from_std(stream)?), context),
     })
 }
 
-fn serve_stream<S, H>(stream: S, context: ConnContext<H>) -> ConnFuture
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    H: Handler,
-{
+fn serve_stream(stream: Stream, context: ConnContext) -> ConnFuture {
     match context.options.tls.clone() {
         None => serve(stream, None, context),
         Some(acceptor) => Box::pin(Box::pin(handshake(stream, acceptor, context)).then(async |connection| {
@@ -242,11 +243,7 @@ where
 
 /// Performs the TLS handshake, or detects an allowed plaintext connection. Returns `None` if the
 /// connection is rejected.
-async fn handshake<S, H>(stream: S, acceptor: Arc<tls::Acceptor>, mut context: ConnContext<H>) -> Option<ConnFuture>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    H: Handler,
-{
+async fn handshake(stream: Stream, acceptor: Arc<tls::Acceptor>, mut context: ConnContext) -> Option<ConnFuture> {
     let (address, options) = (context.address, context.options.clone());
     let mut client_info = HandshakeInfo { address, ..HandshakeInfo::default() };
     let accepting = async {
@@ -273,7 +270,7 @@ where
             let identity = ClientIdentity::from_stream(&stream);
             Some(serve(stream, Some(identity), context))
         }
-        Ok(Transport::Plain(stream)) => Some(serve(stream, None, context)),
+        Ok(Transport::Plain(stream)) => Some(serve(Box::new(stream), None, context)),
         Err(error) => {
             log_rejected_connection(&error, &client_info, options.side);
             None
@@ -282,9 +279,9 @@ where
 }
 
 /// The transport that a client chose on a TLS listener.
-enum Transport<S> {
-    Encrypted(Box<TlsStream<SniffedStream<S>>>),
-    Plain(SniffedStream<S>),
+enum Transport {
+    Encrypted(Box<TlsStream<SniffedStream<Stream>>>),
+    Plain(SniffedStream<Stream>),
 }
 
 /// Logs a failed handshake with etcd's messages.
@@ -331,11 +328,7 @@ fn missing_host_response() -> Response<Body> {
 ///
 /// This is not an `async fn`, because that future would reserve space for every setup temporary,
 /// often twice.
-fn serve<S, H>(stream: S, encrypted: Option<Option<ClientIdentity>>, context: ConnContext<H>) -> ConnFuture
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    H: Handler,
-{
+fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: ConnContext) -> ConnFuture {
     let ConnContext { address, executor, handler, options, mut draining } = context;
     let mut builder = auto::Builder::new(executor.clone());
     builder
@@ -410,12 +403,14 @@ where
         }
         let send_limit = send_limit.clone();
         let response = match lacks_host_header(&request) {
-            true => Either::Left(std::future::ready(missing_host_response())),
-            false => Either::Right(handler.call(request, address)),
+            true => Box::pin(std::future::ready(missing_host_response())),
+            false => handler.call(request, address),
         };
-        cancellation::check_reset(may_be_reset.load(Ordering::Relaxed))
-            .then(|()| response)
-            .map(move |response| Ok::<_, Infallible>(response.map(|body| send_limit.wrap(body))))
+        let may_be_reset = may_be_reset.load(Ordering::Relaxed);
+        async move {
+            cancellation::check_reset(may_be_reset).await;
+            Ok::<_, Infallible>(response.await.map(|body| send_limit.wrap(body)))
+        }
     });
     let is_established = Arc::<AtomicBool>::default();
     let socket = AuthorityFilter::new(stream, is_established.clone())

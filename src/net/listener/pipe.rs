@@ -16,10 +16,10 @@ use crate::net::io_threads::IoThreads;
 ///
 /// Pipes are exempt from the connection limit. They use no descriptors, and remote clients must not
 /// be able to lock the host out.
-pub async fn accept<H: Handler>(
+pub async fn accept(
     mut backlog: mpsc::Receiver<DuplexStream>,
     io_threads: Arc<IoThreads>,
-    handler: H,
+    handler: Arc<dyn Handler>,
     options: Options,
     mut draining: channel::Receiver<bool>,
 ) {
@@ -34,7 +34,7 @@ pub async fn accept<H: Handler>(
         let context = ConnContext { address: None, executor: executor.clone(), handler, options, draining };
         executor.execute(async move {
             let (_guard, executor) = (guard, context.executor.clone());
-            serve(pipe, None, context).await;
+            serve(Box::new(pipe), None, context).await;
             executor.close();
         });
     }

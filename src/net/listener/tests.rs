@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
+use crate::api::router::ResponseFuture;
 use crate::config::{Address, Config, TlsConfig, Url};
 use crate::net::authority_filter::PREFACE;
 use crate::net::io_threads::ACCEPT_BATCH;
@@ -17,19 +18,14 @@ use crate::raft::transport::connect_from;
 use crate::tls::tests::authority::Authority;
 
 /// Responds with the TLS state and certificate name of the connection.
-#[derive(Clone)]
 struct EchoIdentity;
 
 impl Handler for EchoIdentity {
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        _: Option<SocketAddr>,
-    ) -> impl Future<Output = Response<Body>> + Send + use<> {
+    fn call(&self, request: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
         let is_encrypted = request.extensions().get::<Encrypted>().is_some();
         let name = request.extensions().get::<ClientIdentity>().map(|identity| identity.common_name.clone());
         let text = format!("encrypted {is_encrypted}, name {name:?}");
-        std::future::ready(Response::new(Body::new(http_body_util::Full::from(text))))
+        Box::pin(std::future::ready(Response::new(Body::new(http_body_util::Full::from(text)))))
     }
 }
 
@@ -86,7 +82,13 @@ async fn request_carries_client_certificate_name() {
     for options in [encrypted, plain, either] {
         let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
         addresses.push(listener.address().unwrap());
-        accepting.push(tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining.clone())));
+        accepting.push(tokio::spawn(accept(
+            listener,
+            io_threads.clone(),
+            Arc::new(EchoIdentity),
+            options,
+            draining.clone(),
+        )));
     }
 
     let mut roots = RootCertStore::empty();
@@ -132,7 +134,7 @@ async fn full_listener_evicts_for_another_address() {
     let accepting = tokio::spawn(accept(
         listener,
         io_threads.clone(),
-        EchoIdentity,
+        Arc::new(EchoIdentity),
         options(ConnLimit::with_eviction(2)),
         draining,
     ));
@@ -155,7 +157,7 @@ async fn preface_timeout_closes_only_silent_connections() {
     let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
     let address = listener.address().unwrap();
     let options = Options { preface_timeout: Duration::from_millis(100), ..options(ConnLimit::new(8)) };
-    let accepting = tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining));
+    let accepting = tokio::spawn(accept(listener, io_threads.clone(), Arc::new(EchoIdentity), options, draining));
     let mut slow = TcpStream::connect(&address).await.unwrap();
     slow.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
     for sent in [&b""[..], b"PRI * HT", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
@@ -184,7 +186,7 @@ async fn header_timeout_closes_stalled_requests_but_not_idle_connections() {
     let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
     let address = listener.address().unwrap();
     let options = Options { header_timeout: TIMEOUT, ..options(ConnLimit::new(8)) };
-    let accepting = tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining));
+    let accepting = tokio::spawn(accept(listener, io_threads.clone(), Arc::new(EchoIdentity), options, draining));
     let fresh = TcpStream::connect(&address).await.unwrap();
     let mut reused = TcpStream::connect(&address).await.unwrap();
     for _ in 0..2 {
@@ -215,13 +217,13 @@ struct CountCalls {
 }
 
 impl Handler for CountCalls {
-    fn call(&self, _: Request<Incoming>, _: Option<SocketAddr>) -> impl Future<Output = Response<Body>> + Send + use<> {
+    fn call(&self, _: Request<Incoming>, _: Option<SocketAddr>) -> ResponseFuture {
         self.dispatched.fetch_add(1, Ordering::Relaxed);
         let started = self.started.clone();
-        async move {
+        Box::pin(async move {
             started.send_modify(|started| *started += 1);
             Response::new(Body::empty())
-        }
+        })
     }
 }
 
@@ -263,7 +265,7 @@ async fn listener_accepts_only_as_fast_as_connections_are_served() {
     let (bound, _clients) = backlog(CLIENTS, &http2_requests(0)).await;
     let (calls, limit, (_drain, draining)) = (CountCalls::default(), ConnLimit::new(CLIENTS), channel::channel(false));
     let mut started = calls.started.subscribe();
-    let accepting = tokio::spawn(accept(bound, io_threads, calls, options(limit.clone()), draining));
+    let accepting = tokio::spawn(accept(bound, io_threads, Arc::new(calls), options(limit.clone()), draining));
     while limit.in_use() < ACCEPT_BATCH {
         tokio::task::yield_now().await;
     }
@@ -284,9 +286,9 @@ async fn calls_that_arrive_with_their_reset_do_not_run() {
     let (bound, _clients) = backlog(1, &http2_requests(1)).await;
     let (calls, (_drain, draining)) = (CountCalls::default(), channel::channel(false));
     let options = Options { max_concurrent_streams: 2, ..options(ConnLimit::new(1)) };
-    let accepting = tokio::spawn(accept(bound, io_threads, calls.clone(), options, draining));
-    // Each call holds a sender until it ends. The test, the listener and the connection hold three.
-    while calls.dispatched.load(Ordering::Relaxed) < 2 || calls.started.sender_count() > 3 {
+    let accepting = tokio::spawn(accept(bound, io_threads, Arc::new(calls.clone()), options, draining));
+    // Each call holds a sender until it ends. The test and the handler hold two.
+    while calls.dispatched.load(Ordering::Relaxed) < 2 || calls.started.sender_count() > 2 {
         tokio::task::yield_now().await;
     }
     assert_eq!(*calls.started.borrow(), 1);
@@ -314,9 +316,14 @@ async fn connection_future_is_small() {
         io_threads.new_executor(&crate::api::grpc::peer::PeerAuthFlag::default()),
         Arc::new(options(ConnLimit::new(1))),
     );
-    let context =
-        ConnContext { address: None, executor, handler: EchoIdentity, options, draining: channel::channel(false).1 };
-    let connection = serve_stream(tokio::io::duplex(1).0, context);
+    let context = ConnContext {
+        address: None,
+        executor,
+        handler: Arc::new(EchoIdentity),
+        options,
+        draining: channel::channel(false).1,
+    };
+    let connection = serve_stream(Box::new(tokio::io::duplex(1).0), context);
     assert!(size_of_val(&*connection) <= 512, "{} bytes", size_of_val(&*connection));
 }
 
@@ -330,7 +337,7 @@ async fn only_peer_port_announces_large_window_and_frames() {
         let listener = bind(&Address::Tcp("127.0.0.1:0".parse().unwrap()), false).unwrap();
         let address = listener.address().unwrap();
         let options = Options { side, ..options(ConnLimit::new(8)) };
-        let accepting = tokio::spawn(accept(listener, io_threads.clone(), EchoIdentity, options, draining));
+        let accepting = tokio::spawn(accept(listener, io_threads.clone(), Arc::new(EchoIdentity), options, draining));
         let mut stream = TcpStream::connect(&address).await.unwrap();
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
         // The server's first frame is SETTINGS.

@@ -9,8 +9,8 @@ use base64::prelude::{BASE64_STANDARD as STANDARD, Engine};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, skip_field};
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
+use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value as Json, json};
-use sha2::{Digest, Sha256};
 
 use super::DESCRIPTORS;
 use super::txn::put_field_header;
@@ -219,7 +219,7 @@ pub fn key_to_json(bytes: &[u8]) -> Json {
 }
 
 fn fingerprint(bytes: &[u8]) -> Json {
-    let hash: String = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash: String = digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     json!({ "bytes": bytes.len(), "sha256": hash })
 }
 

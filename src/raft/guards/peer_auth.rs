@@ -41,6 +41,7 @@ use futures_util::future::join_all;
 
 use super::rejection::Rejection;
 use crate::base::mutants::{Mutant, planted};
+use crate::base::task;
 use crate::proto::peer::{Envelope, MembersResponse};
 use crate::raft::Node;
 use crate::raft::transport::codec::Malformed;
@@ -140,7 +141,7 @@ impl Node {
         if now >= *next_query {
             *next_query = now + MEMBER_QUERY_INTERVAL;
             // Spawn the query, so that it completes even if the sender cancels its request.
-            if let Err(error) = tokio::spawn(self.query_member_lists(Some(id))).await {
+            if let Err(error) = task::spawn(self.query_member_lists(Some(id))).await {
                 tracing::warn!(%error, "member list query was aborted");
             }
         }
@@ -167,7 +168,7 @@ impl Node {
             && now >= *next_query
         {
             *next_query = now + MEMBER_QUERY_INTERVAL;
-            tokio::spawn(self.query_member_lists(Some(id)));
+            task::spawn(self.query_member_lists(Some(id)));
         }
     }
 

@@ -14,6 +14,7 @@ use tonic::{Code, Status};
 
 use super::{CallError, Dial, GROUP, Links, Peers, response_timeout};
 use crate::base::clock::Clock;
+use crate::base::task;
 use crate::metrics;
 use crate::persist::raft_types::{LogId, Vote};
 use crate::proto::etcdserverpb as pb;
@@ -177,7 +178,7 @@ impl Peer {
         }
         // Spawn the call, because other callers share its result and this caller may be cancelled.
         let peer = self.clone();
-        let task = tokio::spawn(async move { peer.verify_queued_secrets(secret).await });
+        let task = task::spawn(async move { peer.verify_queued_secrets(secret).await });
         task.await.unwrap_or_else(|_| Err(CallError::NotSent("this member is stopping".to_owned())))
     }
 

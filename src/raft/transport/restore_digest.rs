@@ -16,7 +16,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 use crate::persist::raft_types::LogId;
 use crate::state::{self, Store};
@@ -36,13 +36,12 @@ impl Origin {
     /// # Errors
     /// Those of [`Store::hash_kv`].
     pub fn compute(store: &Store, first: LogId) -> Result<Self, state::Error> {
-        let digest = Sha256::new()
-            .chain_update(first.leader_id.term.to_be_bytes())
-            .chain_update(first.index.to_be_bytes())
-            .chain_update(store.hash_kv(0)?.hash.to_be_bytes())
-            .chain_update(store.meta().encode_to_vec())
-            .finalize();
-        Ok(Self(digest[..16].iter().fold(0, |number, byte| (number << 8) | u128::from(*byte))))
+        let mut digest = Context::new(&SHA256);
+        digest.update(&first.leader_id.term.to_be_bytes());
+        digest.update(&first.index.to_be_bytes());
+        digest.update(&store.hash_kv(0)?.hash.to_be_bytes());
+        digest.update(&store.meta().encode_to_vec());
+        Ok(Self(digest.finish().as_ref()[..16].iter().fold(0, |number, byte| (number << 8) | u128::from(*byte))))
     }
 
     /// Encodes the origin for peer messages.

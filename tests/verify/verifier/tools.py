@@ -97,7 +97,7 @@ ENVTEST = Tool("envtest", install='go -C tests/envtest test -c -o "$TMPDIR/test"
 OBJECT_STORES = Tool("moto and Azurite", install="tests/stores/run.sh install_s3 install_az", needs=(VENV, NODE))
 MUTANTS = Tool(
     "kelson with mutants",
-    install='cargo build --profile test --features mutants --target-dir "$TARGET_DIR/mutants"',
+    install='cargo build --features mutants --target-dir "$TARGET_DIR/mutants"',
     needs=(CARGO, CC),
 )
 # build.sh expects Cargo's output in the checkout's own target directory.

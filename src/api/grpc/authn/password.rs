@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hmac::{Hmac, Mac};
 use parking_lot::Mutex;
-use sha2::Sha256;
+use ring::hmac;
 
 use crate::api::grpc::Error;
 use crate::base::blocking::Pool;
@@ -102,11 +101,11 @@ impl PasswordHasher {
     /// Computes the cache entry for a password. It covers the salted bcrypt hash, so a password
     /// change invalidates it.
     fn digest(&self, hash: &[u8], password: &[u8]) -> [u8; 32] {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("HMAC accepts keys of any length");
+        let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &self.key));
         mac.update(&(hash.len() as u64).to_le_bytes());
         mac.update(hash);
         mac.update(password);
-        mac.finalize().into_bytes().into()
+        mac.sign().as_ref().try_into().expect("an HMAC-SHA-256 tag has 32 bytes")
     }
 
     fn is_cached(&self, user: &str, digest: &[u8; 32]) -> bool {

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 use super::authn::{Authenticator, Credentials};
 use super::limits::quota::{self, Quota};
 use super::limits::response_budget::ResponseBudget;
+use super::service_impl::service_impl;
 use super::{Error, Limits, header, validate};
 use crate::base::blocking::Pool;
 use crate::base::mutants::{Mutant, planted};
@@ -379,46 +380,48 @@ fn has_written(txn: &pb::TxnResponse) -> bool {
     })
 }
 
-#[tonic::async_trait]
-impl pb::kv_server::Kv for Kv {
-    type RangeStreamStream = RangeStream;
+service_impl!(
+    /// The RPCs of `etcdserverpb.KV`.
+    impl pb::kv_server::Kv for Kv {
+        type RangeStreamStream = RangeStream;
 
-    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(Self::range(self, &credentials, &request.into_inner()).await?))
-    }
+        async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(Self::range(self, &credentials, &request.into_inner()).await?))
+        }
 
-    async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<RangeStream>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(Self::range_stream(self, &credentials, request.into_inner()).await?))
-    }
+        async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<RangeStream>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(Self::range_stream(self, &credentials, request.into_inner()).await?))
+        }
 
-    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(Self::put(self, &credentials, request.into_inner()).await?))
-    }
+        async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(Self::put(self, &credentials, request.into_inner()).await?))
+        }
 
-    async fn delete_range(
-        &self,
-        request: Request<pb::DeleteRangeRequest>,
-    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(Self::delete_range(self, &credentials, request.into_inner()).await?))
-    }
+        async fn delete_range(
+            &self,
+            request: Request<pb::DeleteRangeRequest>,
+        ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(Self::delete_range(self, &credentials, request.into_inner()).await?))
+        }
 
-    async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(Self::txn(self, &credentials, request.into_inner()).await?))
-    }
+        async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(Self::txn(self, &credentials, request.into_inner()).await?))
+        }
 
-    async fn compact(
-        &self,
-        request: Request<pb::CompactionRequest>,
-    ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let credentials = Credentials::from(&request);
-        Ok(Response::new(Self::compact(self, &credentials, request.into_inner()).await?))
+        async fn compact(
+            &self,
+            request: Request<pb::CompactionRequest>,
+        ) -> Result<Response<pb::CompactionResponse>, Status> {
+            let credentials = Credentials::from(&request);
+            Ok(Response::new(Self::compact(self, &credentials, request.into_inner()).await?))
+        }
     }
-}
+);
 
 #[cfg(test)]
 mod tests {

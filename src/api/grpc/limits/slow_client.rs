@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::base::blocking;
+use crate::base::task::{self, Task};
 
 /// Time in which a client must read `PROGRESS_BYTES_MIN`.
 pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ const CONTENDED_PROGRESS_BYTES_MIN: u64 = 64 * PROGRESS_BYTES_MIN;
 /// A resource that is dropped early if the client reads too slowly.
 pub struct Reclaimable<T: Send + 'static> {
     slot: Arc<Mutex<Slot<T>>>,
-    _watchdog: AbortOnDropHandle<()>,
+    _watchdog: Task<()>,
 }
 
 // Locked while the next chunk of the response is produced, and briefly by the watchdog.
@@ -40,8 +40,8 @@ impl<T: Send + 'static> Reclaimable<T> {
     /// waiting for such a resource, or would have to.
     pub fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
         let slot = Arc::new(Mutex::new(Slot { resource: Some(resource), progress_bytes: 0 }));
-        let watchdog = tokio::spawn(reclaim_when_stalled(slot.clone(), timeout, is_contended));
-        Self { slot, _watchdog: AbortOnDropHandle::new(watchdog) }
+        let watchdog = task::spawn(reclaim_when_stalled(slot.clone(), timeout, is_contended));
+        Self { slot, _watchdog: watchdog.abort_on_drop() }
     }
 
     /// Runs a closure on the resource. The closure returns its output and the number of bytes

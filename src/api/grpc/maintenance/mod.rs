@@ -11,6 +11,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::authn::{Authenticator, Credentials};
+use super::service_impl::service_impl;
 use super::{Error, Limits, header};
 use crate::base::blocking::Pool;
 use crate::config::go_parse::byte_size;
@@ -293,69 +294,72 @@ fn parse_major_minor(text: &str) -> Result<(u64, u64), Error> {
     Ok((number(major)?, number(minor)?))
 }
 
-#[tonic::async_trait]
-impl pb::maintenance_server::Maintenance for Maintenance {
-    type SnapshotStream = ChunkStream;
+service_impl!(
+    /// The RPCs of `etcdserverpb.Maintenance`.
+    impl pb::maintenance_server::Maintenance for Maintenance {
+        type SnapshotStream = ChunkStream;
 
-    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
-        let (credentials, request) = (Credentials::from(&request), request.into_inner());
-        if request.action() == pb::alarm_request::AlarmAction::Get {
-            self.access.require_user(&credentials).await?;
-        } else {
-            self.access.require_root(&credentials).await?;
+        async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Result<Response<pb::AlarmResponse>, Status> {
+            let (credentials, request) = (Credentials::from(&request), request.into_inner());
+            if request.action() == pb::alarm_request::AlarmAction::Get {
+                self.access.require_user(&credentials).await?;
+            } else {
+                self.access.require_root(&credentials).await?;
+            }
+            Ok(Response::new(Self::alarm(self, request).await?))
         }
-        Ok(Response::new(Self::alarm(self, request).await?))
-    }
 
-    async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        self.access.require_user(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::status(self)))
-    }
-
-    async fn defragment(
-        &self,
-        request: Request<pb::DefragmentRequest>,
-    ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.access.require_root(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::defragment(self).await))
-    }
-
-    async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        self.access.require_root(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::hash(self).await?))
-    }
-
-    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.access.require_root(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::hash_kv(self, request.into_inner()).await?))
-    }
-
-    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<ChunkStream>, Status> {
-        self.access.require_root(&Credentials::from(&request)).await?;
-        if request.metadata().contains_key(UNLESS_ENCRYPTED) && self.node.storage().is_encrypted() {
-            return Err(Status::failed_precondition(ENCRYPTED_MESSAGE));
+        async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
+            self.access.require_user(&Credentials::from(&request)).await?;
+            Ok(Response::new(Self::status(self)))
         }
-        let started = self.node.meter().clock.now();
-        let (chunks, version, node) = (self.exporter.send()?, self.node.store().cluster_version(), self.node.clone());
-        Ok(Response::new(Box::pin(MeteredSnapshot { chunks, started, sent_bytes: 0, version, node })))
-    }
 
-    async fn move_leader(
-        &self,
-        request: Request<pb::MoveLeaderRequest>,
-    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.access.require_root(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::move_leader(self, request.into_inner()).await?))
-    }
+        async fn defragment(
+            &self,
+            request: Request<pb::DefragmentRequest>,
+        ) -> Result<Response<pb::DefragmentResponse>, Status> {
+            self.access.require_root(&Credentials::from(&request)).await?;
+            Ok(Response::new(Self::defragment(self).await))
+        }
 
-    async fn downgrade(
-        &self,
-        request: Request<pb::DowngradeRequest>,
-    ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.access.require_root(&Credentials::from(&request)).await?;
-        Ok(Response::new(Self::downgrade(self, request.into_inner()).await?))
+        async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
+            self.access.require_root(&Credentials::from(&request)).await?;
+            Ok(Response::new(Self::hash(self).await?))
+        }
+
+        async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
+            self.access.require_root(&Credentials::from(&request)).await?;
+            Ok(Response::new(Self::hash_kv(self, request.into_inner()).await?))
+        }
+
+        async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<ChunkStream>, Status> {
+            self.access.require_root(&Credentials::from(&request)).await?;
+            if request.metadata().contains_key(UNLESS_ENCRYPTED) && self.node.storage().is_encrypted() {
+                return Err(Status::failed_precondition(ENCRYPTED_MESSAGE));
+            }
+            let started = self.node.meter().clock.now();
+            let (chunks, version, node) =
+                (self.exporter.send()?, self.node.store().cluster_version(), self.node.clone());
+            Ok(Response::new(Box::pin(MeteredSnapshot { chunks, started, sent_bytes: 0, version, node })))
+        }
+
+        async fn move_leader(
+            &self,
+            request: Request<pb::MoveLeaderRequest>,
+        ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+            self.access.require_root(&Credentials::from(&request)).await?;
+            Ok(Response::new(Self::move_leader(self, request.into_inner()).await?))
+        }
+
+        async fn downgrade(
+            &self,
+            request: Request<pb::DowngradeRequest>,
+        ) -> Result<Response<pb::DowngradeResponse>, Status> {
+            self.access.require_root(&Credentials::from(&request)).await?;
+            Ok(Response::new(Self::downgrade(self, request.into_inner()).await?))
+        }
     }
-}
+);
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::limits::slow_client::Reclaimable;
+use super::service_impl::service_impl;
 use crate::autopilot;
 use crate::base::blocking::Pool;
 use crate::lease::Lessor;
@@ -254,185 +255,218 @@ fn request_error_status(error: &RequestError) -> Status {
     }
 }
 
-#[tonic::async_trait]
-impl peer_server::Peer for PeerService {
-    type AppendStream = AppendResponses;
-    type FetchStream = SnapshotStream;
-    type TalkStream = ReplyStream;
+service_impl!(
+    /// The RPCs of `kelson_peer.Peer`.
+    impl peer_server::Peer for PeerService {
+        type AppendStream = AppendResponses;
+        type FetchStream = SnapshotStream;
+        type TalkStream = ReplyStream;
 
-    async fn append(
-        &self,
-        request: Request<Streaming<peer::AppendRequest>>,
-    ) -> Result<Response<AppendResponses>, Status> {
-        let requests = request.into_inner().map(|request| request.map(|request| LazyMessage::from_message(&request)));
-        self.serve_appends(requests).await.map(Response::new)
-    }
+        async fn append(
+            &self,
+            request: Request<Streaming<peer::AppendRequest>>,
+        ) -> Result<Response<AppendResponses>, Status> {
+            let requests =
+                request.into_inner().map(|request| request.map(|request| LazyMessage::from_message(&request)));
+            self.serve_appends(requests).await.map(Response::new)
+        }
 
-    async fn heartbeat(&self, request: Request<peer::AppendRequest>) -> Result<Response<peer::AppendResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.handle_heartbeat(request).await.map(Response::new).map_err(|error| request_error_status(&error))
-    }
+        async fn heartbeat(
+            &self,
+            request: Request<peer::AppendRequest>,
+        ) -> Result<Response<peer::AppendResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            self.node.handle_heartbeat(request).await.map(Response::new).map_err(|error| request_error_status(&error))
+        }
 
-    async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.handle_vote(request).await.map(Response::new).map_err(|error| request_error_status(&error))
-    }
+        async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            self.node.handle_vote(request).await.map(Response::new).map_err(|error| request_error_status(&error))
+        }
 
-    async fn transfer_leader(
-        &self,
-        request: Request<peer::TransferLeaderRequest>,
-    ) -> Result<Response<peer::TransferLeaderResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.handle_transfer_leader(request).await.map(Response::new).map_err(|error| request_error_status(&error))
-    }
+        async fn transfer_leader(
+            &self,
+            request: Request<peer::TransferLeaderRequest>,
+        ) -> Result<Response<peer::TransferLeaderResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            self.node
+                .handle_transfer_leader(request)
+                .await
+                .map(Response::new)
+                .map_err(|error| request_error_status(&error))
+        }
 
-    async fn snapshot(
-        &self,
-        request: Request<Streaming<peer::SnapshotRequest>>,
-    ) -> Result<Response<peer::SnapshotResponse>, Status> {
-        let mut requests = request.into_inner();
-        let first = requests.message().await?.and_then(|first| first.head);
-        let head = first.ok_or_else(|| Status::invalid_argument("snapshot stream has no header"))?;
-        self.admit(head.envelope.as_ref(), &head).await?;
-        let metrics = self.sender_metrics(head.envelope.as_ref());
-        // The installer detects a broken stream, because it is shorter than its header declares.
-        let chunks = requests.take_while(|request| std::future::ready(request.is_ok()));
-        let chunks = chunks.filter_map(|request| std::future::ready(request.ok().map(|request| request.chunk)));
-        let chunks = chunks.inspect(move |chunk| {
-            if let Some(metrics) = &metrics {
-                metrics.received_bytes.inc_by(chunk.len() as u64);
+        async fn snapshot(
+            &self,
+            request: Request<Streaming<peer::SnapshotRequest>>,
+        ) -> Result<Response<peer::SnapshotResponse>, Status> {
+            let mut requests = request.into_inner();
+            let first = requests.message().await?.and_then(|first| first.head);
+            let head = first.ok_or_else(|| Status::invalid_argument("snapshot stream has no header"))?;
+            self.admit(head.envelope.as_ref(), &head).await?;
+            let metrics = self.sender_metrics(head.envelope.as_ref());
+            // The installer detects a broken stream, because it is shorter than its header declares.
+            let chunks = requests.take_while(|request| std::future::ready(request.is_ok()));
+            let chunks = chunks.filter_map(|request| std::future::ready(request.ok().map(|request| request.chunk)));
+            let chunks = chunks.inspect(move |chunk| {
+                if let Some(metrics) = &metrics {
+                    metrics.received_bytes.inc_by(chunk.len() as u64);
+                }
+            });
+            let installed = self.node.handle_snapshot(head, Box::pin(chunks)).await;
+            installed.map(Response::new).map_err(|error| request_error_status(&error))
+        }
+
+        async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<SnapshotStream>, Status> {
+            self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+            // The whole file is hashed before it is sent.
+            let _one_at_a_time =
+                self.fetch_slot.acquire().await.map_err(|_| Status::unavailable("the member is shutting down"))?;
+            let parts =
+                self.node.handle_fetch(request.get_ref().index).await.map_err(|error| failure_status(&error))?;
+            Ok(Response::new(with_stall_timeout(parts, FETCH_STALL_TIMEOUT)))
+        }
+
+        async fn barrier(
+            &self,
+            request: Request<peer::BarrierRequest>,
+        ) -> Result<Response<peer::BarrierResponse>, Status> {
+            self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+            let index = self.node.handle_barrier().await.map_err(|error| failure_status(&error))?;
+            Ok(Response::new(peer::BarrierResponse { index }))
+        }
+
+        async fn confirm(
+            &self,
+            request: Request<peer::ConfirmRequest>,
+        ) -> Result<Response<peer::ConfirmResponse>, Status> {
+            let request = request.get_ref();
+            if request.shown.is_some() {
+                // This request is part of peer authentication. Authenticating it in turn would deadlock
+                // both members.
+                self.node
+                    .check_envelope(request.envelope.as_ref())
+                    .map_err(|rejection| rejection_status(&rejection))?;
+            } else {
+                self.admit(request.envelope.as_ref(), request).await?;
+                self.node.handle_ack_report(request);
             }
-        });
-        let installed = self.node.handle_snapshot(head, Box::pin(chunks)).await;
-        installed.map(Response::new).map_err(|error| request_error_status(&error))
-    }
-
-    async fn fetch(&self, request: Request<peer::FetchRequest>) -> Result<Response<SnapshotStream>, Status> {
-        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
-        // The whole file is hashed before it is sent.
-        let _one_at_a_time =
-            self.fetch_slot.acquire().await.map_err(|_| Status::unavailable("the member is shutting down"))?;
-        let parts = self.node.handle_fetch(request.get_ref().index).await.map_err(|error| failure_status(&error))?;
-        Ok(Response::new(with_stall_timeout(parts, FETCH_STALL_TIMEOUT)))
-    }
-
-    async fn barrier(&self, request: Request<peer::BarrierRequest>) -> Result<Response<peer::BarrierResponse>, Status> {
-        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
-        let index = self.node.handle_barrier().await.map_err(|error| failure_status(&error))?;
-        Ok(Response::new(peer::BarrierResponse { index }))
-    }
-
-    async fn confirm(&self, request: Request<peer::ConfirmRequest>) -> Result<Response<peer::ConfirmResponse>, Status> {
-        let request = request.get_ref();
-        if request.shown.is_some() {
-            // This request is part of peer authentication. Authenticating it in turn would deadlock
-            // both members.
-            self.node.check_envelope(request.envelope.as_ref()).map_err(|rejection| rejection_status(&rejection))?;
-        } else {
-            self.admit(request.envelope.as_ref(), request).await?;
-            self.node.handle_ack_report(request);
+            Ok(Response::new(self.node.handle_confirm(request)))
         }
-        Ok(Response::new(self.node.handle_confirm(request)))
-    }
 
-    async fn read_index(
-        &self,
-        request: Request<peer::ReadIndexRequest>,
-    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
-        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
-        self.node
-            .handle_read_index(request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(|error| failure_status(&error))
-    }
-
-    async fn propose(&self, request: Request<peer::ProposeRequest>) -> Result<Response<peer::ProposeResponse>, Status> {
-        self.serve_proposal(request.map(|request| LazyMessage::from_message(&request))).await
-    }
-
-    async fn renew(&self, request: Request<peer::RenewRequest>) -> Result<Response<peer::RenewResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        let from = request.envelope.map_or(0, |envelope| envelope.from);
-        // The requester checks on its own clock that the response is fresh enough.
-        let is_leader =
-            self.node.is_leadership_confirmed_by(from, request.vote) || self.node.confirm_leadership().await.is_some();
-        let leases = std::iter::once(&request.lease).chain(&request.others);
-        let ttls = leases.map(|lease| self.lessor.renew(*lease).map(Option::unwrap_or_default));
-        Ok(Response::new(match ttls.collect::<Result<Vec<i64>, _>>() {
-            Ok(ttls) if is_leader => peer::RenewResponse { leading: true, ttl: ttls[0], others: ttls[1..].to_vec() },
-            Ok(_) | Err(_) => peer::RenewResponse::default(),
-        }))
-    }
-
-    async fn talk(&self, request: Request<Streaming<Question>>) -> Result<Response<ReplyStream>, Status> {
-        Ok(Response::new(self.serve_multiplexed(request.into_inner())))
-    }
-
-    async fn remaining(
-        &self,
-        request: Request<peer::RemainingRequest>,
-    ) -> Result<Response<peer::RemainingResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        let is_leader = self.node.confirm_leadership().await.is_some();
-        Ok(Response::new(match self.lessor.remaining(request.lease) {
-            Ok(remaining) if is_leader => peer::RemainingResponse {
-                leading: true,
-                found: remaining.is_some(),
-                remaining_ms: remaining.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
-            },
-            Ok(_) | Err(_) => peer::RemainingResponse::default(),
-        }))
-    }
-
-    async fn change(&self, request: Request<peer::ChangeRequest>) -> Result<Response<peer::ChangeResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        self.node.handle_change(request).await.map(Response::new).map_err(|error| request_error_status(&error))
-    }
-
-    async fn members(&self, request: Request<peer::MembersRequest>) -> Result<Response<peer::MembersResponse>, Status> {
-        let envelope = request.get_ref().envelope.as_ref();
-        // A joining member does not know the cluster ID yet and cannot be authenticated.
-        if envelope.is_some_and(|envelope| envelope.cluster_id != 0) {
-            self.admit(envelope, request.get_ref()).await?;
+        async fn read_index(
+            &self,
+            request: Request<peer::ReadIndexRequest>,
+        ) -> Result<Response<peer::ReadIndexResponse>, Status> {
+            self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+            self.node
+                .handle_read_index(request.into_inner())
+                .await
+                .map(Response::new)
+                .map_err(|error| failure_status(&error))
         }
-        Ok(Response::new(self.node.handle_members(request.get_ref().linearizable).await))
-    }
 
-    async fn probe(&self, request: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeResponse>, Status> {
-        Ok(Response::new(autopilot::handle_probe(&self.node, request.get_ref())))
-    }
+        async fn propose(
+            &self,
+            request: Request<peer::ProposeRequest>,
+        ) -> Result<Response<peer::ProposeResponse>, Status> {
+            self.serve_proposal(request.map(|request| LazyMessage::from_message(&request))).await
+        }
 
-    async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinResponse>, Status> {
-        // The sender has no ID yet. The autopilot authenticates it by calling back.
-        Ok(Response::new(autopilot::handle_join(&self.node, request.into_inner()).await))
-    }
+        async fn renew(&self, request: Request<peer::RenewRequest>) -> Result<Response<peer::RenewResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            let from = request.envelope.map_or(0, |envelope| envelope.from);
+            // The requester checks on its own clock that the response is fresh enough.
+            let is_leader = self.node.is_leadership_confirmed_by(from, request.vote)
+                || self.node.confirm_leadership().await.is_some();
+            let leases = std::iter::once(&request.lease).chain(&request.others);
+            let ttls = leases.map(|lease| self.lessor.renew(*lease).map(Option::unwrap_or_default));
+            Ok(Response::new(match ttls.collect::<Result<Vec<i64>, _>>() {
+                Ok(ttls) if is_leader => {
+                    peer::RenewResponse { leading: true, ttl: ttls[0], others: ttls[1..].to_vec() }
+                }
+                Ok(_) | Err(_) => peer::RenewResponse::default(),
+            }))
+        }
 
-    async fn report(&self, request: Request<peer::ReportRequest>) -> Result<Response<peer::ReportResponse>, Status> {
-        self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
-        Ok(Response::new(autopilot::handle_report(&self.node, request.get_ref())))
-    }
+        async fn talk(&self, request: Request<Streaming<Question>>) -> Result<Response<ReplyStream>, Status> {
+            Ok(Response::new(self.serve_multiplexed(request.into_inner())))
+        }
 
-    async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
-        let request = request.into_inner();
-        self.admit(request.envelope.as_ref(), &request).await?;
-        let store = Arc::clone(self.node.store());
-        let hash = self.hash_pool.run(move || store.hash_kv(request.revision)).await.map_err(super::Error::from)?;
-        let hash = hash.map_err(super::Error::from)?;
-        Ok(Response::new(pb::HashKvResponse {
-            header: super::header::current(&self.node),
-            hash: hash.hash,
-            compact_revision: hash.compact_revision,
-            hash_revision: hash.revision,
-        }))
+        async fn remaining(
+            &self,
+            request: Request<peer::RemainingRequest>,
+        ) -> Result<Response<peer::RemainingResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            let is_leader = self.node.confirm_leadership().await.is_some();
+            Ok(Response::new(match self.lessor.remaining(request.lease) {
+                Ok(remaining) if is_leader => peer::RemainingResponse {
+                    leading: true,
+                    found: remaining.is_some(),
+                    remaining_ms: remaining.map_or(0, |left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+                },
+                Ok(_) | Err(_) => peer::RemainingResponse::default(),
+            }))
+        }
+
+        async fn change(
+            &self,
+            request: Request<peer::ChangeRequest>,
+        ) -> Result<Response<peer::ChangeResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            self.node.handle_change(request).await.map(Response::new).map_err(|error| request_error_status(&error))
+        }
+
+        async fn members(
+            &self,
+            request: Request<peer::MembersRequest>,
+        ) -> Result<Response<peer::MembersResponse>, Status> {
+            let envelope = request.get_ref().envelope.as_ref();
+            // A joining member does not know the cluster ID yet and cannot be authenticated.
+            if envelope.is_some_and(|envelope| envelope.cluster_id != 0) {
+                self.admit(envelope, request.get_ref()).await?;
+            }
+            Ok(Response::new(self.node.handle_members(request.get_ref().linearizable).await))
+        }
+
+        async fn probe(&self, request: Request<peer::ProbeRequest>) -> Result<Response<peer::ProbeResponse>, Status> {
+            Ok(Response::new(autopilot::handle_probe(&self.node, request.get_ref())))
+        }
+
+        async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinResponse>, Status> {
+            // The sender has no ID yet. The autopilot authenticates it by calling back.
+            Ok(Response::new(autopilot::handle_join(&self.node, request.into_inner()).await))
+        }
+
+        async fn report(
+            &self,
+            request: Request<peer::ReportRequest>,
+        ) -> Result<Response<peer::ReportResponse>, Status> {
+            self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+            Ok(Response::new(autopilot::handle_report(&self.node, request.get_ref())))
+        }
+
+        async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {
+            let request = request.into_inner();
+            self.admit(request.envelope.as_ref(), &request).await?;
+            let store = Arc::clone(self.node.store());
+            let hash = self.hash_pool.run(move || store.hash_kv(request.revision)).await.map_err(super::Error::from)?;
+            let hash = hash.map_err(super::Error::from)?;
+            Ok(Response::new(pb::HashKvResponse {
+                header: super::header::current(&self.node),
+                hash: hash.hash,
+                compact_revision: hash.compact_revision,
+                hash_revision: hash.revision,
+            }))
+        }
     }
-}
+);
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
-use sha2::{Digest, Sha256};
+use ring::digest::{SHA256, digest};
 
 use super::response::{self, HttpResponse, Query};
 use crate::metrics::History;
@@ -38,7 +38,7 @@ impl Ui {
     /// Prepares the assets. `control_url` is the fault injection API of `kelson dev`; it enables
     /// the fault buttons.
     pub fn new(control_url: Option<&str>) -> Self {
-        let hash = BASE64_STANDARD.encode(Sha256::digest(STYLE));
+        let hash = BASE64_STANDARD.encode(digest(&SHA256, STYLE.as_bytes()));
         let policy = format!(
             "default-src 'none'; script-src 'self'; style-src 'sha256-{hash}'; font-src 'self'; img-src data:; \
              connect-src *; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

@@ -13,6 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use kelson::Config;
 use kelson::config::Url;
 use kelson::config::endpoint::Target;
+use kelson::internal::base::task;
 use kelson::internal::raft::transport::{self, Io};
 use kelson::internal::tls::Dialer;
 use tonic::codegen::StdError;
@@ -133,11 +134,11 @@ pub async fn http_get(
     let stream = TokioIo::new(stream);
     let response = if remote.is_tls() {
         let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
-        tokio::spawn(connection);
+        task::spawn(connection);
         sender.send_request(request).await?
     } else {
         let (mut sender, connection) = http1::handshake(stream).await?;
-        tokio::spawn(connection);
+        task::spawn(connection);
         sender.send_request(request).await?
     };
     let (parts, body) = response.into_parts();

@@ -11,6 +11,7 @@ use kelson::config::Log;
 use kelson::config::endpoint::Target;
 use kelson::config::go_parse::parse_duration;
 use kelson::internal::base::dns::{self, Srv};
+use kelson::internal::base::task;
 use kelson::internal::logging::field_list;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -168,7 +169,7 @@ async fn discover(domain: &str, name: &str) -> Result<Vec<Srv>, String> {
 /// Accepts and relays connections. Returns only on a fatal error.
 async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Duration) -> String {
     let endpoints = std::sync::Arc::new(endpoints);
-    let retry_task = tokio::spawn({
+    let retry_task = task::spawn({
         let endpoints = endpoints.clone();
         async move {
             loop {
@@ -193,7 +194,7 @@ async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Durati
     });
     loop {
         match listener.accept().await {
-            Ok((client, _)) => drop(tokio::spawn(relay(client, endpoints.clone(), retry_delay))),
+            Ok((client, _)) => drop(task::spawn(relay(client, endpoints.clone(), retry_delay))),
             // Accept errors such as `EMFILE` are transient, so give up only if the retry task has
             // died.
             Err(error) if retry_task.is_finished() => return error.to_string(),

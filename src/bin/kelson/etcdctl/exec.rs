@@ -8,6 +8,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
 
 use bytes::Bytes;
+use kelson::internal::base::task;
 
 use crate::args::quote::quote;
 use crate::args::{ExitError, exit};
@@ -40,7 +41,7 @@ pub async fn run(
     let (name, arguments) = argv.split_first().expect("argv must not be empty");
     let mut program = Command::new(to_os_string(name));
     program.args(arguments.iter().map(to_os_string)).envs(environment).stdin(Stdio::null());
-    match tokio::task::spawn_blocking(move || program.status()).await.map_err(ExitError::error)? {
+    match task::spawn_blocking(move || program.status()).await.map_err(ExitError::error)? {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(exit_error(status)),
         Err(error) if error.kind() == io::ErrorKind::NotFound && !name.contains(&b'/') => {

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kelson::client::prefix_end;
+use kelson::internal::base::task;
 use kelson::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kelson::proto::mvccpb::Event;
 use prost::Message;
@@ -74,7 +75,7 @@ async fn interactive(matches: Matches, env_range: &[Bytes]) -> Result<(), ExitEr
     let (client, printer) = client::open(&matches).await?;
     let mut watches = FuturesUnordered::new();
     let mut progress: Vec<mpsc::Sender<()>> = Vec::new();
-    let mut line = tokio::task::spawn_blocking(read_line);
+    let mut line = task::spawn_blocking(read_line);
     loop {
         let read = tokio::select! {
             read = &mut line => read.map_err(ExitError::error)?,
@@ -86,7 +87,7 @@ async fn interactive(matches: Matches, env_range: &[Bytes]) -> Result<(), ExitEr
         };
         let read =
             read.map_err(|reason| ExitError::new(exit::INPUT, format!("error reading watch request line: {reason}")))?;
-        line = tokio::task::spawn_blocking(read_line);
+        line = task::spawn_blocking(read_line);
         let (words, line_text) = (split_words(&read)?, String::from_utf8_lossy(&read));
         match words.first().map(|word| &word[..]) {
             None => print_stderr(&format!("Invalid command: {line_text} (watch and progress supported)")),

@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use kelson::internal::base::mutants::{Mutant, planted};
+use kelson::internal::base::task;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::notify::notify_service_manager;
@@ -89,7 +90,7 @@ pub fn shutdown_requested() -> impl Future<Output = &'static str> {
             }
         };
         let name = next_signal(&mut terminate, &mut interrupt).await;
-        tokio::spawn(async move {
+        task::spawn(async move {
             let name = next_signal(&mut terminate, &mut interrupt).await;
             tracing::warn!(signal = name, "received a second signal; exiting immediately");
             std::process::exit(EXIT_SECOND_SIGNAL);

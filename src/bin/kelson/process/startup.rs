@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use kelson::config::{self, LogFormat};
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::os;
+use kelson::internal::base::task;
 use kelson::internal::logging;
 
 use super::memory_tuning;
@@ -40,7 +41,7 @@ pub fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return print_error(&format!("cannot start the runtime: {error}")),
     };
-    runtime.spawn(memory_tuning::tune_huge_pages());
+    task::spawn_on(runtime.handle(), memory_tuning::tune_huge_pages());
     match runtime.block_on(member) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

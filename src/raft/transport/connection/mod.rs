@@ -25,6 +25,7 @@ use tokio::runtime::Handle;
 use tonic::{Code, Status};
 
 use super::conn_stats::MeteredStream;
+use crate::base::task;
 use crate::proto::peer;
 use mux::Mux;
 
@@ -227,7 +228,7 @@ impl Connection {
     /// Connects in a spawned task, so that the attempt survives cancelled callers.
     fn connect(&self) -> SessionFuture {
         let dialing = (self.open)();
-        let connecting = self.runtime.spawn(async move {
+        let connecting = task::spawn_on(&self.runtime, async move {
             let stream = dialing.await?;
             let mut builder = h2::client::Builder::new();
             builder
@@ -238,7 +239,7 @@ impl Connection {
                 .data_frame_budget(LATE_FRAME_BYTES_MAX);
             let (sender, mut connection) = builder.handshake(stream).await.map_err(|error| error.to_string())?;
             let keepalive = connection.ping_pong().map(run_keepalive);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let result = tokio::select! {
                     result = connection => result.map_err(|error| error.to_string()),
                     () = async { if let Some(keepalive) = keepalive { keepalive.await } } => {

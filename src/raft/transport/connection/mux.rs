@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::{CallError, RequestSink, ResponseStream, UnaryRequest, encode_frame, unavailable};
+use crate::base::task::{self, Task};
 use crate::proto::peer;
 
 /// The methods that are multiplexed. Their requests must be small and idempotent.
@@ -49,7 +49,7 @@ struct SharedCall {
     /// Callers by sequence number. There are few, so a linear search suffices.
     waiters: Vec<(u64, oneshot::Sender<ReplyResult>)>,
     /// The task that reads and dispatches replies.
-    _reader: AbortOnDropHandle<()>,
+    _reader: Task<()>,
 }
 
 impl Mux {
@@ -73,7 +73,7 @@ impl Mux {
             Some(call) => call,
             None => {
                 let (requests, replies) = open_stream()?;
-                let reader = AbortOnDropHandle::new(runtime.spawn(read_replies(Arc::downgrade(self), replies)));
+                let reader = task::spawn_on(runtime, read_replies(Arc::downgrade(self), replies)).abort_on_drop();
                 SharedCall { requests, last_number: 0, waiters: Vec::new(), _reader: reader }
             }
         };

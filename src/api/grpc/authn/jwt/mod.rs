@@ -13,13 +13,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use hmac::{Hmac, Mac};
 use parking_lot::RwLock;
+use ring::hmac;
 use rustls::SignatureScheme;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::SigningKey;
 use serde::{Deserialize, Serialize};
-use sha2::{Sha256, Sha384, Sha512};
 
 use super::claims::UserClaims;
 use crate::base::clock::Clock;
@@ -81,8 +80,8 @@ fn required_files(method: &str) -> &'static str {
 /// A signing algorithm.
 #[derive(Clone, Copy, Debug)]
 enum Method {
-    /// HMAC with a SHA-2 hash of the given number of bits.
-    Hmac(u32),
+    /// HMAC with a SHA-2 hash.
+    Hmac(&'static hmac::Algorithm),
     /// A public-key signature. The number is the byte length of ECDSA's `r` and `s`, or 0 for other
     /// schemes.
     Asymmetric(SignatureScheme, usize),
@@ -90,9 +89,9 @@ enum Method {
 
 /// The supported algorithms, by their names in etcd's JWT library.
 const METHODS: [(&str, Method); 13] = [
-    ("HS256", Method::Hmac(256)),
-    ("HS384", Method::Hmac(384)),
-    ("HS512", Method::Hmac(512)),
+    ("HS256", Method::Hmac(&hmac::HMAC_SHA256)),
+    ("HS384", Method::Hmac(&hmac::HMAC_SHA384)),
+    ("HS512", Method::Hmac(&hmac::HMAC_SHA512)),
     ("RS256", Method::Asymmetric(SignatureScheme::RSA_PKCS1_SHA256, 0)),
     ("RS384", Method::Asymmetric(SignatureScheme::RSA_PKCS1_SHA384, 0)),
     ("RS512", Method::Asymmetric(SignatureScheme::RSA_PKCS1_SHA512, 0)),
@@ -194,7 +193,7 @@ impl Jwt {
 
     fn signature(&self, signing_input: &[u8]) -> Option<Vec<u8>> {
         match self.method {
-            Method::Hmac(bits) => Some(self.hmac(bits, signing_input)),
+            Method::Hmac(algorithm) => Some(hmac::sign(&self.hmac_key(algorithm), signing_input).as_ref().to_vec()),
             Method::Asymmetric(scheme, scalar_bytes) => {
                 let signer = self.keys.private.as_ref()?.choose_scheme(&[scheme])?;
                 let signature = signer.sign(signing_input).ok()?;
@@ -203,20 +202,8 @@ impl Jwt {
         }
     }
 
-    fn hmac(&self, bits: u32, signing_input: &[u8]) -> Vec<u8> {
-        macro_rules! seal {
-            ($hash:ty) => {{
-                let mut mac =
-                    Hmac::<$hash>::new_from_slice(&self.keys.secret).expect("HMAC accepts keys of any length");
-                mac.update(signing_input);
-                mac.finalize().into_bytes().to_vec()
-            }};
-        }
-        match bits {
-            256 => seal!(Sha256),
-            384 => seal!(Sha384),
-            _ => seal!(Sha512),
-        }
+    fn hmac_key(&self, algorithm: &hmac::Algorithm) -> hmac::Key {
+        hmac::Key::new(*algorithm, &self.keys.secret)
     }
 
     /// Returns the claims of a token if its signature is valid and it is within its validity
@@ -255,12 +242,7 @@ impl Jwt {
 
     fn verify_signature(&self, signing_input: &[u8], signature: &[u8]) -> bool {
         match self.method {
-            Method::Hmac(bits) => {
-                let expected = self.hmac(bits, signing_input);
-                // Compare in constant time.
-                expected.len() == signature.len()
-                    && expected.iter().zip(signature).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
-            }
+            Method::Hmac(algorithm) => hmac::verify(&self.hmac_key(algorithm), signing_input, signature).is_ok(),
             Method::Asymmetric(scheme, scalar_bytes) => {
                 let signature = match scalar_bytes {
                     0 => signature.to_vec(),

@@ -32,6 +32,7 @@ use super::Error;
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
 use crate::base::mutants::{Mutant, planted};
+use crate::base::task;
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
@@ -215,7 +216,7 @@ impl SnapshotExporter {
         let (export, fill, (spool, start)) = self.write_pool.run(make).await??;
         let write_pool = self.write_pool.clone();
         // The task exits by itself once all readers have dropped the export.
-        tokio::spawn(async move { write_pool.run(move || write_export(fill, spool, progress)).await });
+        task::spawn(async move { write_pool.run(move || write_export(fill, spool, progress)).await });
         Ok((Arc::new(export), start))
     }
 }

@@ -6,8 +6,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 /// The longest duration of a fault, in intervals. With the default interval and election timeout,
 /// the longer faults cause an election and the shorter ones do not.
@@ -122,8 +122,8 @@ struct Random {
 impl Random {
     fn below(&mut self, limit: usize) -> usize {
         self.draws += 1;
-        let hash = Sha256::digest([self.seed.to_be_bytes(), self.draws.to_be_bytes()].concat());
-        usize::from(u16::from_be_bytes([hash[0], hash[1]])) % limit
+        let hash = digest(&SHA256, &[self.seed.to_be_bytes(), self.draws.to_be_bytes()].concat());
+        usize::from(u16::from_be_bytes([hash.as_ref()[0], hash.as_ref()[1]])) % limit
     }
 }
 

@@ -25,6 +25,7 @@ use kelson::config::go_parse::parse_duration;
 use kelson::config::{Discovery, Log, LogLevel, TlsConfig, TlsVersion, Url, tls};
 use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::base::task;
 use kelson::internal::metrics::{Metrics, Prefixes};
 use kelson::internal::raft::transport::Io;
 use kelson::internal::tls::{HandshakeInfo, Transports, leaf_common_name};
@@ -266,7 +267,7 @@ async fn serve(
             return Err(format!("--metrics-addr {url} requires --cert-file and --key-file"));
         }
         let has_key_names = scope.has_key_names && key_names::are_visible_at(&url, &config);
-        tokio::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
+        task::spawn(proxy.accept(listener, tls, Scope { has_grpc: false, has_key_names }));
     }
     tracing::info!(address = %url, "started gRPC proxy");
     notify::notify_service_manager("READY=1");
@@ -303,7 +304,7 @@ impl Proxy {
         loop {
             match listener.accept().await {
                 Ok((stream, address)) => {
-                    drop(tokio::spawn(self.clone().serve_connection(stream, address, tls.clone(), scope)))
+                    drop(task::spawn(self.clone().serve_connection(stream, address, tls.clone(), scope)))
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");

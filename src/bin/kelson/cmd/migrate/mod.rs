@@ -20,6 +20,7 @@ use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt, stream};
 use kelson::internal::backup::timestamp;
 use kelson::internal::base::clock::Clock;
+use kelson::internal::base::task;
 use kelson::internal::bootstrap;
 use kelson::internal::offline::standby::{SourceProgress, Standby};
 use kelson::internal::state::Store;
@@ -184,7 +185,7 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
     let runtime = spawn_io_runtime().map_err(|error| format!("cannot start the runtime: {error}"))?;
     if let Some(url) = matches.value("listen-metrics-urls") {
         let listener = runtime.block_on(metrics::listen(url))?;
-        drop(runtime.spawn(metrics::serve(listener, standby.progress_path())));
+        drop(task::spawn_on(&runtime, metrics::serve(listener, standby.progress_path())));
     }
     let clock = Clock::system();
     let mut migration = Migration {
