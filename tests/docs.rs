@@ -321,7 +321,7 @@ fn pages_use_standard_vocabulary() {
 #[test]
 fn source_paths_in_design_documents_exist() {
     let mut documents = files(&root().join("docs/src/internals"), "md");
-    documents.push(root().join("ARCHITECTURE.md"));
+    documents.extend(["ARCHITECTURE.md", "CONTRIBUTING.md"].map(|name| root().join(name)));
     let mut findings = Vec::new();
     let mut checked = 0;
     for page in documents.into_iter().map(Page::read) {
