@@ -182,6 +182,19 @@ class Runs(unittest.TestCase):
         self.interrupt(self.start_server(suites), signal.SIGKILL)
         self.expect(1, suites, shows="reported a failure")
 
+    def test_host_shutdown_is_not_a_failure(self):
+        # The command signals every process, as a service manager does, and at once reports a failure.
+        runner = "$(awk '/^PPid:/ { print $2 }' /proc/$PPID/status)"
+        suites = [suite(full=f"[ -e ready ] || {{ kill $PPID {runner}; echo FAIL; exit 1; }}; {PASS}")]
+        self.expect(128 + signal.SIGTERM, suites, shows="Not run: the run was interrupted.")
+        self.write("ready", "")
+        self.expect(0, suites)
+
+    def test_settings_cannot_select_a_stale_harness(self):
+        self.expect(2, [suite()], "--results=12:00", shows="contains a colon")
+        self.environment["CARGO_BUILD_TARGET"] = "x86_64-unknown-linux-musl"
+        self.expect(0, [suite(full=f'[ -z "${{CARGO_BUILD_TARGET:-}}" ]; {PASS}')])
+
     def test_timeout_is_a_failure(self):
         self.expect(1, [suite(full="exec sleep 600", timeout_minutes=0.001)], shows="timed out")
 

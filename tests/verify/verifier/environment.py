@@ -8,7 +8,7 @@ from .build import Build
 # These could reconfigure a member, select another binary, or point a test at a real service.
 DROPPED_PREFIXES = (
     "KELSON", "ETCD", "JEPSEN_", "KUBE", "TEST_ASSET_", "USE_EXISTING_CLUSTER",
-    "AWS_", "AZURE_", "GOOGLE_", "DOCKER_", "PATRONI",
+    "AWS_", "AZURE_", "GOOGLE_", "DOCKER_", "PATRONI", "CARGO_BUILD_TARGET",
 )
 # These only locate caches.
 KEPT = ("KELSON_PEERS", "KELSON_RELEASES", "KELSON_STORES")

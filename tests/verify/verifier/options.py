@@ -59,6 +59,9 @@ def parse(suites: Sequence[Suite]) -> Options:
     options = Options(suites=[], **values)
     if options.binary is None and not options.list_only:
         parser.error("missing BINARY, such as target/release/kelson")
+    # The harness is found through PATH, which cannot hold such a directory.
+    if ":" in str(options.results.resolve()):
+        parser.error(f"--results {options.results.resolve()} contains a colon; choose another directory")
     if unknown := (only | skip) - {name for suite in suites for name in (suite.name, suite.group)}:
         parser.error(f"unknown suite or group {min(unknown)!r}; see --list")
     for suite in suites:

@@ -1,5 +1,6 @@
 """Runs commands under the supervisor, with a log and a timeout."""
 
+import re
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -40,4 +41,7 @@ class Shell:
 
 def read_output(log: Path) -> str:
     """Returns what a command printed before it exited or was stopped."""
-    return log.read_text(errors="replace").partition(supervisor.STOP_LINE)[0]
+    output, _, rest = log.read_bytes().partition(supervisor.STOP_LINE.encode())
+    if signalled := re.match(rb"; SIGTERM arrived after byte (\d+)", rest):
+        output = output[: int(signalled[1])]
+    return re.sub(r"\r\n?", "\n", output.decode(errors="replace"))

@@ -78,18 +78,26 @@ def unmount_below(directory: str) -> None:
 def main(command: str) -> int:
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "cannot become a subreaper")
-    # A service manager signals every process. The runner then closes the pipe.
-    signal.signal(signal.SIGTERM, lambda *_: None)
+    # A service manager signals every process, so the command may react before the pipe closes.
+    signals = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     # The name is short because Unix socket paths are limited. PostgreSQL runs as another user.
     scratch = tempfile.mkdtemp(prefix="kv")
     os.chmod(scratch, 0o711)
     arguments = ["bash", "-euo", "pipefail", "-c", command]
     shell = subprocess.Popen(arguments, stdin=subprocess.DEVNULL, env=os.environ | {"TMPDIR": scratch})
-    code = None
+    code, valid_bytes = None, 0
     while code is None and not select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
         code = reap().get(shell.pid)
+        size = os.fstat(sys.stdout.fileno()).st_size
+        if signals:
+            break
+        valid_bytes = size
     # Stopping the servers makes a suite report failures that say nothing about the binary.
-    if code is None:
+    if signals:
+        code = None
+        print(f"\n{STOP_LINE}; SIGTERM arrived after byte {valid_bytes}", flush=True)
+    elif code is None:
         print(f"\n{STOP_LINE}", flush=True)
     stop_descendants()
     unmount_below(scratch)
