@@ -185,7 +185,8 @@ class Runs(unittest.TestCase):
     def test_host_shutdown_is_not_a_failure(self):
         # The command signals every process, as a service manager does, and at once reports a failure.
         runner = "$(awk '/^PPid:/ { print $2 }' /proc/$PPID/status)"
-        suites = [suite(full=f"[ -e ready ] || {{ kill $PPID {runner}; echo FAIL; exit 1; }}; {PASS}")]
+        shutdown = f"trap '' TERM; kill $PPID; echo FAIL; kill {runner}; exit 1"
+        suites = [suite(full=f"[ -e ready ] || {{ {shutdown}; }}; {PASS}")]
         self.expect(128 + signal.SIGTERM, suites, shows="Not run: the run was interrupted.")
         self.write("ready", "")
         self.expect(0, suites)
