@@ -26,12 +26,11 @@ async fn slow_reload_does_not_bring_back_an_older_pair() {
 
     let second = files.authority.issue("peer", &[]);
     second.write(files.directory.path(), "peer");
-    let fast = reload();
-    // Gives this reload the chance to overtake the stalled one.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // The stalled reload does not delay this one.
+    reload().await.unwrap();
     fifo.write_all(files.authority.pem().as_bytes()).unwrap();
     drop(fifo);
-    tokio::try_join!(slow, fast).unwrap();
+    slow.await.unwrap();
 
     // Halfway through the next rotation, the cached pair is used.
     files.write("peer.crt", files.authority.issue("peer", &[]).cert);
