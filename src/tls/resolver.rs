@@ -7,6 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use hickory_resolver::config::{NameServerConfig, ResolverOpts};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -32,22 +33,26 @@ pub trait Resolver: Sync {
 pub struct System;
 
 impl Resolver for System {
-    async fn names_of(&self, ip: IpAddr) -> io::Result<Vec<String>> {
-        let (hosts, configuration) = spawn_blocking(|| (std::fs::read(HOSTS_FILE), read_system_conf())).await?;
-        match hosts.map(|hosts| names_in_hosts(&String::from_utf8_lossy(&hosts), ip)) {
-            Ok(names) if !names.is_empty() => return Ok(names),
-            outcome => tracing::debug!(%ip, ?outcome, "no name in the hosts file"),
+    // Boxed, so that callers in the binary do not compile the resolver again.
+    fn names_of(&self, ip: IpAddr) -> impl Future<Output = io::Result<Vec<String>>> + Send {
+        async move {
+            let (hosts, configuration) = spawn_blocking(|| (std::fs::read(HOSTS_FILE), read_system_conf())).await?;
+            match hosts.map(|hosts| names_in_hosts(&String::from_utf8_lossy(&hosts), ip)) {
+                Ok(names) if !names.is_empty() => return Ok(names),
+                outcome => tracing::debug!(%ip, ?outcome, "no name in the hosts file"),
+            }
+            let records = async {
+                let (config, options) = configuration?;
+                names_in_dns(config.name_servers().to_vec(), options, ip).await
+            };
+            match records.await {
+                Ok(names) if !names.is_empty() => return Ok(names),
+                outcome => tracing::debug!(%ip, ?outcome, "no PTR record"),
+            }
+            // The C library may have further sources, such as LDAP.
+            spawn_blocking(move || Ok(vec![dns_lookup::lookup_addr(&ip)?])).await?
         }
-        let records = async {
-            let (config, options) = configuration?;
-            names_in_dns(config.name_servers().to_vec(), options, ip).await
-        };
-        match records.await {
-            Ok(names) if !names.is_empty() => return Ok(names),
-            outcome => tracing::debug!(%ip, ?outcome, "no PTR record"),
-        }
-        // The C library may have further sources, such as LDAP.
-        spawn_blocking(move || Ok(vec![dns_lookup::lookup_addr(&ip)?])).await?
+        .boxed()
     }
 
     async fn addresses_of(&self, name: &str) -> io::Result<Vec<IpAddr>> {
