@@ -78,7 +78,12 @@ KUBERNETES = conda(
     "kubectl kube-controller-manager kube-scheduler kube-apiserver",
     f'"$KUBE_BIN/kube-apiserver" --version | grep -F v{KUBERNETES_VERSION}',
 )
-LATEST_KUBERNETES = Tool("Kubernetes from source", install="tests/kubernetes/build.sh", needs=(GO,))
+# build.sh keeps cached programs of any version.
+LATEST_KUBERNETES = Tool(
+    "Kubernetes 1.37.2",
+    install='"$(tests/kubernetes/build.sh)/kube-apiserver" --version | grep -F v1.37.2',
+    needs=(GO,),
+)
 
 # Existing programs are kept, because $KELSON_PEERS may name a directory that the user maintains.
 ETCD = Tool(
