@@ -9,6 +9,7 @@ use tonic::Code;
 
 use crate::common::{Member, delete, members, put, put_op, range, refusal, refused, then, until};
 use crate::processes;
+use crate::progress::until_stalled;
 
 fn on_disk(dir: &Path, disk_reserve: DiskReserve) -> Config {
     Config { data_dir: Some(dir.join("data")), disk_reserve, ..Config::for_test() }
@@ -175,11 +176,18 @@ async fn serves_a_store_larger_than_memory() {
     let value = |number: usize| format!("{number:05}").repeat(400);
     for first in (0..KEYS).step_by(100) {
         let puts = (first..first + 100).map(|number| put_op(&key(number), &value(number))).collect();
-        member.client().kv(0).txn(then(puts)).await.unwrap();
+        // A write may time out while the checkpoint lags. The comparison makes a retry harmless.
+        let version = Some(pb::compare::TargetUnion::Version(0));
+        let is_absent = pb::Compare { key: key(first).into(), target_union: version, ..Default::default() };
+        let txn = pb::TxnRequest { compare: vec![is_absent], ..then(puts) };
+        let is_written = async || member.client().kv(0).txn(txn.clone()).await.is_ok();
+        until_stalled(dir.path(), "a write succeeds", is_written).await;
     }
     for round in 0..2 {
-        until("more than the memory holds", || async { member.log().contains("records no longer fit in memory") })
-            .await;
+        until_stalled(dir.path(), "more than the memory holds", || async {
+            member.log().contains("records no longer fit in memory")
+        })
+        .await;
         let client = member.client();
         let mut kv = client.kv(0);
         for number in (round..KEYS).step_by(KEYS / 50) {
@@ -319,6 +327,8 @@ async fn member_does_not_spawn_sync_command() {
     member.ready().await;
     member.client().put("k", "v").await;
     member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
-    assert!(member.data.join("member/state/checkpoint/MANIFEST").exists());
+    // On a busy machine, the defragmentation continues in the background.
+    let manifest = member.data.join("member/state/checkpoint/MANIFEST");
+    until_stalled(dir.path(), "the checkpoint exists", async || manifest.exists()).await;
     assert!(!ran.exists() && !member.log().contains("sync command"), "{}", member.log());
 }

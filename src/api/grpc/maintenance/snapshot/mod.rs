@@ -408,12 +408,13 @@ mod tests {
         let timeouts = Timeouts { stall_timeout: Duration::from_millis(10), ..Timeouts::default() };
         let (exporter, _) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
         let mut chunks = exporter.send().unwrap();
-        chunks.next().await.unwrap().unwrap();
+        // On a busy machine, the timeout may pass before the first chunk is ready.
+        let first = chunks.next().await.unwrap();
         while exporter.export_slots.available_permits() < EXPORTS_MAX {
             sleep(Duration::from_millis(5)).await;
         }
         let rest: Vec<_> = chunks.collect().await;
-        assert!(rest.last().unwrap().is_err());
+        assert!(rest.last().unwrap_or(&first).as_ref().unwrap_err().message().ends_with("client read too slowly"));
     }
 
     #[tokio::test]
