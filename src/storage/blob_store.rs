@@ -198,6 +198,8 @@ impl BlobDir {
     fn mark_corrupt(&self) {
         self.is_corrupt.store(true, Ordering::SeqCst);
         if !self.retention.lock().inherited.contains(IMAGE) {
+            // In this order, so that a concurrent `replace_image` has nothing to rename into place.
+            self.discard(NEW_IMAGE);
             self.discard(IMAGE);
         }
         let dir = self.dir.display();
@@ -322,6 +324,10 @@ impl BlobStore {
         let replaced = disk.open(&dir.join(NEW_IMAGE), OpenMode::Create).and_then(write).and_then(|written| {
             // The blob files' directory entries must be durable before the image is.
             disk.sync_dir(dir)?;
+            // The process exits soon after finding corruption, maybe right after the rename.
+            if self.blob_dir.is_corrupt.load(Ordering::SeqCst) {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "a blob file is corrupt"));
+            }
             disk.rename(&dir.join(NEW_IMAGE), &dir.join(IMAGE))?;
             // Until the next sync, a power failure may leave either image.
             self.blob_dir.retention.lock().pinned.extend(&numbers);
@@ -669,9 +675,22 @@ mod tests {
             if is_truncated { file.set_len(1) } else { file.write_at(5, b"x") }.unwrap();
             assert_eq!(blob_store.verify(&put).unwrap_err().kind(), io::ErrorKind::InvalidData);
             assert!(!dir.path().join(IMAGE).exists());
-            write_image(&blob_store, &[&put]).unwrap();
-            assert!(!dir.path().join(IMAGE).exists(), "later images are deleted too");
+            assert!(write_image(&blob_store, &[&put]).is_err(), "no later image is published");
+            assert!(!dir.path().join(IMAGE).exists());
         }
+    }
+
+    /// The process may exit at any point after it has found the corruption.
+    #[test]
+    fn corruption_cancels_an_image_in_progress() {
+        let (disk, dir) = (Arc::new(SimDisk::new()), Path::new("/blobs"));
+        let blob_store = BlobStore::open(disk.clone(), dir.to_owned()).unwrap();
+        let replaced = blob_store.replace_image(&[], |_| {
+            blob_store.blob_dir.mark_corrupt();
+            assert_eq!(disk.read_dir(dir)?, [""; 0]);
+            Ok(())
+        });
+        assert!(replaced.is_err());
     }
 
     #[test]
