@@ -179,6 +179,23 @@ pub struct ConfirmResponse {
     pub acknowledgements: ::prost::alloc::vec::Vec<Acknowledgement>,
     #[prost(bytes = "bytes", tag = "6")]
     pub origin: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "7")]
+    pub lineage: ::core::option::Option<Lineage>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Lineage {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub parent: u64,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+    #[prost(uint64, tag = "5")]
+    pub committed_index: u64,
+    #[prost(fixed64, repeated, tag = "6")]
+    pub unapplied_ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {
@@ -315,6 +332,8 @@ pub struct MembersResponse {
     pub members: ::prost::alloc::vec::Vec<super::etcdserverpb::Member>,
     #[prost(bool, tag = "5")]
     pub confirmed: bool,
+    #[prost(message, optional, tag = "6")]
+    pub lineage: ::core::option::Option<Lineage>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashKvRequest {
@@ -327,6 +346,10 @@ pub struct HashKvRequest {
 pub struct ProbeRequest {
     #[prost(string, repeated, tag = "1")]
     pub contacts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(fixed64, tag = "2")]
+    pub exiting_member: u64,
+    #[prost(fixed64, tag = "3")]
+    pub other_history: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeResponse {
@@ -346,8 +369,12 @@ pub struct ProbeResponse {
     pub spare: bool,
     #[prost(bool, tag = "8")]
     pub is_empty: bool,
+    #[prost(fixed64, tag = "9")]
+    pub history: u64,
+    #[prost(fixed64, repeated, tag = "10")]
+    pub cluster_tokens: ::prost::alloc::vec::Vec<u64>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinRequest {
     #[prost(string, repeated, tag = "1")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -355,6 +382,21 @@ pub struct JoinRequest {
     pub token: u64,
     #[prost(fixed64, tag = "3")]
     pub former_id: u64,
+    #[prost(fixed64, tag = "4")]
+    pub cluster_token: u64,
+    #[prost(fixed64, tag = "5")]
+    pub cluster_id: u64,
+    #[prost(fixed64, tag = "6")]
+    pub history: u64,
+    #[prost(message, repeated, tag = "7")]
+    pub mounts: ::prost::alloc::vec::Vec<Mount>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Mount {
+    #[prost(string, tag = "1")]
+    pub dir: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub mount_point: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinResponse {
@@ -396,6 +438,10 @@ pub struct ReportResponse {
     pub is_cooling_down: bool,
     #[prost(string, tag = "9")]
     pub join_refusal: ::prost::alloc::string::String,
+    #[prost(fixed64, repeated, tag = "10")]
+    pub reachable: ::prost::alloc::vec::Vec<u64>,
+    #[prost(bool, tag = "11")]
+    pub is_out_of_space: bool,
 }
 /// Generated client implementations.
 pub mod peer_client {

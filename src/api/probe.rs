@@ -167,7 +167,7 @@ impl Probe for NodeProbe {
     }
 
     fn is_learner(&self) -> bool {
-        self.node.status().is_learner
+        crate::autopilot::rejects_clients(&self.node)
     }
 
     fn alarms(&self) -> Vec<pb::AlarmMember> {

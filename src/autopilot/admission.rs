@@ -1,8 +1,13 @@
 //! The leader's decision on a `Join` request, in two pure steps. [`classify`] finds the sender's
 //! claim to a place, and with it the URLs to call back. [`decide`] judges the response.
 
+use std::path::Path;
+
 use super::client::Refusal;
+use super::profile::Profile;
 use super::view::{Member, Role, View};
+use crate::base::mutants::{Mutant, planted};
+use crate::base::shell::shell_quote;
 use crate::config::Url;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::{JoinRequest, ProbeResponse};
@@ -16,10 +21,17 @@ const URL_BYTES_MAX: usize = 1024;
 #[derive(Default)]
 pub(super) struct Context {
     /// The members that spares have replaced and that have not returned.
-    pub replaced: Vec<pb::Member>,
+    pub replaced: Vec<(pb::Member, Profile)>,
     /// The peer URLs of the other members in `--initial-cluster`.
     pub contacts: Vec<Vec<String>>,
+    /// True if the sender has shown a certificate that cannot be a client's.
     pub peers_have_certificates: bool,
+    /// Digests of the cluster tokens that the members run with.
+    pub cluster_tokens: Vec<u64>,
+    /// The names of all removed members.
+    pub removed_names: Vec<String>,
+    /// The name under which the request's `former_id` ran, or empty.
+    pub former_name: String,
     pub max_learners: usize,
     /// True if the request's `former_id` belongs to a removed member.
     pub is_former_id_removed: bool,
@@ -31,7 +43,7 @@ pub(super) enum Claim<'a> {
     /// It has the URL of a current member.
     Member(&'a Member),
     /// It has the URL of a member that a spare replaced.
-    Replaced(&'a pb::Member),
+    Replaced(&'a pb::Member, &'a Profile),
     /// It has a peer certificate, and these URLs.
     Certified(&'a [String]),
     /// It has these URLs from `--initial-cluster`, which suffices for a spare.
@@ -43,8 +55,17 @@ impl<'a> Claim<'a> {
     pub fn urls(self) -> &'a [String] {
         match self {
             Self::Member(member) => &member.peer_urls,
-            Self::Replaced(member) => &member.peer_ur_ls,
+            Self::Replaced(member, _) => &member.peer_ur_ls,
             Self::Certified(urls) | Self::Listed(urls) => urls,
+        }
+    }
+
+    /// Returns the profile of the member that had this place.
+    pub fn profile(self) -> Option<&'a Profile> {
+        match self {
+            Self::Member(member) => Some(&member.profile),
+            Self::Replaced(_, profile) => Some(profile),
+            Self::Certified(_) | Self::Listed(_) => None,
         }
     }
 }
@@ -72,8 +93,8 @@ pub(super) fn classify<'a>(
     if let Some(member) = view.members.iter().find(|member| member.has_any_url(urls)) {
         return Ok(Claim::Member(member));
     }
-    if let Some(member) = context.replaced.iter().find(|member| overlaps(&member.peer_ur_ls)) {
-        return Ok(Claim::Replaced(member));
+    if let Some((member, profile)) = context.replaced.iter().find(|(member, _)| overlaps(&member.peer_ur_ls)) {
+        return Ok(Claim::Replaced(member, profile));
     }
     if context.is_former_id_removed {
         let reason =
@@ -83,7 +104,8 @@ pub(super) fn classify<'a>(
     if !view.reports().any(|report| report.self_heal) {
         return Err(not_listed(urls));
     }
-    if context.peers_have_certificates {
+    // An earlier release sends no cluster token, so it may belong to any cluster of this CA.
+    if context.peers_have_certificates && request.cluster_token != 0 {
         return Ok(Claim::Certified(urls));
     }
     match context.contacts.iter().find(|known| overlaps(known)) {
@@ -92,30 +114,38 @@ pub(super) fn classify<'a>(
     }
 }
 
-/// Decides on a request with `token`, given the response of the process at the claim's URLs.
+/// Decides on a request, given the response of the process at the claim's URLs.
 pub(super) fn decide(
     view: &View,
     context: &Context,
     claim: Claim<'_>,
-    token: u64,
+    request: &JoinRequest,
     probe: &ProbeResponse,
 ) -> Result<Admission, Refusal> {
     let urls = claim.urls().join(",");
     let refuse = |reason: String| Err(Refusal::temporary(reason));
-    if probe.token != token {
+    if probe.token != request.token {
         return refuse(format!("the process at {urls} is not the one that asked to join"));
     }
     let (name, becomes_voter) = match claim {
-        // Founders without `--self-heal` count a spare in their `--initial-cluster` as a voter.
+        // Initial members without `--self-heal` count a spare in their `--initial-cluster` as a voter.
         Claim::Member(member) if probe.spare && member.role == Role::Voter && member.name.is_empty() => ("", false),
         Claim::Member(member) => (member.name.as_str(), member.role.is_voting()),
-        Claim::Replaced(member) => (member.name.as_str(), false),
+        Claim::Replaced(member, _) => (member.name.as_str(), false),
         Claim::Listed(urls) if !probe.spare => return Err(not_listed(urls)),
         Claim::Listed(_) | Claim::Certified(_) => ("", !probe.spare),
     };
     if !name.is_empty() && name != probe.name {
         return refuse(format!("{urls} belongs to the member named {name}; check --name"));
     }
+    if !context.former_name.is_empty() && context.former_name != probe.name {
+        return refuse(format!(
+            "{urls} has the data of the member named {}; attach its own volume",
+            context.former_name
+        ));
+    }
+    check_token(context, claim, request)?;
+    check_mounts(claim, request)?;
     if let Claim::Member(member) = claim {
         return if member.id == view.local_id {
             refuse(format!("{urls} belongs to the leader"))
@@ -128,6 +158,10 @@ pub(super) fn decide(
     if let Some(other) = view.members.iter().find(|other| other.name == probe.name || other.has_any_url(claim.urls())) {
         return refuse(format!("{urls} cannot join, because member {other} has the same name or peer URL"));
     }
+    if claim.profile().is_none() && context.removed_names.contains(&probe.name) {
+        let add = add_command(&probe.name, claim.urls(), becomes_voter);
+        return refuse(format!("an operator removed the member at {urls}; to undo that, run {add}"));
+    }
     if becomes_voter && let Some(other) = view.with_role(Role::Joining).next() {
         return refuse(format!("{urls} can join once member {other} has caught up or is removed"));
     }
@@ -138,10 +172,51 @@ pub(super) fn decide(
     Ok(Admission::Add { outgoing: None, becomes_voter })
 }
 
+fn check_token(context: &Context, claim: Claim<'_>, request: &JoinRequest) -> Result<(), Refusal> {
+    let (token, former_token) = (request.cluster_token, claim.profile().and_then(|profile| profile.cluster_token));
+    // The flags that `etcdctl member add` prints include no token.
+    let was_just_added = matches!(claim, Claim::Member(member) if member.role != Role::Voter && member.name.is_empty());
+    let is_known = token == 0 || former_token == Some(token) || context.cluster_tokens.contains(&token);
+    if is_known || was_just_added && former_token.is_none() || planted(Mutant::AnyClusterJoined) {
+        return Ok(());
+    }
+    Err(Refusal::temporary(format!(
+        "{} has another --initial-cluster-token than this cluster; correct that flag or --initial-cluster",
+        claim.urls().join(",")
+    )))
+}
+
+/// Rejects a sender whose directory is a bare mount point. A repair would write to the file system
+/// underneath, and the returning volume would hide a voter's data.
+fn check_mounts(claim: Claim<'_>, request: &JoinRequest) -> Result<(), Refusal> {
+    let Some(profile) = claim.profile().filter(|_| !planted(Mutant::MissingIsLost)) else { return Ok(()) };
+    for current in &request.mounts {
+        if let Some(former) = profile.mounts.get(&current.dir)
+            && *former != current.mount_point
+            && Path::new(former).starts_with(&current.mount_point)
+        {
+            return Err(Refusal::temporary(format!(
+                "the member at {} kept its data on a volume that is not mounted now; run mount {}. If that volume is \
+                 lost, mount an empty one there, or create the file member/lost in the data directory",
+                claim.urls().join(","),
+                shell_quote(former)
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn add_command(name: &str, urls: &[String], becomes_voter: bool) -> String {
+    let learner = if becomes_voter { "" } else { " --learner" };
+    format!("etcdctl member add {} --peer-urls {}{learner}", shell_quote(name), shell_quote(&urls.join(",")))
+}
+
 fn not_listed(urls: &[String]) -> Refusal {
     Refusal::temporary(format!(
-        "no member has the peer URLs {}; run etcdctl member add, with --learner for a spare. A cluster admits new \
-         members by itself only with --self-heal and peer certificates",
-        urls.join(",")
+        "no member has the peer URLs {}; run {}, with --learner for a spare. A cluster admits new members by itself \
+         only with --self-heal and peer certificates that cannot be a client's: from a CA of their own, or limited by \
+         --peer-cert-allowed-cn",
+        urls.join(","),
+        add_command("NAME", urls, true)
     ))
 }

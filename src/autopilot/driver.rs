@@ -2,7 +2,6 @@
 //! on the leader, carries out one decision.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -12,6 +11,7 @@ use super::policy::{self, Action, Cause};
 use super::reservation;
 use super::summary::{Status, summarize};
 use super::tracker::{FsyncLatency, Sample, Tracker};
+use super::transfer_limit::TransferLimit;
 use super::view::{Member, Role, View};
 use crate::metrics::AutopilotAction;
 use crate::persist::raft_types::LogId;
@@ -20,10 +20,6 @@ use crate::raft::membership::{Change, ChangeError, Incoming};
 use crate::raft::transport::{call_once, first_response_timeout, response_timeout};
 use crate::raft::{self, Node};
 
-/// Rounds for which a new leader keeps its leadership.
-const TENURE_ROUNDS: u32 = 10;
-/// Rounds between two transfer attempts in one term. A failed transfer stalls writes.
-const TRANSFER_RETRY_ROUNDS: u32 = 30;
 /// A file system is nearly full if it has less than both this fraction and `LOW_SPACE_BYTES` free.
 const LOW_SPACE_DIVISOR: u64 = 20;
 const LOW_SPACE_BYTES: u64 = 1 << 30;
@@ -57,7 +53,7 @@ async fn run_while_enabled(node: &Node) {
     // A suspended process or a clock jump must not use up a grace period.
     let elapsed_max = round + first_response_timeout(&*node.peers().dial());
     let (mut sampled_at, mut published) = (clock.now(), Status::default());
-    let (mut term, mut transfer_delay) = (0, Duration::ZERO);
+    let mut limit = TransferLimit::new(round);
     while local::is_enabled(node) {
         tokio::time::sleep(round).await;
         measure_disk(node, &mut latency);
@@ -71,14 +67,11 @@ async fn run_while_enabled(node: &Node) {
         let (base, leadership) = (node.membership_id(), node.leadership());
         let view = local::view(node);
         publish_status(node, &mut published, summarize(&view, true));
-        if std::mem::replace(&mut term, leadership.term) != leadership.term {
-            transfer_delay = round * TENURE_ROUNDS;
-        }
-        transfer_delay = transfer_delay.saturating_sub(elapsed);
+        limit.advance(elapsed, leadership.term, leadership.leader);
         let Some(base) = base.filter(|_| leadership.is_leading) else { continue };
-        let action = policy::decide(&view, transfer_delay.is_zero());
-        if matches!(action, Some(Action::Transfer { .. })) {
-            transfer_delay = round * TRANSFER_RETRY_ROUNDS;
+        let action = policy::decide(&view, limit.allows_transfer());
+        if let Some(Action::Transfer { to, .. }) = action {
+            limit.record_attempt(to.id);
         }
         let result = tokio::time::timeout(node.request_timeout() + round, act(node, &view, base, action)).await;
         if let Err(error) = result.unwrap_or(Err(raft::Error::Timeout.into())) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::admission::{self, Admission, Claim, Context};
 use super::client::{self, Refusal};
 use super::local::{self, Local};
+use super::profile::Profile;
 use super::reservation;
 use crate::base::task;
 use crate::metrics::AutopilotAction;
@@ -16,7 +17,8 @@ use crate::raft::Node;
 use crate::raft::membership::Incoming;
 
 const NO_QUORUM: &str = "the cluster has no leader with a quorum, so nothing is changed; a majority of the voters must \
-    run with their data. If that data is lost, restart one intact member with --force-new-cluster, or restore a backup";
+    run with their data, so check that their volumes are mounted. If that data is lost, restart one intact member with \
+    --force-new-cluster, or restore a backup";
 const CHANGE_IN_PROGRESS: &str = "another membership change or a leader change is in progress";
 
 /// Responds to `Probe`.
@@ -25,8 +27,17 @@ pub fn handle_probe(node: &Node, request: &ProbeRequest) -> ProbeResponse {
     if settings.self_heal && !request.contacts.is_empty() {
         node.suggest_contacts(request.contacts.iter().take(super::CONTACTS_MAX));
     }
+    // The sender is anonymous, so this only adds a hint to the status.
+    let member_ids = node.member_ids();
+    if member_ids.contains(&request.exiting_member) {
+        let other_histories = &mut Local::of(node).observations.lock().other_histories;
+        other_histories.retain(|id, _| member_ids.contains(id));
+        other_histories.insert(request.exiting_member, (request.other_history, node.meter().clock.now()));
+    }
     ProbeResponse {
         has_data: true,
+        history: history_id(node),
+        cluster_tokens: cluster_tokens(node),
         name: settings.name.clone(),
         cluster_id: status.cluster_id,
         member_id: status.member_id,
@@ -34,6 +45,28 @@ pub fn handle_probe(node: &Node, request: &ProbeRequest) -> ProbeResponse {
         spare: settings.spare,
         ..ProbeResponse::default()
     }
+}
+
+fn history_id(node: &Node) -> u64 {
+    node.lineage().map_or(0, |lineage| lineage.id)
+}
+
+/// Returns the digests of all members' cluster tokens. They may differ, because the flag is ignored
+/// after a member's first start.
+fn cluster_tokens(node: &Node) -> Vec<u64> {
+    let published = node.member_ids().into_iter().filter_map(|id| Profile::read(node, id).cluster_token);
+    published.chain([Local::of(node).settings.cluster_token]).collect()
+}
+
+/// Returns true if every caller of the peer ports has a certificate that cannot be a client's.
+async fn peers_have_certificates(node: &Node) -> bool {
+    let settings = &Local::of(node).settings;
+    #[cfg(feature = "simulation")]
+    if settings.assumes_certificates {
+        return true;
+    }
+    let Some((peer, client)) = settings.tls.clone() else { return false };
+    task::spawn_blocking(move || crate::tls::peer_trust_excludes_clients(&peer, &client)).await.unwrap_or(false)
 }
 
 /// Responds to the `Report` request of an authenticated member.
@@ -76,13 +109,24 @@ async fn admit(node: &Node, request: &JoinRequest) -> Result<u64, Refusal> {
     let (state, term) = (Local::of(node), node.leadership().term);
     // Even a refusal needs the current membership, because it may be final.
     confirm_quorum(node, term).await?;
+    // A follower may have redirected the sender to an address that has changed hands.
+    if ![0, node.status().cluster_id].contains(&request.cluster_id) || ![0, history_id(node)].contains(&request.history)
+    {
+        return Err(Refusal::temporary("the leader does not belong to the cluster and history that the request names"));
+    }
+    let peers_have_certificates = peers_have_certificates(node).await;
     // Read before the view and the callback, so that both are void after any other change.
     let base = node.membership_id().ok_or_else(|| Refusal::temporary(CHANGE_IN_PROGRESS))?;
     let view = local::view(node);
+    let replaced = reservation::list(node).into_iter().filter(|member| node.is_removed(member.id));
+    let removed = node.store().members().into_iter().filter(|member| node.is_removed(member.id));
     let context = Context {
-        replaced: reservation::list(node).into_iter().filter(|member| node.is_removed(member.id)).collect(),
+        replaced: replaced.map(|member| (member.clone(), Profile::read(node, member.id))).collect(),
+        cluster_tokens: cluster_tokens(node),
+        removed_names: removed.map(|member| member.name).collect(),
+        former_name: node.store().member(request.former_id).unwrap_or_default().name,
         contacts: node.options().contacts.clone(),
-        peers_have_certificates: state.settings.peers_have_certificates,
+        peers_have_certificates,
         max_learners: node.options().max_learners,
         is_former_id_removed: node.is_removed(request.former_id),
     };
@@ -90,7 +134,7 @@ async fn admit(node: &Node, request: &JoinRequest) -> Result<u64, Refusal> {
     let urls = claim.urls().join(",");
     let probe = client::probe(node.peers().dial(), claim.urls().to_vec()).await;
     let probe = probe.map_err(|error| Refusal::temporary(format!("the leader cannot call back {urls}: {error}")))?;
-    let decision = admission::decide(&view, &context, claim, request.token, &probe);
+    let decision = admission::decide(&view, &context, claim, request, &probe);
     // An unverified sender must not write to the status.
     if probe.token == request.token {
         let mut observed = state.observations.lock();
@@ -113,12 +157,17 @@ async fn admit(node: &Node, request: &JoinRequest) -> Result<u64, Refusal> {
     let id = id.ok_or_else(|| Refusal::temporary(CHANGE_IN_PROGRESS))?;
     let (action, reason) = match claim {
         Claim::Member(old) => (AutopilotAction::ReplaceWiped, format!("it replaces {old}, which lost its data")),
-        Claim::Replaced(_) => (AutopilotAction::Admit, "it returned after a spare replaced it".to_owned()),
+        Claim::Replaced(..) => (AutopilotAction::Admit, "it returned after a spare replaced it".to_owned()),
         Claim::Certified(_) => (AutopilotAction::Admit, "it has a peer certificate".to_owned()),
         Claim::Listed(_) => (AutopilotAction::Admit, "it is a spare in --initial-cluster".to_owned()),
     };
     node.meter().metrics.autopilot.count(action);
     tracing::info!(urls, becomes_voter, reason, "autopilot added member {id:x}");
+    if let Some(profile) = claim.profile()
+        && let Err(error) = (Profile { is_replacement: true, ..profile.clone() }).write(node, id).await
+    {
+        tracing::warn!(%error, "cannot pass on the settings of a replaced member; they apply again once it serves");
+    }
     Ok(id)
 }
 

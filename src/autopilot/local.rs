@@ -8,10 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
+use super::profile::{Profile, token_digest};
 use super::view::{Health, Member, Role, View};
+use crate::config::tls::TlsConfig;
 use crate::config::{Config, DEFAULT_REPLACE_DEAD_AFTER, Url};
 use crate::proto::peer::ReportResponse;
-use crate::raft::Node;
+use crate::raft::{self, Node};
 
 /// Maximum number of `Join` requests in progress.
 const JOINS_MAX: usize = 16;
@@ -32,28 +34,45 @@ pub struct Settings {
     pub self_heal: bool,
     /// `--spare`.
     pub spare: bool,
-    /// `--replace-dead-after`, or `None` for the default. Zero means never.
-    pub replace_dead_after: Option<Duration>,
     /// `--leader-priority`.
     pub leader_priority: Option<u32>,
-    /// True if every peer listener requires a verified client certificate.
-    pub peers_have_certificates: bool,
-    /// The founding record, which `Probe` returns.
+    /// The TLS settings of the peer and client ports, if every peer listener verifies certificates.
+    pub tls: Option<(TlsConfig, TlsConfig)>,
+    /// Admits new members as if they had peer certificates. For the simulation, which has no TLS.
+    #[cfg(feature = "simulation")]
+    pub assumes_certificates: bool,
+    /// The digest of the cluster token.
+    pub cluster_token: u64,
+    /// The settings to replicate.
+    pub profile: Profile,
+    /// The bootstrap record, which `Probe` returns.
     pub founders: Vec<u64>,
 }
 
 impl Settings {
-    /// Reads the settings from `config`.
-    pub fn new(config: &Config, founders: Vec<u64>) -> Self {
+    /// Reads the settings from `config`. `mounts` is for the [`Profile`].
+    pub fn new(config: &Config, founders: Vec<u64>, mounts: BTreeMap<String, String>) -> Self {
+        let (flags, cluster_token) = (config.autopilot(), token_digest(config));
+        let verifies_peers =
+            config.peer_tls.trusted_ca_file.is_some() && config.listen_peer_urls.iter().all(Url::is_tls);
+        let has_grace_period =
+            flags.is_replace_dead_after_given || flags.replace_dead_after != DEFAULT_REPLACE_DEAD_AFTER;
+        let grace_period_ms = flags.replace_dead_after.as_millis().try_into().unwrap_or(u64::MAX);
         Self {
             name: config.name.clone(),
-            self_heal: config.autopilot().self_heal,
-            spare: config.autopilot().spare,
-            replace_dead_after: Some(config.autopilot().replace_dead_after)
-                .filter(|time| *time != DEFAULT_REPLACE_DEAD_AFTER),
-            leader_priority: config.autopilot().leader_priority,
-            peers_have_certificates: config.peer_tls.trusted_ca_file.is_some()
-                && config.listen_peer_urls.iter().all(Url::is_tls),
+            self_heal: flags.self_heal,
+            spare: flags.spare,
+            leader_priority: flags.leader_priority,
+            tls: verifies_peers.then(|| (config.peer_tls.clone(), config.client_tls.clone())),
+            #[cfg(feature = "simulation")]
+            assumes_certificates: false,
+            cluster_token,
+            profile: Profile {
+                replace_dead_after_ms: has_grace_period.then_some(grace_period_ms),
+                cluster_token: (flags.self_heal || flags.spare).then_some(cluster_token),
+                mounts,
+                is_replacement: false,
+            },
             founders,
         }
     }
@@ -75,6 +94,8 @@ pub(super) struct Observations {
     pub disk_transfer_at: Option<Duration>,
     pub join_refused_at: Option<Duration>,
     pub join_refusal: String,
+    /// The members that are said to have exited with another history: its ID, and the time.
+    pub other_histories: BTreeMap<u64, (u64, Duration)>,
 }
 
 /// The autopilot state of one [`Node`].
@@ -126,7 +147,9 @@ pub(super) fn report(node: &Node) -> ReportResponse {
         self_heal: settings.self_heal,
         spare: settings.spare,
         leader_priority: settings.leader_priority,
-        replace_dead_after_ms: settings.replace_dead_after.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
+        replace_dead_after_ms: settings.profile.replace_dead_after_ms,
+        reachable: observed.health.iter().filter(|(_, health)| health.is_reachable).map(|(id, _)| *id).collect(),
+        is_out_of_space: node.storage().disk_space.is_out_of_space(),
         applied_index,
         fsync_micros: observed.fsync_micros,
         is_low_on_space: observed.is_low_on_space,
@@ -158,7 +181,17 @@ pub(super) fn view(node: &Node) -> View {
             Role::Learner
         };
         let has_acknowledged = node.replication_progress(id).1.is_some();
-        Member { id, name: member.name, peer_urls: member.peer_ur_ls, role, has_acknowledged, health }
+        let (profile, other_history) = (Profile::read(node, id), other_history(node, id));
+        Member {
+            id,
+            name: member.name,
+            peer_urls: member.peer_ur_ls,
+            role,
+            has_acknowledged,
+            health,
+            profile,
+            other_history,
+        }
     });
     View {
         local_id: status.member_id,
@@ -166,6 +199,24 @@ pub(super) fn view(node: &Node) -> View {
         round: node.election_timeout(),
         members: members.collect(),
     }
+}
+
+/// Returns the foreign history that member `id` last showed, unless it has responded since.
+fn other_history(node: &Node, id: u64) -> Option<u64> {
+    let peer = node.peers().get(id)?;
+    if peer.has_other_history() {
+        return peer.lineage().map(|lineage| lineage.id);
+    }
+    let (history, at) = *Local::of(node).observations.lock().other_histories.get(&id)?;
+    peer.time_since_response().is_none_or(|silence| silence > node.meter().since(at)).then_some(history)
+}
+
+/// Commits this member's [`Profile`], if it has changed.
+///
+/// # Errors
+/// Those of [`Node::propose`].
+pub async fn publish_profile(node: &Node) -> Result<(), raft::Error> {
+    Local::of(node).settings.profile.write(node, node.status().member_id).await
 }
 
 /// Returns true if member `id` is connected and has responded to any call within `period`.

@@ -12,19 +12,22 @@ mod driver;
 mod handlers;
 mod local;
 mod policy;
+mod profile;
 mod promotion;
 mod reservation;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod tracker;
+mod transfer_limit;
 mod view;
 
 pub use client::{Joined, Refusal, is_unimplemented, join, probe};
 pub use driver::{is_transferring, start, status};
 pub use handlers::{handle_join, handle_probe, handle_report};
-pub use local::Settings;
-pub use promotion::{await_promotion, is_joining, listed_members};
+pub use local::{Settings, publish_profile};
+pub use profile::{Profile, token_digest};
+pub use promotion::{await_promotion, await_space, is_joining, listed_members, rejects_clients};
 pub use summary::{MemberStatus, Status};
 pub use view::Role;
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use super::view::{Member, Role, View, is_much_slower};
+use crate::base::mutants::{Mutant, planted};
 
 /// Rounds for which the leader's disk must be much slower than its successor's.
 const SLOW_ROUNDS: u32 = 10;
@@ -32,17 +33,19 @@ pub(super) fn decide(view: &View, may_transfer: bool) -> Option<Action<'_>> {
 
 /// Returns true if a spare may take the place of `member` once that is dead.
 ///
-/// A joining member qualifies only while the number of voters is even, as it is in the middle of a
-/// repair. Otherwise one more voter would tolerate no more failures.
+/// A joining member qualifies if it replaces a voter, or if one or two more voters would tolerate
+/// another failure. Otherwise the spare is worth more in reserve.
 pub(super) fn is_replaceable(view: &View, member: &Member) -> bool {
-    member.role == Role::Voter || member.role == Role::Joining && view.with_role(Role::Voter).count().is_multiple_of(2)
+    let adds_tolerance =
+        view.with_role(Role::Voter).count().is_multiple_of(2) || view.with_role(Role::Joining).count() > 1;
+    member.role == Role::Voter || member.role == Role::Joining && (member.profile.is_replacement || adds_tolerance)
 }
 
 /// Returns the best spare that can vote now. A learner without a name may still restart without
-/// data under its ID (`raft::membership`).
+/// data under its ID (`raft::membership`), and one that is out of space would stop all writes.
 pub(super) fn ready_spare(view: &View) -> Option<&Member> {
     view.with_role(Role::Spare)
-        .filter(|spare| spare.health.is_ready && !spare.name.is_empty())
+        .filter(|spare| spare.health.is_ready && !spare.name.is_empty() && !spare.health.report.is_out_of_space)
         .max_by_key(|spare| (!spare.health.report.is_low_on_space, spare.priority()))
 }
 
@@ -61,9 +64,17 @@ fn place_leader(view: &View) -> Option<Action<'_>> {
     let (to, cause) = view
         .with_role(Role::Voter)
         .filter(|voter| voter.id != leader.id && voter.health.is_ready && !voter.health.report.is_low_on_space)
+        .filter(|voter| is_well_connected(view, voter) || planted(Mutant::TransferUnchecked))
         .filter_map(|voter| Some((voter, transfer_cause(view, leader, voter)?)))
         .max_by_key(|(voter, _)| (voter.priority(), Reverse(voter.health.report.fsync_micros.unwrap_or(u64::MAX))))?;
     Some(Action::Transfer { to, cause })
+}
+
+/// Returns true if `target` has links in both directions to every voter that the leader reaches. It
+/// can then win the election, and no voter loses its leader.
+fn is_well_connected(view: &View, target: &Member) -> bool {
+    let mut voters = view.with_role(Role::Voter).filter(|voter| voter.health.is_reachable);
+    voters.all(|voter| target.reaches(voter) && voter.reaches(target))
 }
 
 /// Returns the reason why the healthy voter `to` should lead instead of `leader`, if there is one.

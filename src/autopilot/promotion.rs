@@ -18,6 +18,24 @@ pub fn is_joining(node: &Node) -> bool {
     Local::of(node).settings.self_heal && node.becomes_voter(id) && !node.established_voters().contains(&id)
 }
 
+/// Returns true if `node` is a learner that rejects most requests, as in etcd. A spare forwards them
+/// like a follower, because it may have been a voter that clients and health probes still point at.
+pub fn rejects_clients(node: &Node) -> bool {
+    node.is_learner() && {
+        let settings = &Local::of(node).settings;
+        !settings.spare && !settings.self_heal
+    }
+}
+
+/// Waits until a joining member has enough space to vote without raising NOSPACE.
+pub async fn await_space(node: &Node) {
+    let disk = &node.storage().disk_space;
+    while disk.poll().is_some() || disk.is_out_of_space() {
+        tracing::warn!("this member is not promoted until it has more disk space or memory");
+        tokio::time::sleep(node.election_timeout()).await;
+    }
+}
+
 /// Waits until [`is_joining`] is false.
 pub async fn await_promotion(node: &Node) {
     while is_joining(node) {

@@ -50,14 +50,24 @@ pub(super) fn summarize(view: &View, is_enabled: bool) -> Status {
         needs_upgrade: member.health.needs_upgrade,
     });
     let outdated = view.members.iter().filter(|member| member.health.needs_upgrade);
+    let repairs = if is_enabled { waiting_for(view) } else { Vec::new() };
     Status {
         is_enabled,
         has_quorum: view.failure_tolerance().is_some(),
         failure_tolerance: view.failure_tolerance().unwrap_or(0),
         members: members.collect(),
-        waiting_for: if is_enabled { waiting_for(view) } else { Vec::new() },
+        waiting_for: view.members.iter().filter_map(history_notice).chain(repairs).collect(),
         awaiting_upgrade: outdated.map(|member| upgrade_notice(view, member)).collect(),
     }
+}
+
+fn history_notice(member: &Member) -> Option<String> {
+    let history = member.other_history?;
+    Some(format!(
+        "member {member} holds the data of another history ({history:016x}), which is never replaced automatically. If \
+         that is the data to keep, stop this cluster. Otherwise run mv member member.old in its data directory, empty \
+         its --wal-dir if it has one, and start it with --self-heal"
+    ))
 }
 
 fn upgrade_notice(view: &View, member: &Member) -> String {
@@ -80,8 +90,9 @@ fn waiting_for(view: &View) -> Vec<String> {
     let missing: Vec<String> = missing.map(ToString::to_string).collect();
     if view.failure_tolerance().is_none() && !missing.is_empty() {
         return vec![format!(
-            "no quorum, so nothing is changed; a majority of the voters must run with their data. Missing: {}. If \
-             their data is lost, restart one intact member with --force-new-cluster, or restore a backup",
+            "no quorum, so nothing is changed; a majority of the voters must run with their data. Missing: {}. Check \
+             that their volumes are mounted. If their data is lost, restart one intact member with \
+             --force-new-cluster, or restore a backup",
             missing.join(", ")
         )];
     }
@@ -95,6 +106,9 @@ fn pending_repair(view: &View, member: &Member) -> Option<String> {
     /// Rounds that a member may take to start after its admission.
     const START_ROUNDS: u32 = 10;
 
+    if member.role != Role::Voter && member.health.is_reachable && member.health.report.is_out_of_space {
+        return Some(format!("member {member} cannot become a voter until it has more disk space or memory"));
+    }
     let is_starting = member.role == Role::Joining && member.health.down_for < view.round * START_ROUNDS;
     if member.health.is_reachable || is_starting || !policy::is_replaceable(view, member) {
         return (member.role == Role::Joining).then(|| format!("member {member} votes once it has caught up"));

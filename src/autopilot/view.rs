@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::profile::Profile;
 use crate::config::DEFAULT_REPLACE_DEAD_AFTER;
 use crate::proto::peer::ReportResponse;
 
@@ -71,11 +72,21 @@ pub(super) struct Member {
     /// True if the member has acknowledged entries to the local member's current leadership.
     pub has_acknowledged: bool,
     pub health: Health,
+    pub profile: Profile,
+    /// Set if the member's data belongs to another history. 0 if that has no ID.
+    pub other_history: Option<u64>,
 }
 
 impl Member {
     pub fn priority(&self) -> u32 {
         self.health.report.leader_priority.unwrap_or(DEFAULT_PRIORITY)
+    }
+
+    /// Returns true unless this member reports that it cannot reach `other`. Earlier releases do not
+    /// report their links.
+    pub fn reaches(&self, other: &Self) -> bool {
+        let reachable = &self.health.report.reachable;
+        reachable.is_empty() || reachable.contains(&other.id)
     }
 
     pub fn has_any_url(&self, urls: &[String]) -> bool {
@@ -122,7 +133,9 @@ impl View {
     /// Returns the most cautious `--replace-dead-after` that a member has set, so that the result
     /// does not depend on the leader. `None` means never.
     pub fn grace_period(&self) -> Option<Duration> {
-        let values = || self.reports().filter_map(|report| report.replace_dead_after_ms);
+        let setting =
+            |member: &Member| member.health.report.replace_dead_after_ms.or(member.profile.replace_dead_after_ms);
+        let values = || self.members.iter().filter_map(setting);
         values().all(|ms| ms > 0).then(|| values().max().map_or(DEFAULT_REPLACE_DEAD_AFTER, Duration::from_millis))
     }
 }

@@ -11,5 +11,6 @@ pub mod mmap;
 pub mod mutants;
 pub mod os;
 pub mod rounds;
+pub mod shell;
 pub mod task;
 pub mod tunable;

@@ -195,6 +195,18 @@ mutants! {
     OldIdVotes = "old-id-votes",
     /// Self-healing members without data found a cluster although an initial member is unreachable.
     SecondCluster = "second-cluster",
+    /// Members do not compare the histories that their data belongs to.
+    HistoryUnchecked = "history-unchecked",
+    /// A member that waits to join never looks at its directories again.
+    DiskReadOnce = "disk-read-once",
+    /// A self-healing member treats a volume that is not mounted as lost.
+    MissingIsLost = "missing-is-lost",
+    /// A self-healing member joins the first cluster that admits it, and tokens are not compared.
+    AnyClusterJoined = "any-cluster-joined",
+    /// A leftover `--force-new-cluster` takes effect again on a replaced disk.
+    ForceRepeated = "force-repeated",
+    /// The autopilot transfers leadership without checking the target's links or backing off.
+    TransferUnchecked = "transfer-unchecked",
 }
 
 impl Mutant {

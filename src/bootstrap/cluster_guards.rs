@@ -1,25 +1,37 @@
 //! Startup checks of a member against its cluster's history: the rollback marker
-//! (`raft::guards::rollback`) and the origin of a restored cluster
-//! (`raft::transport::restore_digest`).
+//! (`raft::guards::rollback`), the history ID (`raft::guards::history`) and the origin of a restored
+//! cluster (`raft::transport::restore_digest`).
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+
+use super::commands;
+use super::identity::{other_peer_urls, url_strings};
 use super::recover::MemberStorage;
-use crate::base::task;
+use crate::base::blocking;
 use crate::bootstrap::Error;
+use crate::config::Config;
+use crate::proto::peer::ProbeRequest;
 use crate::raft::Identity;
-use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
+use crate::raft::guards::history;
+use crate::raft::guards::member_files::{HISTORY_FILE, MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
+use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
-use crate::storage::fs::{Disk as _, RealDisk};
+use crate::raft::transport::{Dial, call_once, fetch_members, response_timeout};
+use crate::storage::fs::{self, Disk};
 
 /// Rejects a data directory that is marked as rolled back, without opening it.
 ///
 /// # Errors
 /// [`Error::Recovery`] if the marker exists, or an I/O error.
-pub fn reject_rolled_back(data_dir: &Path) -> Result<(), Error> {
+pub fn reject_rolled_back(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
     let marker = data_dir.join(ROLLED_BACK_FILE);
-    match RealDisk.exists(&marker) {
+    match disk.exists(&marker) {
         Ok(true) => Err(Error::Recovery(format!(
             "this member was rolled back and must not vote: it has lost votes or log entries that it acknowledged, \
              as {} records. Start it with --resync-from-peers, or remove it from the cluster and add it again \
@@ -33,8 +45,70 @@ pub fn reject_rolled_back(data_dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Attaches the member files and the cluster's origin to `identity`. Computes the origin on the
-/// first start after a restore.
+/// Returns the lineage in the history file of `data_dir`, if that is intact. Otherwise recovery takes
+/// it from the state.
+pub fn stored_lineage(disk: &dyn Disk, data_dir: &Path) -> Option<Lineage> {
+    Lineage::from_file(&fs::read(disk, &data_dir.join(HISTORY_FILE)).ok()?)
+}
+
+/// Rejects a data directory whose place a running cluster of another history has taken, without
+/// opening it. This keeps every byte as it is. Safety does not depend on it, so it waits only
+/// briefly, and ends at the first response from the member's own history.
+///
+/// # Errors
+/// [`Error::Recovery`], which names both histories.
+pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<dyn Dial>) -> Result<(), Error> {
+    let Some(own) = config.data_dir.as_ref().and_then(|dir| stored_lineage(disk, dir)) else { return Ok(()) };
+    let (own_urls, timeout) = (url_strings(&config.initial_advertise_peer_urls), response_timeout(&**dial));
+    let mut requests = FuturesUnordered::new();
+    for urls in other_peer_urls(config).map(url_strings) {
+        requests.push(async move { (fetch_members(dial.clone(), urls.clone(), false, timeout).await, urls) });
+    }
+    let (mut others, mut notices) = (Vec::new(), Vec::new());
+    while let Some((list, urls)) = requests.next().await {
+        let Ok(list) = list else { continue };
+        let theirs = list.lineage.unwrap_or_default();
+        if theirs.id == own.id {
+            return Ok(());
+        }
+        // Any other cluster has only taken over an old address, and must not keep this one down.
+        let place = list.members.iter().find(|member| member.peer_ur_ls.iter().any(|url| own_urls.contains(url)));
+        if own.conflicts_with(&theirs) && list.leader != 0 && (place.is_some() || theirs.parent == own.id) {
+            others.push(format!("{} has {theirs} of cluster {:x}", urls.join(","), list.cluster_id));
+            let exiting_member = place.map_or(0, |member| member.id);
+            let notice = ProbeRequest { exiting_member, other_history: own.id, ..ProbeRequest::default() };
+            notices.push(async move { call_once(dial.clone(), urls, &notice, timeout).await });
+        }
+    }
+    if others.is_empty() {
+        return Ok(());
+    }
+    // A lost notice only keeps `kelson explain` from naming the cause.
+    join_all(notices).await;
+    let message = history::conflict_message(&own, &others.join(" and "));
+    Err(Error::Recovery(format!("{message}. This moves the data away: {}", commands::set_aside(config))))
+}
+
+/// Determines the lineage of the recovered data, and brings the history file up to date.
+async fn recover_lineage(files: &MemberFiles, opened: &MemberStorage) -> Result<Lineage, Error> {
+    let stored = files.read(HISTORY_FILE)?.as_deref().and_then(Lineage::from_file);
+    let (wal, recovered, store) = (opened.wal.clone(), opened.recovered.clone(), opened.store.clone());
+    let (from_file, applied) = (stored.clone(), opened.applied_state.clone());
+    let lineage = blocking::spawn(move || history::recover(from_file, &wal, &recovered, &store, applied));
+    let lineage = lineage.await.map_err(io::Error::other)??;
+    if lineage.id == 0 {
+        files.remove(HISTORY_FILE)?;
+    } else if stored.as_ref() != Some(&lineage)
+        && let Err(error) = files.write(HISTORY_FILE, lineage.to_file()).await
+    {
+        tracing::warn!(%error, "cannot store the history ID; the next start tries again");
+        files.remove(HISTORY_FILE)?;
+    }
+    Ok(lineage)
+}
+
+/// Attaches the member files, the lineage and the cluster's origin to `identity`. Computes the origin
+/// on the first start after a restore.
 ///
 /// # Errors
 /// Fails on I/O errors.
@@ -53,7 +127,7 @@ pub async fn attach(identity: Identity, opened: &MemberStorage) -> Result<Identi
         }
         Some(first) => {
             let store = opened.store.clone();
-            let origin = task::spawn_blocking(move || Origin::compute(&store, first));
+            let origin = blocking::spawn(move || Origin::compute(&store, first));
             let origin = origin.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
             if stored.as_deref().and_then(Origin::from_file) != Some(origin) {
                 files.write(ORIGIN_FILE, origin.to_file()).await?;
@@ -73,5 +147,6 @@ pub async fn attach(identity: Identity, opened: &MemberStorage) -> Result<Identi
             origin
         }),
     };
-    Ok(identity.with_files(files, origin))
+    let lineage = recover_lineage(&files, opened).await?;
+    Ok(identity.with_files(files, origin, lineage))
 }

@@ -3,7 +3,8 @@
 //!
 //! Forcing two members would create two clusters, so the flag is rejected while another member is
 //! running. Forcing one member twice would remove the members that joined in between, so the flag
-//! takes effect only once, until the member is started without it.
+//! takes effect only once, until the member is started without it. A directory that is created under
+//! the flag counts as forced, because it may replace the disk that was.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +13,18 @@ use futures_util::future::join_all;
 
 use super::identity;
 use super::recover::MemberStorage;
+use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::persist::raft_types::MemberInfo;
+use crate::proto::etcdserverpb as pb;
 use crate::raft::force_new_cluster;
+use crate::raft::guards::history;
 use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
+use crate::state::{Command, ResponseMode, Store};
 
 /// Applies `--force-new-cluster` if it is set. Returns `None` if the caller must reopen the
-/// storage.
+/// storage. `random` identifies the new history.
 ///
 /// # Errors
 /// [`Error::Recovery`] if another member is running, or an I/O error.
@@ -27,6 +32,7 @@ pub async fn apply_if_requested(
     config: &Arc<Config>,
     storage: MemberStorage,
     dial: &Arc<dyn Dial>,
+    random: u64,
 ) -> Result<Option<MemberStorage>, Error> {
     let Some(data_dir) = &storage.data_dir else { return Ok(Some(storage)) };
     if !config.force_new_cluster {
@@ -40,6 +46,7 @@ pub async fn apply_if_requested(
     }
     if storage.applied_state.log_id.is_none() && storage.recovered.last.is_none() {
         warn_ignored("there is no data yet");
+        data_dir.set_forced_new_cluster(!planted(Mutant::ForceRepeated))?;
         return Ok(Some(storage));
     }
     let Some((own_id, cluster_id)) = identity::load_ids(data_dir)? else {
@@ -60,7 +67,7 @@ pub async fn apply_if_requested(
         .collect();
     ensure_no_peer_is_running(&others, cluster_id, dial).await?;
     let config = config.clone();
-    let task = crate::base::blocking::spawn(move || remove_other_members(&config, own_id, &others, &storage));
+    let task = crate::base::blocking::spawn(move || remove_other_members(&config, own_id, &others, &storage, random));
     task.await.map_err(std::io::Error::other)??;
     Ok(None)
 }
@@ -71,9 +78,10 @@ async fn ensure_no_peer_is_running(
     dial: &Arc<dyn Dial>,
 ) -> Result<(), Error> {
     let deadline = first_response_timeout(&**dial);
-    let probes = others.iter().map(async |(&id, info)| {
+    let probes = others.values().map(async |info| {
         let response = fetch_members(dial.clone(), info.peer_urls.clone(), false, deadline).await;
-        response.is_ok_and(|response| response.cluster_id == cluster_id && response.member_id == id)
+        // The member may have healed under another ID since this data was written.
+        response.is_ok_and(|response| response.cluster_id == cluster_id)
     });
     let running = join_all(probes).await;
     let Some((_, (id, info))) = running.into_iter().zip(others).find(|(is_running, _)| *is_running) else {
@@ -87,12 +95,24 @@ async fn ensure_no_peer_is_running(
     )))
 }
 
+/// Gives the state a new history ID. Also clears the names of `others`, including those of their
+/// former IDs, because the autopilot would take them for members that an operator wants to stay out.
+fn start_history(store: &Store, others: &BTreeMap<u64, MemberInfo>, random: u64) {
+    store.apply_with_mode(&history::fork(store, random), ResponseMode::StatusOnly);
+    let names: Vec<String> = others.keys().filter_map(|id| Some(store.member(*id)?.name)).collect();
+    for member in store.members().iter().filter(|member| !member.name.is_empty() && names.contains(&member.name)) {
+        let cleared = pb::Member { id: member.id, ..pb::Member::default() };
+        store.apply_with_mode(&Command::Publish(cleared), ResponseMode::StatusOnly);
+    }
+}
+
 /// Removes `others` from the membership and records that the flag was applied. Blocks.
 fn remove_other_members(
     config: &Config,
     own_id: u64,
     others: &BTreeMap<u64, MemberInfo>,
     storage: &MemberStorage,
+    random: u64,
 ) -> Result<(), Error> {
     let member_id = format!("{own_id:x}");
     if others.is_empty() {
@@ -100,6 +120,7 @@ fn remove_other_members(
     } else {
         let peer_urls = identity::url_strings(&config.initial_advertise_peer_urls);
         let MemberStorage { wal, recovered, store, applied_state, snapshots, .. } = storage;
+        start_history(store, others, random);
         force_new_cluster::make_single_member(
             own_id,
             peer_urls,

@@ -3,6 +3,7 @@
 //! `offline` and the binary.
 
 pub mod cluster_guards;
+mod commands;
 pub mod discovery;
 mod error;
 pub mod etcd_import;

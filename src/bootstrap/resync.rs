@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cluster_guards::stored_lineage;
 use super::{identity, resync_responder};
 use crate::base::clock::Clock;
 use crate::bootstrap::Error;
@@ -46,7 +47,7 @@ pub async fn resync_state(
     }
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
-    let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, dial.clone()));
+    let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
     let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
     let fetching = async {
         let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
@@ -78,7 +79,7 @@ pub async fn resync_all(
     data_dir.quarantine_corrupt_keys()?;
     let data_dir = data_dir.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
-    let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, dial.clone()));
+    let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
     resync_responder::serve_during(
         config,
         transports,

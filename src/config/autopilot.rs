@@ -12,7 +12,7 @@ pub const DEFAULT_REPLACE_DEAD_AFTER: Duration = Duration::from_secs(5 * 60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Autopilot {
-    /// Rejoin the cluster under a new ID if the data directory is empty or corrupt, and found a
+    /// Rejoin the cluster under a new ID if the data directory is empty or corrupt, and bootstrap a
     /// cluster only if no initial member has data.
     pub self_heal: bool,
     /// Join as a learner that the leader promotes in place of a dead voter.
@@ -21,11 +21,19 @@ pub struct Autopilot {
     pub replace_dead_after: Duration,
     /// The healthy voter with the highest priority leads. `None` counts as 1.
     pub leader_priority: Option<u32>,
+    /// True if `replace_dead_after` was given explicitly, even with its default value.
+    pub(crate) is_replace_dead_after_given: bool,
 }
 
 impl Default for Autopilot {
     fn default() -> Self {
-        Self { self_heal: false, spare: false, replace_dead_after: DEFAULT_REPLACE_DEAD_AFTER, leader_priority: None }
+        Self {
+            self_heal: false,
+            spare: false,
+            replace_dead_after: DEFAULT_REPLACE_DEAD_AFTER,
+            leader_priority: None,
+            is_replace_dead_after_given: false,
+        }
     }
 }
 

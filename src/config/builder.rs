@@ -469,6 +469,7 @@ impl ConfigBuilder {
     /// configuration and the warnings to log.
     pub fn build(mut self) -> Result<(Config, Vec<String>), String> {
         self.derive_defaults();
+        self.config.autopilot_mut().is_replace_dead_after_given = self.is_given("replace-dead-after");
         self.check_urls()?;
         self.check_tls()?;
         self.check_discovery()?;

@@ -733,8 +733,8 @@ const EXTENSIONS: &[Flag] = &[
         "self-heal",
         "false",
         Kind::Bool(|b| &mut b.config.autopilot_mut().self_heal),
-        "If this member's data is missing or corrupt, rejoin the cluster under a new ID. A new cluster is founded \
-         only when every member in --initial-cluster reports that it has no data.",
+        "If this member's data is missing or corrupt, rejoin the cluster under a new ID. A new cluster is \
+         bootstrapped only when every member in --initial-cluster reports that it has no data.",
     ),
     Flag::extension(
         "spare",
@@ -747,7 +747,7 @@ const EXTENSIONS: &[Flag] = &[
         "5m",
         Kind::Duration(|b| &mut b.config.autopilot_mut().replace_dead_after),
         "Time for which a voter must be unreachable before a spare replaces it; 0 means never. If members differ, \
-         the longest non-default value applies.",
+         the longest value that is set applies.",
     ),
     Flag::extension(
         "leader-priority",

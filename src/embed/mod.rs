@@ -49,7 +49,7 @@ use crate::raft::transport::{self, Dial, Io, Links};
 use crate::raft::{self, Node};
 use crate::state::{Command, Store};
 use crate::storage::etcd_snapshot::SnapshotReader;
-use crate::storage::fs::Disk;
+use crate::storage::fs::{Disk, RealDisk};
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
 use listeners::Listeners;
@@ -123,6 +123,15 @@ impl Dial for PeerDial {
     }
 }
 
+/// The outcome of one attempt to start a member.
+enum Attempt {
+    Serving(Box<Server>),
+    /// The directories have changed, through a repair or from outside.
+    Again,
+    /// The member was rolled back, which `--resync-from-peers` repairs once per start.
+    Resync,
+}
+
 /// A running member.
 pub struct Server {
     config: Arc<Config>,
@@ -181,29 +190,29 @@ impl Server {
     // whole server again in every binary and test.
     pub(crate) fn start_with(
         config: Config,
-        overrides: Overrides,
+        mut overrides: Overrides,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Self::start_with_repair(config, overrides, true)
+        Box::pin(async move {
+            let mut may_resync = true;
+            loop {
+                let attempt = Box::pin(Self::open(config.clone(), &mut overrides, may_resync));
+                match member_scope::isolate(attempt, Error::Recovery).await? {
+                    Attempt::Serving(server) => return Ok(*server),
+                    Attempt::Again => {}
+                    Attempt::Resync => may_resync = false,
+                }
+            }
+        })
     }
 
-    /// If `may_restart` and `--resync-from-peers` are set, a rollback detected during this start is
-    /// repaired by restarting once.
-    fn start_with_repair(
-        config: Config,
-        overrides: Overrides,
-        may_restart: bool,
-    ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Box::pin(member_scope::isolate(Box::pin(Self::open(config, overrides, may_restart)), Error::Recovery))
-    }
-
-    async fn open(config: Config, overrides: Overrides, may_restart: bool) -> Result<Self, Error> {
+    async fn open(config: Config, overrides: &mut Overrides, may_resync: bool) -> Result<Attempt, Error> {
         let clock = overrides.clock.clone();
         let mut config = if member_scope::is_embedded() { config.with_absolute_paths() } else { config };
         // Validate before creating anything, so that a failed first start leaves no directory or
         // certificates.
         let needs_import = match rejoin::resume(&config).and_then(|()| etcd_import::needs_import(&config)) {
             Err(error) if config.resync_from_peers && error.is_corruption() => false,
-            Err(error) => return rejoin::after_data_loss(&config, error).await,
+            Err(error) => return rejoin::after_open_error(&config, error).await,
             Ok(needs_import) => needs_import,
         };
         if !needs_import && !identity::check_first_start(&config)? && config.data_dir.is_some() {
@@ -232,34 +241,49 @@ impl Server {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
             let disk = overrides.disk.clone();
             blocking::spawn(move || {
-                config.data_dir.as_deref().map_or(Ok(()), cluster_guards::reject_rolled_back)?;
+                config.data_dir.as_deref().map_or(Ok(()), |dir| cluster_guards::reject_rolled_back(&RealDisk, dir))?;
                 recover::open(&config, disk.as_ref(), &metrics, &clock)
             })
         };
         let dial = PeerDial::shared(&config, &transports);
         // Query the peers before creating anything, so that a rejected member leaves no directory.
-        let first = rejoin::first_identity(&config, is_initialized, &dial, &transports).await?;
+        let first = match self_heal::Applicant::open(&config, rejoin::disk(), dial.clone(), random_u64()?)? {
+            Some(applicant) => {
+                match self_heal::serve_during(&config, &transports, &applicant, applicant.run()).await? {
+                    None => return Ok(Attempt::Again),
+                    identity => identity,
+                }
+            }
+            None if config.data_dir.is_some() && !is_initialized => {
+                Some(identity::first_identity(&config, &dial).await?)
+            }
+            None => None,
+        };
+        cluster_guards::reject_other_history(&config, &RealDisk, &dial).await?;
         let storage = match (open().await.map_err(io::Error::other)?, &config.data_dir) {
             (Err(bootstrap::Error::StateLost { index, reason }), Some(dir)) => {
                 if let Err(error) = resync::resync_state(&config, dir, index, reason, &dial, &transports).await {
-                    return rejoin::after_data_loss(&config, error).await;
+                    if !self_heal::may_rejoin(&config) || !error.is_corruption() {
+                        return Err(error.into());
+                    }
+                    return Box::pin(rejoin::as_new_member(&config, self_heal::Cause::StateLost, error.into())).await;
                 }
                 open().await.map_err(io::Error::other)??
             }
             (Err(error), Some(dir)) if config.resync_from_peers && error.is_corruption() => {
                 if let Err(error) = resync::resync_all(&config, dir, error.to_string(), &dial, &transports).await {
-                    return rejoin::after_data_loss(&config, error).await;
+                    return rejoin::after_open_error(&config, error).await;
                 }
                 open().await.map_err(io::Error::other)??
             }
-            (Err(error), _) => return rejoin::after_data_loss(&config, error).await,
+            (Err(error), _) => return rejoin::after_open_error(&config, error).await,
             (Ok(storage), _) => storage,
         };
-        let storage = match force_new_cluster::apply_if_requested(&config, storage, &dial).await? {
+        let storage = match force_new_cluster::apply_if_requested(&config, storage, &dial, random_u64()?).await? {
             Some(storage) => storage,
             None => open().await.map_err(io::Error::other)??,
         };
-        let storage = match overrides.store.map(Arc::new) {
+        let storage = match overrides.store.take().map(Arc::new) {
             Some(store) => {
                 recover::MemberStorage { checkpoint: Checkpoint::memory_only(&store, clock.clone()), store, ..storage }
             }
@@ -311,9 +335,9 @@ impl Server {
         let raft = RuntimeThread::start("raft")?;
         let node = {
             let (options, session_id) =
-                (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_session_id()?);
+                (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_u64()?);
             let has_backups = backups.is_some();
-            let settings = autopilot::Settings::new(&config, founders);
+            let settings = autopilot::Settings::new(&config, founders, self_heal::mounts(&config, rejoin::disk()));
             let start = async move {
                 let node = Node::start(options, session_id, parts).await?;
                 maintenance::start_storage_tasks(&node, has_backups);
@@ -352,20 +376,16 @@ impl Server {
             server.conn_limits.clients.clone(),
         );
         if let Err(error) = server.start_serving(&transports, &metrics, &own_identity, is_new).await {
-            if may_restart && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
+            if may_resync && config.resync_from_peers && config.data_dir.is_some() && server.node.is_rolled_back() {
                 tracing::error!(%error, "repairing this member, because --resync-from-peers is set");
                 server.stop_within(Duration::ZERO).await;
-                let overrides =
-                    Overrides { faults: overrides.faults, links: overrides.links, clock, ..Overrides::default() };
-                return Self::start_with_repair(Config::clone(&config), overrides, false).await;
+                return Ok(Attempt::Resync);
             }
-            // A diverged member may hold the only copy of acknowledged writes.
-            let needs_new_id = (server.was_removed() || server.node.is_rolled_back()) && !server.node.has_diverged();
-            if needs_new_id && self_heal::may_rejoin(&config) {
+            if self_heal::needs_new_id(&server.node, &own_identity) && self_heal::may_rejoin(&config) {
                 server.stop_within(Duration::ZERO).await;
                 // These would keep the former member's state in memory.
                 drop((metrics, lessor));
-                return rejoin::as_new_member(&config, error).await;
+                return rejoin::as_new_member(&config, self_heal::Cause::Unusable, error).await;
             }
             if matches!(error, Error::Corrupt(_)) {
                 // The member may be the leader by now. Transfer leadership and close the files for
@@ -376,7 +396,7 @@ impl Server {
             }
             return Err(error);
         }
-        Ok(server)
+        Ok(Attempt::Serving(Box::new(server)))
     }
 
     /// Opens the peer ports, waits for the member to catch up, then opens the client ports.
@@ -393,6 +413,7 @@ impl Server {
         self.listen_for_metrics(&config, transports)?;
         let ready = async {
             self.node.ready().await?;
+            self.node.await_history().await;
             if !identity.restore_guard.is_disarmed() {
                 // A majority may have been restored without the other members, so contact every
                 // reachable peer first.
@@ -407,7 +428,7 @@ impl Server {
         tokio::select! {
             ready = ready => ready?,
             never = wait_leader::log_missing_peers(&self.node, &config) => match never {},
-            error = self.startup_failure() => return Err(error),
+            error = self.startup_failure(identity) => return Err(error),
         }
         if !is_new {
             tracing::info!(revision = self.node.store().revision(), "applied all log entries");
@@ -423,6 +444,7 @@ impl Server {
         if autopilot::is_joining(&self.node) {
             tracing::info!("waiting for the promotion to voter before serving clients");
             let promoted = async {
+                autopilot::await_space(&self.node).await;
                 // The leader promotes only a member that has published its name.
                 self.publish(&config).await?;
                 autopilot::await_promotion(&self.node).await;
@@ -430,7 +452,7 @@ impl Server {
             };
             tokio::select! {
                 biased;
-                error = self.startup_failure() => return Err(error),
+                error = self.startup_failure(identity) => return Err(error),
                 promoted = promoted => promoted?,
             }
         }
@@ -447,9 +469,16 @@ impl Server {
     }
 
     /// Waits until the node fails, and returns the error for [`Server::start`].
-    async fn startup_failure(&self) -> Error {
+    async fn startup_failure(&self, identity: &raft::Identity) -> Error {
         let reason = self.node.failed().await;
-        if self.was_removed() {
+        if self.was_removed() && !identity.restore_guard.is_disarmed() {
+            Error::Recovery(format!(
+                "member {:x} was restored from a snapshot, but the running cluster has no such member. To return to the \
+                 snapshot, stop all members and restore each of them from it. To rejoin the others, move this member's \
+                 data away, and start it with --self-heal or after etcdctl member remove and member add",
+                identity.member_id
+            ))
+        } else if self.was_removed() {
             Error::Removed(reason)
         } else if self.node.has_diverged() || self.node.is_rolled_back() {
             Error::Recovery(reason)
@@ -472,19 +501,18 @@ impl Server {
         };
         let id = self.node.status().member_id;
         let member = pb::Member { id, name: config.name.clone(), client_ur_ls, ..pb::Member::default() };
-        let is_published = self
-            .node
-            .store()
-            .members()
-            .iter()
-            .any(|known| known.id == id && known.name == member.name && known.client_ur_ls == member.client_ur_ls);
-        if is_published {
-            return Ok(());
-        }
+        let publish = async || {
+            autopilot::publish_profile(&self.node).await?;
+            let known = self.node.store().member(id);
+            if known.is_none_or(|known| known.name != member.name || known.client_ur_ls != member.client_ur_ls) {
+                self.node.propose(Command::Publish(member.clone())).await?;
+            }
+            Ok(())
+        };
         // Retry forever, as etcd does. Without a quorum, startup blocks here.
         loop {
-            match self.node.propose(Command::Publish(member.clone())).await {
-                Ok(_) => return Ok(()),
+            match publish().await {
+                Ok(()) => return Ok(()),
                 Err(error @ (raft::Error::Stopped | raft::Error::Fatal(_))) => return Err(error.into()),
                 Err(error) => tracing::warn!(%error, "cannot publish the member's name and client URLs; retrying"),
             }
@@ -631,7 +659,7 @@ fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, flu
     }
 }
 
-fn random_session_id() -> Result<u64, Error> {
+fn random_u64() -> Result<u64, Error> {
     getrandom::u64().map_err(|error| Error::Io(io::Error::other(error.to_string())))
 }
 

@@ -10,14 +10,19 @@
 //!
 //! A crash during rotation therefore needs no special recovery, and the next start resumes the
 //! work. Old keys are durably deleted once no file needs them.
+//!
+//! Quarantines are never rewritten or deleted, so they count as stale until an operator removes them.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::task::Task;
 use crate::persist::{Storage, snapshot};
 use crate::storage::encryption::{self, Cipher};
+use crate::storage::fs::RealDisk;
+use crate::storage::{data_dir, disk_usage};
 
 /// Interval for polling the key provider. Matches how often the Kubernetes API server polls an
 /// unhealthy KMS.
@@ -32,6 +37,8 @@ pub(super) struct KeyRotation {
     poll_task: Option<Task<Result<bool, encryption::Error>>>,
     /// The stale data at the last check. `None` before the first check.
     stale: Option<StaleData>,
+    /// The quarantine directories at the last check.
+    quarantines: Vec<PathBuf>,
     /// True if a rotation has started and its completion has not been logged yet.
     in_progress: bool,
     /// The error of the last key provider poll, if it failed.
@@ -55,9 +62,25 @@ impl StaleData {
     }
 }
 
+/// Returns the member's quarantine directories and their total size. Blocks.
+fn find_quarantines(storage: &Storage) -> io::Result<(Vec<PathBuf>, u64)> {
+    let [state_dir, wal_dir] = storage.disk_space.dirs() else { return Ok((Vec::new(), 0)) };
+    let dirs = data_dir::list_quarantines(&RealDisk, state_dir, wal_dir).map_err(io::Error::other)?;
+    let bytes = disk_usage::total_bytes(&dirs)?;
+    Ok((dirs, bytes))
+}
+
 impl KeyRotation {
     pub(super) fn new(storage: Arc<Storage>) -> Self {
-        Self { storage, next_poll: Duration::ZERO, poll_task: None, stale: None, in_progress: false, last_error: None }
+        Self {
+            storage,
+            next_poll: Duration::ZERO,
+            poll_task: None,
+            stale: None,
+            quarantines: Vec::new(),
+            in_progress: false,
+            last_error: None,
+        }
     }
 
     /// Collects the result of the last key provider poll, and starts another one if it is due.
@@ -86,10 +109,11 @@ impl KeyRotation {
     pub(super) async fn advance(&mut self) -> bool {
         let Some(cipher) = self.storage.wal.cipher().cloned() else { return false };
         self.poll_key_provider(&cipher, self.storage.state.clock.now()).await;
-        let (snapshots, key) = (self.storage.snapshots.clone(), cipher.current_id());
-        let result = crate::base::blocking::spawn(move || snapshots.stale_files(key)).await.map_err(io::Error::other);
-        let snapshot = match result.and_then(|result| result) {
-            Ok(snapshot) => snapshot,
+        let (storage, key) = (self.storage.clone(), cipher.current_id());
+        let inspect = move || Ok((storage.snapshots.stale_files(key)?, find_quarantines(&storage)?));
+        let result = crate::base::blocking::spawn(inspect).await.map_err(io::Error::other);
+        let (snapshot, (quarantines, quarantined_bytes)) = match result.and_then(|result| result) {
+            Ok(found) => found,
             Err(error) => {
                 tracing::debug!(%error, "encryption: cannot check the keys of the snapshots");
                 return false;
@@ -97,11 +121,16 @@ impl KeyRotation {
         };
         let (stale, wants_snapshot) = self.replace_stale_data(key, snapshot);
         let StaleData { wal_bytes, snapshot_bytes, checkpoint_bytes, is_done } = stale;
-        self.storage.state.metrics.disk.outdated_bytes.set(i64::try_from(stale.bytes()).unwrap_or(i64::MAX));
-        if self.stale == Some(stale) {
+        self.storage
+            .state
+            .metrics
+            .disk
+            .outdated_bytes
+            .set(i64::try_from(stale.bytes() + quarantined_bytes).unwrap_or(i64::MAX));
+        if self.stale == Some(stale) && self.quarantines == quarantines {
             return wants_snapshot;
         }
-        self.stale = Some(stale);
+        (self.stale, self.quarantines) = (Some(stale), quarantines);
         // A resync rewrites every file before the first poll, and leaves only the old key to drop.
         self.in_progress |= stale.bytes() > 0 || cipher.has_other_keys(key);
         let name = if key == 0 { "none".to_owned() } else { format!("{key:016x}") };
@@ -120,6 +149,13 @@ impl KeyRotation {
         if let Ok(Err(error)) = crate::base::blocking::spawn(move || cipher.retain_only(key)).await {
             tracing::warn!(%error, "encryption: cannot delete the old keys; will retry");
             self.stale = None;
+        } else if !self.quarantines.is_empty() {
+            self.in_progress = true;
+            tracing::warn!(
+                key = name,
+                dirs = ?self.quarantines,
+                "encryption: quarantined files may be unencrypted or have an old key; delete these directories"
+            );
         } else if std::mem::take(&mut self.in_progress) {
             // Operators may revoke the old keys as soon as they see this line.
             tracing::info!(key = name, "encryption: everything on the disk has the current key");

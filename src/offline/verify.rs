@@ -53,7 +53,8 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
         });
         findings.push(Finding { component, result });
     })?;
-    if let Err(error) = cluster_guards::reject_rolled_back(dir).and_then(|()| member.survey(Purpose::Rejoin)) {
+    if let Err(error) = cluster_guards::reject_rolled_back(&RealDisk, dir).and_then(|()| member.survey(Purpose::Rejoin))
+    {
         let result = Err(error.to_string());
         if findings.iter().all(|finding| finding.result != result) {
             findings.push(Finding { component: "startup checks".to_owned(), result });

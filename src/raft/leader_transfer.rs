@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::membership::{AppliedChange, ChangeError, Error, HEALTH_INTERVAL};
 use super::{Node, error};
+use crate::base::mutants::{Mutant, planted};
 
 /// Time limit for a transfer, in election timeouts.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
@@ -34,9 +35,13 @@ impl Node {
         if !self.is_active(to) {
             return Err(error::Error::Timeout.into());
         }
+        let term = self.leadership().term;
+        let is_reelected = || self.is_leader() && self.leadership().term != term && !planted(Mutant::TransferUnchecked);
         let transfer = async {
             loop {
                 match self.request_transfer(to).await? {
+                    // The target lost its election, and another attempt would stall writes again.
+                    None if is_reelected() => return Err(error::Error::Timeout.into()),
                     None => {}
                     Some(leader) if leader == to => return Ok(AppliedChange { added: None, index }),
                     // A different member was elected.

@@ -115,11 +115,12 @@ impl Node {
     }
 
     /// Returns true if [`Node::failed`] resolved because only part of the cluster was restored, or
-    /// its members were restored from different snapshots.
+    /// its members hold different histories.
     pub fn has_diverged(&self) -> bool {
         self.identity.restore_guard.tripped_by().is_some()
             || self.divergence_guard.divergence().is_some()
             || self.origin_failure().is_some()
+            || self.history_failure().is_some()
     }
 
     /// Returns the reason why this member must exit, if any.
@@ -152,7 +153,7 @@ impl Node {
                  it with --force-new-cluster"
             ));
         }
-        if let Some(reason) = self.origin_failure() {
+        if let Some(reason) = self.origin_failure().or_else(|| self.history_failure()) {
             return Some(reason);
         }
         if self.storage.checkpoint.is_corrupt() {

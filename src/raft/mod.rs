@@ -6,6 +6,7 @@
 pub mod applier;
 pub mod batcher;
 mod change_logging;
+pub mod cluster_records;
 pub mod error;
 pub mod force_new_cluster;
 mod forward;
@@ -68,6 +69,7 @@ use options::raft_config;
 use quota::Quota;
 use read_index::ReadIndex;
 use state_machine::StateMachine;
+use transport::lineage::Lineage;
 use transport::restore_digest::Origin;
 use transport::{Dial, Links, Peers, codec};
 
@@ -109,19 +111,45 @@ pub struct Identity {
     origin: OnceLock<Origin>,
     /// `None` without a data directory.
     files: Option<MemberFiles>,
+    /// `None` without a data directory. Changes at most once, when the history gets its ID.
+    lineage: channel::Sender<Option<Lineage>>,
 }
 
 impl Identity {
     /// Creates an identity. The term is 0 until Raft starts.
     pub fn new(member_id: u64, cluster_id: u64) -> Self {
         let (restore_guard, term) = (RestoreGuard::default(), AtomicU64::new(0));
-        Self { member_id, cluster_id, restore_guard, term, origin: OnceLock::new(), files: None }
+        Self {
+            member_id,
+            cluster_id,
+            restore_guard,
+            term,
+            origin: OnceLock::new(),
+            files: None,
+            lineage: channel::Sender::new(None),
+        }
     }
 
-    /// Attaches the data directory's member files and the origin stored there.
+    /// Attaches the data directory's member files, and the origin and lineage stored there.
     #[must_use]
-    pub fn with_files(self, files: MemberFiles, origin: Option<Origin>) -> Self {
+    pub fn with_files(self, files: MemberFiles, origin: Option<Origin>, lineage: Lineage) -> Self {
+        self.lineage.send_replace(Some(lineage));
         Self { files: Some(files), origin: origin.map_or_else(OnceLock::new, OnceLock::from), ..self }
+    }
+
+    /// Returns the ID of this member's history, or 0 if it has none yet.
+    fn history_id(&self) -> u64 {
+        self.lineage.borrow().as_ref().map_or(0, |lineage| lineage.id)
+    }
+
+    /// Returns true if `other` proves that a peer holds another history.
+    fn conflicts_with(&self, other: Option<&Lineage>) -> bool {
+        self.lineage.borrow().as_ref().zip(other).is_some_and(|(own, other)| own.conflicts_with(other))
+    }
+
+    /// Returns true unless a member list comes from another cluster or history.
+    fn is_own_cluster(&self, list: &crate::proto::peer::MembersResponse) -> bool {
+        list.cluster_id == self.cluster_id && !self.conflicts_with(list.lineage.as_ref())
     }
 
     /// Marks the member as restored from a snapshot and not yet active in its cluster.
@@ -261,7 +289,8 @@ impl Node {
     /// Starts Raft on the current runtime. The node participates as soon as the peer listener is
     /// open. Use [`Node::ready`] to wait for a leader and an up-to-date state.
     ///
-    /// `session` identifies this process's proposals and must differ on each start.
+    /// `session` identifies this process's proposals, and any history that it starts. It must be
+    /// random.
     ///
     /// # Errors
     /// [`Error::Fatal`] if the log or the state cannot be read.
@@ -348,6 +377,7 @@ impl Node {
             options,
         });
         node.spawn_tasks(reads, check_queue);
+        node.spawn(node.clone().run_history(session));
         Ok(node)
     }
 

@@ -389,7 +389,7 @@ where
                     tracker.mark_catching_up();
                 }
                 let next = next_request(&mut input, commit_timer.as_mut(), &peer).await;
-                let Some(request) = next.filter(|_| peer.is_outbound_open()) else {
+                let Some(request) = next.filter(|_| peer.is_outbound_open() && !peer.has_other_history()) else {
                     in_flight.close();
                     tracker.mark_catching_up();
                     return None;

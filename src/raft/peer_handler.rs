@@ -336,6 +336,7 @@ impl Node {
         }
         let handshake = request.shown.map(|_| peer::ConfirmResponse {
             acknowledgements: self.report_acks(),
+            lineage: self.lineage(),
             origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
             ..confirm_secret(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request)
         });
@@ -410,6 +411,7 @@ impl Node {
             member_id: self.identity.member_id,
             members,
             confirmed,
+            lineage: self.lineage(),
         }
     }
 }

@@ -37,6 +37,7 @@ use super::Node;
 use super::error::Error;
 use super::network::stream_file;
 use super::peer_handler::confirm_secret;
+use super::transport::lineage::Lineage;
 use super::transport::{self, Dial, GROUP};
 use crate::base::blocking::DeferredDrop;
 use crate::persist::snapshot::Snapshots;
@@ -136,6 +137,8 @@ impl Node {
 pub struct ResyncClient {
     member_id: u64,
     cluster_id: u64,
+    /// The history of the corrupt data, which no peer of another history replaces.
+    lineage: Option<Lineage>,
     dial: Arc<dyn Dial>,
     /// Sent with each request. The peer verifies it by calling back to this member's address.
     secret: u64,
@@ -144,8 +147,8 @@ pub struct ResyncClient {
 impl ResyncClient {
     /// Creates a client for the given member. While it is in use, the member's peer port must serve
     /// `Confirm` requests with [`ResyncClient::confirm`].
-    pub fn new(member_id: u64, cluster_id: u64, dial: Arc<dyn Dial>) -> Self {
-        Self { member_id, cluster_id, dial, secret: RandomState::new().hash_one(member_id) | 1 }
+    pub fn new(member_id: u64, cluster_id: u64, lineage: Option<Lineage>, dial: Arc<dyn Dial>) -> Self {
+        Self { member_id, cluster_id, lineage, dial, secret: RandomState::new().hash_one(member_id) | 1 }
     }
 
     /// Responds to a peer's secret verification. Returns `None` for any other `Confirm` request,
@@ -170,12 +173,17 @@ impl ResyncClient {
         Ok(response.index)
     }
 
-    /// Builds the envelope for the member at `urls`, after checking its cluster ID.
+    /// Builds the envelope for the member at `urls`, after checking its cluster and history.
     async fn envelope_to(&self, urls: Vec<String>) -> io::Result<Envelope> {
         let timeout = transport::first_response_timeout(&*self.dial);
         let remote = transport::fetch_members(self.dial.clone(), urls, false, timeout).await.map_err(to_io_error)?;
         if remote.cluster_id != self.cluster_id {
             return Err(io::Error::other(format!("the peer belongs to another cluster, {:x}", remote.cluster_id)));
+        }
+        if let Some((own, theirs)) = self.lineage.as_ref().zip(remote.lineage)
+            && own.conflicts_with(&theirs)
+        {
+            return Err(io::Error::other(format!("the peer has {theirs}, but this member's data belongs to {own}")));
         }
         let Self { cluster_id, member_id: from, secret, .. } = *self;
         Ok(Envelope { cluster_id, from, to: remote.member_id, group: GROUP, secret })

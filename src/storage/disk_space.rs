@@ -82,12 +82,14 @@ pub struct DiskSpace {
     is_low: AtomicBool,
     /// See [`DiskSpace::set_tmpfs_low`].
     is_tmpfs_low: AtomicBool,
+    /// See [`DiskSpace::set_memory_low`].
+    is_memory_low: AtomicBool,
 }
 
 impl DiskSpace {
     /// Creates a monitor for the file systems of `dirs`.
     pub fn new(disk: Arc<dyn Disk>, dirs: Vec<PathBuf>, reserve: DiskReserve) -> Self {
-        Self { disk, dirs, reserve, is_low: AtomicBool::new(false), is_tmpfs_low: AtomicBool::new(false) }
+        Self { disk, dirs, reserve, is_low: false.into(), is_tmpfs_low: false.into(), is_memory_low: false.into() }
     }
 
     /// Returns the first file system whose free space is below the reserve. To avoid flapping, a
@@ -126,6 +128,21 @@ impl DiskSpace {
     /// that the WAL is purged and garbage is collected early.
     pub fn set_tmpfs_low(&self, is_low: bool) {
         self.is_tmpfs_low.store(is_low, Ordering::Release);
+    }
+
+    /// Records whether the member is near its memory limit.
+    pub fn set_memory_low(&self, is_low: bool) {
+        self.is_memory_low.store(is_low, Ordering::Release);
+    }
+
+    /// Returns true if disk space or memory is so short that a voter raises NOSPACE.
+    pub fn is_out_of_space(&self) -> bool {
+        self.is_low() || self.is_memory_low.load(Ordering::Acquire)
+    }
+
+    /// Returns the monitored directories: the state's and the WAL's, or none for a member in memory.
+    pub fn dirs(&self) -> &[PathBuf] {
+        &self.dirs
     }
 
     /// Returns true if free space was below the reserve at the last poll, or tmpfs is short of

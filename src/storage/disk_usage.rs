@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::data_dir::{checkpoint_path, snapshot_path, state_path, wal_path};
 use crate::base::os;
@@ -59,6 +59,15 @@ pub fn memory_backed_bytes(data_dir: &Path, wal_dir: Option<&Path>) -> io::Resul
         }
     }
     Ok(bytes)
+}
+
+/// Returns the total allocated size of directory trees.
+///
+/// # Errors
+/// Fails if they cannot be inspected.
+pub fn total_bytes(dirs: &[PathBuf]) -> io::Result<u64> {
+    let mut seen = BTreeSet::new();
+    dirs.iter().map(|dir| allocated_bytes(dir, &mut seen)).sum()
 }
 
 /// Returns the allocated size of a file or directory tree, skipping the `(device, inode)` pairs in

@@ -136,3 +136,8 @@ impl Transports {
         Ok(Self { client: None, peer: None, dialer: Arc::new(Dialer) })
     }
 }
+
+/// Returns false, because no peer has a certificate.
+pub fn peer_trust_excludes_clients(_: &TlsConfig, _: &TlsConfig) -> bool {
+    false
+}

@@ -1,4 +1,4 @@
-//! `--self-heal` with real processes: founding, and the return of wiped, corrupt and removed
+//! `--self-heal` with real processes: bootstrapping, and the return of wiped, corrupt and removed
 //! members.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::common::until;
 use crate::processes::{Member, initial_cluster, start_all};
 
 const WAITING: &str = "waiting to join the cluster";
-const FOUNDING: &str = "founding a new cluster";
+const BOOTSTRAPPING: &str = "bootstrapping a new cluster";
 
 fn healing(root: &Path, names: &[&str]) -> Vec<Member> {
     names.iter().map(|name| Member::new(root, name).with(&["--self-heal".to_owned()])).collect()
@@ -81,7 +81,7 @@ async fn wiped_and_corrupt_members_return_under_new_ids_but_a_removed_one_does_n
 }
 
 #[tokio::test]
-async fn two_empty_members_found_a_cluster_only_with_an_empty_third() {
+async fn two_empty_members_bootstrap_a_cluster_only_with_an_empty_third() {
     let root = tempfile::tempdir().unwrap();
     let mut members = healing(root.path(), &["a", "b", "c"]);
     let cluster = initial_cluster(&members);
@@ -102,13 +102,13 @@ async fn two_empty_members_found_a_cluster_only_with_an_empty_third() {
     members[..2].iter_mut().for_each(wipe);
     members[..2].iter_mut().for_each(Member::restart);
     waits_for(&members[0], "b has no data; c is unreachable").await;
-    // The third member's founding record names the directories that were wiped.
+    // The third member's bootstrap record names the directories that were wiped.
     members[2].restart();
     waits_for(&members[0], "b has no usable data").await;
     waits_for(&members[1], "a has no usable data").await;
     for member in &members[..2] {
         let log = member.log();
-        assert!(log.contains(WAITING) && !log.contains(FOUNDING), "{log}");
+        assert!(log.contains(WAITING) && !log.contains(BOOTSTRAPPING), "{log}");
         assert!(!member.data.join("member/identity").exists());
     }
 }
@@ -141,7 +141,7 @@ async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
     members[1].client().put("key", "value").await;
     members[0].restart();
     members[0].ready().await;
-    assert!(!members[0].log().contains(FOUNDING), "{}", members[0].log());
+    assert!(!members[0].log().contains(BOOTSTRAPPING), "{}", members[0].log());
     assert_same(&members, &keys).await;
 }
 

@@ -44,7 +44,7 @@ pub type HashFuture<'a> = Pin<Box<dyn Future<Output = Result<pb::HashKvResponse,
 pub trait Probe: Send + Sync {
     /// Returns true if the member knows a leader that a quorum has acknowledged.
     fn has_leader(&self) -> bool;
-    /// Returns true if the member is a learner.
+    /// Returns true if the member is a learner other than a spare.
     fn is_learner(&self) -> bool;
     /// Returns the active alarms.
     fn alarms(&self) -> Vec<pb::AlarmMember>;

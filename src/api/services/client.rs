@@ -342,7 +342,7 @@ impl ClientServices {
         remote_addr: Option<SocketAddr>,
     ) -> Result<(bool, bool, Duration), tonic::Status> {
         let path = request.uri().path();
-        if self.node.is_learner() && !LEARNER_METHODS.contains(&path) {
+        if crate::autopilot::rejects_clients(&self.node) && !LEARNER_METHODS.contains(&path) {
             return Err(grpc::Error::Learner.into());
         }
         let is_streaming = STREAMING_METHODS.contains(&path);

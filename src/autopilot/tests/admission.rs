@@ -5,7 +5,7 @@ use crate::autopilot::admission::{Admission, Context, classify, decide};
 use crate::autopilot::client::Refusal;
 use crate::autopilot::view::{Role, View};
 use crate::proto::etcdserverpb as pb;
-use crate::proto::peer::{JoinRequest, ProbeResponse};
+use crate::proto::peer::{JoinRequest, Mount, ProbeResponse};
 
 struct Case {
     view: View,
@@ -19,15 +19,15 @@ impl Case {
     fn new(others: &[Role], id: u64) -> Self {
         Self {
             view: cluster(3, others),
-            context: Context { max_learners: 1, ..Context::default() },
-            request: JoinRequest { peer_urls: urls(id), token: 7, former_id: 0 },
+            context: Context { max_learners: 1, cluster_tokens: vec![5], ..Context::default() },
+            request: JoinRequest { peer_urls: urls(id), token: 7, cluster_token: 5, ..JoinRequest::default() },
             probe: ProbeResponse { token: 7, name: format!("m{id}"), ..ProbeResponse::default() },
         }
     }
 
     fn run(&self) -> Result<Admission, Refusal> {
         let claim = classify(&self.view, &self.context, &self.request)?;
-        decide(&self.view, &self.context, claim, self.request.token, &self.probe)
+        decide(&self.view, &self.context, claim, &self.request, &self.probe)
     }
 
     #[track_caller]
@@ -114,6 +114,41 @@ fn removed_member_returns_only_if_a_spare_replaced_it() {
     let mut case = Case::new(&[], 9);
     (case.context.is_former_id_removed, case.context.peers_have_certificates) = (true, true);
     assert!(case.run().unwrap_err().is_final);
-    case.context.replaced = vec![pb::Member { name: "m9".to_owned(), peer_ur_ls: urls(9), ..pb::Member::default() }];
+    case.context.replaced =
+        vec![(pb::Member { name: "m9".to_owned(), peer_ur_ls: urls(9), ..pb::Member::default() }, Default::default())];
     case.assert_added(None, false);
+}
+
+#[test]
+fn wiping_a_removed_member_does_not_undo_its_removal() {
+    let mut case = Case::new(&[], 9);
+    (case.context.removed_names, case.context.peers_have_certificates) = (vec!["m9".to_owned()], true);
+    case.assert_refused("etcdctl member add m9 --peer-urls http://m9:2380");
+}
+
+#[test]
+fn cluster_token_is_compared_unless_an_operator_added_the_member() {
+    for id in [2, 9] {
+        let mut case = Case::new(&[], id);
+        (case.request.cluster_token, case.context.peers_have_certificates) = (6, true);
+        case.assert_refused("--initial-cluster-token");
+        case.request.cluster_token = 0;
+        assert_eq!(case.run().is_ok(), id == 2, "an earlier release may only return");
+    }
+    let mut case = Case::new(&[Role::Joining], 3);
+    case.request.cluster_token = 6;
+    case.view.members[3].name.clear();
+    case.assert_added(Some(3), true);
+}
+
+#[test]
+fn bare_mount_point_and_swapped_volume_are_not_repaired() {
+    let mut case = Case::new(&[], 2);
+    case.view.members[2].profile.mounts = [("/mnt/a b/member".to_owned(), "/mnt/a b".to_owned())].into();
+    case.request.mounts = vec![Mount { dir: "/mnt/a b/member".to_owned(), mount_point: "/".to_owned() }];
+    case.assert_refused("run mount '/mnt/a b'");
+    case.request.mounts[0].mount_point = "/mnt/a b".to_owned();
+    case.assert_added(Some(2), true);
+    case.context.former_name = "m1".to_owned();
+    case.assert_refused("data of the member named m1");
 }

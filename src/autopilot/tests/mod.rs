@@ -20,7 +20,15 @@ fn cluster(voters: usize, others: &[Role]) -> View {
     let members = (0..).zip(roles).map(|(id, role)| {
         let mut health = Health { is_reachable: true, is_ready: true, ..Health::default() };
         health.report.self_heal = role != Role::Learner;
-        Member { id, name: format!("m{id}"), peer_urls: urls(id), role, has_acknowledged: true, health }
+        Member {
+            id,
+            name: format!("m{id}"),
+            peer_urls: urls(id),
+            role,
+            has_acknowledged: true,
+            health,
+            ..Member::default()
+        }
     });
     View { local_id: 0, leader: Some(0), round: ROUND, members: members.collect() }
 }

@@ -36,7 +36,9 @@ fn transfer(view: &View) -> Option<(u64, Cause)> {
 fn replacement_needs_a_leader_a_ready_spare_and_the_full_grace_period() {
     let view = with_dead(cluster(3, &[Role::Spare]), &[2]);
     assert_eq!(replacement(&view), Some((2, 3)));
-    let obstacles: [fn(&mut View); 7] = [
+    let obstacles: [fn(&mut View); 9] = [
+        |view| view.members[3].health.report.is_out_of_space = true,
+        |view| view.members[2].profile.replace_dead_after_ms = Some(0),
         |view| view.leader = Some(1),
         |view| view.members[2].health.down_for -= ROUND,
         |view| view.members[3].health.is_ready = false,
@@ -73,6 +75,20 @@ fn spare_finishes_a_repair_whose_member_died_while_joining() {
     let others = [Role::Joining, Role::Spare];
     assert_eq!(replacement(&with_dead(cluster(2, &others), &[2])), Some((2, 3)));
     assert_eq!(replacement(&with_dead(cluster(3, &others), &[3])), None);
+    let mut view = with_dead(cluster(3, &others), &[3]);
+    view.members[3].profile.is_replacement = true;
+    assert_eq!(replacement(&view), Some((3, 4)));
+    assert!(replacement(&with_dead(cluster(3, &[Role::Joining, Role::Joining, Role::Spare]), &[3, 4])).is_some());
+}
+
+#[test]
+fn transfer_target_needs_links_in_both_directions() {
+    for (member, reachable, is_target) in [(1, vec![0, 1, 2], true), (1, vec![0, 1], false), (2, vec![0, 2], false)] {
+        let mut view = placed([1, 2, 1], [1; 3]);
+        view.members[member].health.report.reachable = reachable;
+        assert_eq!(transfer(&view).is_some(), is_target);
+        assert!(transfer(&with_dead(view, &[2])).is_some(), "a dead voter needs no link");
+    }
 }
 
 #[test]

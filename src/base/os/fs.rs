@@ -9,6 +9,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::read_kernel_file;
@@ -57,6 +58,22 @@ pub fn is_memory_backed(dir: &Path) -> io::Result<bool> {
         return Ok(MEMORY_FILE_SYSTEMS.contains(&(rustix::fs::statfs(dir)?.f_type as u32)));
     }
     dir.metadata().map(|_| false)
+}
+
+/// Returns true if a file system is mounted at the canonical path `dir`. The fallback misses a bind
+/// mount from the parent's file system.
+pub fn is_mount_point(dir: &Path) -> bool {
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+        if let Ok(stat) = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty())
+            && stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT)
+        {
+            return stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
+        }
+    }
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    dir.parent().is_none_or(|parent| device(parent) != device(dir))
 }
 
 /// Returns an identifier that changes when the machine restarts. The fallback returns `None`, so

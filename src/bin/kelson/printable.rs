@@ -26,7 +26,5 @@ pub fn shorten(text: &str, chars_max: usize) -> String {
 
 /// Quotes an argument of a suggested command, so that pasting the command runs nothing else.
 pub fn shell_quote(text: &str) -> String {
-    let text = printable(text, MESSAGE_CHARS_MAX / 3);
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_.,:/".contains(c));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    kelson::internal::base::shell::shell_quote(&printable(text, MESSAGE_CHARS_MAX / 3))
 }

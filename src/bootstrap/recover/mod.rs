@@ -284,11 +284,12 @@ fn commit(
 pub fn open_simulated(
     disk: &Arc<dyn Disk>,
     dir: &Path,
+    wal_dir: Option<&Path>,
     options: WalOptions,
     metrics: &Arc<Metrics>,
     mut backend: impl FnMut() -> Box<dyn Backend> + Send + 'static,
 ) -> Result<MemberStorage, Error> {
-    let mut data_dir = DataDir::open(disk.clone(), dir, None)?;
+    let mut data_dir = DataDir::open(disk.clone(), dir, wal_dir)?;
     let first = backend();
     let reopen = Box::new(move |_| Ok(backend()));
     let clock = options.clock.clone();

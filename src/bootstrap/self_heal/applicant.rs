@@ -1,22 +1,24 @@
-//! [`Applicant`]: the rounds in which a member without usable data founds or joins a cluster. Uses
+//! [`Applicant`]: the rounds in which a member without usable data bootstraps or joins a cluster. Uses
 //! only a `Disk`, a `Dial` and Tokio's time, so the simulation runs it unchanged.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::founding::{self, Round};
-use super::{WAITING, lifecycle, quarantine};
+use super::candidates::{self, FormerIds, Running};
+use super::initial_record::{self, Round};
+use super::{Cause, WAITING, lifecycle, quarantine};
 use crate::autopilot::{self, Refusal};
 use crate::base::mutants::{Mutant, planted};
-use crate::bootstrap::Error;
+use crate::bootstrap::cluster_guards::stored_lineage;
 use crate::bootstrap::identity::url_strings;
+use crate::bootstrap::{Error, commands};
 use crate::config::{ClusterState, Config, Url, ids};
-use crate::proto::peer::{JoinRequest, ProbeRequest, ProbeResponse};
+use crate::proto::peer::{JoinRequest, Mount, ProbeRequest, ProbeResponse};
 use crate::raft::Identity;
 use crate::raft::transport::{Dial, fetch_members, first_response_timeout};
 use crate::storage::data_dir::{Lifecycle, Stage};
@@ -26,7 +28,9 @@ use crate::storage::fs::Disk;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause after a failed `Join`.
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Election timeouts for which an applicant listens before it agrees to found a cluster. A running
+/// Time for which a member without a state tries to join, before it asks for the state again.
+const JOIN_TURN: Duration = Duration::from_secs(10);
+/// Election timeouts for which an applicant listens before it agrees to bootstrap a cluster. A running
 /// cluster calls a missing member at least once per election timeout.
 const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
 
@@ -39,9 +43,11 @@ pub struct Applicant {
     token: u64,
     /// True if the directory is durably in [`Stage::Empty`] with `token`.
     is_empty: bool,
-    /// The member ID and cluster ID of the data that this member still has, if they are readable.
-    former_ids: Option<(u64, u64)>,
-    listen_until: Instant,
+    former: FormerIds,
+    /// The fingerprint of the directories from which the member concluded that it needs an ID.
+    fingerprint: u64,
+    /// The start of the first round. The peer port is open by then.
+    started_at: OnceLock<Instant>,
     progress: Mutex<Progress>,
 }
 
@@ -59,8 +65,7 @@ struct Progress {
 #[derive(Default)]
 struct Survey {
     round: Round,
-    /// The URLs and response of each member that has data.
-    running: Vec<(Vec<String>, ProbeResponse)>,
+    running: Vec<Running>,
     /// A description of each other initial member that has no data or does not respond.
     remarks: Vec<String>,
 }
@@ -78,66 +83,79 @@ impl Applicant {
         random: u64,
     ) -> Result<Option<Arc<Self>>, Error> {
         let Some(dir) = lifecycle(config, disk) else { return Ok(None) };
-        let stage = dir.stage()?;
+        // Takes the fingerprint before anything is concluded from the files.
+        let mut applicant = Self::new(config, dir, dial, random);
+        let (dir, stage) = (&applicant.dir, applicant.dir.stage()?);
         // A first start creates the WAL before it stores the IDs.
         let is_unfinished = matches!(stage, Some(Stage::Empty { .. } | Stage::Joining));
         if dir.ids()?.is_some() || !is_unfinished && dir.has_member()? {
             return Ok(None);
         }
-        let mut applicant = Self::new(config, dir, dial, random);
-        let may_found = config.initial_cluster.contains_key(&config.name)
+        let may_bootstrap = config.initial_cluster.contains_key(&config.name)
             && (config.autopilot().spare || config.initial_cluster_state == ClusterState::New);
         match stage {
             // No peer has seen a record stored here, so the member can decide again.
-            Some(Stage::Empty { token, .. }) if may_found => (applicant.token, applicant.is_empty) = (token, true),
-            None if may_found => {
+            Some(Stage::Empty { token, .. }) if may_bootstrap => (applicant.token, applicant.is_empty) = (token, true),
+            None if may_bootstrap => {
                 applicant.dir.set_stage(&Stage::Empty { token: applicant.token, founders: Vec::new() })?;
-                applicant.is_empty = true;
+                (applicant.fingerprint, applicant.is_empty) = (applicant.dir.volumes().fingerprint(), true);
+                if applicant.dir.has_member()? {
+                    return Ok(None);
+                }
             }
             Some(_) | None => {}
         }
         Ok(Some(Arc::new(applicant)))
     }
 
-    /// Returns an applicant for a member that is corrupt, rolled back or removed. Writes nothing.
+    /// Returns an applicant for a member that is incomplete, corrupt, rolled back or removed.
+    /// Writes nothing.
     ///
     /// # Panics
     /// Panics if `config` lacks `self_heal` or a data directory.
     pub fn with_old_data(config: &Config, disk: Arc<dyn Disk>, dial: Arc<dyn Dial>, random: u64) -> Arc<Self> {
+        let history = config.data_dir.as_ref().and_then(|dir| stored_lineage(&*disk, dir)).unwrap_or_default().id;
         let dir = lifecycle(config, disk).expect("only a self-healing member with a data directory rejoins");
         let former_ids = dir.ids().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the former member ID");
             None
         });
-        Arc::new(Self { former_ids, ..Self::new(config, dir, dial, random) })
+        let (member, cluster) = former_ids.unwrap_or_default();
+        let former = FormerIds { member, cluster, history };
+        Arc::new(Self { former, ..Self::new(config, dir, dial, random) })
     }
 
     fn new(config: &Config, dir: Lifecycle, dial: Arc<dyn Dial>, random: u64) -> Self {
-        let listen_time = Duration::from_millis(config.election_timeout_ms) * LISTEN_ELECTION_TIMEOUTS;
         Self {
+            fingerprint: dir.volumes().fingerprint(),
             config: config.clone(),
             dir,
             dial,
             token: random | 1,
             is_empty: false,
-            former_ids: None,
-            listen_until: Instant::now() + listen_time,
+            former: FormerIds::default(),
+            started_at: OnceLock::new(),
             progress: Mutex::new(Progress { needs: "contacting the other members".to_owned(), ..Progress::default() }),
         }
     }
 
-    /// Waits until the member from [`Applicant::open`] has founded or joined a cluster. The caller
-    /// stores the IDs, and then calls [`super::complete`].
+    /// Waits until the member from [`Applicant::open`] has bootstrapped or joined a cluster. The
+    /// caller stores the IDs, and then calls [`super::complete`]. Returns `None` if the directories
+    /// have changed, so that the caller must start over.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub async fn run(&self) -> Result<Identity, Error> {
+    pub async fn run(&self) -> Result<Option<Identity>, Error> {
         let mut previous = Round::new();
         let (identity, stage) = loop {
             let survey = self.survey().await;
-            if let Some(founders) = self.founding_record(&previous, &survey) {
-                tracing::info!("founding a new cluster, because no initial member had data");
-                let identity = Identity::new(self.config.member_id(), founding::cluster_id(&self.config, &founders));
+            if self.have_dirs_changed().await {
+                return Ok(None);
+            }
+            if let Some(founders) = self.bootstrap_record(&previous, &survey) {
+                tracing::info!("bootstrapping a new cluster, because no initial member had data");
+                let identity =
+                    Identity::new(self.config.member_id(), initial_record::cluster_id(&self.config, &founders));
                 break (identity, Stage::Empty { token: self.token, founders });
             }
             if planted(Mutant::OldIdVotes)
@@ -152,19 +170,37 @@ impl Applicant {
             previous = survey.round;
         };
         self.progress.lock().is_finished = true;
+        if self.have_dirs_changed().await {
+            return Ok(None);
+        }
         self.dir.set_stage(&stage)?;
-        Ok(identity)
+        Ok(Some(identity))
     }
 
     /// Waits until the cluster admits the member from [`Applicant::with_old_data`], and quarantines
-    /// its data. The next start joins. Returns false, with the data unchanged, if an operator has
-    /// removed the member.
+    /// its data, or until its directories change. Returns true if the caller must start over, and
+    /// false, with the data unchanged, if an operator has removed the member.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub async fn replace(&self) -> Result<bool, Error> {
+    pub async fn replace(&self, cause: Cause) -> Result<bool, Error> {
+        // The volume may have been mounted between the failed start and the fingerprint.
+        if cause == Cause::Incomplete && self.missing_files().is_none() {
+            sleep(PROBE_INTERVAL).await;
+            return Ok(true);
+        }
         let is_admitted = loop {
+            if cause == Cause::StateLost && self.has_listened(JOIN_TURN) {
+                return Ok(true);
+            }
             let survey = self.survey().await;
+            if self.have_dirs_changed().await {
+                return Ok(true);
+            }
+            if let Some(reason) = self.obstacle()? {
+                self.wait(&survey, reason).await;
+                continue;
+            }
             match self.join(&survey).await {
                 Ok(_) => break true,
                 Err(Refusal { reason, is_final: true }) => {
@@ -175,10 +211,53 @@ impl Applicant {
             }
         };
         self.progress.lock().is_finished = true;
-        if is_admitted {
+        if is_admitted && !self.have_dirs_changed().await {
             quarantine(&self.dir)?;
         }
         Ok(is_admitted)
+    }
+
+    /// Returns the reason why the old data must stay in place, whatever the cluster says.
+    fn obstacle(&self) -> Result<Option<String>, Error> {
+        if let Some(cause) = self.missing_files().filter(|_| !self.dir.is_declared_lost()) {
+            let command = commands::declare_lost(&self.config);
+            return Ok(Some(format!(
+                "files are missing. Mount their volume or, if it is lost, run {command}. Cause: {cause}"
+            )));
+        }
+        Ok(self.dir.volumes().shortage_for_copy(self.config.disk_reserve)?.map(|shortage| {
+            format!(
+                "a repair keeps the old files and fetches a second copy ({shortage}). Free that space or, if the other \
+                 members are healthy, run {}",
+                commands::delete(&self.config)
+            )
+        }))
+    }
+
+    /// Returns true, after the changes have ended, if a volume was mounted or files were put back.
+    async fn have_dirs_changed(&self) -> bool {
+        if self.is_current() {
+            return false;
+        }
+        self.progress.lock().is_finished = true;
+        tracing::info!("this member's directories have changed; starting again");
+        let mut previous = None;
+        loop {
+            let current = self.dir.volumes().fingerprint();
+            if previous.replace(current) == Some(current) {
+                return true;
+            }
+            // A copy may be in progress.
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    fn is_current(&self) -> bool {
+        self.dir.volumes().fingerprint() == self.fingerprint || planted(Mutant::DiskReadOnce)
+    }
+
+    fn missing_files(&self) -> Option<Error> {
+        self.dir.check().map_err(Error::from).err().filter(|error| Cause::of(error) == Some(Cause::Incomplete))
     }
 
     /// Probes the other initial members and the announced contacts.
@@ -195,10 +274,10 @@ impl Applicant {
 
         let mut survey = Survey::default();
         for ((initial, urls), response) in targets.into_iter().zip(responses) {
-            if let Some((name, id)) = initial {
+            if let Some((name, id)) = initial.clone() {
                 survey.remarks.extend(match &response {
                     Ok(response) if response.has_data => None,
-                    Ok(response) if founding::agrees(config, id, response) => Some(format!("{name} has no data")),
+                    Ok(response) if initial_record::agrees(config, id, response) => Some(format!("{name} has no data")),
                     Ok(response) if response.cluster_id == 0 => {
                         Some(format!("{name} has no usable data and is waiting"))
                     }
@@ -212,36 +291,41 @@ impl Applicant {
             }
             if let Some(response) = response.ok().filter(|response| response.has_data) {
                 self.note_running_cluster();
-                survey.running.push((urls, response));
+                let (expected_name, listed_urls) =
+                    (initial.map(|(name, _)| name), self.listed_urls(urls.clone()).await);
+                survey.running.push(Running { urls, expected_name, response, listed_urls });
             }
         }
         survey.round.insert(config.member_id(), self.status());
         survey
     }
 
-    /// Returns a running member's founding record, or a new one, if it names this directory.
-    fn founding_record(&self, previous: &Round, survey: &Survey) -> Option<Vec<u64>> {
+    /// Returns a running member's bootstrap record, or a new one, if it names this directory.
+    fn bootstrap_record(&self, previous: &Round, survey: &Survey) -> Option<Vec<u64>> {
         let config = &self.config;
-        let responses = survey.running.iter().map(|(_, response)| response);
-        let existing = responses.filter(|peer| founding::cluster_id(config, &peer.founders) == peer.cluster_id);
+        let responses = survey.running.iter().map(|running| &running.response);
+        let existing = responses.filter(|peer| initial_record::cluster_id(config, &peer.founders) == peer.cluster_id);
         let mut records =
-            existing.map(|peer| peer.founders.clone()).chain(founding::propose(config, previous, &survey.round));
-        records.find(|record| self.is_empty && founding::names(config, record, self.token))
+            existing.map(|peer| peer.founders.clone()).chain(initial_record::propose(config, previous, &survey.round));
+        records.find(|record| self.is_empty && initial_record::names(config, record, self.token))
     }
 
     /// Asks the leader for an ID, through each running member in turn.
     async fn join(&self, survey: &Survey) -> Result<Identity, Refusal> {
-        let former_id = self.former_ids.map_or(0, |(member_id, _)| member_id);
-        let request = JoinRequest { peer_urls: self.peer_urls(), token: self.token, former_id };
+        let chosen = candidates::choose(&self.config, self.former, &survey.running);
+        let chosen = chosen.map_err(|reason| Refusal { reason, is_final: false })?;
+        let mounts = self.dir.volumes().mounts().into_iter().map(|(dir, mount_point)| Mount { dir, mount_point });
+        let mut request = JoinRequest {
+            token: self.token,
+            former_id: self.former.member,
+            cluster_token: autopilot::token_digest(&self.config),
+            mounts: if self.dir.is_declared_lost() { Vec::new() } else { mounts.collect() },
+            ..JoinRequest::default()
+        };
         let mut reason = self.needs_without_cluster().to_owned();
-        for (urls, response) in &survey.running {
-            if self.former_ids.is_some_and(|(_, cluster_id)| cluster_id != response.cluster_id) {
-                reason = format!(
-                    "{} belongs to another cluster than this member's data: check --data-dir and --initial-cluster",
-                    urls.join(",")
-                );
-                continue;
-            }
+        for Running { urls, response, listed_urls, .. } in chosen {
+            request.peer_urls = listed_urls.clone().unwrap_or_else(|| self.unlisted_urls());
+            (request.cluster_id, request.history) = (response.cluster_id, response.history);
             match autopilot::join(self.dial.clone(), urls.clone(), &request).await {
                 Ok(joined) => {
                     tracing::info!(
@@ -259,25 +343,49 @@ impl Applicant {
 
     /// Returns the ID that the cluster lists at this member's URLs. Only a mutant takes it.
     async fn listed_identity(&self, survey: &Survey) -> Option<Identity> {
-        let (urls, timeout) = (survey.running.first()?.0.clone(), first_response_timeout(&*self.dial));
+        let (urls, timeout) = (survey.running.first()?.urls.clone(), first_response_timeout(&*self.dial));
         let list = fetch_members(self.dial.clone(), urls, false, timeout).await.ok()?;
-        let member = list.members.iter().find(|member| member.peer_ur_ls == self.peer_urls())?;
+        let member = list.members.iter().find(|member| member.peer_ur_ls == self.unlisted_urls())?;
         Some(Identity::new(member.id, list.cluster_id))
     }
 
-    /// Returns this member's URLs, preferring the spelling that a founded cluster has recorded.
-    fn peer_urls(&self) -> Vec<String> {
-        let config = &self.config;
-        url_strings(config.initial_cluster.get(&config.name).unwrap_or(&config.initial_advertise_peer_urls))
+    /// Returns this member's advertised URLs, and its URLs in `--initial-cluster`. They differ in
+    /// spelling, or after `etcdctl member update`.
+    fn own_urls(&self) -> [Vec<String>; 2] {
+        let (config, advertised) = (&self.config, &self.config.initial_advertise_peer_urls);
+        [advertised, config.initial_cluster.get(&config.name).unwrap_or(advertised)].map(|urls| url_strings(urls))
+    }
+
+    /// Returns the URLs to claim in a cluster that lists neither set. In a new cluster, only their
+    /// spelling can differ, and the others know the initial one.
+    fn unlisted_urls(&self) -> Vec<String> {
+        let [advertised, initial] = self.own_urls();
+        let is_current =
+            self.config.initial_cluster_state == ClusterState::New && self.config.initial_refusal.is_none();
+        if is_current { initial } else { advertised }
+    }
+
+    /// Returns the set of this member's URLs that the member at `urls` lists, if any.
+    async fn listed_urls(&self, urls: Vec<String>) -> Option<Vec<String>> {
+        let list = fetch_members(self.dial.clone(), urls, false, first_response_timeout(&*self.dial)).await.ok()?;
+        let listed = || list.members.iter().flat_map(|member| &member.peer_ur_ls);
+        self.own_urls().into_iter().find(|own| listed().any(|url| own.contains(url)))
+    }
+
+    /// Returns true once the member has listened for a running cluster, and for `extra` more.
+    fn has_listened(&self, extra: Duration) -> bool {
+        let listen_time = Duration::from_millis(self.config.election_timeout_ms) * LISTEN_ELECTION_TIMEOUTS;
+        self.started_at.get_or_init(Instant::now).elapsed() >= listen_time + extra
     }
 
     fn needs_without_cluster(&self) -> &'static str {
-        if self.may_found() {
+        if self.may_bootstrap() {
             "start the other members. Joining needs a quorum of members with data, and a new cluster needs every \
              initial member to report that it has no data"
         } else {
-            "joining needs a quorum of members with data: start them, or restore a backup. To found an empty cluster \
-             instead, stop all members, and start them without data and with --initial-cluster-state=new"
+            "joining needs a quorum of members with data: mount their volumes and start them, or restore a backup. To \
+             bootstrap an empty cluster instead, stop all members, and start them without data and with \
+             --initial-cluster-state=new"
         }
     }
 
@@ -285,7 +393,7 @@ impl Applicant {
     async fn wait(&self, survey: &Survey, reason: String) {
         let needs = [vec![reason], survey.remarks.clone()].concat().join("; ");
         // An ordinary first start or repair logs no warning.
-        if Instant::now() > self.listen_until + JOIN_INTERVAL {
+        if self.has_listened(JOIN_INTERVAL) {
             tracing::warn!(needs, "{WAITING}");
         }
         self.progress.lock().needs = needs;
@@ -297,12 +405,12 @@ impl Applicant {
         self.progress.lock().needs.clone()
     }
 
-    /// Records that a cluster exists, so that this process never agrees to found one.
+    /// Records that a cluster exists, so that this process never agrees to bootstrap one.
     pub(super) fn note_running_cluster(&self) {
         self.progress.lock().has_seen_cluster = true;
     }
 
-    fn may_found(&self) -> bool {
+    fn may_bootstrap(&self) -> bool {
         self.is_empty && (!self.progress.lock().has_seen_cluster || planted(Mutant::SecondCluster))
     }
 
@@ -316,13 +424,14 @@ impl Applicant {
         }
         let status = self.status();
         let is_finished = self.progress.lock().is_finished;
-        (!is_finished).then_some(status)
+        // The leader removes the former ID on this response, which a returning volume makes false.
+        (!is_finished && self.is_current()).then_some(status)
     }
 
-    /// Describes this member. The IDs are set only if it agrees to found that cluster.
+    /// Describes this member. The IDs are set only if it agrees to bootstrap that cluster.
     fn status(&self) -> ProbeResponse {
         let config = &self.config;
-        let agrees = self.may_found() && Instant::now() >= self.listen_until;
+        let agrees = self.may_bootstrap() && self.has_listened(Duration::ZERO);
         let (member_id, cluster_id) = if agrees { (config.member_id(), config.cluster_id()) } else { (0, 0) };
         let (token, name, spare) = (self.token, config.name.clone(), config.autopilot().spare);
         ProbeResponse { token, name, cluster_id, member_id, spare, is_empty: self.is_empty, ..ProbeResponse::default() }

@@ -5,13 +5,15 @@
 //! Such a member is an [`Applicant`]. It serves `Probe` at its peer URL with a random token, and
 //! probes the initial members in rounds, until one of three things happens:
 //!
-//! 1. **Found.** All initial members report an empty directory in two consecutive rounds, with
-//!    unchanged tokens. The member stores the tokens, the *founding record*, and takes its initial
+//! 1. **Bootstrap.** All initial members report an empty directory in two consecutive rounds, with
+//!    unchanged tokens. The member stores the tokens, the *bootstrap record*, and takes its initial
 //!    ID.
 //! 2. **Adopt.** A running member's record holds this directory's token. The member takes its
 //!    initial ID, so a staggered or interrupted first start needs no quorum to finish.
 //! 3. **Join.** The leader checks the token at the member's peer URL, removes the former ID, and
 //!    assigns a learner's ID.
+//!
+//! It also looks at its directories in every round, and starts over if they have changed.
 //!
 //! # Safety
 //!
@@ -26,9 +28,9 @@
 //! *No vote under a former ID.* From that moment on, an initial ID goes only to the directory that
 //! the record names, and only once. Every other ID comes from the leader and has never voted. Thus
 //! no voter forgets a vote or an entry (Raft thesis, §3.8). `--initial-cluster-state=existing` only
-//! forbids founding; neither argument depends on it.
+//! forbids a bootstrap; neither argument depends on it.
 //!
-//! *No change without a quorum.* Old data is quarantined only after the leader of the same cluster
+//! *No change without a quorum.* Old data is quarantined only after the leader of the same history
 //! has admitted the member. That leader has every committed entry.
 //!
 //! *Crashes.* Each step is recorded as a [`Stage`] before it takes effect, and `Join` is
@@ -37,23 +39,26 @@
 //! # Limits
 //!
 //! A cluster that has grown can outlive the data of all its initial members, which then cannot know
-//! of it. An applicant therefore listens for a while before it agrees to found, and never agrees
+//! of it. An applicant therefore listens for a while before it agrees to bootstrap, and never agrees
 //! after a running member has called it. If the later members are unreachable too, only an updated
-//! `--initial-cluster` or `--initial-cluster-state=existing` prevents the founding.
+//! `--initial-cluster` or `--initial-cluster-state=existing` prevents the bootstrap.
 //!
 //! An old copy of a directory brings its token back. That is a rollback
 //! (`raft::guards::rollback`).
 
 mod applicant;
-mod founding;
+mod candidates;
+mod initial_record;
 mod responder;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Error, identity};
+use crate::base::mutants::{Mutant, planted};
 use crate::config::{Config, ids};
 use crate::persist::raft_types::MemberInfo;
+use crate::raft::{Identity, Node};
 use crate::storage::data_dir::{self, DataDir, Lifecycle, Stage};
 use crate::storage::fs::Disk;
 use crate::storage::wal;
@@ -78,10 +83,9 @@ pub fn resume(config: &Config, disk: &Arc<dyn Disk>) -> Result<(), Error> {
     }
 }
 
-/// Erases the directory's token, and returns the founding record, if any. Replaces
+/// Erases the directory's token, and returns the bootstrap record, if any. Replaces
 /// `initial_members` with the founders, or with none for a member that joined. Call this on every
-/// start, after the IDs are stored and before Raft starts. Does nothing if no [`Applicant`] has
-/// used the directory.
+/// start, after the IDs are stored and before Raft starts. Also withdraws a declared loss.
 ///
 /// # Errors
 /// Fails on an I/O error.
@@ -90,6 +94,7 @@ pub fn complete(
     data_dir: &DataDir,
     initial_members: &mut BTreeMap<u64, MemberInfo>,
 ) -> Result<Vec<u64>, Error> {
+    data_dir.clear_declared_loss()?;
     let Some(stage) = data_dir.stage()? else { return Ok(Vec::new()) };
     let founders = match &stage {
         Stage::Empty { founders, .. } | Stage::Member { founders } => founders.clone(),
@@ -101,7 +106,7 @@ pub fn complete(
     let (member_id, cluster_id) = data_dir.ids()?.unwrap_or_default();
     // Without a record, the member has joined, or the operator has started it without the flag.
     if !founders.is_empty() {
-        *initial_members = founding::voters(config, &founders);
+        *initial_members = initial_record::voters(config, &founders);
     }
     let voter_ids: Vec<u64> = initial_members.keys().copied().collect();
     if !voter_ids.contains(&member_id) || ids::cluster_id(&voter_ids) != cluster_id {
@@ -118,18 +123,48 @@ pub fn may_rejoin(config: &Config) -> bool {
         && identity::other_peer_urls(config).next().is_some()
 }
 
-/// Returns true if `error`, from opening the data directory, means that files are corrupt or
-/// missing. Errors that point to a wrong flag, key or release do not count.
-pub fn is_data_loss(error: &Error) -> bool {
-    use data_dir::Error::{BadIdentity, BadVersion, EmptyLog, HalfRemoved, NoLog, OrphanWal};
-    error.is_corruption()
-        || matches!(error, Error::Log(wal::Error::Missing { .. }))
-        || matches!(
-            error,
-            Error::DataDir(
-                BadIdentity(_) | BadVersion(_) | EmptyLog(_) | HalfRemoved(_) | NoLog { .. } | OrphanWal { .. }
-            )
-        )
+/// The reason why a member cannot use the data that it has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The member's own volumes are present, and their data is corrupt, rolled back or removed.
+    Unusable,
+    /// One of its directories is empty or another member's. The right volume may yet be mounted, so
+    /// this proves no loss.
+    Incomplete,
+    /// No peer has sent it a state. A join needs a quorum, which may need this member, so the two
+    /// repairs take turns.
+    StateLost,
+}
+
+impl Cause {
+    /// Classifies an error from opening the data directory. Returns `None` for one that points to a
+    /// wrong flag, key or release.
+    pub fn of(error: &Error) -> Option<Self> {
+        use data_dir::Error::{BadIdentity, BadVersion, EmptyLog, Foreign, HalfRemoved, NoLog, OrphanWal, Unpaired};
+        match error {
+            Error::DataDir(EmptyLog(_) | NoLog { .. } | OrphanWal { .. }) if planted(Mutant::MissingIsLost) => {
+                Some(Self::Unusable)
+            }
+            Error::DataDir(EmptyLog(_) | Foreign { .. } | NoLog { .. } | OrphanWal { .. } | Unpaired(_)) => {
+                Some(Self::Incomplete)
+            }
+            Error::DataDir(BadIdentity(_) | BadVersion(_) | HalfRemoved(_))
+            | Error::Log(wal::Error::Missing { .. }) => Some(Self::Unusable),
+            _ => error.is_corruption().then_some(Self::Unusable),
+        }
+    }
+}
+
+/// Returns true if the stopped `node` failed in a way that a new member ID repairs. A diverged
+/// member may hold the only copy of acknowledged writes, and a restore is an operator's decision.
+pub fn needs_new_id(node: &Node, identity: &Identity) -> bool {
+    let is_restored = !identity.restore_guard.is_disarmed() && !planted(Mutant::HistoryUnchecked);
+    (node.was_removed() || node.is_rolled_back()) && !node.has_diverged() && !is_restored
+}
+
+/// Returns the mount points for the member's [`Profile`](crate::autopilot::Profile).
+pub fn mounts(config: &Config, disk: Arc<dyn Disk>) -> BTreeMap<String, String> {
+    lifecycle(config, disk).map(|dir| dir.volumes().mounts()).unwrap_or_default()
 }
 
 /// Returns the data directory, if there is one and the flags ask for an [`Applicant`].

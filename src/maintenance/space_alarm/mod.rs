@@ -2,7 +2,7 @@
 //!
 //! The task raises the cluster-wide NOSPACE alarm when one of this member's file systems has less
 //! than `--disk-reserve-bytes` free, or the member nears `--memory-limit`. It clears the alarm
-//! when the shortage ends.
+//! when the shortage ends. A learner only warns, because the voters do not depend on it.
 //!
 //! The backend quota (`api::grpc::limits::quota`) uses the same alarm, and `alarm disarm` does not
 //! distinguish them. A marker file in the data directory ensures that this task clears only its own
@@ -82,12 +82,17 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
         let disk = node.storage().disk_space.poll().filter(|_| !planted(Mutant::FullDiskFatal));
         let ram = memory.poll(|| node.meter().metrics.accounted_bytes());
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
+        node.storage().disk_space.set_memory_low(ram.is_some());
         let shortage = disk.map(|shortage| shortage.to_string()).or(ram.map(|shortage| shortage.to_string()));
         node.set_spare_memory(memory.spare_bytes());
         let member_id = node.status().member_id;
         let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
         let is_raised = node.store().alarms().contains(&alarm);
         let transition = match &shortage {
+            Some(shortage) if !node.voters().contains(&member_id) => {
+                tracing::warn!(%shortage, "this member does not vote and is short of space, so it may fall behind");
+                None
+            }
             Some(shortage) if !is_raised => {
                 tracing::warn!(%shortage, "raising alarm NOSPACE: writes are rejected until space is freed");
                 Some((member_id, AlarmAction::Activate))

@@ -15,6 +15,8 @@ pub const ROLLED_BACK_FILE: &str = "member/rolled-back";
 /// Holds the origin (see `transport::restore_digest`) of a cluster that was restored from a
 /// snapshot.
 pub const ORIGIN_FILE: &str = "member/origin";
+/// Holds the member's lineage (see `transport::lineage`).
+pub const HISTORY_FILE: &str = "member/history";
 
 /// Access to the member files in an open data directory.
 #[derive(Clone)]

@@ -64,8 +64,16 @@ impl Node {
         if planted(Mutant::StrangerBelieved) {
             return Ok(());
         }
-        if self.authenticate(envelope).await?.has_other_origin() {
+        let sender = self.authenticate(envelope).await?;
+        if sender.has_other_origin() {
             return Err(Rejection::OriginMismatch);
+        }
+        // Boxed to keep this rare path out of every message's future.
+        if sender.needs_handshake() && !Box::pin(sender.handshake()).await {
+            return Err(Rejection::Unauthenticated(sender.id));
+        }
+        if sender.has_other_history() {
+            return Err(Rejection::HistoryMismatch);
         }
         self.detect_own_rollback();
         if self.is_rolled_back() { Err(Rejection::RolledBack) } else { Ok(()) }
@@ -194,7 +202,7 @@ impl Node {
         async move {
             let merge = |response: Result<MembersResponse, CallError>| {
                 let Ok(response) = response else { return };
-                if response.cluster_id != identity.cluster_id {
+                if !identity.is_own_cluster(&response) {
                     return;
                 }
                 for member in response.members.into_iter().take(MEMBERS_PER_RESPONSE_MAX) {

@@ -46,6 +46,9 @@ pub enum Rejection {
     /// The sender was restored from a different snapshot than this member.
     #[error("the two members were not restored from the same snapshot")]
     OriginMismatch,
+    /// The sender's data belongs to another history than this member's.
+    #[error("the data of the two members belongs to different histories")]
+    HistoryMismatch,
     /// This member, or the sender of a vote request, has lost something that it acknowledged.
     #[error("a rolled-back member takes no part in Raft")]
     RolledBack,

@@ -18,6 +18,7 @@ pub mod conn_stats;
 pub mod connection;
 pub mod dial;
 pub mod lazy_replication;
+pub mod lineage;
 mod peer;
 pub mod restore_digest;
 
@@ -172,8 +173,7 @@ impl Peers {
         let is_new = listed.is_empty();
         let others = if is_new { self.all() } else { listed };
         let responses = futures_util::future::join_all(others.iter().map(|peer| peer.members(true, timeout))).await;
-        let is_confirmed =
-            |response: &&MembersResponse| response.confirmed && response.cluster_id == self.identity.cluster_id;
+        let is_confirmed = |response: &&MembersResponse| response.confirmed && self.identity.is_own_cluster(response);
         let lists: Vec<&MembersResponse> = responses.iter().flatten().filter(is_confirmed).collect();
         let removal_reports = lists.iter().filter(|list| list.members.iter().all(|member| member.id != me)).count();
         let is_removed = removal_reports > others.len() / 2 && (!is_new || removal_reports == lists.len());

@@ -28,6 +28,7 @@ use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
 use crate::raft::transport::lazy_replication::LazyReplication;
+use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
 
 /// Minimum interval between redials while the peer's address reaches the wrong member.
@@ -97,6 +98,8 @@ pub struct Peer {
     pub acks: Arc<Acks>,
     /// The peer's origin, as of the last handshake.
     origin: Mutex<Option<Origin>>,
+    /// The lineage of the process that last responded at the peer's address.
+    lineage: Mutex<Option<Lineage>>,
     /// True if the peer rejected the last snapshot for lack of disk space.
     pub is_out_of_space: AtomicBool,
 }
@@ -139,6 +142,7 @@ impl Peer {
             needs_snapshot: AtomicBool::new(false),
             acks: peers.acks.clone(),
             origin: Mutex::new(None),
+            lineage: Mutex::new(None),
             is_out_of_space: AtomicBool::new(false),
         }
     }
@@ -214,27 +218,61 @@ impl Peer {
         Ok(self.is_secret_verified(secret))
     }
 
-    /// Performs a handshake (see `guards::handshake`) without a secret to verify.
-    pub(in crate::raft) async fn handshake(&self) {
+    /// Performs a handshake (see `guards::handshake`) without a secret to verify. Returns true if
+    /// the peer responded.
+    pub(in crate::raft) async fn handshake(&self) -> bool {
         let request = peer::ConfirmRequest { envelope: self.envelope(), shown: Some(0), ..Default::default() };
-        match self.call_control(self.response_timeout, &request).await {
-            Ok(response) => self.record_handshake(&response),
+        let response = self.call_control(self.response_timeout, &request).await;
+        match &response {
+            Ok(response) => self.record_handshake(response),
             Err(failure) => tracing::debug!(%failure, "no response to a handshake"),
         }
+        response.is_ok()
     }
 
     fn record_handshake(&self, response: &peer::ConfirmResponse) {
         let origin = Origin::from_wire(&response.origin);
         let has_changed = std::mem::replace(&mut *self.origin.lock(), origin) != origin;
-        if !self.has_other_origin() {
+        self.record_lineage(response.lineage.clone());
+        if !self.has_other_origin() && !self.has_other_history() {
             self.acks.merge(&response.acknowledgements);
-        } else if has_changed {
+        } else if has_changed && self.has_other_origin() {
             tracing::error!(
                 member = format!("{:x}", self.id),
                 "a member was not restored from the same snapshot as this one, and its messages are rejected; \
                  restore every member from one file, with the same --bump-revision"
             );
         }
+    }
+
+    fn record_lineage(&self, lineage: Option<Lineage>) {
+        let has_changed = std::mem::replace(&mut *self.lineage.lock(), lineage.clone()) != lineage;
+        if let Some(theirs) = lineage.filter(|_| has_changed && self.has_other_history()) {
+            let own = self.identity.lineage.borrow().clone().unwrap_or_default();
+            tracing::error!(
+                urls = self.urls().join(","),
+                %theirs,
+                %own,
+                "a member holds the data of another history, and its messages are rejected; its log has the next step"
+            );
+        }
+    }
+
+    /// Returns the peer's last known lineage, if it has one.
+    pub fn lineage(&self) -> Option<Lineage> {
+        self.lineage.lock().clone()
+    }
+
+    /// Returns true if the peer's data belongs to another history than this member's.
+    pub fn has_other_history(&self) -> bool {
+        self.identity.conflicts_with(self.lineage.lock().as_ref())
+    }
+
+    /// Returns true if the peer had no history ID in its last handshake, and may since have got one
+    /// that conflicts with this member's data.
+    pub(in crate::raft) fn needs_handshake(&self) -> bool {
+        let is_pending = self.lineage.lock().as_ref().is_some_and(|theirs| theirs.id == 0);
+        is_pending && self.identity.history_id() != 0
     }
 
     /// Returns the peer's origin, as of the last handshake.
@@ -252,7 +290,12 @@ impl Peer {
     /// # Errors
     /// See [`Peer::call_control`].
     pub async fn members(&self, linearizable: bool, timeout: Duration) -> Result<peer::MembersResponse, CallError> {
-        self.call_control(timeout, &members_request(linearizable)).await
+        let response = self.call_control(timeout, &members_request(linearizable)).await?;
+        // No handshake succeeds if the member IDs of the two histories differ.
+        if response.cluster_id == self.identity.cluster_id && response.lineage.is_some() {
+            self.record_lineage(response.lineage.clone());
+        }
+        Ok(response)
     }
 
     /// Checks the term of a vote in the peer's response. See [`Identity::check_term`].

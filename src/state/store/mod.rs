@@ -330,6 +330,11 @@ impl Store {
         self.data.read().members.values().cloned().collect()
     }
 
+    /// Returns the attributes published under `id`.
+    pub fn member(&self, id: u64) -> Option<pb::Member> {
+        self.data.read().members.get(&id).cloned()
+    }
+
     /// Computes etcd's `HashKV` up to `revision`, where 0 means the latest. Runs on a view, so it
     /// does not block the writer.
     ///

@@ -18,7 +18,7 @@ pub const TEMP_DIR_PREFIX: &str = ".kelson-restore-";
 const LEFTOVERS: [&str; 6] = [LOST_AND_FOUND, LOCK, VERSION, "version.new", RESTORING, "fixtures"];
 /// The files of an earlier member that an import removes. The keys stay, because the earlier
 /// member's data may have been moved elsewhere and cannot be read without them.
-const REPLACED_BY_IMPORT: [&str; 11] = [
+const REPLACED_BY_IMPORT: [&str; 12] = [
     VERSION,
     "identity",
     "identity.copy",
@@ -30,6 +30,7 @@ const REPLACED_BY_IMPORT: [&str; 11] = [
     "nospace",
     "rolled-back",
     "origin",
+    "history",
 ];
 /// Maximum nesting depth of empty directories, such as mount points, in a vacant directory.
 const VACANT_DEPTH_MAX: u32 = 3;

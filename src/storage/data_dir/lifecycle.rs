@@ -24,7 +24,10 @@ use serde::{Deserialize, Serialize};
 use super::error::io_error;
 use super::locks::Locks;
 use super::quarantine::{QUARANTINE_PREFIX, QUARANTINES_MAX};
-use super::{DataDir, Error, LOCK, LOST_AND_FOUND, MEMBER, Paths, ensure_dir, identity, is_same_dir, kind, list};
+use super::{
+    DECLARED_LOST, DataDir, Error, LOCK, LOST_AND_FOUND, MEMBER, Paths, Volumes, classify, ensure_dir, identity,
+    is_same_dir, kind, list,
+};
 use crate::storage::fs::{self, Disk};
 
 const FILE: &str = "self-heal";
@@ -39,14 +42,14 @@ pub enum Stage {
     Empty {
         /// A random, non-zero number that identifies this directory.
         token: u64,
-        /// The founding record, once the member has decided to take its initial ID.
+        /// The bootstrap record, once the member has decided to take its initial ID.
         founders: Vec<u64>,
     },
     /// A cluster has admitted the member, which has not started Raft under its new ID.
     Joining,
     /// Raft may have run on this directory.
     Member {
-        /// The founding record; empty for a member that joined later.
+        /// The bootstrap record; empty for a member that joined later.
         founders: Vec<u64>,
     },
     /// The former member's files are being moved.
@@ -82,6 +85,21 @@ impl Lifecycle {
     /// See [`DataDir::has_member`].
     pub fn has_member(&self) -> Result<bool, Error> {
         DataDir::has_member(&*self.disk, &self.paths.root)
+    }
+
+    /// Checks that the directories fit together, as startup does.
+    pub fn check(&self) -> Result<(), Error> {
+        classify(&*self.disk, &self.paths.root, self.paths.has_wal_dir.then_some(&*self.paths.wal)).map(drop)
+    }
+
+    /// Returns true if an operator has declared the member's missing volume lost.
+    pub fn is_declared_lost(&self) -> bool {
+        matches!(kind(&*self.disk, &self.paths.member.join(DECLARED_LOST)), Ok(Some(_)))
+    }
+
+    /// Returns the volumes under the directories.
+    pub fn volumes(&self) -> Volumes<'_> {
+        Volumes { disk: &*self.disk, paths: &self.paths }
     }
 
     /// Durably records `stage`, creating the directory if necessary.
@@ -148,7 +166,7 @@ impl Lifecycle {
         ensure_dir(&*self.disk, target)?;
         for name in list(&*self.disk, dir)? {
             let path = dir.join(&name);
-            let stays = [FILE, LOCK, LOST_AND_FOUND].contains(&name.as_str())
+            let stays = [FILE, DECLARED_LOST, LOCK, LOST_AND_FOUND].contains(&name.as_str())
                 || name.starts_with(QUARANTINE_PREFIX)
                 || self.paths.member.ancestors().any(|ancestor| is_same_dir(&path, ancestor))
                 || self.paths.wal.ancestors().any(|ancestor| is_same_dir(&path, ancestor));
@@ -174,6 +192,11 @@ impl DataDir {
         read(&*self.disk, &self.paths)
     }
 
+    /// Removes the marker of [`Lifecycle::is_declared_lost`], which is good for one repair.
+    pub fn clear_declared_loss(&self) -> Result<(), Error> {
+        self.set_marker(DECLARED_LOST, false)
+    }
+
     /// Durably records `stage`.
     pub fn set_stage(&self, stage: &Stage) -> Result<(), Error> {
         write(&*self.disk, &self.paths, stage)
@@ -189,7 +212,7 @@ fn read(disk: &dyn Disk, paths: &Paths) -> Result<Option<Stage>, Error> {
     disk.sync_dir(&paths.member).map_err(io_error("sync", &paths.member))?;
     let text = fs::read(disk, &path).map_err(io_error("read", &path))?;
     Ok(Some(serde_json::from_slice(&text).unwrap_or_else(|error| {
-        tracing::warn!(%error, file = %path.display(), "corrupt self-heal file; this member will not found a cluster");
+        tracing::warn!(%error, file = %path.display(), "corrupt self-heal file; this member will not bootstrap a cluster");
         Stage::Member { founders: Vec::new() }
     })))
 }
@@ -202,7 +225,7 @@ fn write(disk: &dyn Disk, paths: &Paths, stage: &Stage) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::data_dir::{Contents, classify};
+    use crate::storage::data_dir::Contents;
     use crate::storage::fs::RealDisk;
 
     #[test]

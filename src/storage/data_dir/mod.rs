@@ -9,7 +9,7 @@
 //! member/identity          member ID and cluster ID; duplicated in identity.copy
 //! member/keys              wrapped data keys of an encrypted member; duplicated in keys.copy
 //! member/imported          fingerprint of the etcd files that were imported (`etcd_files`)
-//! member/self-heal         progress of founding, joining or quarantine (`lifecycle`)
+//! member/self-heal         progress of bootstrapping, joining or quarantine (`lifecycle`)
 //! member/damaged-N/        a former member that --self-heal has quarantined
 //! member/log/              the WAL, unless --wal-dir names another directory
 //! member/state/            snapshots, checkpoint, blob files and index image
@@ -23,6 +23,8 @@
 //! member/refetching        marker: --resync-from-peers is replacing the WAL and state
 //! member/alone             marker: --force-new-cluster has been applied
 //! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
+//! member/lost              marker, made by an operator: --self-heal need not wait for a volume
+//! member/history           ID of the history that the data belongs to (`raft::guards::history`)
 //! member/origin            digest of the snapshot that the cluster was restored from
 //! member/nospace           marker: low disk space raised NOSPACE (`maintenance::space_alarm`)
 //!
@@ -45,6 +47,7 @@ mod quarantine;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -63,7 +66,9 @@ pub use self::error::Error;
 pub use self::etcd_files::{EtcdFiles, frozen_database_note};
 pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant, is_vacant_for_wal};
 pub use self::lifecycle::{Lifecycle, Stage};
+pub use self::quarantine::list_quarantines;
 pub use self::survey::{Contents, classify, is_restoring};
+pub use self::volumes::Volumes;
 
 /// Layout version. Releases that kept `version` only next to `member/` read the same format.
 pub const FORMAT: u32 = 1;
@@ -73,6 +78,9 @@ pub const ETCD_DB: &str = "member/snap/db";
 pub const ETCD_WAL: &str = "member/wal";
 /// Present at the root of a new file system. Only root can move or list it.
 pub const LOST_AND_FOUND: &str = "lost+found";
+
+/// The file in `member/` with which an operator declares a missing volume lost.
+pub const DECLARED_LOST: &str = "lost";
 
 const MEMBER: &str = "member";
 const ETCD_SNAP: &str = "member/snap";

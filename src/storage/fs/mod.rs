@@ -20,7 +20,7 @@ mod sim;
 mod tests;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::io::Errno;
@@ -97,6 +97,19 @@ pub struct Space {
     pub total_bytes: u64,
 }
 
+/// The identity, size and last change of a file. Hard links compare equal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FileStat {
+    /// The file system.
+    pub device: u64,
+    /// The file within its file system.
+    pub inode: u64,
+    /// The space that the file takes.
+    pub allocated_bytes: u64,
+    /// The time of the last change, in seconds and nanoseconds.
+    pub changed_at: (i64, i64),
+}
+
 /// A file lock, released on drop or when the process exits.
 pub trait Lock: Send + Sync {}
 
@@ -154,6 +167,17 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the space on the file system that holds a directory, or `None` if unknown.
     fn space(&self, _dir: &Path) -> io::Result<Option<Space>> {
         Ok(None)
+    }
+
+    /// Returns the metadata of `path`, or `None` if it is missing or the disk keeps none.
+    fn stat(&self, _path: &Path) -> io::Result<Option<FileStat>> {
+        Ok(None)
+    }
+
+    /// Returns the mount point of the file system that holds `path`, or would hold it once created.
+    /// `None` if unknown.
+    fn mount_point(&self, _path: &Path) -> Option<PathBuf> {
+        None
     }
 
     /// Returns an identifier that changes only when the machine restarts, as after a power failure.

@@ -1,7 +1,7 @@
 //! The production [`Disk`], implemented with `std::fs`.
 
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::{fs, io};
@@ -10,7 +10,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::direct_writer::DirectWriter;
-use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
+use super::{Disk, File, FileStat, Kind, Lock, Mapping, OpenMode, Space};
 use crate::base::os;
 
 /// As in etcd, only the owner may access a member's files.
@@ -139,6 +139,25 @@ impl Disk for RealDisk {
         // No blocks means unknown or unlimited: ramfs, tmpfs with `size=0`, FUSE without statfs.
         Ok((stats.f_blocks > 0)
             .then(|| Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) }))
+    }
+
+    fn stat(&self, path: &Path) -> io::Result<Option<FileStat>> {
+        match fs::metadata(path) {
+            Ok(file) => Ok(Some(FileStat {
+                device: file.dev(),
+                inode: file.ino(),
+                // `st_blocks` has this unit on every file system.
+                allocated_bytes: file.blocks() * 512,
+                changed_at: (file.ctime(), file.ctime_nsec()),
+            })),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn mount_point(&self, path: &Path) -> Option<PathBuf> {
+        let existing = std::path::absolute(path).ok()?.ancestors().find_map(|path| path.canonicalize().ok())?;
+        existing.ancestors().find(|dir| os::fs::is_mount_point(dir)).map(Path::to_owned)
     }
 
     fn boot_id(&self) -> Option<String> {

@@ -109,7 +109,7 @@ impl Kv {
         request: &pb::RangeRequest,
         scan_started: &mut Option<Duration>,
     ) -> Result<pb::RangeResponse, Error> {
-        if !request.serializable && self.node.is_learner() {
+        if !request.serializable && crate::autopilot::rejects_clients(&self.node) {
             return Err(Error::Learner);
         }
         let authorized_early = planted(Mutant::LetInEarly) && self.is_permitted_locally(credentials, request);

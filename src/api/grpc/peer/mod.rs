@@ -136,7 +136,8 @@ impl PeerService {
             let request = request?;
             Ok::<_, Status>((request.encoded_len(), request.into_decoded::<peer::AppendRequest>()?))
         });
-        // End the stream if the sender is removed from the cluster.
+        // End the stream if the sender is removed from the cluster, or turns out to hold another history.
+        let sender = self.node.peers().get(from);
         let (node, metrics) = (self.node.clone(), self.sender_metrics(envelope.as_ref()));
         let rest = rest.take_while(move |request| {
             match (request, &metrics) {
@@ -149,7 +150,8 @@ impl PeerService {
                     tracing::debug!(%error, "AppendEntries stream from a peer failed");
                 }
             }
-            std::future::ready(request.is_ok() && !node.is_removed(from))
+            let is_foreign = sender.as_ref().is_some_and(|sender| sender.has_other_history());
+            std::future::ready(request.is_ok() && !node.is_removed(from) && !is_foreign)
         });
         let rest = rest.filter_map(|request| std::future::ready(request.ok().map(|(_, request)| request)));
         let requests = futures_util::stream::once(std::future::ready(first)).chain(rest);
@@ -240,6 +242,7 @@ fn rejection_status(rejection: &Rejection) -> Status {
         | Rejection::MemberMismatch { .. }
         | Rejection::UnknownGroup(_)
         | Rejection::Diverged(_)
+        | Rejection::HistoryMismatch
         | Rejection::OriginMismatch => Status::failed_precondition(rejection.to_string()),
     }
 }

@@ -134,8 +134,10 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
         let self_heals =
             cluster.autopilot.as_ref().and_then(|report| report.member(id)).is_some_and(|member| member.self_heal);
         match member {
-            _ if entry.is_waiting() => findings
-                .problem(format!("{} is {reason}", entry.name()), "Leave it running. It retries until it is admitted"),
+            _ if entry.is_waiting() => findings.problem(
+                format!("{} is {reason}", entry.name()),
+                "Leave it running. It retries until it is admitted or its files are back",
+            ),
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
                 "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
@@ -225,7 +227,7 @@ fn quorum_advice(voters: &[&MemberStatus], quorum: usize) -> &'static str {
 fn check_repairs(cluster: &Cluster, findings: &mut Findings) {
     let Some(report) = &cluster.autopilot else { return };
     for need in &report.waiting_for {
-        findings.problem(need, "The repair continues by itself as soon as it can");
+        findings.problem(need, "The repair continues by itself once that is resolved");
     }
     for feature in &report.awaiting_upgrade {
         findings.hint(feature, "Finish the upgrade, one member at a time");

@@ -1,7 +1,7 @@
 //! The rules by which a member without data may take its initial ID. No I/O; the parent module has
 //! the safety argument.
 //!
-//! A founding record holds one number per initial member, in the order of their IDs: the token of
+//! A bootstrap record holds one number per initial member, in the order of their IDs: the token of
 //! its data directory, or 0 for a spare, which must be empty too but joins afterwards.
 
 use std::collections::BTreeMap;
@@ -15,12 +15,12 @@ use crate::proto::peer::ProbeResponse;
 /// One round of responses, by initial member ID. Unreachable members are absent.
 pub(super) type Round = BTreeMap<u64, ProbeResponse>;
 
-/// Returns true if `response` comes from initial member `id`, which agrees to found this cluster.
+/// Returns true if `response` comes from initial member `id`, which agrees to bootstrap this cluster.
 pub(super) fn agrees(config: &Config, id: u64, response: &ProbeResponse) -> bool {
     response.is_empty && response.token != 0 && (response.member_id, response.cluster_id) == (id, config.cluster_id())
 }
 
-/// Returns a new founding record if every initial member agreed, with the same token, in two rounds
+/// Returns a new bootstrap record if every initial member agreed, with the same token, in two rounds
 /// that did not overlap.
 pub(super) fn propose(config: &Config, previous: &Round, current: &Round) -> Option<Vec<u64>> {
     let entry = |id: u64| match current.get(&id) {
@@ -41,12 +41,12 @@ pub(super) fn names(config: &Config, record: &[u64], token: u64) -> bool {
         && members.into_keys().zip(record).any(|entry| entry == (config.member_id(), &token))
 }
 
-/// Returns the first voters of the cluster that `record` founds.
+/// Returns the first voters of the cluster that `record` bootstraps.
 pub(super) fn voters(config: &Config, record: &[u64]) -> BTreeMap<u64, MemberInfo> {
     initial_members(config).into_iter().zip(record).filter(|(_, token)| **token != 0).map(|(voter, _)| voter).collect()
 }
 
-/// Returns the ID of the cluster that `record` founds.
+/// Returns the ID of the cluster that `record` bootstraps.
 pub(super) fn cluster_id(config: &Config, record: &[u64]) -> u64 {
     ids::cluster_id(&voters(config, record).into_keys().collect::<Vec<_>>())
 }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn founding_needs_the_same_agreement_from_every_member_twice() {
+    fn bootstrap_needs_the_same_agreement_from_every_member_twice() {
         let (config, round, other) = agreed();
         assert_eq!(cluster_id(&config, &propose(&config, &round, &round).unwrap()), config.cluster_id());
         let with = |change: fn(&mut ProbeResponse)| {

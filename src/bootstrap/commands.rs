@@ -1,0 +1,38 @@
+//! The shell commands that startup suggests when it may not repair a member by itself.
+
+use std::path::Path;
+
+use crate::base::shell::shell_quote;
+use crate::config::Config;
+use crate::storage::data_dir::DECLARED_LOST;
+
+/// Declares the member's missing volume lost, which allows `--self-heal` to repair it.
+pub(super) fn declare_lost(config: &Config) -> String {
+    let member = member_dir(config);
+    format!("`mkdir -p {member} && touch {member}/{DECLARED_LOST}`")
+}
+
+/// Moves the member's files aside.
+pub(super) fn set_aside(config: &Config) -> String {
+    let member = member_dir(config);
+    let wal = wal_files(config).map(|files| format!("mkdir -p {member}/log && mv {files} {member}/log && "));
+    format!("`{}mv {member} {member}.old`", wal.unwrap_or_default())
+}
+
+/// Deletes the member's files.
+pub(super) fn delete(config: &Config) -> String {
+    format!("`rm -r {}{}`", member_dir(config), wal_files(config).map(|files| format!(" {files}")).unwrap_or_default())
+}
+
+fn member_dir(config: &Config) -> String {
+    quote(&config.data_dir.clone().unwrap_or_default().join("member"))
+}
+
+/// Returns patterns for the segments and the label in `--wal-dir`, which may hold other files too.
+fn wal_files(config: &Config) -> Option<String> {
+    config.wal_dir.as_deref().map(quote).map(|dir| format!("{dir}/0?????????.* {dir}/wal-of-*"))
+}
+
+fn quote(path: &Path) -> String {
+    shell_quote(&std::path::absolute(path).as_deref().unwrap_or(path).to_string_lossy())
+}

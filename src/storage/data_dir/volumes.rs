@@ -1,0 +1,78 @@
+//! Examines the volumes under a member that is not open: their mount points, their free space, and
+//! whether their contents have changed. Writes nothing. Called by `bootstrap::self_heal`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::{Path, PathBuf};
+
+use super::error::io_error;
+use super::quarantine::QUARANTINE_PREFIX;
+use super::{Error, LOST_AND_FOUND, Paths, kind, list};
+use crate::config::DiskReserve;
+use crate::storage::disk_space::{Shortage, reserve_size_bytes};
+use crate::storage::fs::{Disk, FileStat, Kind};
+
+/// Maximum depth of a member's files below `member/`. It also ends a loop of symbolic links.
+const DEPTH_MAX: u32 = 6;
+
+/// A view of a member's data directory and WAL directory.
+pub struct Volumes<'a> {
+    pub(super) disk: &'a dyn Disk,
+    pub(super) paths: &'a Paths,
+}
+
+impl Volumes<'_> {
+    /// Returns the mount point of `member/` and of the WAL directory, where it is known.
+    pub fn mounts(&self) -> BTreeMap<String, String> {
+        let text = |path: &Path| path.to_string_lossy().into_owned();
+        let mount = |dir: &PathBuf| Some((text(&std::path::absolute(dir).ok()?), text(&self.disk.mount_point(dir)?)));
+        [&self.paths.member, &self.paths.wal].into_iter().filter_map(mount).collect()
+    }
+
+    /// Returns a number that changes when a volume is mounted or a file is replaced, added or
+    /// removed. Quarantines do not count. An unreadable directory has a fingerprint too.
+    pub fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (self.mounts(), self.entries().map_err(|error| error.to_string())).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Returns a volume that has no space for a second copy of its files, on top of the reserve.
+    pub fn shortage_for_copy(&self, reserve: DiskReserve) -> Result<Option<Shortage>, Error> {
+        let entries = self.entries()?;
+        for dir in [&self.paths.member, &self.paths.wal] {
+            let Some(volume) = self.disk.stat(dir).map_err(io_error("inspect", dir))? else { continue };
+            let Some(space) = self.disk.space(dir).map_err(io_error("inspect", dir))? else { continue };
+            // A set, so that hard links count once.
+            let files: BTreeSet<&FileStat> =
+                entries.values().flatten().filter(|file| file.device == volume.device).collect();
+            let used_bytes: u64 = files.iter().map(|file| file.allocated_bytes).sum();
+            let needed_bytes = used_bytes.saturating_add(reserve_size_bytes(reserve, space));
+            if space.free_bytes < needed_bytes {
+                return Ok(Some(Shortage { dir: dir.clone(), free_bytes: space.free_bytes, needed_bytes }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Lists the member's files, with their metadata, and its directories.
+    fn entries(&self) -> Result<BTreeMap<PathBuf, Option<FileStat>>, Error> {
+        let mut entries = BTreeMap::new();
+        // The WAL is flat, and its directory may hold unrelated trees.
+        let mut pending = vec![(self.paths.member.clone(), DEPTH_MAX), (self.paths.wal.clone(), 0)];
+        while let Some((dir, depth)) = pending.pop() {
+            let names = list(self.disk, &dir)?;
+            for name in names.iter().filter(|name| *name != LOST_AND_FOUND && !name.starts_with(QUARANTINE_PREFIX)) {
+                let path = dir.join(name);
+                let stat = if kind(self.disk, &path)? == Some(Kind::Dir) {
+                    pending.extend(depth.checked_sub(1).map(|depth| (path.clone(), depth)));
+                    None
+                } else {
+                    self.disk.stat(&path).map_err(io_error("inspect", &path))?
+                };
+                entries.insert(path, stat);
+            }
+        }
+        Ok(entries)
+    }
+}
