@@ -146,7 +146,7 @@ async fn join_with_the_url_of_a_running_member_changes_nothing() {
     let servers = start(configs.clone()).await;
     let (node, follower) = (servers[0].node(), 1 - leader_at(&servers).await);
     let before = node.member_ids();
-    let request = JoinRequest { peer_urls: peer_urls(&configs[follower]), token: 7, former_id: 0 };
+    let request = JoinRequest { peer_urls: peer_urls(&configs[follower]), token: 7, ..JoinRequest::default() };
     until("the leader has called back", async || {
         let refusal = autopilot::join(node.peers().dial(), request.peer_urls.clone(), &request).await.unwrap_err();
         refusal.reason.contains("not the one that asked")

@@ -1,8 +1,13 @@
 //! `--self-heal` with real processes: bootstrapping, and the return of wiped, corrupt and removed
 //! members.
 
+mod admission;
+mod histories;
+mod volumes;
+
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 
 use kelson::proto::etcdserverpb as pb;
 use kelson::proto::etcdserverpb::auth_client::AuthClient;
@@ -10,13 +15,40 @@ use kelson::proto::etcdserverpb::auth_client::AuthClient;
 use crate::authority::Authority;
 use crate::clients::assert_same;
 use crate::common::until;
-use crate::processes::{Member, initial_cluster, start_all};
+use crate::processes::{KELSON, Member, initial_cluster, start_all};
 
 const WAITING: &str = "waiting to join the cluster";
 const BOOTSTRAPPING: &str = "bootstrapping a new cluster";
 
 fn healing(root: &Path, names: &[&str]) -> Vec<Member> {
     names.iter().map(|name| Member::new(root, name).with(&["--self-heal".to_owned()])).collect()
+}
+
+/// Like [`healing`], with a peer certificate named "peer" from the CA in `ca.crt`.
+fn certified(root: &Path, names: &[&str], more_flags: &[String]) -> Vec<Member> {
+    let (authority, ca) = (Authority::new("peers"), root.join("ca.crt"));
+    std::fs::write(&ca, authority.pem()).unwrap();
+    let (cert, key) = authority.issue("peer", &["127.0.0.1"]).write(root, "peer");
+    let flags = [
+        "--self-heal".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
+        "--peer-client-cert-auth".to_owned(),
+        format!("--peer-trusted-ca-file={}", ca.display()),
+        format!("--peer-cert-file={}", cert.display()),
+        format!("--peer-key-file={}", key.display()),
+    ];
+    names.iter().map(|name| Member::at(root, name, "http", "https").with(&flags).with(more_flags)).collect()
+}
+
+/// Runs the command that `kelson explain` suggests for a waiting member.
+async fn run_suggested_command(member: &Member) {
+    until("the suggested command succeeds", async || {
+        let explained = Command::new(KELSON).args(["explain", &member.client_url]).output().unwrap();
+        let text = String::from_utf8_lossy(&explained.stdout);
+        let command = text.split_once("run `").and_then(|(_, rest)| rest.split_once('`'));
+        command.is_some_and(|(command, _)| Command::new("sh").args(["-c", command]).status().unwrap().success())
+    })
+    .await;
 }
 
 async fn write_key(member: &Member) -> BTreeMap<String, String> {
@@ -148,19 +180,8 @@ async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
 #[tokio::test]
 async fn certificates_admit_new_and_wiped_members_with_authentication_on_but_no_impostor() {
     let root = tempfile::tempdir().unwrap();
-    let (authority, ca) = (Authority::new("peers"), root.path().join("ca.crt"));
-    std::fs::write(&ca, authority.pem()).unwrap();
-    let (cert, key) = authority.issue("peer", &["127.0.0.1"]).write(root.path(), "peer");
-    let flags = [
-        "--self-heal".to_owned(),
-        "--bcrypt-cost=4".to_owned(),
-        "--peer-client-cert-auth".to_owned(),
-        format!("--peer-trusted-ca-file={}", ca.display()),
-        format!("--peer-cert-file={}", cert.display()),
-        format!("--peer-key-file={}", key.display()),
-    ];
-    let member = |name: &str| Member::at(root.path(), name, "http", "https").with(&flags);
-    let mut members = [member("a"), member("b"), member("c")];
+    let mut members = certified(root.path(), &["a", "b", "c", "impostor"], &[]);
+    let mut impostor = members.pop().unwrap();
     start_all(&mut members[..1]).await;
     let auth = |member: &Member| AuthClient::new(member.route.channel(&member.client_url));
     let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
@@ -181,7 +202,6 @@ async fn certificates_admit_new_and_wiped_members_with_authentication_on_but_no_
     let old_id = id_after_login(&members[2]).await;
 
     wipe(&mut members[2]);
-    let mut impostor = member("impostor");
     impostor.name.clone_from(&members[2].name);
     impostor.start(&cluster, "new");
     waits_for(&impostor, &format!("member c ({old_id:x}) has the same name")).await;

@@ -4,6 +4,7 @@
 #[path = "../../../tests/common/authority.rs"]
 pub mod authority;
 mod key_files;
+mod peer_only;
 mod reload;
 mod verifier;
 

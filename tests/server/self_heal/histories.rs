@@ -1,0 +1,154 @@
+//! Clusters with the same IDs but different histories, and decisions that must outlast a disk.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::{healing, waits_for, wipe, write_key};
+use crate::clients::assert_same;
+use crate::common::until;
+use crate::processes::{KELSON, Member, initial_cluster, start_all, start_three};
+
+/// Returns the checksum of every file below `dir`.
+fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
+    let paths = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let of = |path: PathBuf| match path.is_dir() {
+        true => checksums(&path),
+        false => [(path.clone(), crc32fast::hash(&fs::read(path).unwrap()))].into(),
+    };
+    paths.flat_map(of).collect()
+}
+
+fn history_of(member: &Member) -> String {
+    fs::read_to_string(member.data.join("member/history")).unwrap().split(' ').nth(1).unwrap().to_owned()
+}
+
+/// Starts `member`, which must exit without serving or quarantining anything. Returns its log.
+async fn assert_exits(member: &mut Member) -> String {
+    member.restart();
+    let (code, log) = member.ended().await;
+    assert!(code == Some(1) && !log.contains("ready to serve") && !log.contains("quarantined"), "{code:?}: {log}");
+    log
+}
+
+#[tokio::test]
+async fn volume_that_returns_to_a_second_bootstrap_is_left_unchanged() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = start_three(root.path()).await;
+    let keys = write_key(&members[2]).await;
+    let real = history_of(&members[2]);
+    for member in &mut members {
+        member.kill();
+        fs::rename(&member.data, member.data.with_extension("volume")).unwrap();
+    }
+    start_all(&mut members).await;
+    let mount = |member: &mut Member| {
+        wipe(member);
+        fs::rename(member.data.with_extension("volume"), &member.data).unwrap();
+    };
+    mount(&mut members[2]);
+    members[0].client().put("twin", "value").await;
+    let twin = history_of(&members[0]);
+
+    // On a busy machine, the check before recovery may time out and leave the case to the handshake.
+    for self_heal in ["false", "true"] {
+        members[2].environment = vec![("KELSON_SELF_HEAL", self_heal.to_owned())];
+        let mut is_unchanged = false;
+        for _ in 0..10 {
+            let before = checksums(&members[2].data);
+            let log = assert_exits(&mut members[2]).await;
+            assert!(log.contains(&real) && log.contains(&twin), "{log}");
+            is_unchanged = checksums(&members[2].data) == before;
+            if is_unchanged {
+                break;
+            }
+        }
+        assert!(is_unchanged);
+    }
+    // Without the file, the state and the WAL identify the history.
+    fs::remove_file(members[2].data.join("member/history")).unwrap();
+    assert!(assert_exits(&mut members[2]).await.contains(&twin));
+    until("explain names the cause", async || {
+        let explained = Command::new(KELSON).args(["explain", &members[0].client_url]).output().unwrap();
+        String::from_utf8_lossy(&explained.stdout).contains("holds the data of another history")
+    })
+    .await;
+
+    members[..2].iter_mut().for_each(mount);
+    start_all(&mut members).await;
+    assert_same(&members, &keys).await;
+}
+
+#[tokio::test]
+async fn partial_restore_is_detected_after_a_member_has_healed() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = healing(root.path(), &["a", "b", "c"]);
+    start_all(&mut members).await;
+    wipe(&mut members[2]);
+    members[2].restart();
+    members[2].ready().await;
+    let (cluster, file) = (initial_cluster(&members), root.path().join("backup.db"));
+    let snapshot = |action: &str, flags: &[&str]| {
+        Command::new(KELSON).args(["snapshot", action]).arg(&file).args(flags).output().unwrap().status.success()
+    };
+    until("a snapshot is saved", async || snapshot("save", &["--endpoints", &members[0].client_url])).await;
+    let restore = |member: &Member| {
+        let data = format!("--data-dir={}", member.data.display());
+        let peer = format!("--initial-advertise-peer-urls={}", member.peer_url);
+        assert!(snapshot("restore", &["--name", &member.name, "--initial-cluster", &cluster, &data, &peer]));
+    };
+    write_key(&members[2]).await;
+
+    members[2].kill();
+    let healed = root.path().join("healed");
+    fs::rename(&members[2].data, &healed).unwrap();
+    restore(&members[2]);
+    assert!(assert_exits(&mut members[2]).await.contains("restored from a snapshot"));
+
+    fs::remove_dir_all(&members[2].data).unwrap();
+    fs::rename(&healed, &members[2].data).unwrap();
+    members[..2].iter_mut().for_each(wipe);
+    members[..2].iter().for_each(restore);
+    members[..2].iter_mut().for_each(Member::restart);
+    members[0].ready().await;
+    members[1].ready().await;
+    assert!(assert_exits(&mut members[2]).await.contains(&history_of(&members[0])));
+}
+
+#[tokio::test]
+async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = super::certified(root.path(), &["a", "b", "c"], &[]);
+    start_all(&mut members).await;
+    let keys = write_key(&members[0]).await;
+    members.iter_mut().for_each(Member::kill);
+    members[0].environment.push(("ETCD_FORCE_NEW_CLUSTER", "true".to_owned()));
+    members[0].restart();
+    members[0].ready().await;
+    let forced = history_of(&members[0]);
+    assert_ne!(forced, history_of(&members[1]));
+
+    // Corruption does not make another history's data disposable.
+    fs::write(members[1].data.join("member/version"), "corrupt").unwrap();
+    members[1].restart();
+    waits_for(&members[1], "which no running member confirms").await;
+    super::run_suggested_command(&members[1]).await;
+    members[1].ready().await;
+    fs::remove_dir_all(&members[2].data).unwrap();
+    members[2].restart();
+    members[2].ready().await;
+
+    wipe(&mut members[0]);
+    members[0].restart();
+    members[0].ready().await;
+    members.iter_mut().for_each(Member::kill);
+    members[0].restart();
+    until("the flag is ignored", async || members[0].log().contains("it was already applied")).await;
+    members[1..].iter_mut().for_each(Member::restart);
+    for member in &mut members {
+        member.ready().await;
+        assert_eq!(history_of(member), forced);
+    }
+    assert_same(&members, &keys).await;
+}
