@@ -207,6 +207,19 @@ fn restore_on(
     }
 }
 
+/// Like [`restore`], for a simulated member: restores an open snapshot `file` onto `disk`.
+///
+/// # Errors
+/// See [`Error`]. A failure leaves a partly written directory.
+#[cfg(feature = "simulation")]
+pub fn restore_simulated(disk: &Arc<dyn Disk>, config: &Config, file: &SnapshotReader) -> Result<(), Error> {
+    let data_dir = check_target_on(&**disk, config)?;
+    data_dir::begin_restore(&**disk, data_dir)?;
+    let dir = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref())?;
+    let (mut dir, _) = restore_into(disk, config, dir, file, &Source::default(), &|_, _| ())?;
+    Ok(dir.finish_restore()?)
+}
+
 fn incomplete(data_dir: &Path, reason: String) -> Error {
     Error::Incomplete { dir: data_dir.to_owned(), reason }
 }

@@ -50,9 +50,10 @@ const SIM: Layers = &[
     &["repair"],
     &["cluster"],
     &["member"],
+    &["startup"],
     &["clients", "network"],
     &["copies", "disk", "witness"],
-    &["determinism", "invariant", "live", "plan", "trace"],
+    &["determinism", "invariant", "live", "plan", "trace", "writer_thread"],
 ];
 
 /// The only upward import. It keeps the released path `config::logging` working.

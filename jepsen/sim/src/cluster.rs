@@ -84,10 +84,11 @@ impl Cluster {
             .tcp_capacity(1 << 12)
             .enable_random_order()
             .build();
-        let founders = if plan.self_heals { vec![Seat::default(); plan.slots] } else { member::founders(plan.members) };
-        let running: BTreeSet<usize> = (0..founders.len()).collect();
-        let cluster_id = founders[0].cluster_id;
-        for (slot, seat) in slots.iter().zip(founders) {
+        let seats =
+            if plan.self_heals { vec![Seat::default(); plan.slots] } else { member::initial_seats(plan.members) };
+        let running: BTreeSet<usize> = (0..seats.len()).collect();
+        let cluster_id = seats[0].cluster_id;
+        for (slot, seat) in slots.iter().zip(seats) {
             *slot.seat.lock() = Some(seat);
         }
         for slot in &slots {
@@ -319,8 +320,7 @@ impl Cluster {
             }
             self.world.witness.trace.note(format_args!("{slot} becomes {id:x}"));
             self.vacate(slot);
-            let initial_members = BTreeMap::new();
-            *self.slots[slot].seat.lock() = Some(Seat { member_id: id, cluster_id: self.cluster_id, initial_members });
+            *self.slots[slot].seat.lock() = Some(Seat { member_id: id, cluster_id: self.cluster_id, is_added: true });
             self.start(slot);
         }
     }

@@ -5,6 +5,7 @@
 //! symbols with those names for the whole binary. They forward to the kernel until [`begin`] is
 //! called.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,13 +15,18 @@ use libc::{c_int, c_long, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
 pub const EPOCH_SECONDS: u64 = 1_800_000_000;
 
 static BEGUN: AtomicBool = AtomicBool::new(false);
-static STATE: AtomicU64 = AtomicU64::new(0);
+static SEED: AtomicU64 = AtomicU64::new(0);
 static NANOS: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// The position in the random stream. Per thread, so that a helper thread cannot shift it.
+    static OFFSET: Cell<u64> = const { Cell::new(0) };
+}
 
 /// Switches to seeded randomness and simulated time. Existing threads keep their random state, such
 /// as hash map keys, so the simulation must run on a thread spawned after this call.
 pub fn begin(seed: u64) {
-    STATE.store(seed, Ordering::SeqCst);
+    SEED.store(seed, Ordering::SeqCst);
     BEGUN.store(true, Ordering::SeqCst);
 }
 
@@ -31,7 +37,8 @@ pub fn set_elapsed(elapsed: Duration) {
 
 /// Returns the next SplitMix64 output.
 fn next() -> u64 {
-    let mut mixed = STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    OFFSET.set(OFFSET.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
+    let mut mixed = SEED.load(Ordering::SeqCst).wrapping_add(OFFSET.get());
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)

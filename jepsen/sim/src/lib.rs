@@ -15,5 +15,7 @@ pub mod network;
 pub mod plan;
 pub mod repair;
 pub mod run;
+pub mod startup;
 pub mod trace;
 pub mod witness;
+pub mod writer_thread;

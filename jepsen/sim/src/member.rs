@@ -1,13 +1,11 @@
 //! Runs one member: kelson's production Raft node and services on a simulated disk, network and
 //! clock.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kelson::Config;
+use kelson::config::{ClusterState, ids};
 use kelson::internal::api::grpc::Limits;
 use kelson::internal::api::grpc::authn::Authenticator;
 use kelson::internal::api::grpc::authn::token::Tokens;
@@ -16,20 +14,10 @@ use kelson::internal::api::grpc::lease::Lease;
 use kelson::internal::api::grpc::limits::quota::Quota;
 use kelson::internal::api::grpc::limits::response_budget::ResponseBudget;
 use kelson::internal::api::grpc::peer::PeerService;
-use kelson::internal::autopilot;
 use kelson::internal::base::clock::Clock;
-use kelson::internal::bootstrap::self_heal::{self, Applicant};
-use kelson::internal::lease::{Lessor, ttl_seconds_min};
-use kelson::internal::metrics::Metrics;
-use kelson::internal::persist::raft_types::MemberInfo;
 use kelson::internal::raft::membership::Change;
-use kelson::internal::raft::transport::Dial;
-use kelson::internal::raft::{Identity, Node, NodeParts, Options};
-use kelson::internal::state::Command;
-use kelson::internal::storage::fs::Disk;
+use kelson::internal::raft::{Identity, Node};
 use kelson::internal::storage::wal::WalOptions;
-use kelson::internal::watch::{self, Hub};
-use kelson::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -37,16 +25,13 @@ use crate::clients;
 use crate::copies::Copies;
 use crate::disk::{SharedEngine, TracedDisk};
 use crate::live::Live;
-use crate::network::{SimDial, Wires, host, peer_url, serve, serve_applicant};
+use crate::network::{SimDial, Wires, host, peer_url, peer_urls, serve};
 use crate::plan::{GRACE, Mutant, Plan};
+use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
 use crate::witness::{Eye, Witness};
 
-/// WAL segment size, small enough that a run fills several segments.
-const SEGMENT_BYTES: u64 = 32 << 10;
 /// Interval of the periodic corruption check, in which members compare hashes.
 const CORRUPT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between watch progress notifications.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The exit reason after a requested shutdown.
 pub const STOPPED: &str = "graceful shutdown";
@@ -60,8 +45,8 @@ pub struct Seat {
     pub member_id: u64,
     /// The cluster ID.
     pub cluster_id: u64,
-    /// The initial membership. Empty for a member that joins an existing cluster.
-    pub initial_members: BTreeMap<u64, MemberInfo>,
+    /// True for a member that the nemesis has added to the running cluster.
+    pub is_added: bool,
 }
 
 /// An administrative request to a member.
@@ -104,7 +89,7 @@ pub struct Slot {
     pub copies: Arc<Copies>,
     /// `--leader-priority` in a self-healing run.
     pub priority: Mutex<Option<u32>>,
-    /// The member ID of the previous process, if it exited because it was removed.
+    /// The member ID of the previous process, if that needs a new one.
     removed: Mutex<Option<u64>>,
     /// True if a graceful shutdown has been requested.
     is_to_stop: Mutex<bool>,
@@ -202,70 +187,71 @@ impl World {
     }
 }
 
-fn config(plan: &Plan) -> Config {
-    Config { heartbeat_interval_ms: plan.timing_ms.0, election_timeout_ms: plan.timing_ms.1, ..Config::for_test() }
-}
-
-/// Returns the flags of a self-healing member.
-fn self_heal_config(plan: &Plan, slot: &Slot) -> Config {
-    let urls = |slot: usize| vec![kelson::config::Url::parse(&peer_url(slot)).expect("generated peer URLs are valid")];
+/// Returns the flags of the member in `slot`.
+fn config(plan: &Plan, slot: &Slot, seat: &Seat) -> Config {
+    let listed = if plan.self_heals || seat.is_added { plan.slots } else { plan.members };
     let mut config = Config {
         name: host(slot.number),
-        data_dir: Some("/data".into()),
-        initial_cluster: (0..plan.slots).map(|slot| (host(slot), urls(slot))).collect(),
+        data_dir: Some(DATA_DIR.into()),
+        initial_cluster: (0..listed).map(|slot| (host(slot), peer_urls(slot))).collect(),
+        initial_cluster_state: if seat.is_added { ClusterState::Existing } else { ClusterState::New },
         initial_cluster_token: "sim".to_owned(),
-        initial_advertise_peer_urls: urls(slot.number),
-        ..config(plan)
+        initial_advertise_peer_urls: peer_urls(slot.number),
+        heartbeat_interval_ms: plan.timing_ms.0,
+        election_timeout_ms: plan.timing_ms.1,
+        snapshot_catchup_entries: plan.catchup_entries,
+        ..Config::for_test()
     };
-    let autopilot = config.autopilot_mut();
-    autopilot.self_heal = true;
-    autopilot.spare = slot.number >= plan.members;
-    autopilot.replace_dead_after = GRACE;
-    autopilot.leader_priority = *slot.priority.lock();
+    if plan.self_heals {
+        let autopilot = config.autopilot_mut();
+        autopilot.self_heal = true;
+        autopilot.spare = slot.number >= plan.members;
+        autopilot.replace_dead_after = GRACE;
+        autopilot.leader_priority = *slot.priority.lock();
+    }
     config
 }
 
-/// Founds or joins a cluster with kelson's own startup code. Returns `None` if the member already
-/// has an identity on its disk.
-async fn obtain_identity(
-    world: &World,
-    slot: &Slot,
-    disk: &Arc<dyn Disk>,
-    dial: &Arc<dyn Dial>,
-) -> Result<Option<Identity>, Box<dyn std::error::Error>> {
-    let (config, random) = (self_heal_config(&world.plan, slot), || slot.chance.lock().bits());
-    self_heal::resume(&config, disk)?;
-    let removed = slot.removed.lock().take();
-    if removed.is_some() && removed == slot.member_id() {
-        let applicant = Applicant::with_old_data(&config, disk.clone(), dial.clone(), random());
-        if !serve_applicant(&applicant, applicant.replace()).await?? {
-            return Err("the leader replaced this member and refuses to readmit it".into());
-        }
-    }
-    let Some(applicant) = Applicant::open(&config, disk.clone(), dial.clone(), random())? else { return Ok(None) };
-    // The simulated backend is not on the disk, so a quarantine does not move it.
-    *slot.engine.lock() = SharedEngine::default();
-    *slot.seat.lock() = Some(Seat::default());
-    world.clients.reseat(slot.number);
-    Ok(Some(serve_applicant(&applicant, applicant.run()).await??))
+/// The machine of a starting member.
+struct SlotEnvironment<'a> {
+    world: &'a World,
+    slot: &'a Arc<Slot>,
 }
 
-fn options(plan: &Plan, seat: &Seat) -> Options {
-    Options {
-        initial_members: seat.initial_members.clone(),
-        contacts: (0..plan.slots).map(|slot| vec![peer_url(slot)]).collect(),
-        heartbeat_interval_ms: plan.timing_ms.0,
-        election_timeout_ms: plan.timing_ms.1,
-        snapshot_count: 10_000,
-        snapshot_log_bytes: 64 << 10,
-        snapshot_catchup_entries: plan.catchup_entries,
-        pre_vote: true,
-        strict_reconfig_check: true,
-        max_learners: 1,
-        cluster_token: "sim".to_owned(),
-        warning_apply_duration: Duration::MAX,
-        quota_bytes: None,
-        history_bytes: None,
+impl Environment for SlotEnvironment<'_> {
+    fn random(&self) -> u64 {
+        self.slot.chance.lock().bits()
+    }
+
+    fn wal_options(&self) -> WalOptions {
+        let slot = self.slot.clone();
+        WalOptions {
+            segment_bytes: SEGMENT_BYTES,
+            cache_bytes_max: SEGMENT_BYTES as usize,
+            spares_max: 1,
+            // Even-numbered members recover the WAL from its segment indexes.
+            indexed_scan_min_bytes: slot.number.is_multiple_of(2).then_some(0),
+            unsafe_no_fsync: self.world.plan.mutant == Some(Mutant::NoSync),
+            sync_latency: Some(Arc::new(move || slot.sync_latency())),
+            ..WalOptions::in_memory(self.slot.clock.clone())
+        }
+    }
+
+    fn engine(&self) -> SharedEngine {
+        self.slot.engine.lock().clone()
+    }
+
+    fn on_empty(&self) {
+        *self.slot.engine.lock() = SharedEngine::default();
+        self.world.clients.reseat(self.slot.number);
+        if self.world.plan.self_heals {
+            *self.slot.seat.lock() = Some(Seat::default());
+        }
+    }
+
+    fn assigned_identity(&self) -> Option<Identity> {
+        let seat = self.slot.seat.lock().clone()?;
+        seat.is_added.then(|| Identity::new(seat.member_id, seat.cluster_id))
     }
 }
 
@@ -278,122 +264,61 @@ pub async fn run(world: World, slot: Arc<Slot>) -> String {
 }
 
 async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box<dyn std::error::Error>> {
-    let mut seat = slot.seat.lock().clone().ok_or("the slot has no member")?;
+    let seat = slot.seat.lock().clone().ok_or("the slot has no member")?;
     let (plan, witness, node_number) = (&world.plan, &world.witness, slot.number as u32);
     *slot.is_to_stop.lock() = false;
     let acknowledged = witness.acknowledged();
-    let metrics = Arc::new(Metrics::new(&config(plan)));
-    let disk: Arc<dyn Disk> = Arc::new(slot.disk.lock().clone());
-    let dial: Arc<dyn Dial> =
-        Arc::new(SimDial { slot: slot.number, wires: world.wires.clone(), trace: witness.trace.clone() });
-    let obtained = if plan.self_heals { obtain_identity(&world, slot, &disk, &dial).await? } else { None };
-    let latency = slot.clone();
-    let options_log = WalOptions {
-        segment_bytes: SEGMENT_BYTES,
-        cache_bytes_max: SEGMENT_BYTES as usize,
-        spares_max: 1,
-        // Even-numbered members recover the WAL from its segment indexes.
-        indexed_scan_min_bytes: node_number.is_multiple_of(2).then_some(0),
-        unsafe_no_fsync: plan.mutant == Some(Mutant::NoSync),
-        sync_latency: Some(Arc::new(move || latency.sync_latency())),
-        ..WalOptions::in_memory(slot.clock.clone())
+    let startup = Startup {
+        config: Arc::new(config(plan, slot, &seat)),
+        disk: Arc::new(slot.disk.lock().clone()),
+        dial: Arc::new(SimDial { slot: slot.number, wires: world.wires.clone(), trace: witness.trace.clone() }),
+        environment: &SlotEnvironment { world: &world, slot },
     };
-    let engine = slot.engine.lock().clone();
-    let opened = kelson::internal::bootstrap::recover::open_simulated(
-        &disk,
-        Path::new("/data"),
-        options_log,
-        &metrics,
-        move || Box::new(engine.clone()),
-    )?;
-    let mut settings = None;
+    let needs_new_id = slot.removed.lock().take() == Some(seat.member_id);
+    let mut opened = startup.open(needs_new_id).await?;
+    // The nemesis may replace all initial members while one of them is down.
+    opened.options.contacts = (0..plan.slots).map(|slot| vec![peer_url(slot)]).collect();
+    let seat = Seat { member_id: opened.identity.member_id, cluster_id: opened.identity.cluster_id, ..seat };
+    *slot.seat.lock() = Some(seat.clone());
     if plan.self_heals {
-        let (flags, data_dir) = (self_heal_config(plan, slot), opened.data_dir.as_ref().ok_or("no data directory")?);
-        if let Some(identity) = &obtained {
-            data_dir.set_ids(identity.member_id, identity.cluster_id)?;
-        }
-        let (member_id, cluster_id) = data_dir.ids()?.ok_or("the data directory has no identity")?;
-        seat = Seat { member_id, cluster_id, initial_members: BTreeMap::new() };
-        let record = self_heal::complete(&flags, data_dir, &mut seat.initial_members)?;
-        witness.identifies(node_number, member_id, obtained.is_none(), &record);
-        *slot.seat.lock() = Some(seat.clone());
-        settings = Some(autopilot::Settings::new(&flags, record));
+        witness.identifies(node_number, seat.member_id, !opened.is_new, &opened.settings.founders);
     }
-    witness.starts(node_number, opened.applied_state.log_id.map_or(0, |id| id.index), &opened.store);
-    let identity = Arc::new(Identity::new(seat.member_id, seat.cluster_id));
-    let hub = {
-        let identity = identity.clone();
-        let options = watch::Options { progress_interval: PROGRESS_INTERVAL, ..watch::Options::default() };
-        Arc::new(Hub::new(opened.store.clone(), move |revision| identity.header(revision), options))
-    };
-    let lessor = Arc::new(Lessor::new(slot.clock.clone(), ttl_seconds_min(&config(plan))));
-    let parts = NodeParts {
-        identity,
-        wal: opened.wal,
-        recovered: opened.recovered,
-        store: opened.store,
-        applied_state: opened.applied_state,
-        hub: hub.clone(),
-        checkpoint: opened.checkpoint,
-        snapshots: opened.snapshots,
-        disk_space: opened.disk_space,
-        dial,
-        links: None,
-        on_lease: {
-            let lessor = lessor.clone();
-            Box::new(move |change| lessor.on_change(change))
-        },
-        metrics,
-        clock: slot.clock.clone(),
-        observer: Some(Arc::new(Eye { node: node_number, witness: witness.clone() })),
-    };
-    let origin = slot.chance.lock().bits();
-    let node = Node::start(options(plan, &seat), origin, parts).await?;
-    kelson::internal::maintenance::start_storage_tasks(&node, false);
-    if let Some(settings) = settings {
-        autopilot::start(&node, settings);
-    }
+    witness.starts(node_number, opened.storage.applied_state.log_id.map_or(0, |id| id.index), &opened.storage.store);
+    let started = startup.start(opened, Some(Arc::new(Eye { node: node_number, witness: witness.clone() }))).await?;
+    let Started { node, lessor, .. } = &started;
     *slot.node.lock() = Some(node.clone());
-    let _data_dir = opened.data_dir;
     let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());
     let grace = node.election_timeout();
-    let working = work(world.clone(), slot.clone(), node.clone(), hub, lessor.clone(), acknowledged);
+    let working = work(&world, slot, &started, &startup.config, acknowledged);
     let reason = tokio::select! {
         served = serving => match served { Err(error) => error.to_string(), Ok(never) => match never {} },
         reason = node.failed() => reason,
-        never = lessor.run(&node, grace) => match never {},
-        never = kelson::internal::maintenance::corrupt::run_periodic(&node, CORRUPT_CHECK_INTERVAL) => match never {},
+        never = lessor.run(node, grace) => match never {},
+        never = kelson::internal::maintenance::corrupt::run_periodic(node, CORRUPT_CHECK_INTERVAL) => match never {},
         error = working => error.to_string(),
         () = slot.is_told_to_stop() => {
             node.shutdown().await;
             STOPPED.to_owned()
         }
     };
-    *slot.removed.lock() = node.was_removed().then_some(seat.member_id);
+    *slot.removed.lock() = started.needs_new_id().then_some(seat.member_id);
     slot.forget();
     Ok(reason)
 }
 
 /// Waits for the member to become ready, then serves clients and administrative requests forever.
-async fn work(
-    world: World,
-    slot: Arc<Slot>,
-    node: Arc<Node>,
-    hub: Arc<Hub>,
-    lessor: Arc<Lessor>,
-    acknowledged: i64,
-) -> io::Error {
-    if let Err(error) = node.ready().await {
-        return io::Error::other(error);
+async fn work(world: &World, slot: &Arc<Slot>, started: &Started, config: &Config, acknowledged: i64) -> anyhow::Error {
+    if let Err(error) = started.ready().await {
+        return error;
     }
+    let node = &started.node;
     world.witness.is_ready(slot.number as u32, node.store().revision(), acknowledged);
     let quota = Arc::new(Quota::new(node.clone(), None));
-    let config = config(&world.plan);
-    let tokens = Tokens::open(&config, node.meter().clock.clone()).expect("the default token type needs no key");
-    let access = Arc::new(Authenticator::new(node.clone(), tokens, &config));
-    let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(&config), ResponseBudget::new(usize::MAX)));
-    let lease = Arc::new(Lease::new(access, lessor, quota));
-    let live = Live { node: node.clone(), kv, lease, hub };
+    let tokens = Tokens::open(config, node.meter().clock.clone()).expect("the default token type needs no key");
+    let access = Arc::new(Authenticator::new(node.clone(), tokens, config));
+    let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(config), ResponseBudget::new(usize::MAX)));
+    let lease = Arc::new(Lease::new(access, started.lessor.clone(), quota));
+    let live = Live { node: node.clone(), kv, lease, hub: node.hub().clone() };
     *slot.live.lock() = Some(live.clone());
     for number in 0..world.plan.clients {
         tokio::spawn(clients::run(world.client_context(), slot.number, number, live.clone()));
@@ -402,11 +327,7 @@ async fn work(
         tokio::spawn(clients::read_after_writes(world.client_context(), slot.number, live.clone()));
     }
     tokio::spawn(clients::watch(world.client_context(), slot.number, live.clone()));
-    let name = host(slot.number);
-    let member = pb::Member { id: node.status().member_id, name, ..pb::Member::default() };
-    while let Err(error) = node.propose(Command::Publish(member.clone())).await {
-        tracing::debug!(%error, "failed to publish member attributes; retrying");
-    }
+    started.publish().await;
     loop {
         slot.asked.notified().await;
         for (id, ask) in std::mem::take(&mut *slot.asks.lock()) {
@@ -444,12 +365,8 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
 }
 
 /// Returns the cluster's initial members, indexed by slot.
-pub fn founders(members: usize) -> Vec<Seat> {
-    let url = |slot: usize| kelson::config::Url::parse(&peer_url(slot)).expect("generated peer URLs are valid");
-    let ids: Vec<u64> = (0..members).map(|slot| kelson::config::ids::member_id(&[url(slot)], "sim", None)).collect();
-    let cluster_id = kelson::config::ids::cluster_id(&ids);
-    let info = |slot: usize| MemberInfo { peer_urls: vec![peer_url(slot)], ..MemberInfo::default() };
-    let initial_members: BTreeMap<u64, MemberInfo> =
-        ids.iter().enumerate().map(|(slot, id)| (*id, info(slot))).collect();
-    ids.iter().map(|id| Seat { member_id: *id, cluster_id, initial_members: initial_members.clone() }).collect()
+pub fn initial_seats(members: usize) -> Vec<Seat> {
+    let member_ids: Vec<u64> = (0..members).map(|slot| ids::member_id(&peer_urls(slot), "sim", None)).collect();
+    let cluster_id = ids::cluster_id(&member_ids);
+    member_ids.into_iter().map(|member_id| Seat { member_id, cluster_id, is_added: false }).collect()
 }

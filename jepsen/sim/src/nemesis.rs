@@ -30,7 +30,7 @@ const KEEPS: [f64; 4] = [0.0, 0.3, 0.6, 0.95];
 /// Choices for the fraction of requests to duplicate.
 const COPIED: [f64; 3] = [0.1, 0.4, 1.0];
 
-/// Time for which a majority runs with empty disks. Enough to found a cluster, if it wrongly tries.
+/// Time for which a majority runs with empty disks. Enough to wrongly bootstrap a cluster.
 const DETACHED: Duration = Duration::from_secs(9);
 /// Choices for `--leader-priority`.
 const PRIORITIES: [Option<u32>; 4] = [None, Some(0), Some(5), Some(10)];
@@ -212,7 +212,7 @@ impl Nemesis {
                 self.start_later(now, slot);
                 format!("node {slot}")
             }
-            // If the survivor had no data either, founding a cluster would be correct. The outage
+            // If the survivor had no data either, a bootstrap would be correct. The outage
             // is long, so a run has at most one.
             Kind::WipeMajority if cluster.live().contains(&slot) && !self.counts.contains_key(&kind) => {
                 cluster.kill(slot);

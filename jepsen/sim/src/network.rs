@@ -49,7 +49,13 @@ pub fn peer_url(slot: usize) -> String {
     format!("http://{}:{PORT}", host(slot))
 }
 
-fn slot_of(host: &str) -> usize {
+/// Returns [`peer_url`] as the value of a flag.
+pub fn peer_urls(slot: usize) -> Vec<Url> {
+    vec![Url::parse(&peer_url(slot)).expect("generated peer URLs are valid")]
+}
+
+/// Returns the slot that has the host name `host`.
+pub fn slot_of(host: &str) -> usize {
     host.trim_start_matches('n').parse().unwrap_or(usize::MAX)
 }
 

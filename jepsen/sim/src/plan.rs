@@ -265,7 +265,7 @@ impl Plan {
         self.load = self.load * 2 + Duration::from_secs(4);
         self.pause_ms *= 3;
         self.calm_ms *= 2;
-        // In the remaining seeds, faults also hit the founding.
+        // In the remaining seeds, faults also hit the bootstrap.
         if rng.chance(0.85) {
             self.warm_up = Duration::from_secs(4);
         }

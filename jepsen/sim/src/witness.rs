@@ -144,10 +144,10 @@ impl Witness {
     }
 
     /// Checks the identity with which a self-healing member starts.
-    pub fn identifies(&self, node: u32, id: u64, has_data: bool, founders: &[u64]) {
+    pub fn identifies(&self, node: u32, id: u64, has_data: bool, record: &[u64]) {
         let mut seen = self.seen.lock();
         self.trace.note(format_args!("{node} is {id:x}, has data: {has_data}"));
-        let held = seen.identities.starts(id, has_data, founders);
+        let held = seen.identities.starts(id, has_data, record);
         seen.check(&self.trace, held);
     }
 

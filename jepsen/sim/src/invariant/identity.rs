@@ -1,5 +1,5 @@
-//! Invariants of self-healing: only one cluster is ever founded, and a member without data never
-//! starts under the ID of a voter that has run before.
+//! Invariants of self-healing: only one cluster is ever bootstrapped, and a member without data
+//! never starts under the ID of a voter that has run before.
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,9 @@ use super::{Broken, Held};
 /// The identities that members have used.
 #[derive(Debug, Default)]
 pub struct Identities {
-    /// The first founding record. Cluster IDs cannot tell two foundings apart, because they derive
+    /// The first bootstrap record. Cluster IDs cannot tell two bootstraps apart, because they derive
     /// from the flags.
-    founders: Option<Vec<u64>>,
+    record: Option<Vec<u64>>,
     started: BTreeSet<u64>,
     voters: BTreeSet<u64>,
 }
@@ -21,17 +21,17 @@ impl Identities {
         self.voters.extend(voters);
     }
 
-    /// Records that a member starts Raft. `founders` is empty unless it is a founder.
+    /// Records that a member starts Raft. `record` is empty unless it is an initial member.
     ///
     /// # Errors
-    /// Fails if its founding record is a second one, or if it has a voter's ID without that voter's
+    /// Fails if its bootstrap record is a second one, or if it has a voter's ID without that voter's
     /// data.
-    pub fn starts(&mut self, id: u64, has_data: bool, founders: &[u64]) -> Held {
-        if !founders.is_empty() {
+    pub fn starts(&mut self, id: u64, has_data: bool, record: &[u64]) -> Held {
+        if !record.is_empty() {
             self.voters.insert(id);
-            let first = self.founders.get_or_insert_with(|| founders.to_vec());
-            if first.as_slice() != founders {
-                let text = format!("{id:x} founded a cluster with the tokens {founders:x?}, after {first:x?}");
+            let first = self.record.get_or_insert_with(|| record.to_vec());
+            if first.as_slice() != record {
+                let text = format!("{id:x} bootstrapped a cluster with the tokens {record:x?}, after {first:x?}");
                 return Err(Broken { invariant: "one-cluster", text });
             }
         }
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_second_founding_and_reused_voter_id() {
+    fn detects_second_bootstrap_and_reused_voter_id() {
         let mut identities = Identities::default();
         assert_eq!(identities.starts(1, false, &[7, 8]), Ok(()));
         assert_eq!(identities.starts(1, true, &[7, 8]), Ok(()));
