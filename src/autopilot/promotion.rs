@@ -1,4 +1,4 @@
-//! Keeps a member that joins a self-healing cluster from looking ready before it votes. Operators
+//! Keeps a member that joins a cluster from looking ready before it votes. Operators
 //! and Kubernetes take down the next member at that sign, which would lose the quorum.
 //!
 //! A promotion is complete once its final configuration is committed. A majority of the new voters
@@ -12,10 +12,10 @@ use crate::raft::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns true if `node` has `--self-heal` and is meant to vote, but does not yet.
+/// Returns true if `node` is meant to vote, but does not yet.
 pub fn is_joining(node: &Node) -> bool {
     let id = node.status().member_id;
-    Local::of(node).settings.self_heal && node.becomes_voter(id) && !node.established_voters().contains(&id)
+    node.becomes_voter(id) && !node.established_voters().contains(&id)
 }
 
 /// Returns true if `node` is a learner that rejects most requests, as in etcd. A spare forwards them

@@ -35,18 +35,22 @@ pub async fn apply_if_requested(
     random: u64,
 ) -> Result<Option<MemberStorage>, Error> {
     let Some(data_dir) = &storage.data_dir else { return Ok(Some(storage)) };
+    let forced_by = data_dir.forced_by()?;
     if !config.force_new_cluster {
-        data_dir.set_forced_new_cluster(false)?;
+        // Another member that was given this volume by mistake says nothing about its owner's flags.
+        if forced_by.is_some_and(|name| name == config.name || !config.initial_cluster.contains_key(&name)) {
+            data_dir.set_forced_by(None)?;
+        }
         return Ok(Some(storage));
     }
     let warn_ignored = |reason: &str| tracing::warn!("--force-new-cluster has no effect: {reason}");
-    if data_dir.was_forced_new_cluster()? {
+    if forced_by.is_some() {
         warn_ignored("it was already applied; start once without the flag before using it again");
         return Ok(Some(storage));
     }
     if storage.applied_state.log_id.is_none() && storage.recovered.last.is_none() {
         warn_ignored("there is no data yet");
-        data_dir.set_forced_new_cluster(!planted(Mutant::ForceRepeated))?;
+        data_dir.set_forced_by(Some(&*config.name).filter(|_| !planted(Mutant::ForceRepeated)))?;
         return Ok(Some(storage));
     }
     let Some((own_id, cluster_id)) = identity::load_ids(data_dir)? else {
@@ -65,11 +69,26 @@ pub async fn apply_if_requested(
         .filter(|(id, _)| **id != own_id)
         .map(|(&id, info)| (id, info.clone()))
         .collect();
+    ensure_own_volume(config, own_id, &storage.store)?;
     ensure_no_peer_is_running(&others, cluster_id, dial).await?;
     let config = config.clone();
     let task = crate::base::blocking::spawn(move || remove_other_members(&config, own_id, &others, &storage, random));
     task.await.map_err(std::io::Error::other)??;
     Ok(None)
+}
+
+/// Rejects the data of another member in `--initial-cluster`, which lacks the marker that disarms a
+/// leftover flag. A copy that is started under a list of its own passes.
+fn ensure_own_volume(config: &Config, own_id: u64, store: &Store) -> Result<(), Error> {
+    let owner = store.member(own_id).unwrap_or_default().name;
+    if owner == config.name || !config.initial_cluster.contains_key(&owner) {
+        return Ok(());
+    }
+    Err(Error::Recovery(format!(
+        "cannot apply --force-new-cluster: this is the data of member {owner:?}, not of {:?}. Attach this member's own \
+         volume or, to continue with this data, remove {owner:?} from --initial-cluster",
+        config.name
+    )))
 }
 
 async fn ensure_no_peer_is_running(
@@ -138,7 +157,7 @@ fn remove_other_members(
         );
     }
     match &storage.data_dir {
-        Some(data_dir) => Ok(data_dir.set_forced_new_cluster(true)?),
+        Some(data_dir) => Ok(data_dir.set_forced_by(Some(&config.name))?),
         None => Ok(()),
     }
 }

@@ -172,10 +172,14 @@ impl Node {
     /// Returns the reason to exit, if so many voters hold other histories that no quorum is left.
     pub(crate) fn history_failure(&self) -> Option<String> {
         let mut others = self.peers.all();
-        others.retain(|peer| peer.has_other_history());
-        if others.is_empty() {
+        let proven = others.iter().filter(|peer| peer.has_other_history());
+        let proven: BTreeSet<u64> = proven.filter_map(|peer| Some(peer.lineage()?.id)).collect();
+        if proven.is_empty() {
             return None;
         }
+        // Members of one history know different bounds of its commit, and one proof covers them all.
+        let is_proven = |theirs: Lineage| theirs.id != 0 && proven.contains(&theirs.id);
+        others.retain(|peer| peer.has_other_history() || peer.lineage().is_some_and(is_proven));
         let cluster_members = self.applier.cluster_members();
         let membership = cluster_members.membership.membership();
         let rest: BTreeSet<u64> =

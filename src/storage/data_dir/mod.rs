@@ -21,7 +21,7 @@
 //! member/unstarted         marker: a restore is complete and no member has started on it
 //! member/restored          marker: the member has not taken part in its cluster since a restore
 //! member/refetching        marker: --resync-from-peers is replacing the WAL and state
-//! member/alone             marker: --force-new-cluster has been applied
+//! member/alone             the --name under which --force-new-cluster has been applied
 //! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
 //! member/lost              marker, made by an operator: --self-heal need not wait for a volume
 //! member/history           ID of the history that the data belongs to (`raft::guards::history`)
@@ -333,14 +333,20 @@ impl DataDir {
         self.set_marker(RESTORED, was_restored)
     }
 
-    /// Returns the flag stored by [`DataDir::set_forced_new_cluster`].
-    pub fn was_forced_new_cluster(&self) -> Result<bool, Error> {
-        Ok(kind(&*self.disk, &self.paths.member.join(FORCED_NEW_CLUSTER))?.is_some())
+    /// Returns the name stored by [`DataDir::set_forced_by`]. Earlier releases stored an empty one.
+    pub fn forced_by(&self) -> Result<Option<String>, Error> {
+        let path = self.paths.member.join(FORCED_NEW_CLUSTER);
+        let name = kind(&*self.disk, &path)?.map(|_| fs::read(&*self.disk, &path)).transpose();
+        Ok(name.map_err(io_error("read", &path))?.map(|name| String::from_utf8_lossy(&name).into_owned()))
     }
 
-    /// Durably records whether `--force-new-cluster` has been applied.
-    pub fn set_forced_new_cluster(&self, was_forced: bool) -> Result<(), Error> {
-        self.set_marker(FORCED_NEW_CLUSTER, was_forced)
+    /// Durably records the `--name` of the process that applied `--force-new-cluster`, or clears it.
+    pub fn set_forced_by(&self, name: Option<&str>) -> Result<(), Error> {
+        let path = self.paths.member.join(FORCED_NEW_CLUSTER);
+        match name {
+            Some(name) => fs::replace(&*self.disk, &path, name.as_bytes()).map_err(io_error("write", &path)),
+            None => set_marker(&*self.disk, &path, false),
+        }
     }
 
     fn set_marker(&self, name: &str, present: bool) -> Result<(), Error> {

@@ -38,16 +38,16 @@ async fn leader_learns_every_followers_match_index() {
     for n in 0..100 {
         put(&cluster, leader, &format!("k{n}")).await.unwrap();
     }
-    let node = cluster.member(leader).server().node();
-    for other in cluster.running().into_iter().filter(|&other| other != leader) {
-        let id = cluster.member(other).id();
-        let is_matched = || {
-            let (last, matched) = node.replication_progress(id);
+    // A busy machine may change the leader.
+    let knows_all = |leader: usize| {
+        cluster.running().into_iter().filter(|&other| other != leader).all(|other| {
+            let (last, matched) =
+                cluster.member(leader).server().node().replication_progress(cluster.member(other).id());
             matched == Some(last)
-        };
-        while !is_matched() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        })
+    };
+    while !knows_all(cluster.leader().await) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     cluster.shutdown().await;
 }
