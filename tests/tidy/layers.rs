@@ -44,7 +44,7 @@ const JEPSEN: Layers = &[
 ];
 
 const SIM: Layers = &[
-    &["many"],
+    &["many", "operator"],
     &["run"],
     &["nemesis"],
     &["repair"],

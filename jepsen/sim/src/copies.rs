@@ -85,6 +85,11 @@ impl Copies {
         Arc::new(Self { slot, trace, mutant, hold_ms_max, inner: Mutex::new(inner), changed: Notify::new() })
     }
 
+    /// Creates a layer that passes every request through unchanged.
+    pub fn idle(slot: usize, trace: Arc<Trace>) -> Arc<Self> {
+        Self::new(slot, &Plan { is_pipelined: false, ..Plan::new(0) }, trace)
+    }
+
     /// Opens a fault window in which the fraction `share` of requests is duplicated.
     pub fn open(&self, share: f64) {
         let mut inner = self.inner.lock();

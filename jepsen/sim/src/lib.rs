@@ -12,6 +12,7 @@ pub mod many;
 pub mod member;
 pub mod nemesis;
 pub mod network;
+pub mod operator;
 pub mod plan;
 pub mod repair;
 pub mod run;

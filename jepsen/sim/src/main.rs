@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use sim::operator::{self, Fault, Schedule};
 use sim::plan::{Kind, Mutant, Plan};
 use sim::run::{Outcome, note_panics, run};
 use sim::{determinism, many};
@@ -41,7 +42,8 @@ struct Args {
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Inject a known bug: no-sync, lying-sync, batch-twice, overtaken-batch or earlier-round; with
-    /// --self-heal also old-id-votes or second-cluster.
+    /// --self-heal also old-id-votes or second-cluster. With --operator: history-unchecked,
+    /// disk-read-once, missing-is-lost, any-cluster-joined, force-repeated or transfer-unchecked.
     #[arg(long)]
     mutant: Option<String>,
     /// Simulate a data set larger than memory: flush records to blob files and treat reads of them
@@ -55,17 +57,20 @@ struct Args {
     /// Run the members with --self-heal, and add wipes, spares and leader priorities to the faults.
     #[arg(long)]
     self_heal: bool,
+    /// Inject faults of volumes, flags and addresses, and run each schedule without and with
+    /// --self-heal.
+    #[arg(long, conflicts_with_all = ["self_heal", "pipelined", "cold"])]
+    operator: bool,
     /// Print only the result, as JSON.
     #[arg(long)]
     json: bool,
 }
 
-fn kinds(names: &[String]) -> anyhow::Result<Vec<Kind>> {
+fn kinds<T>(names: &[String], parse: fn(&str) -> Option<T>) -> anyhow::Result<Vec<T>> {
     names
         .iter()
         .map(|name| {
-            Kind::of(name)
-                .ok_or_else(|| anyhow::anyhow!("unknown fault kind `{name}`; jepsen/README.md lists the kinds"))
+            parse(name).ok_or_else(|| anyhow::anyhow!("unknown fault kind `{name}`; jepsen/README.md lists the kinds"))
         })
         .collect()
 }
@@ -78,7 +83,7 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     if args.pipelined {
         plan.pipeline();
     }
-    let (without, only) = (kinds(&args.without)?, kinds(&args.only)?);
+    let (without, only) = (kinds(&args.without, Kind::of)?, kinds(&args.only, Kind::of)?);
     plan.kinds.retain(|kind| !without.contains(kind));
     if !only.is_empty() {
         plan.kinds = only;
@@ -88,18 +93,46 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     } else if let Some(kind) = plan.kinds.iter().find(|kind| Kind::SELF_HEAL.contains(kind)) {
         anyhow::bail!("fault kind `{}` requires --self-heal", kind.name());
     }
-    if let Some(name) = &args.mutant {
-        plan.mutant = Some(
-            Mutant::of(name)
-                .ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; `sim --help` lists the mutants"))?,
-        );
-    }
+    plan.mutant = mutant_of(args)?;
     Ok(plan)
 }
 
+fn mutant_of(args: &Args) -> anyhow::Result<Option<Mutant>> {
+    let parse = |name| {
+        Mutant::of(name).ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; `sim --help` lists the mutants"))
+    };
+    args.mutant.as_deref().map(parse).transpose()
+}
+
+fn schedule_of(args: &Args, seed: u64) -> anyhow::Result<Schedule> {
+    let (without, only) = (kinds(&args.without, Fault::of)?, kinds(&args.only, Fault::of)?);
+    let mut enabled = if only.is_empty() { Fault::DEFAULT.to_vec() } else { only };
+    enabled.retain(|fault| !without.contains(fault));
+    anyhow::ensure!(!enabled.is_empty(), "--without leaves no fault kind");
+    let is_supported = matches!(mutant_of(args)?, None | Some(Mutant::Planted(_)));
+    anyhow::ensure!(is_supported, "this --mutant cannot be used with --operator");
+    Ok(Schedule::new(seed, &enabled))
+}
+
 fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
-    let plan = plan_of(args, seed)?;
-    if let Some(Mutant::Planted(mutant)) = plan.mutant {
+    let prints = args.trace;
+    if args.operator {
+        let schedule = schedule_of(args, seed)?;
+        simulate(args, seed, schedule.to_string(), move || operator::run(&schedule, prints))
+    } else {
+        let plan = plan_of(args, seed)?;
+        simulate(args, seed, plan.to_string(), move || run(plan, prints))
+    }
+}
+
+/// Makes the process deterministic, calls `simulation` and prints its result.
+fn simulate(
+    args: &Args,
+    seed: u64,
+    heading: String,
+    simulation: impl FnOnce() -> (Outcome, Vec<(Duration, String)>) + Send + 'static,
+) -> anyhow::Result<ExitCode> {
+    if let Some(Mutant::Planted(mutant)) = mutant_of(args)? {
         // SAFETY: The process has only one thread so far.
         unsafe { std::env::set_var(mutant.env_var(), "1") };
     }
@@ -109,17 +142,15 @@ fn one(args: &Args, seed: u64) -> anyhow::Result<ExitCode> {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_ansi(false).init();
     }
     if !args.json {
-        println!("{plan}");
+        println!("{heading}");
     }
     if args.cold {
         kelson::internal::base::mmap::set_hot_bytes_max(0);
     }
-    let prints = args.trace;
     note_panics();
     determinism::begin(seed);
     // Thread-local random state is seeded once per thread, so the run needs a new thread.
-    let running =
-        std::thread::Builder::new().name("world".into()).stack_size(16 << 20).spawn(move || run(plan, prints))?;
+    let running = std::thread::Builder::new().name("world".into()).stack_size(16 << 20).spawn(simulation)?;
     let (outcome, list) = running.join().map_err(|_| anyhow::anyhow!("the run panicked"))?;
     if args.json {
         println!("{}", serde_json::to_string(&outcome)?);
@@ -145,25 +176,29 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
     for (at, what) in list {
         println!("{:>10.3} s  {what}", at.as_secs_f64());
     }
-    println!(
-        "{} steps, {:.1} s, recovered in {:.1} s; {} operations, {} ok, {} indeterminate; {} entries, {} terms, \
-         {} snapshot installs, {} watch responses, {} crashes, {} duplicated requests; {} batches overlapped, \
-         {} overtaken",
-        outcome.steps,
-        outcome.simulated_seconds,
-        outcome.recovery_seconds,
-        outcome.operations,
-        outcome.answered,
-        outcome.unknown,
-        outcome.entries,
-        outcome.terms,
-        outcome.installs,
-        outcome.messages,
-        outcome.crashes,
-        outcome.copies,
-        outcome.overlapped,
-        outcome.overtaken
-    );
+    if let Some([without, with]) = outcome.recovered {
+        println!("recovered without --self-heal: {without}, with it: {with}; faults: {:?}", outcome.faults);
+    } else {
+        println!(
+            "{} steps, {:.1} s, recovered in {:.1} s; {} operations, {} ok, {} indeterminate; {} entries, {} terms, \
+             {} snapshot installs, {} watch responses, {} crashes, {} duplicated requests; {} batches overlapped, \
+             {} overtaken",
+            outcome.steps,
+            outcome.simulated_seconds,
+            outcome.recovery_seconds,
+            outcome.operations,
+            outcome.answered,
+            outcome.unknown,
+            outcome.entries,
+            outcome.terms,
+            outcome.installs,
+            outcome.messages,
+            outcome.crashes,
+            outcome.copies,
+            outcome.overlapped,
+            outcome.overtaken
+        );
+    }
     println!("trace hash {} ({} events)", outcome.trace_hash, outcome.events);
     outcome.failures.iter().for_each(|failure| println!("FAILED {failure}"));
     outcome.inconclusive.iter().for_each(|why| println!("inconclusive: {why}"));
@@ -189,6 +224,7 @@ fn passed_on(args: &Args) -> Vec<String> {
     passed.extend(args.cold.then(|| "--cold".to_owned()));
     passed.extend(args.pipelined.then(|| "--pipelined".to_owned()));
     passed.extend(args.self_heal.then(|| "--self-heal".to_owned()));
+    passed.extend(args.operator.then(|| "--operator".to_owned()));
     passed
 }
 

@@ -83,6 +83,8 @@ pub struct Summary {
     pub recovery_seconds_max: f64,
     /// Faults by kind.
     pub faults: BTreeMap<String, u64>,
+    /// With `--operator`: the schedules that were recovered from, without and with `--self-heal`.
+    pub recovered: Option<[u64; 2]>,
     /// Seeds that failed.
     pub failed: Vec<Failed>,
     /// Seeds whose run was inconclusive.
@@ -106,6 +108,11 @@ impl Summary {
         self.crashes += outcome.crashes;
         self.copies += outcome.copies;
         self.recovery_seconds_max = self.recovery_seconds_max.max(outcome.recovery_seconds);
+        if let Some(recovered) = outcome.recovered {
+            for (total, has_recovered) in self.recovered.get_or_insert_default().iter_mut().zip(recovered) {
+                *total += u64::from(has_recovered);
+            }
+        }
         for (kind, count) in &outcome.faults {
             *self.faults.entry(kind.clone()).or_default() += count;
         }
@@ -119,10 +126,16 @@ impl Summary {
     /// Formats the summary as one line.
     pub fn line(&self) -> String {
         let faults: Vec<String> = self.faults.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+        let details = match self.recovered {
+            Some([without, with]) => format!("{without} recovered without --self-heal, {with} with it"),
+            None => format!(
+                "{} batches overlapped, {} overtaken; {} terms, {} crashes, {} snapshot installs, {} duplicated requests",
+                self.overlapped, self.overtaken, self.terms, self.crashes, self.installs, self.copies
+            ),
+        };
         format!(
             "{} runs, {} repeated identically, {} failed, {} inconclusive; {:.0} s simulated, {:.2} s of CPU per \
-             run; {} operations, {} ok; {} batches overlapped, {} overtaken; {} terms, {} crashes, \
-             {} snapshot installs, {} duplicated requests; faults: {}",
+             run; {} operations, {} ok; {details}; faults: {}",
             self.runs,
             self.repeated,
             self.failed.len(),
@@ -131,12 +144,6 @@ impl Summary {
             self.cpu_seconds / (self.runs + self.repeated).max(1) as f64,
             self.operations,
             self.answered,
-            self.overlapped,
-            self.overtaken,
-            self.terms,
-            self.crashes,
-            self.installs,
-            self.copies,
             faults.join(", ")
         )
     }

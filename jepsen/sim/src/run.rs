@@ -37,6 +37,11 @@ pub fn note_panics() {
     std::panic::set_hook(Box::new(|panic| PANICS.lock().push(panic.to_string().replace('\n', " "))));
 }
 
+/// Returns a failure for each recorded panic.
+pub fn panics() -> Vec<String> {
+    PANICS.lock().iter().map(|panic| format!("panic: {panic}")).collect()
+}
+
 /// The result of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
@@ -80,6 +85,8 @@ pub struct Outcome {
     pub copies: u64,
     /// Faults by kind.
     pub faults: BTreeMap<String, u64>,
+    /// With `--operator`: true if the cluster recovered, without and with `--self-heal`.
+    pub recovered: Option<[bool; 2]>,
 }
 
 /// Runs a plan and returns its outcome and the nemesis log. Call at most once per process; see
@@ -106,7 +113,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     }
     let recovery = cluster.elapsed() - healed;
     let mut failures: Vec<String> = cluster.world.witness.broken().iter().map(describe).collect();
-    failures.extend(PANICS.lock().iter().map(|panic| format!("panic: {panic}")));
+    failures.extend(panics());
     let mut inconclusive = Vec::new();
     for finding in judge(&cluster, healed) {
         let anomalies = finding.anomalies.iter().map(|one| format!("{} {}: {}", finding.checker, one.name, one.text));
@@ -142,6 +149,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
         crashes: nemesis.crashes,
         copies,
         faults: nemesis.counts.iter().map(|(kind, count)| (kind.name().to_owned(), *count)).collect(),
+        recovered: None,
     };
     (outcome, nemesis.list)
 }

@@ -50,6 +50,8 @@ pub trait Environment {
     /// Called if the data directory holds no member. Must reset the backend, which is not on the
     /// disk, so that a quarantine does not move it.
     fn on_empty(&self);
+    /// Called once the member has its files open.
+    fn on_recovered(&self) {}
     /// Returns the IDs that the harness has assigned to an added member, if any.
     fn assigned_identity(&self) -> Option<Identity> {
         None
@@ -162,6 +164,7 @@ impl Startup<'_> {
             Ok(storage) => storage,
             Err(error) => return self.rejoin(error).await.map(|()| None),
         };
+        self.environment.on_recovered();
         let random = self.environment.random();
         let storage = force_new_cluster::apply_if_requested(&self.config, storage, &self.dial, random).await?;
         if writer.is_none() {

@@ -72,3 +72,27 @@ fn detects_self_healing_bugs() {
         assert!(shown(&output).contains(finding), "{mutant}: {}", shown(&output));
     }
 }
+
+/// These kinds use a second thread for the WAL writer.
+#[test]
+fn operator_seeds_are_valid_and_deterministic() {
+    let output = sim(&["--seeds", "1..3", "--operator", "--only=partial-restore,leftover-force", "--twice"]);
+    assert!(output.status.success(), "{}", shown(&output));
+    assert!(shown(&output).contains("2 with it"), "{}", shown(&output));
+}
+
+/// Each search ends at its first detection, usually within a few seeds.
+#[test]
+fn detects_repairs_without_proof() {
+    for (mutant, faults, finding) in [
+        ("history-unchecked", "all-missing", "FAILED splice: "),
+        ("disk-read-once", "late-mount", "FAILED never-worse: "),
+        ("missing-is-lost", "late-mount", "FAILED mount-point: "),
+        ("any-cluster-joined", "reused-address", "FAILED own-cluster: "),
+        ("force-repeated", "leftover-force", "FAILED one-fork: "),
+        ("transfer-unchecked", "one-sided", "FAILED transfer: "),
+    ] {
+        let run = |seed: u64| sim(&["--operator", "--seed", &seed.to_string(), "--only", faults, "--mutant", mutant]);
+        assert!((1..=30).any(|seed| shown(&run(seed)).contains(finding)), "no seed detects {mutant}");
+    }
+}

@@ -146,6 +146,15 @@ SUITES = (
         from_source=True,
     ),
     Suite(
+        "simulation-operator", "faults",
+        "Under faults of volumes, flags and addresses, histories stay apart and self-healing prevents no recovery.",
+        formats.SIMULATION, (tools.SIM,),
+        full='sim --seeds 1..2001 --operator --jobs "$(nproc)"',
+        quick='sim --seeds 1..21 --operator --jobs "$(nproc)"',
+        timeout_minutes=240,
+        from_source=True,
+    ),
+    Suite(
         "object-stores", "deployment",
         "Backups to third-party S3 and Azure servers (moto and Azurite) can be verified and restored.",
         formats.CHECKS, (tools.CURL, tools.OBJECT_STORES),
@@ -247,7 +256,7 @@ SUITES = (
         "known-bugs", "faults",
         "The harness detects [planted bugs and known etcd bugs](../../jepsen/FOUND.md).",
         formats.KNOWN_BUGS,
-        (*CLUSTER_FAULTS, tools.ETCD, tools.old_etcd("3.5.0"), tools.old_etcd("3.5.1"), tools.MUTANTS),
+        (*CLUSTER_FAULTS, tools.ETCD, tools.old_etcd("3.5.0"), tools.old_etcd("3.5.1"), tools.MUTANTS, tools.SIM),
         full='jepsen prove --bad --binary "$TARGET_DIR/mutants/debug/kelson" --out "$OUT" --etcd "$ETCD" '
         '--etcd-3-5-0 "$TOOLS/etcd-3.5.0" --etcd-3-5-1 "$TOOLS/etcd-3.5.1"',
         timeout_minutes=480,

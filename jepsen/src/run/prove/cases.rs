@@ -200,6 +200,12 @@ fn mutants() -> Vec<Case> {
         mutant("purged-twice", &plans::INSTALL_WATCH, &["liveness/broken: panic", "liveness/broken: ended by itself"]),
         mutant("old-id-votes", &plans::WIPE, &["faults/wipe"]),
         mutant("second-cluster", &plans::WIPE_TWO, &["faults/wipe-two"]),
+        mutant("history-unchecked", &plans::SIM_HISTORIES, &["sim/splice"]),
+        mutant("disk-read-once", &plans::SIM_LATE_MOUNT, &["sim/never-worse"]),
+        mutant("missing-is-lost", &plans::SIM_LATE_MOUNT, &["sim/mount-point", "sim/never-worse"]),
+        mutant("any-cluster-joined", &plans::SIM_REUSED_ADDRESS, &["sim/own-cluster"]),
+        mutant("force-repeated", &plans::SIM_LEFTOVER_FORCE, &["sim/one-fork"]),
+        mutant("transfer-unchecked", &plans::SIM_ONE_SIDED, &["sim/transfer"]),
         mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
         mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
     ]

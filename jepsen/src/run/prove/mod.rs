@@ -8,6 +8,7 @@
 
 pub mod cases;
 mod plans;
+mod simulation;
 mod table;
 
 use std::path::{Path, PathBuf};
@@ -154,7 +155,12 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
 async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> {
     let is_good = case.found_by.is_empty();
     let tries = if is_good { GOOD_TRIES } else { case.tries };
-    let template = template(case, binary)?;
+    // The simulation has kelson compiled in.
+    let template = if matches!(case.plan.shape, Shape::Simulation(_)) {
+        Template::new(&simulation::binary()?.display().to_string(), Vec::new())?
+    } else {
+        template(case, binary)?
+    };
     let begun = Instant::now();
     let (mut row, mut is_undecided) = (None, true);
     for number in 0..tries {
@@ -228,12 +234,12 @@ fn template(case: &Case, binary: &Path) -> anyhow::Result<Template> {
     Ok(template)
 }
 
-async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyhow::Result<Verdict> {
+async fn attempt(case: &Case, template: Template, seed: u64, dir: &Path) -> anyhow::Result<Verdict> {
     let is_etcd = !matches!(case.target, Target::Mutant(_) | Target::Kelson);
     let directories = if is_etcd { Directories::Journal } else { Directories::Strict };
     // Pick new ports, because the earlier ones may have been taken since.
     let template = template.on_other_ports()?.with_io_threads(seed);
-    let out = Some(out.to_owned());
+    let out = Some(dir.to_owned());
     match &case.plan.shape {
         Shape::Crash { power, cuts, load_ms_max } => {
             let power = power.then_some(directories);
@@ -267,6 +273,7 @@ async fn attempt(case: &Case, template: Template, seed: u64, out: &Path) -> anyh
             };
             super::operator::run(options, false, out).await
         }
+        Shape::Simulation(faults) => simulation::run(&template.binary, case.target, faults, seed, dir),
         Shape::Load(shape) => {
             let load = load::Options {
                 kind: shape.workload,

@@ -45,6 +45,8 @@ pub enum Shape {
         /// The number of sequences per attempt.
         sequences: u64,
     },
+    /// Seeds of `sim --operator` with these fault kinds, separated by commas.
+    Simulation(&'static str),
     /// A workload on a cluster.
     Load(Load),
 }
@@ -492,6 +494,21 @@ pub static WIPE: Plan = Plan { for_etcd: false, ..on_kelson_and_etcd("wipe", Sha
 pub static WIPE_TWO: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("wipe-two", Shape::Repair(Scenario::WipeTwo)) };
 
+const fn simulation(name: &'static str, faults: &'static str) -> Plan {
+    Plan { for_etcd: false, ..on_kelson_and_etcd(name, Shape::Simulation(faults)) }
+}
+
+/// Twin histories and partial restores.
+pub static SIM_HISTORIES: Plan = simulation("sim-histories", "all-missing,partial-restore");
+/// Volumes are mounted late.
+pub static SIM_LATE_MOUNT: Plan = simulation("sim-late-mount", "late-mount");
+/// Another cluster has a member's address.
+pub static SIM_REUSED_ADDRESS: Plan = simulation("sim-reused-address", "reused-address");
+/// A member keeps `--force-new-cluster`.
+pub static SIM_LEFTOVER_FORCE: Plan = simulation("sim-leftover-force", "leftover-force");
+/// The preferred leader has one-sided links.
+pub static SIM_ONE_SIDED: Plan = simulation("sim-one-sided", "one-sided");
+
 /// The plans that known-good targets must pass.
 pub static SOUND: &[&Plan] = &[
     &POWER,
@@ -554,4 +571,9 @@ pub static SOUND: &[&Plan] = &[
     &WIDE,
     &WIPE,
     &WIPE_TWO,
+    &SIM_HISTORIES,
+    &SIM_LATE_MOUNT,
+    &SIM_REUSED_ADDRESS,
+    &SIM_LEFTOVER_FORCE,
+    &SIM_ONE_SIDED,
 ];
