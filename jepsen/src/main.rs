@@ -70,7 +70,7 @@ enum Command {
         out: Option<PathBuf>,
     },
     /// Apply seeded operator actions to kelson's files: a restart must serve every write, or fail
-    /// without changing anything
+    /// without changing anything, and --self-heal must not prevent a recovery
     #[command(after_help = OPERATOR_EXAMPLES)]
     Operator {
         #[command(flatten)]
@@ -255,6 +255,7 @@ Examples:
   jepsen operator --seeds 0..2000 --etcd ~/.cache/kelson-peers
   jepsen operator --seeds 17..18 --verbose --keep          Replays one sequence
   jepsen operator --actions delete,truncate --members 1
+  jepsen operator --actions late-mount --jobs 4            With and without --self-heal
 
 Exit code: 0 when every sequence passed, 1 after a violation, 2 when only the harness failed.";
 

@@ -81,6 +81,28 @@ actions! {
     ReturnToEtcd = "return-to-etcd", weight 2;
     /// Starts etcd on kelson's directory by mistake.
     StartEtcd = "start-etcd", weight 1;
+
+    // The incidents come last.
+    /// Mounts data or WAL volumes after their members have started.
+    LateMount = "late-mount", weight 2;
+    /// Starts two members in turn without a volume, and later with it.
+    ReturningVolume = "returning-volume", weight 2;
+    /// Attaches a replaced disk again, for one start.
+    StaleVolume = "stale-volume", weight 1;
+    /// Attaches the volumes of two members to each other.
+    SwappedVolumes = "swapped-volumes", weight 2;
+    /// Starts all members without their volumes, and then one with them.
+    NoVolumes = "no-volumes", weight 2;
+    /// Restores one or two of three members, often after a disk replacement.
+    PartialRestore = "partial-restore", weight 2;
+    /// Replaces the disk of a member that still has `--force-new-cluster`.
+    LeftoverFlag = "leftover-flag", weight 1;
+    /// Replaces a disk after a second cluster has taken an address in `--initial-cluster`.
+    ReusedAddress = "reused-address", weight 1;
+    /// Blocks a member's peer connections in one direction.
+    OneSidedLink = "one-sided-link", weight 1;
+    /// Leaves the preferred leader of five members with links to only one. Runs alone.
+    CutOffLeader = "cut-off-leader", weight 0;
 }
 
 impl Action {
@@ -88,12 +110,36 @@ impl Action {
         matches!(self, Self::Delete | Self::Truncate | Self::Rename | Self::SwapFile)
     }
 
+    /// Returns true for an action that runs under a supervisor, with and without `--self-heal`.
+    /// A sequence has only such actions, or none.
+    pub const fn is_incident(self) -> bool {
+        self as usize >= Self::LateMount as usize
+    }
+
+    pub(super) const fn starts_history(self) -> bool {
+        matches!(
+            self,
+            Self::Restore
+                | Self::RestoreOver
+                | Self::RestoreOldWal
+                | Self::RestoreMixed
+                | Self::Import
+                | Self::ReturnToEtcd
+        )
+    }
+
+    pub(super) const fn cuts_links(self) -> bool {
+        matches!(self, Self::OneSidedLink | Self::CutOffLeader)
+    }
+
     /// Returns whether the action can run on a cluster of this size, with or without a real etcd.
     pub const fn is_possible(self, members: usize, has_etcd: bool) -> bool {
         match self {
             Self::SwapCluster | Self::RestoreOne | Self::RestoreMixed => members > 1,
             Self::StartEtcd => has_etcd,
-            _ => true,
+            // The relays find the caller of a connection in `/proc`.
+            _ if self.cuts_links() && !cfg!(target_os = "linux") => false,
+            _ => members > 1 || !self.is_incident(),
         }
     }
 }

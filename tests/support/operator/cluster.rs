@@ -30,6 +30,7 @@ pub struct ClusterCopy {
     pub states: Vec<State>,
     /// False for a file-by-file copy of running members, which a start may refuse.
     pub is_atomic: bool,
+    pub history: usize,
     pub imported: Option<Imported>,
 }
 
@@ -68,6 +69,8 @@ pub struct Cluster<'a> {
     pub state: State,
     /// The states that the next member to serve may choose from, in place of `state`.
     pub candidates: Option<Vec<State>>,
+    /// The number of the current history. A restore or an import starts the next one.
+    pub history: usize,
     /// Copies from the past of the current state, oldest first.
     pub copies: Vec<ClusterCopy>,
     /// Snapshot files, and the state in each.
@@ -197,7 +200,7 @@ impl Cluster<'_> {
     /// Records a violation if a process that has exited panicked or died of a signal.
     pub fn check_for_crash(&mut self, name: &str, process: &mut Process) {
         if let Some(status) = process.status()
-            && (status.code().is_none() || process.output().contains("panicked"))
+            && process.has_crashed()
         {
             self.record(Failure::new(Kind::Crashed, format!("{name}, {status}: {}", process.message())));
         }

@@ -55,7 +55,13 @@ impl Cluster<'_> {
             _ => self.all().map(|at| self.copy_running(at, &mut states)).collect::<Result<_>>()?,
         };
         let is_atomic = action != Action::CopyRunning;
-        self.copies.push(ClusterCopy { members, states, is_atomic, imported: self.imported.clone() });
+        self.copies.push(ClusterCopy {
+            members,
+            states,
+            is_atomic,
+            history: self.history,
+            imported: self.imported.clone(),
+        });
         Ok(Outcome::Served)
     }
 
@@ -95,6 +101,7 @@ impl Cluster<'_> {
     /// Goes back to a copy. Later copies are no longer part of the past.
     fn rewind_to(&mut self, position: usize) {
         self.copies.truncate(position + 1);
+        self.history = self.copies[position].history;
         self.imported = self.copies[position].imported.clone();
     }
 
@@ -121,6 +128,8 @@ impl Cluster<'_> {
             _ => 0,
         };
         let needs_witness = matches!(action, Action::SwapMember | Action::DeleteMember | Action::RestoreOne);
+        // Such a member exits only once both others contradict it, and is never repaired from them.
+        let is_other_history = action == Action::SwapMember && self.copies[copy].history != self.history;
         let scenes = [Scene::Serving, Scene::WitnessDiesLater, Scene::AllDown, Scene::WitnessDiesFirst];
         let scene =
             if is_single { Scene::AllDown } else { self.random.pick(&scenes[..if needs_witness { 2 } else { 4 }]) };
@@ -133,7 +142,7 @@ impl Cluster<'_> {
         let (saved, was_corrupted) = (self.members[victim].save()?, self.starts[victim].may_exit_once);
         for tries_left in (0..if action.corrupts_one_file() && is_single { TRIES_MAX } else { 1 }).rev() {
             let expect = self.change_files(action, victim, copy, &saved.tree)?;
-            self.bring_up(victim, scene, expect, needs_witness)?;
+            self.bring_up(victim, scene, expect, needs_witness && !is_other_history)?;
             if tries_left == 0 || self.starts[victim].outcome == Outcome::Served {
                 break;
             }
@@ -145,7 +154,7 @@ impl Cluster<'_> {
             (Outcome::Served, Action::SwapMember) if is_single => self.rewind_to(copy),
             (Outcome::Served, Action::DeleteMember) if is_single => (self.copies, self.imported) = (Vec::new(), None),
             (Outcome::Served, _) => {}
-            _ if self.try_resync(victim, action)? => {}
+            _ if self.try_resync(victim, action == Action::SwapMember && !is_other_history)? => {}
             _ => {
                 self.undo(victim, &saved, was_corrupted)?;
                 self.start_all(Expect::Serve)?;
@@ -203,8 +212,8 @@ impl Cluster<'_> {
 
     /// Sometimes repairs a member from its peers, and returns whether it serves again. A member
     /// that was found to be rolled back must be repaired in this way.
-    fn try_resync(&mut self, victim: usize, action: Action) -> Result<bool> {
-        let was_rolled_back = action == Action::SwapMember && self.starts[victim].outcome == Outcome::Exited;
+    fn try_resync(&mut self, victim: usize, is_older_copy: bool) -> Result<bool> {
+        let was_rolled_back = is_older_copy && self.starts[victim].outcome == Outcome::Exited;
         if self.members.len() > 1 && (self.random.percent(50) || was_rolled_back) {
             let expect = if was_rolled_back { Expect::Create } else { Expect::ServeOrExit };
             self.start_with(victim, expect, &["--resync-from-peers"])?;

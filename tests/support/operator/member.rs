@@ -68,6 +68,15 @@ impl Process {
         Ok(Self { child, log })
     }
 
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Returns true if the process has panicked or died of a signal.
+    pub fn has_crashed(&mut self) -> bool {
+        self.status().is_some_and(|status| status.code().is_none() || self.output().contains("panicked"))
+    }
+
     /// Returns the exit status once the process has exited.
     pub fn status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
@@ -122,7 +131,7 @@ pub struct Port {
 }
 
 impl Port {
-    fn reserve() -> io::Result<Self> {
+    pub fn reserve() -> io::Result<Self> {
         let holder = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         holder.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
         // Two sockets with SO_REUSEADDR can share a port as long as only one of them listens.

@@ -4,6 +4,8 @@
 //! exactly the state that the operator restored), or it refuses and changes nothing. It drives the
 //! binary as a black box and finds files by walking the data directory.
 //!
+//! Some actions are incidents, which run with and without `--self-heal`: see `incident`.
+//!
 //! `tests/server/nemesis.rs` runs a few seeds, and `jepsen operator` runs many.
 //! `jepsen/README.md` lists the actions and what each may lead to.
 
@@ -12,6 +14,7 @@ mod client;
 mod cluster;
 mod etcd;
 mod files;
+mod incident;
 mod member;
 mod model;
 mod oracle;

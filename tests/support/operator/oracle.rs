@@ -10,7 +10,7 @@ use super::report::{Failure, Kind, Result};
 use super::tree::{self, Tree};
 
 /// The log line of a member that has accepted its files and takes part in its cluster.
-const JOINED: &str = "serving peer traffic";
+pub const JOINED: &str = "serving peer traffic";
 /// The time for which members are watched that may be waiting for one that is down.
 const BRIEF_POLLS: u128 = 300;
 /// The share of starts, in percent, that are first killed within [`INTERRUPT_POLLS_MAX`] polls.

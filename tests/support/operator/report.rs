@@ -19,6 +19,12 @@ pub enum Kind {
     Crashed,
     /// A process neither served nor exited.
     Hung,
+    /// The cluster recovered from a schedule without `--self-heal`, but not with it.
+    MadeWorse,
+    /// A member was replaced, removed or admitted without a cause.
+    Membership,
+    /// The leader kept handing over to a member that cannot win an election.
+    Unstable,
     /// The nemesis itself failed. This says nothing about kelson.
     Harness,
 }
@@ -33,6 +39,9 @@ impl Kind {
             Self::Verify => "verify",
             Self::Crashed => "crashed",
             Self::Hung => "hung",
+            Self::MadeWorse => "made-worse",
+            Self::Membership => "membership",
+            Self::Unstable => "unstable",
             Self::Harness => "harness",
         }
     }

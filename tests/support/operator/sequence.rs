@@ -27,18 +27,35 @@ pub fn run(options: &Options, seed: u64) -> Report {
         Ok(dir) => dir,
         Err(error) => return Report { seed, failures: vec![("setup", error.into())], ..Report::default() },
     };
+    // The first action goes round with the seed, so that a short run has every action.
+    let mut actions = options.actions.clone();
+    actions.retain(|action| action.is_possible(options.members.unwrap_or(3), options.etcd.is_some()));
+    let Some(&first) = actions.get(seed as usize % actions.len().max(1)) else {
+        let error = std::io::Error::other("none of the chosen actions is possible with these options");
+        return Report { seed, failures: vec![("setup", error.into())], ..Report::default() };
+    };
+    let run = if first.is_incident() { super::incident::run } else { run_on_files };
+    let mut report = run(options, seed, first, dir.path());
+    if options.keep && !report.failures.is_empty() {
+        report.kept = Some(dir.keep());
+    }
+    report
+}
+
+fn run_on_files(options: &Options, seed: u64, first: Action, dir: &Path) -> Report {
     let mut random = Random::new(seed);
     let mut cluster = Cluster {
         options,
         data: Random::new(random.next()),
         random,
-        dir: dir.path().to_owned(),
+        dir: dir.to_owned(),
         members: Vec::new(),
         starts: Vec::new(),
         program: Program::Kelson,
         flags: vec!["--disk-reserve-bytes=-1"],
         state: State::empty(),
         candidates: None,
+        history: 0,
         copies: Vec::new(),
         snapshots: Vec::new(),
         imported: None,
@@ -46,29 +63,18 @@ pub fn run(options: &Options, seed: u64) -> Report {
         report: Report { seed, ..Report::default() },
         paths: 0,
     };
-    if let Err(failure) = cluster.run_sequence(seed) {
+    if let Err(failure) = cluster.run_sequence(first) {
         cluster.record(failure);
     }
-    let mut report = std::mem::take(&mut cluster.report);
-    drop(cluster);
-    if options.keep && !report.failures.is_empty() {
-        report.kept = Some(dir.keep());
-    }
-    report
+    cluster.report
 }
 
 impl Cluster<'_> {
-    fn run_sequence(&mut self, seed: u64) -> Result {
-        // The first action goes round with the seed, so that a short run has every action.
-        let has_etcd = self.options.etcd.is_some();
-        let mut actions = self.options.actions.clone();
-        actions.retain(|action| action.is_possible(self.options.members.unwrap_or(3), has_etcd));
-        let Some(&first) = actions.get(seed as usize % actions.len().max(1)) else {
-            return Err(std::io::Error::other("none of the chosen actions is possible with these options").into());
-        };
+    fn run_sequence(&mut self, first: Action) -> Result {
+        let (has_etcd, mut actions) = (self.options.etcd.is_some(), self.options.actions.clone());
         let is_three = self.random.percent(10) || !first.is_possible(1, has_etcd);
         let size = self.options.members.unwrap_or(if is_three { 3 } else { 1 });
-        actions.retain(|action| action.is_possible(size, has_etcd));
+        actions.retain(|action| action.is_possible(size, has_etcd) && !action.is_incident());
         let weighted: Vec<Action> = actions.iter().flat_map(|action| vec![*action; action.weight()]).collect();
 
         self.set_up(size, first)?;
@@ -156,6 +162,7 @@ impl Cluster<'_> {
             _ => self.act_on_one(action),
         };
         self.report.outcomes.push((action.name(), outcome.as_ref().map_or("FAILED", |outcome| outcome.name())));
+        self.history += usize::from(action.starts_history());
         // From here on, a member that exits has no excuse.
         self.starts.iter_mut().for_each(|start| start.expect = Expect::Serve);
         outcome.map(drop)

@@ -7,12 +7,12 @@ use serde_json::Value;
 use super::client;
 use super::cluster::Cluster;
 use super::member::Member;
-use super::model::{Operation, integer};
+use super::model::{Operation, State, integer};
 use super::report::{Failure, Kind, Result};
 
 const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 /// Every transaction compares and raises the version of this key, which makes a retry harmless.
-const COUNTER: &str = "seq0";
+pub const COUNTER: &str = "seq0";
 const KEYS: usize = 24;
 const LEASE_TTL_SECONDS: u32 = 36_000;
 /// Together more than the 1 MiB from which the checkpoint stores values in a blob file.
@@ -89,18 +89,7 @@ impl Cluster<'_> {
 
     fn transact(&mut self, mut operations: Vec<Operation>) -> Result {
         operations.push(Operation::Put { key: COUNTER.to_owned(), value: self.value(6), lease: 0 });
-        let encode = |operation: &Operation| match operation {
-            Operation::Put { key, value, lease } => {
-                format!(r#"{{"request_put":{{"key":"{key}","value":"{value}","lease":"{lease}"}}}}"#)
-            }
-            Operation::Delete { key } => format!(r#"{{"request_delete_range":{{"key":"{key}"}}}}"#),
-        };
-        let success = operations.iter().map(encode).collect::<Vec<_>>().join(",");
-        let version = self.state.version(COUNTER);
-        let compare = format!(r#"{{"key":"{COUNTER}","target":"VERSION","result":"EQUAL","version":"{version}"}}"#);
-        // With a write in both branches, a failed comparison also goes through the Raft log.
-        let failure = r#"{"request_delete_range":{"key":"none"}}"#;
-        let body = format!(r#"{{"compare":[{compare}],"success":[{success}],"failure":[{failure}]}}"#);
+        let body = transaction(&self.state, &operations);
         let revision = integer(&self.request("kv/txn", &body, None)?["header"]["revision"]);
         self.state.apply(operations);
         if revision != self.state.revision {
@@ -129,6 +118,22 @@ impl Cluster<'_> {
             turn += 1;
         }
     }
+}
+
+/// Returns a Txn request that takes effect only in `state`. One operation must put [`COUNTER`].
+pub fn transaction(state: &State, operations: &[Operation]) -> String {
+    let encode = |operation: &Operation| match operation {
+        Operation::Put { key, value, lease } => {
+            format!(r#"{{"request_put":{{"key":"{key}","value":"{value}","lease":"{lease}"}}}}"#)
+        }
+        Operation::Delete { key } => format!(r#"{{"request_delete_range":{{"key":"{key}"}}}}"#),
+    };
+    let success = operations.iter().map(encode).collect::<Vec<_>>().join(",");
+    let version = state.version(COUNTER);
+    let compare = format!(r#"{{"key":"{COUNTER}","target":"VERSION","result":"EQUAL","version":"{version}"}}"#);
+    // With a write in both branches, a failed comparison also goes through the Raft log.
+    let failure = r#"{"request_delete_range":{"key":"none"}}"#;
+    format!(r#"{{"compare":[{compare}],"success":[{success}],"failure":[{failure}]}}"#)
 }
 
 /// Returns four base64 characters that begin with `prefix`.
