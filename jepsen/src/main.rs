@@ -354,7 +354,7 @@ struct OperatorArgs {
     #[arg(long, value_parser = seeds, default_value = "0..200")]
     seeds: Range<u64>,
     /// Number of concurrent sequences; they mostly wait, so use several per core
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..), default_value_t = 12)]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..), default_value_t = 6)]
     jobs: u16,
     /// Path to the kelson binary [default: target/release/kelson]
     #[arg(long)]

@@ -22,7 +22,7 @@ use crate::raft::guards::history;
 use crate::raft::guards::member_files::{HISTORY_FILE, MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
-use crate::raft::transport::{Dial, call_once, fetch_members, response_timeout};
+use crate::raft::transport::{Dial, REMOVED, call_once, fetch_members, response_timeout};
 use crate::storage::fs::{self, Disk};
 
 /// Rejects a data directory that is marked as rolled back, without opening it.
@@ -56,7 +56,7 @@ pub fn stored_lineage(disk: &dyn Disk, data_dir: &Path) -> Option<Lineage> {
 /// briefly, and ends at the first response from the member's own history.
 ///
 /// # Errors
-/// [`Error::Recovery`], which names both histories.
+/// [`Error::Recovery`], or [`Error::Removed`] after `--force-new-cluster`. Both name both histories.
 pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<dyn Dial>) -> Result<(), Error> {
     let Some(own) = config.data_dir.as_ref().and_then(|dir| stored_lineage(disk, dir)) else { return Ok(()) };
     let (own_urls, timeout) = (url_strings(&config.initial_advertise_peer_urls), response_timeout(&**dial));
@@ -64,7 +64,7 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     for urls in other_peer_urls(config).map(url_strings) {
         requests.push(async move { (fetch_members(dial.clone(), urls.clone(), false, timeout).await, urls) });
     }
-    let (mut others, mut notices) = (Vec::new(), Vec::new());
+    let (mut others, mut notices, mut was_forced_out) = (Vec::new(), Vec::new(), false);
     while let Some((list, urls)) = requests.next().await {
         let Ok(list) = list else { continue };
         let theirs = list.lineage.unwrap_or_default();
@@ -75,6 +75,7 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
         let place = list.members.iter().find(|member| member.peer_ur_ls.iter().any(|url| own_urls.contains(url)));
         if own.conflicts_with(&theirs) && list.leader != 0 && (place.is_some() || theirs.parent == own.id) {
             others.push(format!("{} has {theirs} of cluster {:x}", urls.join(","), list.cluster_id));
+            was_forced_out |= theirs.parent == own.id;
             let exiting_member = place.map_or(0, |member| member.id);
             let notice = ProbeRequest { exiting_member, other_history: own.id, ..ProbeRequest::default() };
             notices.push(async move { call_once(dial.clone(), urls, &notice, timeout).await });
@@ -86,7 +87,9 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     // A lost notice only keeps `kelson explain` from naming the cause.
     join_all(notices).await;
     let message = history::conflict_message(&own, &others.join(" and "));
-    Err(Error::Recovery(format!("{message}. This moves the data away: {}", commands::set_aside(config))))
+    let message = format!("{message}. This moves the data away: {}", commands::set_aside(config));
+    // A supervisor must not restart such a member, which could form a second quorum with its former peers.
+    Err(if was_forced_out { Error::Removed(format!("{REMOVED}: {message}")) } else { Error::Recovery(message) })
 }
 
 /// Determines the lineage of the recovered data, and brings the history file up to date.

@@ -46,6 +46,9 @@ pub enum Error {
     /// The member has no data, and the `--initial-*` flags do not describe a valid cluster.
     #[error("{0}")]
     Initial(String),
+    /// The member was permanently removed from the cluster.
+    #[error("{0}")]
+    Removed(String),
     /// A listen address cannot be resolved.
     #[error("listen on {url}: {reason}")]
     Listen {

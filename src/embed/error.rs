@@ -87,6 +87,7 @@ impl From<bootstrap::Error> for Error {
             bootstrap::Error::Migration { dir, reason } => Self::Migration { dir, reason },
             bootstrap::Error::Discovery(reason) => Self::Discovery(reason),
             bootstrap::Error::Initial(reason) => Self::Initial(reason),
+            bootstrap::Error::Removed(reason) => Self::Removed(reason),
             bootstrap::Error::Listen { url, reason } => Self::Listen { url, reason },
         }
     }

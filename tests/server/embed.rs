@@ -130,7 +130,7 @@ async fn member_with_data_accepts_new_name_and_ignores_initial_flags() {
         };
         Server::start(config).await
     };
-    let refusal = started(&["--initial-cluster=a=http://10.0.0.1:2380"]).await.err().expect("no cluster to begin");
+    let refusal = started(&["--initial-cluster=a=http://127.0.0.1:1"]).await.err().expect("no cluster to begin");
     assert_eq!(refusal.to_string(), "couldn't find local name \"default\" in the initial cluster configuration");
     assert_eq!(data.path().read_dir().unwrap().count(), 0, "nothing was made");
     let server = started(&[]).await.unwrap();
@@ -138,15 +138,15 @@ async fn member_with_data_accepts_new_name_and_ignores_initial_flags() {
     for flags in [
         &["--name=renamed"][..],
         &["--name=renamed", "--initial-cluster=default=http://localhost:2380"],
-        &["--initial-advertise-peer-urls=http://10.0.0.1:2380"],
-        &["--initial-cluster=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"],
+        &["--initial-advertise-peer-urls=http://127.0.0.1:1"],
+        &["--initial-cluster=a=http://127.0.0.1:1,b=http://127.0.0.1:2"],
         &["--initial-cluster="],
         &["--initial-cluster=garbled", "--initial-cluster-token=another"],
     ] {
         let server = started(flags).await.unwrap_or_else(|error| panic!("{flags:?}: {error}"));
         assert_eq!(server.node().status().member_id, id);
         let name = if flags[0] == "--name=renamed" { "renamed" } else { "default" };
-        assert_eq!(server.node().store().members()[0].name, name, "{flags:?}");
+        assert_eq!(server.node().members()[0].name, name, "{flags:?}");
         server.shutdown().await;
     }
 }

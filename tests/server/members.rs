@@ -750,9 +750,9 @@ async fn unrestored_member_cannot_rejoin_restored_cluster() {
     members[0].client().put("k", "after").await;
     members[2].restart();
     let (code, log) = members[2].ended().await;
-    assert!(code == Some(1) && log.contains("than this member has applied"), "{log}");
+    assert!(code == Some(1) && log.contains("restored from a snapshot"), "{log}");
 
-    // As the error advises, restoring the member from the same snapshot fixes it.
+    // Restoring the member from the same snapshot fixes it.
     std::fs::remove_dir_all(&members[2].data).unwrap();
     restore(&file, &members[2], &cluster);
     members[2].restart();

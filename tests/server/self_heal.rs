@@ -25,7 +25,7 @@ fn healing(root: &Path, names: &[&str]) -> Vec<Member> {
 }
 
 /// Like [`healing`], with a peer certificate named "peer" from the CA in `ca.crt`.
-fn certified(root: &Path, names: &[&str], more_flags: &[String]) -> Vec<Member> {
+fn certified(root: &Path, names: &[&str]) -> Vec<Member> {
     let (authority, ca) = (Authority::new("peers"), root.join("ca.crt"));
     std::fs::write(&ca, authority.pem()).unwrap();
     let (cert, key) = authority.issue("peer", &["127.0.0.1"]).write(root, "peer");
@@ -37,7 +37,7 @@ fn certified(root: &Path, names: &[&str], more_flags: &[String]) -> Vec<Member> 
         format!("--peer-cert-file={}", cert.display()),
         format!("--peer-key-file={}", key.display()),
     ];
-    names.iter().map(|name| Member::at(root, name, "http", "https").with(&flags).with(more_flags)).collect()
+    names.iter().map(|name| Member::at(root, name, "http", "https").with(&flags)).collect()
 }
 
 /// Runs the command that `kelson explain` suggests for a waiting member.
@@ -180,7 +180,7 @@ async fn wiped_sole_founder_rejoins_the_cluster_that_has_grown() {
 #[tokio::test]
 async fn certificates_admit_new_and_wiped_members_with_authentication_on_but_no_impostor() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = certified(root.path(), &["a", "b", "c", "impostor"], &[]);
+    let mut members = certified(root.path(), &["a", "b", "c", "impostor"]);
     let mut impostor = members.pop().unwrap();
     start_all(&mut members[..1]).await;
     let auth = |member: &Member| AuthClient::new(member.route.channel(&member.client_url));

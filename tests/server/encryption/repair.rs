@@ -83,6 +83,12 @@ async fn a_resync_installs_a_snapshot_under_the_members_current_key() {
         assert!(log.contains(r#""from":"http://"#), "the state did not come from a peer: {log}");
         // The quarantined files still have the old key. They must not keep it in use.
         until("the old key is unused", async || fs::metadata(&key_list).unwrap().len() == one_key_bytes).await;
+        for quarantine in ["log", "state"].map(|dir| member.data.join("member").join(dir).join("damaged-1")) {
+            if quarantine.exists() {
+                // Moved within the data directory, so that the check for plaintext still covers it.
+                fs::rename(&quarantine, member.data.join(quarantine.parent().unwrap().file_name().unwrap())).unwrap();
+            }
+        }
         until("the end of the rotation is logged", async || member.log().contains("has the current key")).await;
         member.kill();
         assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());

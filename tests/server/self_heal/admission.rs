@@ -11,7 +11,7 @@ use crate::processes::{initial_cluster, start_all};
 #[tokio::test]
 async fn certificate_admits_neither_another_token_nor_a_removed_member() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = certified(root.path(), &["a", "b"], &[]);
+    let mut members = certified(root.path(), &["a", "b"]);
     start_all(&mut members[..1]).await;
     let cluster = initial_cluster(&members);
     members[1].environment = vec![("KELSON_SPARE", "true".into()), ("ETCD_INITIAL_CLUSTER_TOKEN", "other".into())];
@@ -41,8 +41,11 @@ async fn certificate_admits_neither_another_token_nor_a_removed_member() {
 #[tokio::test]
 async fn certificate_of_the_client_ca_admits_no_member() {
     let root = tempfile::tempdir().unwrap();
-    let client_ca = format!("--trusted-ca-file={}", root.path().join("ca.crt").display());
-    let mut members = certified(root.path(), &["a", "b"], &[client_ca]);
+    let mut members = certified(root.path(), &["a", "b"]);
+    let file = |flag: &str, name: &str| format!("--{flag}={}", root.path().join(name).display());
+    let urls = format!("--listen-client-urls={},https://127.0.0.1:0", members[0].client_url);
+    let flags = [urls, file("trusted-ca-file", "ca.crt"), file("cert-file", "peer.crt"), file("key-file", "peer.key")];
+    let mut members = [members.remove(0).with(&flags), members.remove(0)];
     start_all(&mut members[..1]).await;
     let cluster = initial_cluster(&members);
     members[1].start(&cluster, "existing");

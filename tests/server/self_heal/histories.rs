@@ -54,26 +54,23 @@ async fn volume_that_returns_to_a_second_bootstrap_is_left_unchanged() {
     // On a busy machine, the check before recovery may time out and leave the case to the handshake.
     for self_heal in ["false", "true"] {
         members[2].environment = vec![("KELSON_SELF_HEAL", self_heal.to_owned())];
-        let mut is_unchanged = false;
+        let mut has_passed = false;
         for _ in 0..10 {
             let before = checksums(&members[2].data);
             let log = assert_exits(&mut members[2]).await;
             assert!(log.contains(&real) && log.contains(&twin), "{log}");
-            is_unchanged = checksums(&members[2].data) == before;
-            if is_unchanged {
+            let explained = Command::new(KELSON).args(["explain", &members[0].client_url]).output().unwrap();
+            let is_explained = String::from_utf8_lossy(&explained.stdout).contains("holds the data of another history");
+            has_passed = is_explained && checksums(&members[2].data) == before;
+            if has_passed {
                 break;
             }
         }
-        assert!(is_unchanged);
+        assert!(has_passed, "the files have changed, or explain does not name the cause");
     }
     // Without the file, the state and the WAL identify the history.
     fs::remove_file(members[2].data.join("member/history")).unwrap();
     assert!(assert_exits(&mut members[2]).await.contains(&twin));
-    until("explain names the cause", async || {
-        let explained = Command::new(KELSON).args(["explain", &members[0].client_url]).output().unwrap();
-        String::from_utf8_lossy(&explained.stdout).contains("holds the data of another history")
-    })
-    .await;
 
     members[..2].iter_mut().for_each(mount);
     start_all(&mut members).await;
@@ -119,7 +116,7 @@ async fn partial_restore_is_detected_after_a_member_has_healed() {
 #[tokio::test]
 async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() {
     let root = tempfile::tempdir().unwrap();
-    let mut members = super::certified(root.path(), &["a", "b", "c"], &[]);
+    let mut members = super::certified(root.path(), &["a", "b", "c"]);
     start_all(&mut members).await;
     let keys = write_key(&members[0]).await;
     members.iter_mut().for_each(Member::kill);

@@ -67,7 +67,7 @@ pub struct Cluster {
     pub id: u64,
     /// All members, including those that did not respond.
     pub members: Vec<MemberStatus>,
-    /// The state of automatic repair, if the cluster uses it.
+    /// The state of automatic repair, if the cluster uses it or has a member to repair.
     pub autopilot: Option<autopilot::Report>,
 }
 
@@ -296,7 +296,7 @@ impl Poller {
                 && response.status().is_success()
                 && let Ok(report) = serde_json::from_slice::<autopilot::Report>(response.body())
             {
-                return report.enabled.then_some(report);
+                return (report.enabled || !report.waiting_for.is_empty()).then_some(report);
             }
         }
         None
