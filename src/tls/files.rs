@@ -10,7 +10,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -130,16 +129,11 @@ pub struct Reloader<T> {
     provider: Arc<CryptoProvider>,
     build: BuildFn<T>,
     read_pool: Pool,
-    /// Numbers the reads in the order in which they start.
-    reads: AtomicU64,
     // Held while parsing. Handshakes lock it on the read pool, so it never blocks an async task.
     cached: Mutex<Option<Cached<T>>>,
 }
 
 struct Cached<T> {
-    /// The latest read that found these contents. A slower, earlier read must not replace them,
-    /// or the next mismatch would fall back to a pair that has been withdrawn.
-    read: u64,
     contents: Contents,
     pair: Option<Arc<CertifiedKey>>,
     value: Arc<T>,
@@ -174,14 +168,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         sources.parse_roots(&contents)?;
         sources.parse_revoked(&contents)?;
         let read_pool = Pool::new(READ_THREADS, QUEUED_READS_MAX);
-        Ok(Self {
-            sources,
-            provider,
-            build: Box::new(build),
-            read_pool,
-            reads: AtomicU64::new(0),
-            cached: Mutex::new(None),
-        })
+        Ok(Self { sources, provider, build: Box::new(build), read_pool, cached: Mutex::new(None) })
     }
 
     /// Returns the value for the files' current contents.
@@ -205,11 +192,13 @@ impl<T: Send + Sync + 'static> Reloader<T> {
     }
 
     fn load(&self) -> Result<Arc<T>, Error> {
-        let read = self.reads.fetch_add(1, Ordering::SeqCst);
         let contents = self.sources.read()?;
         let mut cached = self.cached.lock();
-        if let Some(cached) = cached.as_mut().filter(|cached| cached.read > read || cached.contents == contents) {
-            cached.read = cached.read.max(read);
+        let unchanged = |contents: &Contents| cached.as_ref().filter(|cached| cached.contents == *contents);
+        // Concurrent reads finish in any order, so only one under the lock may replace the cache.
+        // Otherwise the next mismatch could fall back to a pair that has been withdrawn.
+        let contents = if unchanged(&contents).is_some() { contents } else { self.sources.read()? };
+        if let Some(cached) = unchanged(&contents) {
             return Ok(cached.value.clone());
         }
         let pair = match (self.sources.parse_pair(&contents, &self.provider), &*cached) {
@@ -225,7 +214,7 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         if cached.is_some() {
             tracing::info!("reloaded the TLS files; new connections use them");
         }
-        *cached = Some(Cached { read, contents, pair, value: value.clone() });
+        *cached = Some(Cached { contents, pair, value: value.clone() });
         Ok(value)
     }
 }
