@@ -20,6 +20,20 @@ restore() {
   kelson "$@"
 }
 
+# Succeeds if a running member knows this one by name, which it does only after this one has served.
+has_served() (
+  own_url=${ETCD_LISTEN_CLIENT_URLS%%,*}
+  own_url=${own_url%/}
+  set -f
+  for entry in $(echo "${ETCD_INITIAL_CLUSTER:-}" | tr , ' '); do
+    [ "${entry%%=*}" != "${ETCD_NAME:-default}" ] || continue
+    address=${entry#*://}
+    export ETCDCTL_ENDPOINTS="${own_url%%://*}://${address%:*}:${own_url##*:}"
+    if as_root member list --consistency=s --command-timeout=2s 2>/dev/null | grep -qF ", started, ${ETCD_NAME:-default}, "; then exit 0; fi
+  done
+  exit 1
+)
+
 # A member that only waited for its peers has no data, and must not prevent a restore.
 if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && [ "$(ls -A "$ETCD_DATA_DIR/member" 2>/dev/null)" = self-heal ]; then
   rm -r "$ETCD_DATA_DIR/member"
@@ -30,7 +44,10 @@ fi
 case ${ETCD_INITIAL_CLUSTER:-} in *,*) state=${ETCD_INITIAL_CLUSTER_STATE:-new} ;; *) state=new ;; esac
 if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
   newest=$(find "$snapshots" -name 'db-*' ! -name '*.part' 2>/dev/null | sort | tail -n 1)
-  if is_yes "${ETCD_START_FROM_SNAPSHOT:-}"; then
+  if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && is_yes "${KELSON_SELF_HEAL:-}" && has_served; then
+    echo "ignoring ETCD_START_FROM_SNAPSHOT, because this member's cluster is running; to restore it, stop all members first" >&2
+    export ETCD_INITIAL_CLUSTER_STATE=existing
+  elif is_yes "${ETCD_START_FROM_SNAPSHOT:-}"; then
     restore "${ETCD_INIT_SNAPSHOTS_DIR:-/init-snapshot}/${ETCD_INIT_SNAPSHOT_FILENAME:-}"
   elif is_yes "${ETCD_DISASTER_RECOVERY:-}" && [ -n "$newest" ]; then
     case ${ETCD_INITIAL_CLUSTER:-} in
@@ -38,7 +55,7 @@ if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
     *,*) is_yes "${KELSON_SELF_HEAL:-}" || fail "this member has no data, but there is $newest. If others still serve: remove this member, add it again, and start it with" \
       "ETCD_INITIAL_CLUSTER_STATE=existing (initialClusterState of the chart)." \
       "If all data are lost: start all with ETCD_START_FROM_SNAPSHOT=yes, ETCD_INIT_SNAPSHOTS_DIR and ETCD_INIT_SNAPSHOT_FILENAME"
-      # The snapshot shows that a cluster existed, so rejoin it and never found an empty one.
+      # The snapshot shows that a cluster existed, so rejoin it and never bootstrap an empty one.
       export ETCD_INITIAL_CLUSTER_STATE=existing ;;
     *) restore "$newest" ;;
     esac
