@@ -197,7 +197,7 @@ fn check_mounts(claim: Claim<'_>, request: &JoinRequest) -> Result<(), Refusal> 
         {
             return Err(Refusal::temporary(format!(
                 "the member at {} kept its data on a volume that is not mounted now; run mount {}. If that volume is \
-                 lost, mount an empty one there, or create the file member/lost in the data directory",
+                 lost, mount an empty one there, or create the file volume-lost in the data directory",
                 claim.urls().join(","),
                 shell_quote(former)
             )));

@@ -149,7 +149,7 @@ pub(super) fn report(node: &Node) -> ReportResponse {
         leader_priority: settings.leader_priority,
         replace_dead_after_ms: settings.profile.replace_dead_after_ms,
         reachable: observed.health.iter().filter(|(_, health)| health.is_reachable).map(|(id, _)| *id).collect(),
-        is_out_of_space: node.storage().disk_space.is_out_of_space(),
+        is_out_of_space: node.would_raise_nospace(),
         applied_index,
         fsync_micros: observed.fsync_micros,
         is_low_on_space: observed.is_low_on_space,

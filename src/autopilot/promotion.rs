@@ -29,10 +29,11 @@ pub fn rejects_clients(node: &Node) -> bool {
 
 /// Waits until a joining member has enough space to vote without raising NOSPACE.
 pub async fn await_space(node: &Node) {
-    let disk = &node.storage().disk_space;
-    while disk.poll().is_some() || disk.is_out_of_space() {
-        tracing::warn!("this member is not promoted until it has more disk space or memory");
+    node.storage().disk_space.poll();
+    while node.would_raise_nospace() {
+        tracing::warn!("this member is not promoted until it has more disk space, memory or quota");
         tokio::time::sleep(node.election_timeout()).await;
+        node.storage().disk_space.poll();
     }
 }
 

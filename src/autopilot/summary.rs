@@ -107,7 +107,7 @@ fn pending_repair(view: &View, member: &Member) -> Option<String> {
     const START_ROUNDS: u32 = 10;
 
     if member.role != Role::Voter && member.health.is_reachable && member.health.report.is_out_of_space {
-        return Some(format!("member {member} cannot become a voter until it has more disk space or memory"));
+        return Some(format!("member {member} cannot become a voter until it has more disk space, memory or quota"));
     }
     let is_starting = member.role == Role::Joining && member.health.down_for < view.round * START_ROUNDS;
     if member.health.is_reachable || is_starting || !policy::is_replaceable(view, member) {

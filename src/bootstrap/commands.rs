@@ -4,19 +4,17 @@ use std::path::Path;
 
 use crate::base::shell::shell_quote;
 use crate::config::Config;
-use crate::storage::data_dir::DECLARED_LOST;
 
 /// Declares the member's missing volume lost, which allows `--self-heal` to repair it.
-pub(super) fn declare_lost(config: &Config) -> String {
-    let member = member_dir(config);
-    format!("`mkdir -p {member} && touch {member}/{DECLARED_LOST}`")
+pub(super) fn declare_lost(marker: &Path) -> String {
+    format!("`touch {}`", quote(marker))
 }
 
 /// Moves the member's files aside.
 pub(super) fn set_aside(config: &Config) -> String {
     let member = member_dir(config);
     let wal = wal_files(config).map(|files| format!("mkdir -p {member}/log && mv {files} {member}/log && "));
-    format!("`{}mv {member} {member}.old`", wal.unwrap_or_default())
+    format!("`{}mv {member} {member}.old-$(date +%s)`", wal.unwrap_or_default())
 }
 
 /// Deletes the member's files.

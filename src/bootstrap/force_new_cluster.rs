@@ -69,6 +69,15 @@ pub async fn apply_if_requested(
         .filter(|(id, _)| **id != own_id)
         .map(|(&id, info)| (id, info.clone()))
         .collect();
+    if let Some(data_dir) = &storage.data_dir
+        && data_dir.is_first_start_after_restore()
+        && config.autopilot().self_heal
+        && !others.is_empty()
+    {
+        warn_ignored("it may be left over from before the restore; start once without the flag before using it");
+        data_dir.set_forced_by(Some(&config.name))?;
+        return Ok(None);
+    }
     ensure_own_volume(config, own_id, &storage.store)?;
     ensure_no_peer_is_running(&others, cluster_id, dial).await?;
     let config = config.clone();
@@ -125,7 +134,8 @@ fn start_history(store: &Store, others: &BTreeMap<u64, MemberInfo>, random: u64)
     }
 }
 
-/// Removes `others` from the membership and records that the flag was applied. Blocks.
+/// Removes `others` from the membership and records that the flag was applied. Starts a new
+/// history even without others, because the data may be an old copy from before they joined. Blocks.
 fn remove_other_members(
     config: &Config,
     own_id: u64,
@@ -134,28 +144,16 @@ fn remove_other_members(
     random: u64,
 ) -> Result<(), Error> {
     let member_id = format!("{own_id:x}");
-    if others.is_empty() {
-        tracing::warn!(member_id, "--force-new-cluster has no effect: this is already a single-member cluster");
-    } else {
-        let peer_urls = identity::url_strings(&config.initial_advertise_peer_urls);
-        let MemberStorage { wal, recovered, store, applied_state, snapshots, .. } = storage;
-        start_history(store, others, random);
-        force_new_cluster::make_single_member(
-            own_id,
-            peer_urls,
-            wal,
-            recovered,
-            store,
-            applied_state.clone(),
-            snapshots,
-        )?;
-        let removed = others.keys().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(",");
-        tracing::warn!(
-            member_id,
-            removed,
-            "--force-new-cluster: this is now a single-member cluster; remove the flag before the next start"
-        );
-    }
+    let peer_urls = identity::url_strings(&config.initial_advertise_peer_urls);
+    let MemberStorage { wal, recovered, store, applied_state, snapshots, .. } = storage;
+    start_history(store, others, random);
+    force_new_cluster::make_single_member(own_id, peer_urls, wal, recovered, store, applied_state.clone(), snapshots)?;
+    let removed = others.keys().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(",");
+    tracing::warn!(
+        member_id,
+        removed,
+        "--force-new-cluster: this is now a single-member cluster; remove the flag before the next start"
+    );
     match &storage.data_dir {
         Some(data_dir) => Ok(data_dir.set_forced_by(Some(&config.name))?),
         None => Ok(()),

@@ -193,6 +193,7 @@ impl Server {
         mut overrides: Overrides,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
         Box::pin(async move {
+            self_heal::withdraw_declared_loss(&config, rejoin::disk())?;
             let mut may_resync = true;
             loop {
                 let attempt = Box::pin(Self::open(config.clone(), &mut overrides, may_resync));

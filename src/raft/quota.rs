@@ -3,7 +3,7 @@
 //!
 //! The member that receives a write first checks it against its own quota
 //! (`api::grpc::limits::quota`). But other members may have a smaller quota, and many writes may be
-//! admitted concurrently. A member whose quota is exceeded at apply time therefore raises the
+//! admitted concurrently. A voter whose quota is exceeded at apply time therefore raises the
 //! NOSPACE alarm. The write is still applied, because all members must have the same state.
 
 use std::sync::Arc;
@@ -55,14 +55,22 @@ impl Quota {
 }
 
 impl Node {
-    /// Raises the NOSPACE alarm whenever an applied command exceeds this member's quota. Never
+    /// Returns true if this member, as a voter, would stop writes that the cluster now accepts: its
+    /// disk, its memory or its quota is used up.
+    pub fn would_raise_nospace(&self) -> bool {
+        let is_over_quota = self.applier.quota.bytes_max.is_some_and(|bytes_max| used_bytes(self.store()) >= bytes_max);
+        (is_over_quota || self.storage.disk_space.is_out_of_space())
+            && self.store().alarms().iter().all(|alarm| alarm.alarm() != pb::AlarmType::Nospace)
+    }
+
+    /// Raises the NOSPACE alarm whenever an applied command exceeds this voter's quota. Never
     /// returns.
     pub(super) async fn run_quota(self: Arc<Self>) {
         let quota = &self.applier.quota;
         let alarm = pb::AlarmMember { member_id: self.identity.member_id, alarm: pb::AlarmType::Nospace.into() };
         loop {
             quota.exceeded.notified().await;
-            if self.store().alarms().contains(&alarm) {
+            if self.store().alarms().contains(&alarm) || !self.voters().contains(&alarm.member_id) {
                 continue;
             }
             let bytes = quota.bytes_max.unwrap_or(u64::MAX);

@@ -30,6 +30,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a member without a state tries to join, before it asks for the state again.
 const JOIN_TURN: Duration = Duration::from_secs(10);
+/// Time for which changed directories must stay the same before the member starts over.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Election timeouts for which an applicant listens before it agrees to bootstrap a cluster. A running
 /// cluster calls a missing member at least once per election timeout.
 const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
@@ -219,8 +221,8 @@ impl Applicant {
 
     /// Returns the reason why the old data must stay in place, whatever the cluster says.
     fn obstacle(&self) -> Result<Option<String>, Error> {
-        if let Some(cause) = self.missing_files().filter(|_| !self.dir.is_declared_lost()) {
-            let command = commands::declare_lost(&self.config);
+        if let Some(cause) = self.missing_files().filter(|_| !self.dir.volumes().is_declared_lost()) {
+            let command = commands::declare_lost(&self.dir.volumes().loss_marker());
             return Ok(Some(format!(
                 "files are missing. Mount their volume or, if it is lost, run {command}. Cause: {cause}"
             )));
@@ -241,6 +243,7 @@ impl Applicant {
         }
         self.progress.lock().is_finished = true;
         tracing::info!("this member's directories have changed; starting again");
+        self.progress.lock().needs = "its files are changing, and it starts once they stay the same".to_owned();
         let mut previous = None;
         loop {
             let current = self.dir.volumes().fingerprint();
@@ -248,7 +251,7 @@ impl Applicant {
                 return true;
             }
             // A copy may be in progress.
-            sleep(PROBE_INTERVAL).await;
+            sleep(SETTLE_TIME).await;
         }
     }
 
@@ -314,12 +317,14 @@ impl Applicant {
     async fn join(&self, survey: &Survey) -> Result<Identity, Refusal> {
         let chosen = candidates::choose(&self.config, self.former, &survey.running);
         let chosen = chosen.map_err(|reason| Refusal { reason, is_final: false })?;
+        // The cluster must not give up the former ID for a member that then cannot start.
+        self.dir.volumes().check_writable().map_err(|error| Refusal { reason: error.to_string(), is_final: false })?;
         let mounts = self.dir.volumes().mounts().into_iter().map(|(dir, mount_point)| Mount { dir, mount_point });
         let mut request = JoinRequest {
             token: self.token,
             former_id: self.former.member,
             cluster_token: autopilot::token_digest(&self.config),
-            mounts: if self.dir.is_declared_lost() { Vec::new() } else { mounts.collect() },
+            mounts: if self.dir.volumes().is_declared_lost() { Vec::new() } else { mounts.collect() },
             ..JoinRequest::default()
         };
         let mut reason = self.needs_without_cluster().to_owned();

@@ -83,6 +83,19 @@ pub fn resume(config: &Config, disk: &Arc<dyn Disk>) -> Result<(), Error> {
     }
 }
 
+/// Removes an operator's declaration that a volume is lost. Call this once before a member starts: a
+/// mount can hide the marker until the next incident, so it counts only for the waiting process.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn withdraw_declared_loss(config: &Config, disk: Arc<dyn Disk>) -> Result<(), Error> {
+    if let Some(dir) = lifecycle(config, disk).filter(|dir| dir.volumes().is_declared_lost()) {
+        tracing::info!("removing the file volume-lost, which counts only if it is created while the member waits");
+        dir.volumes().withdraw_declared_loss()?;
+    }
+    Ok(())
+}
+
 /// Erases the directory's token, and returns the bootstrap record, if any. Replaces
 /// `initial_members` with the founders, or with none for a member that joined. Call this on every
 /// start, after the IDs are stored and before Raft starts. Also withdraws a declared loss.
@@ -94,7 +107,7 @@ pub fn complete(
     data_dir: &DataDir,
     initial_members: &mut BTreeMap<u64, MemberInfo>,
 ) -> Result<Vec<u64>, Error> {
-    data_dir.clear_declared_loss()?;
+    withdraw_declared_loss(config, data_dir.disk().clone())?;
     let Some(stage) = data_dir.stage()? else { return Ok(Vec::new()) };
     let founders = match &stage {
         Stage::Empty { founders, .. } | Stage::Member { founders } => founders.clone(),

@@ -92,11 +92,6 @@ impl Lifecycle {
         classify(&*self.disk, &self.paths.root, self.paths.has_wal_dir.then_some(&*self.paths.wal)).map(drop)
     }
 
-    /// Returns true if an operator has declared the member's missing volume lost.
-    pub fn is_declared_lost(&self) -> bool {
-        matches!(kind(&*self.disk, &self.paths.member.join(DECLARED_LOST)), Ok(Some(_)))
-    }
-
     /// Returns the volumes under the directories.
     pub fn volumes(&self) -> Volumes<'_> {
         Volumes { disk: &*self.disk, paths: &self.paths }
@@ -192,11 +187,6 @@ impl DataDir {
         read(&*self.disk, &self.paths)
     }
 
-    /// Removes the marker of [`Lifecycle::is_declared_lost`], which is good for one repair.
-    pub fn clear_declared_loss(&self) -> Result<(), Error> {
-        self.set_marker(DECLARED_LOST, false)
-    }
-
     /// Durably records `stage`.
     pub fn set_stage(&self, stage: &Stage) -> Result<(), Error> {
         write(&*self.disk, &self.paths, stage)
@@ -288,6 +278,17 @@ mod tests {
             for path in dir.quarantine_dirs(number) {
                 assert_eq!(std::fs::read_to_string(path.join("backup.db")).unwrap(), number.to_string());
             }
+        }
+    }
+
+    #[test]
+    fn fingerprint_ignores_unrelated_files_in_the_wal_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = Lifecycle::new(Arc::new(RealDisk), &root.path().join("data"), Some(root.path()));
+        let empty = dir.volumes().fingerprint();
+        for (name, is_same) in [("other.log", true), ("0000000001.log", false)] {
+            std::fs::write(root.path().join(name), "").unwrap();
+            assert_eq!(dir.volumes().fingerprint() == empty, is_same, "{name}");
         }
     }
 

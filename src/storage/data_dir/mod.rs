@@ -23,12 +23,12 @@
 //! member/refetching        marker: --resync-from-peers is replacing the WAL and state
 //! member/alone             the --name under which --force-new-cluster has been applied
 //! member/rolled-back       marker: peers have shown that this member lost acknowledged entries
-//! member/lost              marker, made by an operator: --self-heal need not wait for a volume
 //! member/history           ID of the history that the data belongs to (`raft::guards::history`)
 //! member/origin            digest of the snapshot that the cluster was restored from
 //! member/nospace           marker: low disk space raised NOSPACE (`maintenance::space_alarm`)
 //!
 //! lock, version, restoring next to `member/`, for earlier releases; `lock` holds the PID
+//! volume-lost              marker, made by an operator: --self-heal need not wait (`volumes`)
 //! ```
 //!
 //! [`DataDir::open`] locks and reads, and writes only if there is no member yet.
@@ -79,9 +79,6 @@ pub const ETCD_WAL: &str = "member/wal";
 /// Present at the root of a new file system. Only root can move or list it.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
-/// The file in `member/` with which an operator declares a missing volume lost.
-pub const DECLARED_LOST: &str = "lost";
-
 const MEMBER: &str = "member";
 const ETCD_SNAP: &str = "member/snap";
 /// File names under `member/`. `VERSION` and `RESTORING` also exist next to `member/`.
@@ -93,6 +90,7 @@ const UNSTARTED: &str = "unstarted";
 const RESTORED: &str = "restored";
 const RESYNCING: &str = "refetching";
 const FORCED_NEW_CLUSTER: &str = "alone";
+const DECLARED_LOST: &str = "volume-lost";
 const IDENTITY: [&str; 2] = ["identity", "identity.copy"];
 /// The lock file, in both the data directory and a `--wal-dir`.
 const LOCK: &str = "lock";
@@ -133,6 +131,8 @@ pub struct DataDir {
     paths: Paths,
     purpose: Purpose,
     is_new: bool,
+    /// True if the `unstarted` marker existed before [`DataDir::commit`].
+    was_unstarted: bool,
     /// True if etcd's files are present but there is no import record for them.
     has_unrecorded_etcd: bool,
     cipher: Option<Cipher>,
@@ -196,9 +196,19 @@ impl DataDir {
         }
         let has_unrecorded_etcd = survey.has_unrecorded_etcd();
         let deferred_keys = DeferredKeys::new(purpose == Purpose::Start && !is_new);
-        let write_gate = Arc::default();
-        let mut dir =
-            Self { disk, paths, purpose, is_new, has_unrecorded_etcd, cipher: None, deferred_keys, write_gate, locks };
+        let (write_gate, was_unstarted) = (Arc::default(), kind(&*disk, &paths.member.join(UNSTARTED))?.is_some());
+        let mut dir = Self {
+            disk,
+            paths,
+            purpose,
+            is_new,
+            was_unstarted,
+            has_unrecorded_etcd,
+            cipher: None,
+            deferred_keys,
+            write_gate,
+            locks,
+        };
         match purpose {
             Purpose::Start if is_new => dir.prepare()?,
             Purpose::Restore => dir.prepare_restore()?,
@@ -320,6 +330,11 @@ impl DataDir {
     /// Builds the error for a directory whose etcd files differ from the imported ones.
     pub fn two_stores_error(&self, reason: String) -> Error {
         Error::TwoStores { data_dir: self.paths.root.clone(), log_dir: self.paths.wal.clone(), reason }
+    }
+
+    /// Returns true if no member had started on this directory since `kelson snapshot restore`.
+    pub fn is_first_start_after_restore(&self) -> bool {
+        self.was_unstarted
     }
 
     /// Returns the flag stored by [`DataDir::set_restored`].

@@ -1,5 +1,5 @@
 //! Examines the volumes under a member that is not open: their mount points, their free space, and
-//! whether their contents have changed. Writes nothing. Called by `bootstrap::self_heal`.
+//! whether their contents have changed. Called by `bootstrap::self_heal`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::io_error;
 use super::quarantine::QUARANTINE_PREFIX;
-use super::{Error, LOST_AND_FOUND, Paths, kind, list};
+use super::{DECLARED_LOST, Error, LOST_AND_FOUND, Paths, kind, list, pairing, parse_wal_file_name, set_marker};
 use crate::config::DiskReserve;
 use crate::storage::disk_space::{Shortage, reserve_size_bytes};
 use crate::storage::fs::{Disk, FileStat, Kind};
@@ -27,6 +27,33 @@ impl Volumes<'_> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let mount = |dir: &PathBuf| Some((text(&std::path::absolute(dir).ok()?), text(&self.disk.mount_point(dir)?)));
         [&self.paths.member, &self.paths.wal].into_iter().filter_map(mount).collect()
+    }
+
+    /// Returns the file with which an operator declares a missing volume lost. Its directory exists if
+    /// possible, because one that root creates would lock out the service user.
+    pub fn loss_marker(&self) -> PathBuf {
+        let existing = self.marker_dirs().find(|dir| self.disk.exists(dir).unwrap_or(false));
+        existing.unwrap_or(&self.paths.root).join(DECLARED_LOST)
+    }
+
+    /// Returns true if an operator has created a [`Volumes::loss_marker`].
+    pub fn is_declared_lost(&self) -> bool {
+        self.marker_dirs().any(|dir| self.disk.exists(&dir.join(DECLARED_LOST)).unwrap_or(false))
+    }
+
+    /// Removes every [`Volumes::loss_marker`].
+    pub fn withdraw_declared_loss(&self) -> Result<(), Error> {
+        self.marker_dirs().try_for_each(|dir| set_marker(self.disk, &dir.join(DECLARED_LOST), false))
+    }
+
+    fn marker_dirs(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.paths.root, &self.paths.wal].into_iter()
+    }
+
+    /// Checks that the member's directories can be written, or created.
+    pub fn check_writable(&self) -> Result<(), Error> {
+        let dirs = [&self.paths.member, &self.paths.wal];
+        dirs.into_iter().try_for_each(|dir| self.disk.check_writable(dir).map_err(io_error("write", dir)))
     }
 
     /// Returns a number that changes when a volume is mounted or a file is replaced, added or
@@ -58,10 +85,12 @@ impl Volumes<'_> {
     /// Lists the member's files, with their metadata, and its directories.
     fn entries(&self) -> Result<BTreeMap<PathBuf, Option<FileStat>>, Error> {
         let mut entries = BTreeMap::new();
-        // The WAL is flat, and its directory may hold unrelated trees.
         let mut pending = vec![(self.paths.member.clone(), DEPTH_MAX), (self.paths.wal.clone(), 0)];
         while let Some((dir, depth)) = pending.pop() {
-            let names = list(self.disk, &dir)?;
+            let mut names = list(self.disk, &dir)?;
+            // `--wal-dir` may hold unrelated files.
+            names
+                .retain(|name| dir != self.paths.wal || pairing::is_label(name) || parse_wal_file_name(name).is_some());
             for name in names.iter().filter(|name| *name != LOST_AND_FOUND && !name.starts_with(QUARANTINE_PREFIX)) {
                 let path = dir.join(name);
                 let stat = if kind(self.disk, &path)? == Some(Kind::Dir) {

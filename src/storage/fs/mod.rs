@@ -174,6 +174,11 @@ pub trait Disk: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Checks the permission to write in `dir`, or to create it, without writing.
+    fn check_writable(&self, _dir: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns the mount point of the file system that holds `path`, or would hold it once created.
     /// `None` if unknown.
     fn mount_point(&self, _path: &Path) -> Option<PathBuf> {

@@ -59,6 +59,12 @@ struct RealLock {
 
 impl Lock for RealLock {}
 
+/// Returns the canonical form of `path`, or of its nearest ancestor that exists.
+fn nearest_existing(path: &Path) -> io::Result<PathBuf> {
+    let existing = std::path::absolute(path)?.ancestors().find_map(|path| path.canonicalize().ok());
+    existing.ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
 impl Disk for RealDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
@@ -155,9 +161,12 @@ impl Disk for RealDisk {
         }
     }
 
+    fn check_writable(&self, dir: &Path) -> io::Result<()> {
+        Ok(rustix::fs::access(nearest_existing(dir)?, rustix::fs::Access::WRITE_OK)?)
+    }
+
     fn mount_point(&self, path: &Path) -> Option<PathBuf> {
-        let existing = std::path::absolute(path).ok()?.ancestors().find_map(|path| path.canonicalize().ok())?;
-        existing.ancestors().find(|dir| os::fs::is_mount_point(dir)).map(Path::to_owned)
+        nearest_existing(path).ok()?.ancestors().find(|dir| os::fs::is_mount_point(dir)).map(Path::to_owned)
     }
 
     fn boot_id(&self) -> Option<String> {

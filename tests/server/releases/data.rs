@@ -215,7 +215,11 @@ async fn an_embedded_member_opens_with_all_its_data() {
 #[tokio::test]
 async fn three_members_open_with_all_their_data() {
     for release in RELEASES {
-        Fixture::unpack(release, "cluster").assert_served(&["a", "b", "c"], &[]).await;
+        let fixture = Fixture::unpack(release, "cluster");
+        fixture.assert_served(&["a", "b", "c"], &[]).await;
+        let histories =
+            ["a", "b", "c"].map(|name| fs::read_to_string(fixture.path(name).join("member/history")).unwrap());
+        assert!(histories.iter().all(|file| file.split(' ').nth(1) == histories[0].split(' ').nth(1)), "{histories:?}");
     }
 }
 

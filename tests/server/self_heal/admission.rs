@@ -18,15 +18,18 @@ async fn certificate_admits_neither_another_token_nor_a_removed_member() {
     members[1].start(&cluster, "existing");
     waits_for(&members[1], "only another cluster responds").await;
     members[1].kill();
-    members[1].environment.pop();
+    members[1].environment[1] = ("ETCD_QUOTA_BACKEND_BYTES", "1".into());
     members[1].restart();
     members[1].ready().await;
 
-    // A spare serves clients and passes the probes of a rolling restart.
+    // A spare serves clients and passes the probes of a rolling restart. Its quota stops no write.
     assert!(members[1].client().status(0).await.unwrap().is_learner);
     assert_same(&members, &write_key(&members[1]).await).await;
     let readyz = format!("{}/readyz", members[1].client_url);
     until("the spare is ready", async || members[1].route.http(&readyz, &[], "").await.0 == 200).await;
+
+    until("it is no candidate", async || members[0].log().contains("cannot become a voter until")).await;
+    write_key(&members[0]).await;
 
     let id = id_of(&members[1]).await;
     wipe(&mut members[1]);

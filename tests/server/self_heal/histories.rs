@@ -24,6 +24,22 @@ fn history_of(member: &Member) -> String {
     fs::read_to_string(member.data.join("member/history")).unwrap().split(' ').nth(1).unwrap().to_owned()
 }
 
+fn snapshot(action: &str, file: &Path, flags: &[&str]) -> bool {
+    Command::new(KELSON).args(["snapshot", action]).arg(file).args(flags).output().unwrap().status.success()
+}
+
+async fn save(member: &Member) -> PathBuf {
+    let file = member.data.with_extension("db");
+    until("a snapshot is saved", async || snapshot("save", &file, &["--endpoints", &member.client_url])).await;
+    file
+}
+
+fn restore(member: &Member, cluster: &str, file: &Path) {
+    let data = format!("--data-dir={}", member.data.display());
+    let peer = format!("--initial-advertise-peer-urls={}", member.peer_url);
+    assert!(snapshot("restore", file, &["--name", &member.name, "--initial-cluster", cluster, &data, &peer]));
+}
+
 /// Starts `member`, which must exit without serving or quarantining anything. Returns its log.
 async fn assert_exits(member: &mut Member) -> String {
     member.restart();
@@ -85,16 +101,8 @@ async fn partial_restore_is_detected_after_a_member_has_healed() {
     wipe(&mut members[2]);
     members[2].restart();
     members[2].ready().await;
-    let (cluster, file) = (initial_cluster(&members), root.path().join("backup.db"));
-    let snapshot = |action: &str, flags: &[&str]| {
-        Command::new(KELSON).args(["snapshot", action]).arg(&file).args(flags).output().unwrap().status.success()
-    };
-    until("a snapshot is saved", async || snapshot("save", &["--endpoints", &members[0].client_url])).await;
-    let restore = |member: &Member| {
-        let data = format!("--data-dir={}", member.data.display());
-        let peer = format!("--initial-advertise-peer-urls={}", member.peer_url);
-        assert!(snapshot("restore", &["--name", &member.name, "--initial-cluster", &cluster, &data, &peer]));
-    };
+    let (cluster, file) = (initial_cluster(&members), save(&members[0]).await);
+    let restore = |member: &Member| restore(member, &cluster, &file);
     write_key(&members[2]).await;
 
     members[2].kill();
@@ -147,5 +155,28 @@ async fn force_new_cluster_starts_a_history_once_even_if_the_disk_is_replaced() 
         member.ready().await;
         assert_eq!(history_of(member), forced);
     }
+    assert_same(&members, &keys).await;
+}
+
+#[tokio::test]
+async fn force_new_cluster_starts_a_history_on_a_single_member_but_does_not_split_a_restore() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = healing(root.path(), &["a", "b"]);
+    start_all(&mut members[..1]).await;
+    let (first, keys) = (history_of(&members[0]), write_key(&members[0]).await);
+    members[0].kill();
+    members[0].environment.push(("ETCD_FORCE_NEW_CLUSTER", "true".to_owned()));
+    members[0].restart();
+    members[0].ready().await;
+    assert_ne!(history_of(&members[0]), first);
+
+    let (cluster, file) = (initial_cluster(&members), save(&members[0]).await);
+    wipe(&mut members[0]);
+    members.iter().for_each(|member| restore(member, &cluster, &file));
+    members[0].start(&cluster, "new");
+    until("the flag is ignored", async || members[0].log().contains("left over from before the restore")).await;
+    members[1].start(&cluster, "new");
+    members[0].ready().await;
+    members[1].ready().await;
     assert_same(&members, &keys).await;
 }

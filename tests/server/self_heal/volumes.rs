@@ -47,13 +47,15 @@ async fn member_waits_for_a_missing_volume_until_it_is_back_or_declared_lost() {
     // Now the others have a quorum throughout.
     members[1].kill();
     unmount(&wal);
+    // Left over from an earlier incident.
+    fs::write(wal.join("volume-lost"), "").unwrap();
     members[1].restart();
     waits_for(&members[1], "files are missing").await;
     assert_eq!(wal.read_dir().unwrap().count(), 0);
     run_suggested_command(&members[1]).await;
     members[1].ready().await;
     assert_ne!(id_of(&members[1]).await, ids[0]);
-    assert!(!members[1].data.join("member/lost").exists(), "the declaration is good for one repair");
+    assert!(!members[1].data.join("volume-lost").exists(), "the declaration is good for one repair");
     assert_same(&members, &keys).await;
 
     // That repair has left a quarantine, which encryption does not rewrite.

@@ -47,6 +47,10 @@ impl Quota {
     /// Returns [`state::Error::NoSpace`] if the disk is nearly full, or, after raising the alarm,
     /// if the quota is exceeded.
     pub async fn admit(&self, cost: u64) -> Result<(), Error> {
+        // A spare only forwards the write, and the voters check their own space.
+        if self.node.is_learner() {
+            return Ok(());
+        }
         if cost > 0 && self.node.storage().disk_space.is_low() && !planted(Mutant::FullDiskFatal) {
             return Err(state::Error::NoSpace.into());
         }
