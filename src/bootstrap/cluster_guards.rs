@@ -88,7 +88,7 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     join_all(notices).await;
     let message = history::conflict_message(&own, &others.join(" and "));
     let message = format!("{message}. This moves the data away: {}", commands::set_aside(config));
-    // A supervisor must not restart such a member, which could form a second quorum with its former peers.
+    // A supervisor must not restart such a member, which could form a second quorum.
     Err(if was_forced_out { Error::Removed(format!("{REMOVED}: {message}")) } else { Error::Recovery(message) })
 }
 

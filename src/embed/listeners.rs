@@ -219,7 +219,12 @@ pub(super) fn check_available(config: &Config) -> Result<(), Error> {
         return Err(Error::Initial("initial_cluster names other members, but listen_peer_urls is empty".into()));
     }
     let others = config.listen_peer_urls.iter().chain(&config.listen_metrics_urls);
-    let mut addresses = others.map(|url| with_url_context(url, url.peer_address())).collect::<Result<Vec<_>, _>>()?;
+    let addresses = others.map(|url| with_url_context(url, url.peer_address())).collect::<Result<Vec<_>, _>>()?;
+    check_client_ports(config, addresses)
+}
+
+/// Checks that the client ports can be bound, together with `addresses`.
+pub(super) fn check_client_ports(config: &Config, mut addresses: Vec<Address>) -> Result<(), Error> {
     addresses.extend(client_ports(config)?.into_iter().map(|port| port.address));
     // Port 0 is always available. Binding a Unix socket would replace one that may be in use.
     addresses.retain(|address| matches!(address, Address::Tcp(address) if address.port() != 0));

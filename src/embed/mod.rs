@@ -446,6 +446,8 @@ impl Server {
             tracing::info!("waiting for the promotion to voter before serving clients");
             let promoted = async {
                 autopilot::await_space(&self.node).await;
+                // A new voter that then fails to start could cost the cluster its quorum.
+                listeners::check_client_ports(&config, Vec::new())?;
                 // The leader promotes only a member that has published its name.
                 self.publish(&config).await?;
                 autopilot::await_promotion(&self.node).await;
