@@ -229,7 +229,7 @@ impl Applier {
         let mut results = Vec::with_capacity(commands.len());
         let mut batches = Vec::with_capacity(commands.len());
         for command in commands {
-            let fits_quota = self.quota.allows(&self.state.store, command);
+            let fits_quota = self.quota.allows(&self.state.store, command) || self.is_learner.load(Ordering::Acquire);
             let before = match command.split_caller().1 {
                 Command::Compact(request) => Some((self.state.store.view(), request.revision)),
                 _ => None,
