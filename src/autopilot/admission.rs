@@ -128,7 +128,8 @@ pub(super) fn decide(
         return refuse(format!("the process at {urls} is not the one that asked to join"));
     }
     let (name, becomes_voter) = match claim {
-        // Initial members without `--self-heal` count a spare in their `--initial-cluster` as a voter.
+        // Initial members without `--self-heal` count a spare in their `--initial-cluster` as a
+        // voter.
         Claim::Member(member) if probe.spare && member.role == Role::Voter && member.name.is_empty() => ("", false),
         Claim::Member(member) => (member.name.as_str(), member.role.is_voting()),
         Claim::Replaced(member, _) => (member.name.as_str(), false),

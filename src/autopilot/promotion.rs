@@ -18,8 +18,9 @@ pub fn is_joining(node: &Node) -> bool {
     node.becomes_voter(id) && !node.established_voters().contains(&id)
 }
 
-/// Returns true if `node` is a learner that rejects most requests, as in etcd. A spare forwards them
-/// like a follower, because it may have been a voter that clients and health probes still point at.
+/// Returns true if `node` is a learner that rejects most requests, as in etcd. A spare forwards
+/// them like a follower, because it may have been a voter that clients and health probes still
+/// point at.
 pub fn rejects_clients(node: &Node) -> bool {
     node.is_learner() && {
         let settings = &Local::of(node).settings;

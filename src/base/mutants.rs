@@ -193,7 +193,8 @@ mutants! {
     EarlierRound = "earlier-round",
     /// A self-healing member that lost its data starts under its former ID, and so votes under it.
     OldIdVotes = "old-id-votes",
-    /// Self-healing members without data bootstrap a cluster while an initial member is unreachable.
+    /// Self-healing members without data bootstrap a cluster while an initial member is
+    /// unreachable.
     SecondCluster = "second-cluster",
     /// Members do not compare the histories that their data belongs to.
     HistoryUnchecked = "history-unchecked",

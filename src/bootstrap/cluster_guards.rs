@@ -1,6 +1,6 @@
 //! Startup checks of a member against its cluster's history: the rollback marker
-//! (`raft::guards::rollback`), the history ID (`raft::guards::history`) and the origin of a restored
-//! cluster (`raft::transport::restore_digest`).
+//! (`raft::guards::rollback`), the history ID (`raft::guards::history`) and the origin of a
+//! restored cluster (`raft::transport::restore_digest`).
 
 use std::io;
 use std::path::Path;
@@ -45,8 +45,8 @@ pub fn reject_rolled_back(disk: &dyn Disk, data_dir: &Path) -> Result<(), Error>
     }
 }
 
-/// Returns the lineage in the history file of `data_dir`, if that is intact. Otherwise recovery takes
-/// it from the state.
+/// Returns the lineage in the history file of `data_dir`, if that is intact. Otherwise recovery
+/// takes it from the state.
 pub fn stored_lineage(disk: &dyn Disk, data_dir: &Path) -> Option<Lineage> {
     Lineage::from_file(&fs::read(disk, &data_dir.join(HISTORY_FILE)).ok()?)
 }
@@ -56,7 +56,8 @@ pub fn stored_lineage(disk: &dyn Disk, data_dir: &Path) -> Option<Lineage> {
 /// briefly, and ends at the first response from the member's own history.
 ///
 /// # Errors
-/// [`Error::Recovery`], or [`Error::Removed`] after `--force-new-cluster`. Both name both histories.
+/// [`Error::Recovery`], or [`Error::Removed`] after `--force-new-cluster`. Both name both
+/// histories.
 pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<dyn Dial>) -> Result<(), Error> {
     let Some(own) = config.data_dir.as_ref().and_then(|dir| stored_lineage(disk, dir)) else { return Ok(()) };
     let (own_urls, timeout) = (url_strings(&config.initial_advertise_peer_urls), response_timeout(&**dial));
@@ -110,8 +111,8 @@ async fn recover_lineage(files: &MemberFiles, opened: &MemberStorage) -> Result<
     Ok(lineage)
 }
 
-/// Attaches the member files, the lineage and the cluster's origin to `identity`. Computes the origin
-/// on the first start after a restore.
+/// Attaches the member files, the lineage and the cluster's origin to `identity`. Computes the
+/// origin on the first start after a restore.
 ///
 /// # Errors
 /// Fails on I/O errors.

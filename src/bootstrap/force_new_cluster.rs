@@ -3,8 +3,8 @@
 //!
 //! Forcing two members would create two clusters, so the flag is rejected while another member is
 //! running. Forcing one member twice would remove the members that joined in between, so the flag
-//! takes effect only once, until the member is started without it. A directory that is created under
-//! the flag counts as forced, because it may replace the disk that was.
+//! takes effect only once, until the member is started without it. A directory that is created
+//! under the flag counts as forced, because it may replace the disk that was.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub async fn apply_if_requested(
     let Some(data_dir) = &storage.data_dir else { return Ok(Some(storage)) };
     let forced_by = data_dir.forced_by()?;
     if !config.force_new_cluster {
-        // Another member that was given this volume by mistake says nothing about its owner's flags.
+        // Another member that was given this volume by mistake says nothing about its owner's
+        // flags.
         if forced_by.is_some_and(|name| name == config.name || !config.initial_cluster.contains_key(&name)) {
             data_dir.set_forced_by(None)?;
         }
@@ -124,7 +125,8 @@ async fn ensure_no_peer_is_running(
 }
 
 /// Gives the state a new history ID. Also clears the names of `others`, including those of their
-/// former IDs, because the autopilot would take them for members that an operator wants to stay out.
+/// former IDs, because the autopilot would take them for members that an operator wants to stay
+/// out.
 fn start_history(store: &Store, others: &BTreeMap<u64, MemberInfo>, random: u64) {
     store.apply_with_mode(&history::fork(store, random), ResponseMode::StatusOnly);
     let names: Vec<String> = others.keys().filter_map(|id| Some(store.member(*id)?.name)).collect();
@@ -135,7 +137,8 @@ fn start_history(store: &Store, others: &BTreeMap<u64, MemberInfo>, random: u64)
 }
 
 /// Removes `others` from the membership and records that the flag was applied. Starts a new
-/// history even without others, because the data may be an old copy from before they joined. Blocks.
+/// history even without others, because the data may be an old copy from before they joined.
+/// Blocks.
 fn remove_other_members(
     config: &Config,
     own_id: u64,

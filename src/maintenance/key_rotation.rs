@@ -11,7 +11,8 @@
 //! A crash during rotation therefore needs no special recovery, and the next start resumes the
 //! work. Old keys are durably deleted once no file needs them.
 //!
-//! Quarantines are never rewritten or deleted, so they count as stale until an operator removes them.
+//! Quarantines are never rewritten or deleted, so they count as stale until an operator removes
+//! them.
 
 use std::io;
 use std::path::PathBuf;

@@ -140,7 +140,8 @@ impl DiskSpace {
         self.is_low() || self.is_memory_low.load(Ordering::Acquire)
     }
 
-    /// Returns the monitored directories: the state's and the WAL's, or none for a member in memory.
+    /// Returns the monitored directories: the state's and the WAL's, or none for a member in
+    /// memory.
     pub fn dirs(&self) -> &[PathBuf] {
         &self.dirs
     }

@@ -1,5 +1,5 @@
-//! [`Applicant`]: the rounds in which a member without usable data bootstraps or joins a cluster. Uses
-//! only a `Disk`, a `Dial` and Tokio's time, so the simulation runs it unchanged.
+//! [`Applicant`]: the rounds in which a member without usable data bootstraps or joins a cluster.
+//! Uses only a `Disk`, a `Dial` and Tokio's time, so the simulation runs it unchanged.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -32,8 +32,8 @@ const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 const JOIN_TURN: Duration = Duration::from_secs(10);
 /// Time for which changed directories must stay the same before the member starts over.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Election timeouts for which an applicant listens before it agrees to bootstrap a cluster. A running
-/// cluster calls a missing member at least once per election timeout.
+/// Election timeouts for which an applicant listens before it agrees to bootstrap a cluster. A
+/// running cluster calls a missing member at least once per election timeout.
 const LISTEN_ELECTION_TIMEOUTS: u32 = 3;
 
 /// A member that needs an ID. Its peer port must serve [`Applicant::respond`] while

@@ -15,13 +15,14 @@ use crate::proto::peer::ProbeResponse;
 /// One round of responses, by initial member ID. Unreachable members are absent.
 pub(super) type Round = BTreeMap<u64, ProbeResponse>;
 
-/// Returns true if `response` comes from initial member `id`, which agrees to bootstrap this cluster.
+/// Returns true if `response` comes from initial member `id`, which agrees to bootstrap this
+/// cluster.
 pub(super) fn agrees(config: &Config, id: u64, response: &ProbeResponse) -> bool {
     response.is_empty && response.token != 0 && (response.member_id, response.cluster_id) == (id, config.cluster_id())
 }
 
-/// Returns a new bootstrap record if every initial member agreed, with the same token, in two rounds
-/// that did not overlap.
+/// Returns a new bootstrap record if every initial member agreed, with the same token, in two
+/// rounds that did not overlap.
 pub(super) fn propose(config: &Config, previous: &Round, current: &Round) -> Option<Vec<u64>> {
     let entry = |id: u64| match current.get(&id) {
         Some(response) if agrees(config, id, response) && previous.get(&id) == Some(response) => {

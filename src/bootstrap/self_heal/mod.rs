@@ -39,9 +39,9 @@
 //! # Limits
 //!
 //! A cluster that has grown can outlive the data of all its initial members, which then cannot know
-//! of it. An applicant therefore listens for a while before it agrees to bootstrap, and never agrees
-//! after a running member has called it. If the later members are unreachable too, only an updated
-//! `--initial-cluster` or `--initial-cluster-state=existing` prevents the bootstrap.
+//! of it. An applicant therefore listens for a while before it agrees to bootstrap, and never
+//! agrees after a running member has called it. If the later members are unreachable too, only an
+//! updated `--initial-cluster` or `--initial-cluster-state=existing` prevents the bootstrap.
 //!
 //! An old copy of a directory brings its token back. That is a rollback
 //! (`raft::guards::rollback`).
@@ -83,8 +83,8 @@ pub fn resume(config: &Config, disk: &Arc<dyn Disk>) -> Result<(), Error> {
     }
 }
 
-/// Removes an operator's declaration that a volume is lost. Call this once before a member starts: a
-/// mount can hide the marker until the next incident, so it counts only for the waiting process.
+/// Removes an operator's declaration that a volume is lost. Call this once before a member starts:
+/// a mount can hide the marker until the next incident, so it counts only for the waiting process.
 ///
 /// # Errors
 /// Fails on an I/O error.

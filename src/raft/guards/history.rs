@@ -42,8 +42,8 @@ struct Record {
 }
 
 impl Record {
-    /// Returns the lineage of a member that has applied this record by `index`, and voted in no term
-    /// after `term`.
+    /// Returns the lineage of a member that has applied this record by `index`, and voted in no
+    /// term after `term`.
     fn to_lineage(&self, term: u64, index: u64) -> Lineage {
         // A forced history starts with a snapshot, so all of its data includes the record.
         let (term, index) = if self.parent.is_some() { (0, 1) } else { (term, index) };
@@ -177,7 +177,8 @@ impl Node {
         if proven.is_empty() {
             return None;
         }
-        // Members of one history know different bounds of its commit, and one proof covers them all.
+        // Members of one history know different bounds of its commit, and one proof covers them
+        // all.
         let is_proven = |theirs: Lineage| theirs.id != 0 && proven.contains(&theirs.id);
         others.retain(|peer| peer.has_other_history() || peer.lineage().is_some_and(is_proven));
         let cluster_members = self.applier.cluster_members();

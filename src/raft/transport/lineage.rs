@@ -5,8 +5,8 @@
 //! member/history := "1 " id " " parent " " term " " index " " crc "\n"
 //! ```
 //!
-//! `1` is the format. The next four fields have 16 hexadecimal digits each, and `crc` is the CRC-32C
-//! of the text before its space, in 8 hexadecimal digits.
+//! `1` is the format. The next four fields have 16 hexadecimal digits each, and `crc` is the
+//! CRC-32C of the text before its space, in 8 hexadecimal digits.
 
 use crate::base::mutants::{Mutant, planted};
 
@@ -26,8 +26,8 @@ impl Lineage {
         }
     }
 
-    /// Returns true if this data has no ID, although it reaches past the commit of `known`'s ID. Any
-    /// log that is at least as up to date as that position has the entry (Raft thesis, §3.6.1).
+    /// Returns true if this data has no ID, although it reaches past the commit of `known`'s ID.
+    /// Any log that is at least as up to date as that position has the entry (Raft thesis, §3.6.1).
     fn lacks_record_of(&self, known: &Self) -> bool {
         let reaches_past = self.committed_index >= known.index || (self.term, self.index) >= (known.term, known.index);
         reaches_past && !self.unapplied_ids.contains(&known.id)

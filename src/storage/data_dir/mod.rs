@@ -355,7 +355,8 @@ impl DataDir {
         Ok(name.map_err(io_error("read", &path))?.map(|name| String::from_utf8_lossy(&name).into_owned()))
     }
 
-    /// Durably records the `--name` of the process that applied `--force-new-cluster`, or clears it.
+    /// Durably records the `--name` of the process that applied `--force-new-cluster`, or clears
+    /// it.
     pub fn set_forced_by(&self, name: Option<&str>) -> Result<(), Error> {
         let path = self.paths.member.join(FORCED_NEW_CLUSTER);
         match name {

@@ -29,8 +29,8 @@ impl Volumes<'_> {
         [&self.paths.member, &self.paths.wal].into_iter().filter_map(mount).collect()
     }
 
-    /// Returns the file with which an operator declares a missing volume lost. Its directory exists if
-    /// possible, because one that root creates would lock out the service user.
+    /// Returns the file with which an operator declares a missing volume lost. Its directory exists
+    /// if possible, because one that root creates would lock out the service user.
     pub fn loss_marker(&self) -> PathBuf {
         let existing = self.marker_dirs().find(|dir| self.disk.exists(dir).unwrap_or(false));
         existing.unwrap_or(&self.paths.root).join(DECLARED_LOST)

@@ -67,7 +67,8 @@ async fn volume_that_returns_to_a_second_bootstrap_is_left_unchanged() {
     members[0].client().put("twin", "value").await;
     let twin = history_of(&members[0]);
 
-    // On a busy machine, the check before recovery may time out and leave the case to the handshake.
+    // On a busy machine, the check before recovery may time out and leave the case to the
+    // handshake.
     for self_heal in ["false", "true"] {
         members[2].environment = vec![("KELSON_SELF_HEAL", self_heal.to_owned())];
         let mut has_passed = false;

@@ -136,7 +136,8 @@ impl PeerService {
             let request = request?;
             Ok::<_, Status>((request.encoded_len(), request.into_decoded::<peer::AppendRequest>()?))
         });
-        // End the stream if the sender is removed from the cluster, or turns out to hold another history.
+        // End the stream if the sender is removed from the cluster, or turns out to hold another
+        // history.
         let sender = self.node.peers().get(from);
         let (node, metrics) = (self.node.clone(), self.sender_metrics(envelope.as_ref()));
         let rest = rest.take_while(move |request| {
