@@ -181,6 +181,10 @@ pub struct ConfirmResponse {
     pub origin: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "7")]
     pub lineage: ::core::option::Option<Lineage>,
+    #[prost(bool, tag = "8")]
+    pub has_caller_served: bool,
+    #[prost(bool, tag = "9")]
+    pub is_disk_hung: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lineage {
@@ -196,6 +200,8 @@ pub struct Lineage {
     pub committed_index: u64,
     #[prost(fixed64, repeated, tag = "6")]
     pub unapplied_ids: ::prost::alloc::vec::Vec<u64>,
+    #[prost(bool, tag = "7")]
+    pub is_new: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {
@@ -442,6 +448,8 @@ pub struct ReportResponse {
     pub reachable: ::prost::alloc::vec::Vec<u64>,
     #[prost(bool, tag = "11")]
     pub is_out_of_space: bool,
+    #[prost(bool, tag = "12")]
+    pub is_disk_hung: bool,
 }
 /// Generated client implementations.
 pub mod peer_client {

@@ -111,7 +111,7 @@ pub struct Identity {
     origin: OnceLock<Origin>,
     /// `None` without a data directory.
     files: Option<MemberFiles>,
-    /// `None` without a data directory. Changes at most once, when the history gets its ID.
+    /// `None` without a data directory. Final once the history has its ID.
     lineage: channel::Sender<Option<Lineage>>,
 }
 

@@ -334,11 +334,13 @@ impl Node {
         if request.shown.is_some() {
             self.handshake_received.notify_one();
         }
+        let from = request.envelope.map_or(0, |envelope| envelope.from);
         let handshake = request.shown.map(|_| peer::ConfirmResponse {
             acknowledgements: self.report_acks(),
             lineage: self.lineage(),
+            has_caller_served: self.has_served(from),
             origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
-            ..confirm_secret(self.peers.secret_for(request.envelope.map_or(0, |envelope| envelope.from)), request)
+            ..confirm_secret(self.peers.secret_for(from), request)
         });
         peer::ConfirmResponse { vote: self.latest_vote(), entry_format: ENTRY_FORMAT, ..handshake.unwrap_or_default() }
     }

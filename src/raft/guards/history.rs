@@ -10,6 +10,10 @@
 //! are not. Members exchange their [`Lineage`] in the handshake, and reject every message from
 //! another history. A member exits if that leaves it without a possible quorum.
 //!
+//! A member that starts without data has no ID to compare, and may already be bootstrapping a second
+//! history with others like it. If it has served in a peer's history, that peer rejects it, and it
+//! exits as rolled back (`rollback`).
+//!
 //! A member without a data directory, or of an earlier release, has no lineage and is not checked.
 
 use std::collections::BTreeSet;
@@ -82,7 +86,8 @@ pub fn recover(
         (None, _) => {}
     }
     let committed_index = log.committed().min(log.last()).map_or(0, |id| id.index).max(applied_index);
-    let mut lineage = Lineage { term, index, committed_index, ..Lineage::default() };
+    let is_new = store.members().iter().all(|member| member.name.is_empty());
+    let mut lineage = Lineage { term, index, committed_index, is_new, ..Lineage::default() };
     loop {
         let next = applied.log_id.map_or(0, |id| id.index + 1).max(wal.state().first_index);
         let entries = wal.read(next, u64::MAX, READ_BYTES).map_err(io::Error::other)?;
@@ -93,8 +98,13 @@ pub fn recover(
             let commands = applied.advance_raw(entry)?;
             let records = commands.iter().filter_map(|command| cluster_records::written_by::<Record>(command, KEY));
             lineage.unapplied_ids.extend(records.map(|record| record.id));
+            lineage.is_new &= !commands.iter().any(publishes_name);
         }
     }
+}
+
+fn publishes_name(command: &Command) -> bool {
+    matches!(command.split_caller().1, Command::Publish(member) if !member.name.is_empty())
 }
 
 /// Describes a conflict between this member's history and those of `others`, and the way out.
@@ -112,6 +122,11 @@ impl Node {
     /// Returns this member's lineage, or `None` without a data directory.
     pub fn lineage(&self) -> Option<Lineage> {
         self.identity.lineage.borrow().clone()
+    }
+
+    /// Returns true if member `id` has published its name in this member's history.
+    pub(in crate::raft) fn has_served(&self, id: u64) -> bool {
+        self.store().member(id).is_some_and(|member| !member.name.is_empty())
     }
 
     /// Waits for the history record and stores its ID. Proposes the record while this member leads.
@@ -153,13 +168,14 @@ impl Node {
         self.identity.lineage.send_replace(Some(lineage));
     }
 
-    /// Waits until this member knows its history's ID, unless the leader cannot assign one.
+    /// Waits until this member knows its history's ID, unless the leader cannot assign one. Must
+    /// precede the publication of its name.
     pub async fn await_history(&self) {
         let (mut lineage, mut leadership) = (self.identity.lineage.subscribe(), self.watch_leadership());
         loop {
             let is_pending = lineage.borrow_and_update().as_ref().is_some_and(|lineage| lineage.id == 0);
             if !is_pending || self.leader_peer().is_some_and(|leader| leader.lineage().is_none()) {
-                return;
+                return self.identity.lineage.send_modify(|own| own.iter_mut().for_each(|own| own.is_new = false));
             }
             tokio::select! {
                 biased;

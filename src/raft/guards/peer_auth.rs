@@ -68,9 +68,16 @@ impl Node {
         if sender.has_other_origin() {
             return Err(Rejection::OriginMismatch);
         }
-        // Boxed to keep this rare path out of every message's future.
-        if sender.needs_handshake() && !Box::pin(sender.handshake()).await {
-            return Err(Rejection::Unauthenticated(sender.id));
+        if sender.needs_handshake() {
+            // Read first, because a new member may start to serve right after the handshake.
+            let has_served = self.has_served(sender.id);
+            // Boxed to keep this rare path out of every message's future.
+            if !Box::pin(sender.handshake()).await {
+                return Err(Rejection::Unauthenticated(sender.id));
+            }
+            if has_served && sender.lineage().is_some_and(|theirs| theirs.is_new) {
+                return Err(Rejection::RolledBack);
+            }
         }
         if sender.has_other_history() {
             return Err(Rejection::HistoryMismatch);

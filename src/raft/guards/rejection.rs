@@ -49,7 +49,7 @@ pub enum Rejection {
     /// The sender's data belongs to another history than this member's.
     #[error("the data of the two members belongs to different histories")]
     HistoryMismatch,
-    /// This member, or the sender of a vote request, has lost something that it acknowledged.
+    /// This member, or the sender, has lost something that it acknowledged.
     #[error("a rolled-back member takes no part in Raft")]
     RolledBack,
     /// The message is invalid.

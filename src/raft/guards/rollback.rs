@@ -29,6 +29,7 @@ use crate::persist::raft_types::{Membership, Vote, log_id};
 use crate::proto::peer;
 use crate::raft::Node;
 use crate::raft::transport::Peer;
+use crate::raft::transport::acks::RollbackEvidence;
 
 impl Node {
     /// Returns true if this member is known to be rolled back. [`Node::failed`] resolves soon
@@ -133,10 +134,13 @@ impl Node {
             }
         };
         tokio::join!(marked, self.send_acks(true, |_| true));
+        let explanation = match evidence {
+            RollbackEvidence::Data => "Check --data-dir and its mount. If they are right, its data is lost",
+            _ => "Its data directory is an older copy, or its WAL has lost its tail",
+        };
         self.fail_with(format!(
-            "{cause}. Its data directory is an older copy, or its WAL has lost its tail, so it must not vote. Start \
-             it with --resync-from-peers, or remove it from the cluster (etcdctl member remove {me:x}) and add it \
-             again without data"
+            "{cause}. {explanation}, so it must not vote. Start it with --resync-from-peers, or remove it from the \
+             cluster (etcdctl member remove {me:x}) and add it again without data"
         ));
     }
 

@@ -65,6 +65,8 @@ pub enum RollbackEvidence {
         /// The term of the member's vote.
         term: u64,
     },
+    /// The member has served before, but started without data.
+    Data,
 }
 
 impl std::fmt::Display for RollbackEvidence {
@@ -79,6 +81,7 @@ impl std::fmt::Display for RollbackEvidence {
             Self::Vote { acknowledged, term } => {
                 write!(f, "it took part in term {acknowledged}, but its WAL ends in term {term}")
             }
+            Self::Data => f.write_str("it has already been bootstrapped and has served, but it started without data"),
         }
     }
 }

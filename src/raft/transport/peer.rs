@@ -20,7 +20,7 @@ use crate::persist::raft_types::{LogId, Vote};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::peer::{self, Envelope};
 use crate::raft::Identity;
-use crate::raft::transport::acks::Acks;
+use crate::raft::transport::acks::{Acks, RollbackEvidence};
 use crate::raft::transport::addresses::Addresses;
 use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::commit_notify::ClientActivity;
@@ -236,6 +236,9 @@ impl Peer {
         self.record_lineage(response.lineage.clone());
         if !self.has_other_origin() && !self.has_other_history() {
             self.acks.merge(&response.acknowledgements);
+            if response.has_caller_served && self.identity.lineage.borrow().as_ref().is_some_and(|own| own.is_new) {
+                self.acks.record_own_rollback(RollbackEvidence::Data);
+            }
         } else if has_changed && self.has_other_origin() {
             tracing::error!(
                 member = format!("{:x}", self.id),
