@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 use super::batcher::Delivery;
 use super::error::Error;
 use super::transport::codec;
-use super::{Leadership, Node};
+use super::{Leadership, Node, POLL_INTERVAL};
 use crate::persist::raft_types::{Proposal, TypeConfig, Vote};
 use crate::proto::peer;
 
@@ -135,6 +136,25 @@ impl Node {
             // and the response is not needed.
             drop(unconstrained(self.raft.append_entries(request)).now_or_never());
         }
+    }
+
+    /// Waits until the connected members have applied what this member has, but for at most one
+    /// heartbeat interval. This gives no guarantee, and is too costly for ordinary writes.
+    pub async fn await_peers_applied(&self) {
+        let (index, max_wait) =
+            (self.applier.applied_index(), Duration::from_millis(self.options.heartbeat_interval_ms));
+        let polls = self.peers.all().into_iter().filter(|peer| peer.is_connected()).map(|peer| async move {
+            let request = peer::ReportRequest { envelope: peer.envelope(), has_flags: false };
+            while peer
+                .call_control(peer.response_timeout, &request)
+                .await
+                .is_ok_and(|report| report.applied_index < index)
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+        // A lagging member must not hold up the caller.
+        timeout(max_wait, join_all(polls)).await.ok();
     }
 
     /// Awaits `response`, or returns `None` as soon as `leader` is no longer the leader. This

@@ -18,8 +18,6 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::transport::lazy_replication::StreamTracker;
-use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
@@ -38,8 +36,6 @@ pub struct LogStore {
     wal: Arc<Wal>,
     // Read by several openraft tasks and written by one. Never held across an await.
     cache: Arc<Mutex<Cache>>,
-    /// Records local write latency for lazy replication.
-    timing: Option<Arc<(StreamTracker, Clock)>>,
     #[cfg(feature = "simulation")]
     observer: Option<Arc<dyn super::sim_observer::Observer>>,
 }
@@ -107,16 +103,9 @@ impl LogStore {
         Ok(Self {
             wal,
             cache: Arc::new(Mutex::new(cache)),
-            timing: None,
             #[cfg(feature = "simulation")]
             observer: None,
         })
-    }
-
-    /// Reports the latency of appends to `disk`.
-    #[must_use]
-    pub fn with_latency_tracking(self, disk: StreamTracker, clock: Clock) -> Self {
-        Self { timing: Some(Arc::new((disk, clock))), ..self }
     }
 
     /// Sets an observer that sees every append.
@@ -307,7 +296,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let last = entries.last().map(|last| last.log_id);
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
             let mut cache = self.cache.lock();
             let before = cache.last.replace(last.log_id);
@@ -331,17 +319,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         }
-        let timing = self.timing.clone();
-        if let (Some((disk, clock)), Some(last)) = (timing.as_deref(), last) {
-            disk.on_sent(last, clock.now());
-        }
-        let done = move |result: io::Result<()>| {
-            if let Some((disk, clock)) = timing.as_deref() {
-                disk.on_ack(last, clock.now());
-            }
-            callback.io_completed(result);
-        };
-        self.wal.append(entries, Box::new(done));
+        self.wal.append(entries, Box::new(move |result| callback.io_completed(result)));
         Ok(())
     }
 

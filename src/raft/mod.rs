@@ -305,7 +305,6 @@ impl Node {
         let (identity, metrics) = (parts.identity.clone(), parts.metrics.clone());
         let heartbeat_interval = Duration::from_millis(options.heartbeat_interval_ms);
         let peers = Arc::new(Peers::new(identity, parts.dial, parts.links, metrics, clock.clone(), heartbeat_interval));
-        let log_store = log_store.with_latency_tracking(peers.track_local_disk(), clock.clone());
         if let Some(applied) = applied_state.log_id.filter(|_| applied_state.membership.nodes().nth(1).is_some()) {
             log_store.truncate_conflicting_tail(applied).await.map_err(|error| fatal(&error))?;
         }

@@ -2,14 +2,12 @@
 //!
 //! Entries are pipelined over one stream per follower, with a limit on the bytes in flight (Raft
 //! thesis, §10.2.2). This keeps the link and the follower's disk busy, and a slow follower delays
-//! no other. Followers that the quorum does not need get their entries in batches (see
-//! `transport::lazy_replication`). Heartbeats use the control connection, so that they never queue
-//! behind a megabyte of entries.
+//! no other. Heartbeats use the control connection, so that they never queue behind a megabyte of
+//! entries.
 
 use std::collections::VecDeque;
 use std::future::{Future, pending, poll_fn, ready};
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -26,11 +24,10 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, Sleep};
+use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::{IntervalStream, ReceiverStream};
 use tonic::Code;
 
-use super::transport::lazy_replication::{LAZY_DELAY, StreamTracker};
 use crate::base::blocking::DeferredDrop;
 use crate::base::memory_budget;
 use crate::base::task::{self, Task};
@@ -146,7 +143,6 @@ fn validate_response(
     newest: Option<LogId>,
 ) -> RpcResult<StreamAppendResult<TypeConfig>> {
     peer.check_term(response.higher.as_ref()).map_err(malformed)?;
-    peer.activity.set_has_watchers(response.watched);
     let result = codec::decode_append_response(response).map_err(malformed)?;
     let reported = match &result {
         Ok(matching) => *matching,
@@ -207,11 +203,6 @@ impl InFlight {
         window.total_bytes += bytes;
         window.newest = window.newest.max(codec::last_log_id(request));
         window.committed = window.committed.max(request.committed.map(codec::decode_log_id));
-    }
-
-    /// Returns true if the log has been sent up to `index`.
-    fn has_sent(&self, index: u64) -> bool {
-        self.window.lock().newest.is_some_and(|newest| newest.index >= index)
     }
 
     /// Records the end of the request stream.
@@ -296,39 +287,17 @@ async fn next_heartbeat_ack(
 /// Scheduler yields to wait for the next batch after a commit. This many tasks run in sequence on
 /// this thread between committing one batch and appending the next.
 const PIGGYBACK_YIELDS: u32 = 6;
-/// Maximum delay of a commit notification to a follower on which no client is waiting.
-const COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns the next request to send. openraft announces each commit in an empty request, often just
 /// before the next entries, which carry the commit index too. The empty request is dropped if those
-/// entries arrive in time.
-///
-/// `commit_timer` is reused for the whole stream. A new timer with the earliest deadline would cost
-/// a runtime wakeup per commit.
-async fn next_request<S>(
-    input: &mut S,
-    mut commit_timer: Pin<&mut Sleep>,
-    peer: &Peer,
-) -> Option<AppendEntriesRequest<TypeConfig>>
+/// entries are already queued on this thread. It never waits for a timer.
+async fn next_request<S>(input: &mut S) -> Option<AppendEntriesRequest<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     let mut request = input.next().await?;
-    if request.entries.is_empty() {
-        commit_timer.as_mut().reset(Instant::now() + COMMIT_NOTIFY_DELAY);
-    }
     while request.entries.is_empty() {
-        let next = if peer.activity.needs_commit_index(peer.now()) {
-            next_within_yields(input, PIGGYBACK_YIELDS).await
-        } else {
-            tokio::select! {
-                biased;
-                next = input.next() => next,
-                () = peer.activity.next_read() => None,
-                () = &mut commit_timer => None,
-            }
-        };
-        let Some(next) = next else { break };
+        let Some(next) = next_within_yields(input, PIGGYBACK_YIELDS).await else { break };
         request = next;
     }
     Some(request)
@@ -349,18 +318,6 @@ async fn next_within_yields<T>(input: &mut (impl Stream<Item = T> + Unpin), yiel
     .await
 }
 
-/// Delays the next request to a lazy follower, so that more entries are batched.
-async fn delay_if_lazy(peer: &Peer, tracker: &StreamTracker) {
-    let now = peer.now();
-    if tracker.should_delay(peer.activity.needs_entries(now), now) {
-        tokio::select! {
-            biased;
-            () = peer.activity.next_request() => {}
-            () = tokio::time::sleep(LAZY_DELAY) => {}
-        }
-    }
-}
-
 type AppendResults<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
 
 /// Opens a stream that carries all of `input`.
@@ -372,39 +329,27 @@ where
     let baseline = AckBaseline::capture(&peer, &first.vote);
     // The flag applied to the previous stream.
     peer.needs_snapshot.store(false, Ordering::Relaxed);
-    let (in_flight, tracker) = (Arc::new(InFlight::default()), Arc::new(peer.lazy_replication.track_stream(peer.id)));
+    let in_flight = Arc::new(InFlight::default());
     let requests = {
-        let (peer, in_flight, tracker, log_store) =
-            (peer.clone(), in_flight.clone(), tracker.clone(), log_store.clone());
+        let (peer, in_flight) = (peer.clone(), in_flight.clone());
         let input = stream::once(ready(first)).chain(input).fuse();
-        let commit_timer = Box::pin(tokio::time::sleep(COMMIT_NOTIFY_DELAY));
-        stream::unfold((input, commit_timer, true), move |(mut input, mut commit_timer, is_first)| {
-            let (peer, in_flight, tracker) = (peer.clone(), in_flight.clone(), tracker.clone());
-            let is_caught_up = in_flight.has_sent(log_store.last_index());
+        stream::unfold((input, true), move |(mut input, is_first)| {
+            let (peer, in_flight) = (peer.clone(), in_flight.clone());
             async move {
                 in_flight.await_capacity().await;
-                if is_caught_up {
-                    delay_if_lazy(&peer, &tracker).await;
-                } else {
-                    tracker.mark_catching_up();
-                }
-                let next = next_request(&mut input, commit_timer.as_mut(), &peer).await;
-                let Some(request) = next.filter(|_| peer.is_outbound_open() && !peer.has_other_history()) else {
+                let is_usable = || peer.is_outbound_open() && !peer.has_other_history();
+                let Some(request) = next_request(&mut input).await.filter(|_| is_usable()) else {
                     in_flight.close();
-                    tracker.mark_catching_up();
                     return None;
                 };
                 let request = codec::encode_append(peer.envelope().filter(|_| is_first), request);
                 in_flight.on_sent(&request);
-                if let Some(last) = codec::last_log_id(&request).filter(|_| !request.entries.is_empty()) {
-                    tracker.on_sent(last, peer.now());
-                }
-                Some((request, (input, commit_timer, false)))
+                Some((request, (input, false)))
             }
         })
     };
     let responses = peer.append(APPEND_TIMEOUT, requests).await.map_err(to_rpc_error)?;
-    let progress = FollowerProgress { responses, peer, in_flight, tracker, log_store, baseline, reported_at: None };
+    let progress = FollowerProgress { responses, peer, in_flight, log_store, baseline, reported_at: None };
     let results = stream::unfold(Some(progress), |progress| async {
         let mut progress = progress?;
         let result = progress.next().await?;
@@ -419,7 +364,6 @@ struct FollowerProgress {
     responses: ResponseStream<peer::AppendResponse>,
     peer: Arc<Peer>,
     in_flight: Arc<InFlight>,
-    tracker: Arc<StreamTracker>,
     log_store: LogStore,
     baseline: AckBaseline,
     /// Time of the last report to Raft.
@@ -438,7 +382,6 @@ impl FollowerProgress {
             let result = result.and_then(|result| self.baseline.check(&self.peer, result));
             let Ok(Ok(matching)) = result else { return Some(result) };
             let (now, committed) = (self.peer.now(), self.log_store.committed());
-            self.tracker.on_ack(matching, now);
             let is_report_due =
                 self.reported_at.is_none_or(|reported_at| now.saturating_sub(reported_at) >= PROGRESS_REPORT_INTERVAL);
             if is_report_due || matching > committed || !self.in_flight.expects_more(committed) {

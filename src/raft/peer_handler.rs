@@ -16,7 +16,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::Error;
 use super::membership::{self, from_wire};
 use super::transport::codec::{self, Malformed};
-use super::transport::commit_notify::ClientActivity;
 use super::{Leadership, Node};
 use crate::base::blocking::DeferredDrop;
 use crate::base::mutants::{Mutant, planted};
@@ -101,8 +100,7 @@ impl Node {
                     ack_sender.try_send(last.log_id).ok();
                 }
             });
-            let early =
-                ReceiverStream::new(ack_receiver).map(|last| Ok(codec::encode_append_response(Ok(Some(last)), false)));
+            let early = ReceiverStream::new(ack_receiver).map(|last| Ok(codec::encode_append_response(Ok(Some(last)))));
             let late = self.stream_append(Box::pin(requests)).filter(|_| std::future::ready(false));
             return futures_util::stream::select(early, late).boxed();
         }
@@ -113,8 +111,7 @@ impl Node {
         &self,
         requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
     ) -> BoxStream<'static, Result<peer::AppendResponse, Error>> {
-        let (contact_ms, clock, hub) =
-            (self.leader_contact_ms.clone(), self.meter().clock.clone(), self.applier.hub.clone());
+        let (contact_ms, clock) = (self.leader_contact_ms.clone(), self.meter().clock.clone());
         let raft = self.raft.clone();
         // The stream's type borrows the Raft handle, although the stream itself does not.
         let results = futures_util::stream::once(async move { raft.stream_append(requests).boxed() }).flatten();
@@ -123,7 +120,7 @@ impl Node {
                 if result.is_ok() {
                     contact_ms.store(clock.now().as_millis() as u64 + 1, Ordering::Release);
                 }
-                Ok(codec::encode_append_response(result, hub.watchers() > 0))
+                Ok(codec::encode_append_response(result))
             }
             Err(error) => Err(Error::Fatal(error.to_string())),
         });
@@ -159,7 +156,7 @@ impl Node {
         if result.is_ok() {
             self.record_leader_contact();
         }
-        Ok(codec::encode_append_response(result, self.applier.hub.watchers() > 0))
+        Ok(codec::encode_append_response(result))
     }
 
     /// Returns true if Raft follows the leader with `vote`, and that leader's log is durable up to
@@ -345,13 +342,6 @@ impl Node {
         peer::ConfirmResponse { vote: self.latest_vote(), entry_format: ENTRY_FORMAT, ..handshake.unwrap_or_default() }
     }
 
-    /// Records client activity on follower `id`.
-    fn record_client_activity(&self, id: u64, record: impl FnOnce(&ClientActivity, Duration)) {
-        if let Some(peer) = self.peers.get(id) {
-            record(&peer.activity, peer.now());
-        }
-    }
-
     /// Handles a follower's ReadIndex request.
     ///
     /// # Errors
@@ -361,7 +351,6 @@ impl Node {
             return Err(Error::NotLeader);
         }
         let from = request.envelope.map_or(0, |envelope| envelope.from);
-        self.record_client_activity(from, ClientActivity::record_read);
         if let Some(index) = self.index_confirmed_by(from, request.vote).await {
             return Ok(peer::ReadIndexResponse { index });
         }
@@ -375,7 +364,6 @@ impl Node {
     /// # Errors
     /// Fails if the batch is malformed or its outcome is unknown.
     pub async fn handle_propose(&self, request: peer::ProposeRequest) -> Result<peer::ProposeResponse, RequestError> {
-        self.record_client_activity(request.envelope.map_or(0, |envelope| envelope.from), ClientActivity::record_write);
         let proposal = Proposal::from_bytes(request.proposal)
             .ok_or_else(|| Malformed("a proposal without its header".to_owned()))?;
         let (_, _, batch) = proposal.parts();

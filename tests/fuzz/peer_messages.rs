@@ -262,7 +262,7 @@ async fn send(
         }
         Kind::Appended => {
             let answer = codec::decode_append_response(decode(message)?).map_err(|error| error.to_string())?;
-            assert_eq!(codec::decode_append_response(codec::encode_append_response(answer.clone(), true)), Ok(answer));
+            assert_eq!(codec::decode_append_response(codec::encode_append_response(answer.clone())), Ok(answer));
             Ok(())
         }
         Kind::Voted => {

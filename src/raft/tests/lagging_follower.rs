@@ -2,13 +2,11 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::network::{RPCOption, RaftNetworkFactory as _, RaftNetworkV2 as _};
-use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use prost::Message;
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::raft::network;
-use crate::raft::transport::lazy_replication;
 
 /// Returns a client for the peer at `url`, and a snapshot in `dir` to send to it.
 async fn client_and_snapshot(url: String, dir: &Path) -> (network::RaftClient, snapshot::Snapshot) {
@@ -103,38 +101,6 @@ fn status(code: &'static str) -> http::HeaderMap {
     http::HeaderMap::from_iter([(name, http::HeaderValue::from_static(code))])
 }
 
-/// A leader with a stalled disk must not delay entries to a faster follower.
-#[tokio::test]
-async fn lazy_replication_tracks_pending_local_writes() {
-    const SECOND: i64 = 1_000_000_000;
-    let ((wal, recovered), clock) = (open_wal(Arc::new(SimDisk::new())), Clock::system());
-    let policy = Arc::<lazy_replication::LazyReplication>::default();
-    policy.set_membership(&raft_types::Membership::new_with_defaults(vec![[1].into()], []));
-    let mut log_store = LogStore::new(wal.clone(), &recovered)
-        .unwrap()
-        .with_latency_tracking(policy.track_local_disk(1), clock.clone());
-    let (other, first) = (policy.track_stream(2), raft_types::log_id(1, 0));
-    other.on_sent(first, clock.now());
-    clock.skew(1000 * SECOND);
-    other.on_ack(Some(first), clock.now());
-    assert!(other.should_delay(false, clock.now()));
-
-    let (unblock, unblocked) = std::sync::mpsc::sync_channel::<()>(0);
-    let block_wal = move |_| {
-        unblocked.recv().ok();
-    };
-    wal.save_vote(Bytes::new(), Box::new(block_wal));
-    let entry = raft_types::Entry { log_id: first, payload: openraft::EntryPayload::Blank };
-    log_store.append([entry], IOFlushed::noop()).await.unwrap();
-    clock.skew(5000 * SECOND);
-    assert!(!other.should_delay(false, clock.now()), "the WAL thread is blocked");
-    clock.skew(-5000 * SECOND);
-    drop(unblock);
-    log_store::save_self_vote(&wal, 1, 1).unwrap();
-    clock.skew(5000 * SECOND);
-    assert!(other.should_delay(false, clock.now()), "the entry is written");
-}
-
 /// The last index that the slow peer acknowledges.
 const ACKED_INDEX_MAX: u64 = 20;
 
@@ -181,7 +147,7 @@ async fn serve_append(mut requests: h2::RecvStream, mut responses: h2::SendStrea
             {
                 acked = acked.max(Some(raft_types::log_id(last.leader_id.term, last.index - lag)));
             }
-            let response = codec::encode_append_response(Ok(acked), false);
+            let response = codec::encode_append_response(Ok(acked));
             let mut framed = BytesMut::new();
             framed.put_u8(0);
             framed.put_u32(response.encoded_len() as u32);

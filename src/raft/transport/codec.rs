@@ -119,8 +119,8 @@ pub fn payload_bytes(request: &peer::AppendRequest) -> usize {
 }
 
 /// Encodes an AppendEntries response. `watched` is true if this member has watchers.
-pub fn encode_append_response(result: StreamAppendResult<TypeConfig>, watched: bool) -> peer::AppendResponse {
-    let response = peer::AppendResponse { watched, ..Default::default() };
+pub fn encode_append_response(result: StreamAppendResult<TypeConfig>) -> peer::AppendResponse {
+    let response = peer::AppendResponse { watched: true, ..Default::default() };
     match result {
         Ok(matching) => peer::AppendResponse { matching: matching.map(encode_log_id), ..response },
         Err(StreamAppendError::Conflict(at)) => peer::AppendResponse { conflict: Some(encode_log_id(at)), ..response },
@@ -249,7 +249,7 @@ mod tests {
             Err(StreamAppendError::Conflict(log_id(1, 4))),
             Err(StreamAppendError::HigherVote(Vote::new(9, 3))),
         ] {
-            assert_eq!(decode_append_response(encode_append_response(result.clone(), true)), Ok(result));
+            assert_eq!(decode_append_response(encode_append_response(result.clone())), Ok(result));
         }
     }
 }

@@ -13,11 +13,9 @@
 pub mod acks;
 pub mod addresses;
 pub mod codec;
-pub mod commit_notify;
 pub mod conn_stats;
 pub mod connection;
 pub mod dial;
-pub mod lazy_replication;
 pub mod lineage;
 mod peer;
 pub mod restore_digest;
@@ -39,7 +37,6 @@ use crate::metrics::Metrics;
 use crate::persist::raft_types::{MemberInfo, Membership};
 use crate::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
 use acks::Acks;
-use lazy_replication::{LazyReplication, StreamTracker};
 
 pub use conn_stats::Io;
 pub use connection::{CallError, MESSAGE_BYTES_MAX};
@@ -101,7 +98,6 @@ pub struct Peers {
     removal_confirmed: AtomicBool,
     /// Signalled when a peer is added.
     peer_added: channel::Sender<()>,
-    lazy_replication: Arc<LazyReplication>,
     acks: Arc<Acks>,
     // Written on membership changes and read once per call.
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
@@ -127,7 +123,6 @@ impl Peers {
             secrets: RandomState::new(),
             removal_confirmed: AtomicBool::new(false),
             peer_added: channel::Sender::new(()),
-            lazy_replication: Arc::default(),
             acks: Arc::default(),
             peers: RwLock::default(),
         }
@@ -141,12 +136,6 @@ impl Peers {
     /// Returns the dialer for peer connections.
     pub fn dial(&self) -> Arc<dyn Dial> {
         self.dial.clone()
-    }
-
-    /// Registers the local disk with lazy replication, which compares its latency with the
-    /// followers'.
-    pub fn track_local_disk(&self) -> StreamTracker {
-        self.lazy_replication.track_local_disk(self.identity.member_id)
     }
 
     /// Returns the secret that this process sends to member `id` only. Never 0.
@@ -313,7 +302,6 @@ impl Peers {
     /// URL changes.
     pub fn update(&self, membership: &Membership, is_removed: impl Fn(u64) -> bool) {
         let me = self.identity.member_id;
-        self.lazy_replication.set_membership(membership);
         for (&id, info) in membership.nodes().filter(|(id, _)| **id != me) {
             self.get_or_add(id, info);
         }

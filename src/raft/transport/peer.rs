@@ -23,11 +23,9 @@ use crate::raft::Identity;
 use crate::raft::transport::acks::{Acks, RollbackEvidence};
 use crate::raft::transport::addresses::Addresses;
 use crate::raft::transport::codec::Malformed;
-use crate::raft::transport::commit_notify::ClientActivity;
 use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
-use crate::raft::transport::lazy_replication::LazyReplication;
 use crate::raft::transport::lineage::Lineage;
 use crate::raft::transport::restore_digest::Origin;
 
@@ -86,10 +84,6 @@ pub struct Peer {
     stats: Arc<ConnStats>,
     /// Clock time of the last response, in milliseconds plus one. 0 means never.
     last_response_ms: AtomicU64,
-    /// Client activity on the peer, which decides how eagerly it gets the commit index.
-    pub activity: ClientActivity,
-    /// Decides whether the peer gets entries immediately. Shared by all peers.
-    pub lazy_replication: Arc<LazyReplication>,
     /// The last successful heartbeat: the leader's vote and the peer's matching log ID.
     pub heartbeat_ack: channel::Sender<Option<(Vote, Option<LogId>)>>,
     /// Set when the log is no longer retained for the peer, so that it must get a snapshot.
@@ -136,8 +130,6 @@ impl Peer {
             links: peers.links.clone(),
             clock: peers.clock.clone(),
             last_response_ms: AtomicU64::new(0),
-            activity: ClientActivity::default(),
-            lazy_replication: peers.lazy_replication.clone(),
             heartbeat_ack: channel::Sender::new(None),
             needs_snapshot: AtomicBool::new(false),
             acks: peers.acks.clone(),

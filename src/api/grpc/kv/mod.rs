@@ -289,6 +289,8 @@ impl Kv {
         self.access.require_root(credentials).await?;
         let ApplyResult { revision, response } = self.node.propose(Command::Compact(request)).await?;
         response?;
+        // A client's next watch may go to any member, and expects the revision to be gone there.
+        self.node.await_peers_applied().await;
         if request.physical {
             self.node.compaction_done(request.revision).await?;
         }
