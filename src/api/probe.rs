@@ -200,6 +200,10 @@ impl Probe for NodeProbe {
 
     fn linearizable_read(&self) -> CheckFuture<'_> {
         Box::pin(async {
+            // Reads need no disk, and would succeed.
+            if let Some(hang) = self.node.hang() {
+                return Err(hang.to_string());
+            }
             self.node.read_barrier().await.map_err(|error| format!("etcdserver: {error}"))?;
             if crate::autopilot::is_joining(&self.node) {
                 return Err("this member is not a voter yet".to_owned());

@@ -100,7 +100,10 @@ async fn poll(node: &Node, id: u64) -> Sample {
     let Some(peer) = node.peers().get(id) else { return Sample::Unreachable };
     let request = ReportRequest { envelope: peer.envelope(), has_flags: Local::of(node).settings.has_flags() };
     match peer.call_control(peer.response_timeout * 2, &request).await {
-        Ok(report) => Sample::Report(report),
+        Ok(report) => {
+            peer.set_disk_hung(report.is_disk_hung);
+            Sample::Report(report)
+        }
         Err(error) if is_unimplemented(&error) => Sample::Unimplemented,
         Err(_) if local::has_responded(node, id, node.election_timeout()) => Sample::Busy,
         Err(_) => Sample::Unreachable,
@@ -180,5 +183,5 @@ async fn send_contacts(node: &Node, view: &View) {
     let timeout = response_timeout(&*dial);
     let calls: Vec<_> = missing.into_iter().map(|urls| call_once(dial.clone(), urls, &request, timeout)).collect();
     // Failures are expected, and the next round repeats the calls.
-    join_all(calls).await;
+    tokio::time::timeout(first_response_timeout(&*dial), join_all(calls)).await.ok();
 }

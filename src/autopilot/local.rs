@@ -151,6 +151,7 @@ pub(super) fn report(node: &Node) -> ReportResponse {
         reachable: observed.health.iter().filter(|(_, health)| health.is_reachable).map(|(id, _)| *id).collect(),
         is_out_of_space: node.would_raise_nospace(),
         applied_index,
+        is_disk_hung: node.is_disk_hung(node.status().member_id),
         fsync_micros: observed.fsync_micros,
         is_low_on_space: observed.is_low_on_space,
         is_cooling_down: is_recent(node, observed.disk_transfer_at, DISK_COOLDOWN),
@@ -164,13 +165,16 @@ pub(super) fn view(node: &Node) -> View {
     let mut polled = Local::of(node).observations.lock().health.clone();
     let members = node.members().into_iter().map(|member| {
         let id = member.id;
-        let health = polled.remove(&id).unwrap_or_else(|| {
+        let mut health = polled.remove(&id).unwrap_or_else(|| {
             if id == status.member_id {
                 Health { is_reachable: true, report: report(node), ..Health::default() }
             } else {
                 Health { is_reachable: has_responded(node, id, SILENCE_MAX), ..Health::default() }
             }
         });
+        // Probes carry this too, so it is known without polling.
+        health.report.is_disk_hung = node.is_disk_hung(id);
+        health.is_ready &= !health.report.is_disk_hung;
         let role = if voters.contains(&id) {
             Role::Voter
         } else if !member.is_learner {

@@ -8,7 +8,7 @@ use super::view::{Member, Role, View};
 pub struct Status {
     /// True if some member has an autopilot flag.
     pub is_enabled: bool,
-    /// True if a majority of the voters is reachable.
+    /// True if a majority of the voters is reachable and has working disks.
     pub has_quorum: bool,
     /// The number of further voters that can fail without a loss of quorum.
     pub failure_tolerance: usize,
@@ -56,7 +56,12 @@ pub(super) fn summarize(view: &View, is_enabled: bool) -> Status {
         has_quorum: view.failure_tolerance().is_some(),
         failure_tolerance: view.failure_tolerance().unwrap_or(0),
         members: members.collect(),
-        waiting_for: view.members.iter().filter_map(history_notice).chain(repairs).collect(),
+        waiting_for: view
+            .members
+            .iter()
+            .filter_map(|member| history_notice(member).or_else(|| hang_notice(member)))
+            .chain(repairs)
+            .collect(),
         awaiting_upgrade: outdated.map(|member| upgrade_notice(view, member)).collect(),
     }
 }
@@ -68,6 +73,12 @@ fn history_notice(member: &Member) -> Option<String> {
          that is the data to keep, stop this cluster. Otherwise run mv member member.old in its data directory, empty \
          its --wal-dir if it has one, and start it with --self-heal"
     ))
+}
+
+fn hang_notice(member: &Member) -> Option<String> {
+    member
+        .is_disk_hung()
+        .then(|| format!("the disk of member {member} is hung or full; repair it, or stop that member"))
 }
 
 fn upgrade_notice(view: &View, member: &Member) -> String {

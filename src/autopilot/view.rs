@@ -89,6 +89,10 @@ impl Member {
         reachable.is_empty() || reachable.contains(&other.id)
     }
 
+    pub fn is_disk_hung(&self) -> bool {
+        self.health.is_reachable && self.health.report.is_disk_hung
+    }
+
     pub fn has_any_url(&self, urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| urls.contains(url))
     }
@@ -126,8 +130,8 @@ impl View {
 
     /// Returns the number of further voters that can fail, or `None` without a quorum.
     pub fn failure_tolerance(&self) -> Option<usize> {
-        let reachable = self.with_role(Role::Voter).filter(|voter| voter.health.is_reachable).count();
-        reachable.checked_sub(self.with_role(Role::Voter).count() / 2 + 1)
+        let working = self.with_role(Role::Voter).filter(|voter| voter.health.is_reachable && !voter.is_disk_hung());
+        working.count().checked_sub(self.with_role(Role::Voter).count() / 2 + 1)
     }
 
     /// Returns the most cautious `--replace-dead-after` that a member has set, so that the result

@@ -63,11 +63,12 @@ pub async fn reject_other_history(config: &Config, disk: &dyn Disk, dial: &Arc<d
     let (own_urls, timeout) = (url_strings(&config.initial_advertise_peer_urls), response_timeout(&**dial));
     let mut requests = FuturesUnordered::new();
     for urls in other_peer_urls(config).map(url_strings) {
-        requests.push(async move { (fetch_members(dial.clone(), urls.clone(), false, timeout).await, urls) });
+        let list = tokio::time::timeout(timeout, fetch_members(dial.clone(), urls.clone(), false, timeout));
+        requests.push(async move { (list.await, urls) });
     }
     let (mut others, mut notices, mut was_forced_out) = (Vec::new(), Vec::new(), false);
     while let Some((list, urls)) = requests.next().await {
-        let Ok(list) = list else { continue };
+        let Ok(Ok(list)) = list else { continue };
         let theirs = list.lineage.unwrap_or_default();
         if theirs.id == own.id {
             return Ok(());

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::base::dns;
+use crate::base::host_lookup;
 use crate::bootstrap::Error;
 use crate::config::endpoint::Target;
 use crate::config::{Config, Discovery, Url, ids};
@@ -60,7 +60,10 @@ type Members = BTreeMap<String, Vec<Url>>;
 async fn discover_by_srv(config: &Config) -> Result<Members, String> {
     let mut local_addresses = BTreeMap::new();
     for url in &config.initial_advertise_peer_urls {
-        for address in resolve(url.host(), url.port().unwrap_or(0)).await.map_err(|error| format!("{url}: {error}"))? {
+        for address in host_lookup::for_dialing(url.host(), url.port().unwrap_or(0))
+            .await
+            .map_err(|error| format!("{url}: {error}"))?
+        {
             local_addresses.insert(address, url);
         }
     }
@@ -77,7 +80,7 @@ async fn discover_by_srv(config: &Config) -> Result<Members, String> {
         };
         for dns::Srv { target, port, .. } in records {
             let text = format!("{scheme}://{target}:{port}");
-            let addresses = match resolve(&target, port).await {
+            let addresses = match host_lookup::for_dialing(&target, port).await {
                 Ok(addresses) => addresses,
                 Err(error) => {
                     errors.push(format!("{text}: {error}"));
@@ -101,10 +104,6 @@ async fn discover_by_srv(config: &Config) -> Result<Members, String> {
         }
     }
     if members.is_empty() { Err(errors.join("; ")) } else { Ok(members) }
-}
-
-async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    Ok(tokio::net::lookup_host((host, port)).await?.collect())
 }
 
 /// Registers this member with the discovery service and waits until all members have registered.

@@ -1,7 +1,6 @@
 //! `--initial-cluster`: its syntax, and the check that it agrees with the advertised peer URLs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::ToSocketAddrs;
 
 use super::list::{parse_urls, split_list};
 use super::{ClusterState, Config, Url};
@@ -71,7 +70,9 @@ impl Config {
 
 fn share_address(left: &Url, right: &Url) -> bool {
     // A failed lookup leaves the mismatch in place, and that is reported.
-    let resolve = |url: &Url| Some((url.host(), url.port()?).to_socket_addrs().ok()?.collect::<BTreeSet<_>>());
+    let resolve = |url: &Url| {
+        url.port().and_then(|_| crate::base::host_lookup::resolve_blocking(url.host()).ok()).map(BTreeSet::from_iter)
+    };
     left == right
         || (left.scheme(), left.port()) == (right.scheme(), right.port())
             && resolve(left).zip(resolve(right)).is_some_and(|(left, right)| !left.is_disjoint(&right))

@@ -26,9 +26,11 @@ use crate::tls::{Acceptor, Transports};
 
 /// Maximum concurrent streams per peer connection. Every peer call is a stream.
 const PEER_STREAMS_MAX: u32 = 1 << 16;
-/// Idle time before a peer connection is pinged, and the time allowed for the reply.
+/// Idle time before a peer connection is pinged.
 const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reply may queue behind a full stream window, which takes 84 s at 50 kB/s. This only frees
+/// the socket: the dialing side detects failures.
+const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A group of listeners that close together: either the client ports or the peer ports.
 #[derive(Default)]

@@ -109,7 +109,7 @@ impl PeerDial {
 impl Dial for PeerDial {
     fn dial<'a>(&'a self, url: &'a Url) -> transport::DialFuture<'a> {
         Box::pin(async move {
-            let stream = transport::connect_from(self.source, url).await?;
+            let stream = transport::connect_from(self.source, url, transport::connect_timeout(self)).await?;
             if !url.is_tls() {
                 return Ok(stream);
             }

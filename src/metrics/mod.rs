@@ -171,6 +171,7 @@ pub struct Disk {
     pub scrubbed_bytes: IntCounter,
     pub scrub_corruptions: IntCounter,
     pub checkpoint_failures: IntGauge,
+    pub hung: IntGauge,
     pub outdated_bytes: IntGauge,
     pub wal_bytes: IntGauge,
     pub snapshot_bytes: IntGauge,
@@ -547,6 +548,7 @@ impl Disk {
             ),
             checkpoint_failures: registrar
                 .gauge("kelson_checkpoint_failures_total", "Failed attempts to update the checkpoint."),
+            hung: registrar.gauge("kelson_disk_hung", "1 while a write to the WAL or the checkpoint is overdue."),
         }
     }
 }

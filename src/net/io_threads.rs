@@ -121,6 +121,7 @@ impl RuntimeThread {
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = member_scope::spawn_thread(name, move || {
             runtime.block_on(async {
+                task::spawn(crate::base::blocking::keep_pool_thread());
                 // Stop on the signal, or when the sender is dropped.
                 drop(stopped.await);
             });

@@ -132,6 +132,14 @@ pub struct TrafficCounters {
     pub per_connection: Option<Arc<ConnCounters>>,
 }
 
+impl TrafficCounters {
+    /// Returns counters for one connection, which are not exported as metrics.
+    pub fn unregistered() -> Self {
+        let counter = || IntCounter::new("bytes", "Bytes.").expect("the name is valid");
+        Self { received: counter(), sent: counter(), per_connection: None }
+    }
+}
+
 /// A socket whose bytes are counted.
 struct CountingSocket<S> {
     socket: S,

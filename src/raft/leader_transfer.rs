@@ -131,9 +131,12 @@ impl Node {
         self.raft.runtime_config().elect(false);
     }
 
-    /// Returns true if member `id` is connected and has responded recently.
-    fn is_active(&self, id: u64) -> bool {
-        self.time_since_response(id).is_some_and(|elapsed| elapsed < HEALTH_INTERVAL.min(self.election_timeout() * 5))
+    /// Returns true if member `id` is connected, has responded recently and has a working disk.
+    pub(super) fn is_active(&self, id: u64) -> bool {
+        !self.is_disk_hung(id)
+            && self
+                .time_since_response(id)
+                .is_some_and(|elapsed| elapsed < HEALTH_INTERVAL.min(self.election_timeout() * 5))
     }
 
     /// Returns the time since member `id` last responded, or `None` if it is not connected.

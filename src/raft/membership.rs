@@ -544,7 +544,9 @@ impl Node {
             return Err(Error::NotEnoughStarted);
         }
         // A member that is down is not part of the active quorum, so removing it is safe.
-        if id != self.identity.member_id && self.peers.get(id).is_none_or(|peer| peer.connected_for().is_none()) {
+        let is_down =
+            id != self.identity.member_id && self.peers.get(id).is_none_or(|peer| peer.connected_for().is_none());
+        if is_down || self.is_disk_hung(id) {
             return Ok(());
         }
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
@@ -585,15 +587,15 @@ impl Node {
         self.count_connected(&voters) == voters.len()
     }
 
-    /// Counts the `members` that have been connected long enough to be healthy. This member always
-    /// counts.
+    /// Counts the `members` that have been connected long enough to be healthy, and have a working
+    /// disk. This member is always connected.
     fn count_connected(&self, members: &[&pb::Member]) -> usize {
         let min_duration = HEALTH_INTERVAL.min(self.election_timeout() * 5);
         let is_connected = |id: u64| {
             id == self.identity.member_id
                 || self.peers.get(id).and_then(|peer| peer.connected_for()).is_some_and(|time| time > min_duration)
         };
-        members.iter().filter(|member| is_connected(member.id)).count()
+        members.iter().filter(|member| is_connected(member.id) && !self.is_disk_hung(member.id)).count()
     }
 
     /// Returns the voter IDs of the applied membership.

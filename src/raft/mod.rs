@@ -11,6 +11,7 @@ pub mod error;
 pub mod force_new_cluster;
 mod forward;
 pub mod guards;
+mod hang_monitor;
 mod initialize;
 mod leader_check;
 mod leader_transfer;
@@ -75,6 +76,7 @@ use transport::{Dial, Links, Peers, codec};
 
 pub use applier::LeaseObserver;
 pub use error::Error;
+pub use hang_monitor::Hang;
 pub use leadership::Leadership;
 pub use options::Options;
 
@@ -280,6 +282,7 @@ pub struct Node {
     exit_reason: channel::Sender<Option<String>>,
     /// Clock time at which this member last took part in a leadership transfer.
     transfer_seen_at: parking_lot::Mutex<Option<Duration>>,
+    hang: channel::Sender<Option<Hang>>,
     /// The state of `autopilot`, whose type belongs to a higher layer.
     pub(crate) autopilot: OnceLock<Box<dyn Any + Send + Sync>>,
     tasks: parking_lot::Mutex<Vec<Task<()>>>,
@@ -331,7 +334,7 @@ impl Node {
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
         let state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.checkpoint.clone())
             .with_history_limit(options.history_bytes);
-        let network = Network(peers.clone(), log_store.clone());
+        let network = Network(peers.clone(), log_store.clone(), batcher.clone());
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
             .await
             .map_err(|error| fatal(&error))?;
@@ -371,6 +374,7 @@ impl Node {
             handshakes_done: channel::Sender::new(false),
             exit_reason: channel::channel(None).0,
             transfer_seen_at: parking_lot::Mutex::new(None),
+            hang: channel::Sender::new(None),
             autopilot: OnceLock::new(),
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
@@ -408,6 +412,8 @@ impl Node {
         self.spawn(self.clone().run_backoff_resets());
         self.spawn(self.clone().run_ack_reports());
         self.spawn(self.clone().run_rollbacks());
+        self.spawn(self.clone().run_hang_monitor());
+        self.spawn(self.clone().run_hang_transfers());
     }
 
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and

@@ -34,25 +34,30 @@ use crate::base::task::{self, Task};
 use crate::persist::raft_types::{LogId, MemberInfo, TypeConfig, Vote};
 use crate::persist::snapshot::SnapshotFile;
 use crate::proto::peer;
+use crate::raft::batcher::Batcher;
 use crate::raft::log_store::LogStore;
 use crate::raft::transport::codec::{self, Malformed};
 use crate::raft::transport::connection::ResponseStream;
+use crate::raft::transport::connection::progress::unless_stalled;
 use crate::raft::transport::{CallError, Peer, Peers};
 use crate::storage::fs::File;
 
 /// Maximum unacknowledged requests per follower. Several members may each have a full window of
 /// batches in flight, and a batch can take one request for its entry and one for its commit.
 const IN_FLIGHT_REQUESTS_MAX: usize = 512;
-/// A follower with requests in flight is considered unreachable after this long without a response.
+/// A follower with requests in flight is considered unreachable after this long without a response
+/// or a progress report.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Time that a receiver waits for one chunk, which allows for 4 kB/s.
+pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum snapshot chunks read ahead of the network.
 const QUEUED_CHUNKS_MAX: usize = 4;
 /// Snapshot rate limit, which leaves disk and network bandwidth for writes.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 512 << 20;
-/// Slowest transfer rate that the snapshot timeout allows for. A dead member is detected long
-/// before that timeout.
+/// Slowest installation that the snapshot timeout allows for. A dead member is detected long before
+/// that timeout, and progress reports restart it.
 const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// Time allowed for a snapshot and its installation, in addition to the transfer time.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -63,19 +68,19 @@ const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(10);
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
 /// Creates a [`RaftClient`] for each peer. The clients read the vote, the last index and the commit
-/// position from the log store.
-pub struct Network(pub Arc<Peers>, pub LogStore);
+/// position from the log store. The batcher tells them if another entry is about to follow.
+pub struct Network(pub Arc<Peers>, pub LogStore, pub Arc<Batcher>);
 
 /// openraft's client for one peer. openraft creates several clients per peer.
 ///
-/// The last field is this member's term when the client was created.
-pub struct RaftClient(Arc<Peer>, LogStore, u64);
+/// The third field is this member's term when the client was created.
+pub struct RaftClient(Arc<Peer>, LogStore, u64, Arc<Batcher>);
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: u64, node: &MemberInfo) -> RaftClient {
-        RaftClient(self.0.get_or_add(target, node), self.1.clone(), term_of(&self.1))
+        RaftClient(self.0.get_or_add(target, node), self.1.clone(), term_of(&self.1), self.2.clone())
     }
 }
 
@@ -290,13 +295,13 @@ const PIGGYBACK_YIELDS: u32 = 6;
 
 /// Returns the next request to send. openraft announces each commit in an empty request, often just
 /// before the next entries, which carry the commit index too. The empty request is dropped if those
-/// entries are already queued on this thread. It never waits for a timer.
-async fn next_request<S>(input: &mut S) -> Option<AppendEntriesRequest<TypeConfig>>
+/// entries are already queued. Otherwise it leaves at once, ahead of the client's response.
+async fn next_request<S>(input: &mut S, batcher: &Batcher) -> Option<AppendEntriesRequest<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     let mut request = input.next().await?;
-    while request.entries.is_empty() {
+    while request.entries.is_empty() && batcher.has_queued() {
         let Some(next) = next_within_yields(input, PIGGYBACK_YIELDS).await else { break };
         request = next;
     }
@@ -321,7 +326,12 @@ async fn next_within_yields<T>(input: &mut (impl Stream<Item = T> + Unpin), yiel
 type AppendResults<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
 
 /// Opens a stream that carries all of `input`.
-async fn append<S>(peer: Arc<Peer>, log_store: LogStore, mut input: S) -> RpcResult<AppendResults<'static>>
+async fn append<S>(
+    peer: Arc<Peer>,
+    log_store: LogStore,
+    batcher: Arc<Batcher>,
+    mut input: S,
+) -> RpcResult<AppendResults<'static>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
@@ -329,16 +339,18 @@ where
     let baseline = AckBaseline::capture(&peer, &first.vote);
     // The flag applied to the previous stream.
     peer.needs_snapshot.store(false, Ordering::Relaxed);
-    let in_flight = Arc::new(InFlight::default());
+    let (in_flight, is_on_fallback) = (Arc::new(InFlight::default()), peer.uses_fallback());
     let requests = {
         let (peer, in_flight) = (peer.clone(), in_flight.clone());
         let input = stream::once(ready(first)).chain(input).fuse();
         stream::unfold((input, true), move |(mut input, is_first)| {
-            let (peer, in_flight) = (peer.clone(), in_flight.clone());
+            let (peer, in_flight, batcher) = (peer.clone(), in_flight.clone(), batcher.clone());
             async move {
                 in_flight.await_capacity().await;
-                let is_usable = || peer.is_outbound_open() && !peer.has_other_history();
-                let Some(request) = next_request(&mut input).await.filter(|_| is_usable()) else {
+                // Leave a fallback once the stream's own connection is back.
+                let should_move = is_on_fallback && !peer.uses_fallback();
+                let is_usable = || !should_move && peer.is_outbound_open() && !peer.has_other_history();
+                let Some(request) = next_request(&mut input, &batcher).await.filter(|_| is_usable()) else {
                     in_flight.close();
                     return None;
                 };
@@ -379,6 +391,11 @@ impl FollowerProgress {
     async fn next(&mut self) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
         loop {
             let result = next_response(&mut self.responses, &self.peer, &self.in_flight).await?;
+            match (&result, self.in_flight.is_empty()) {
+                (Err(error), false) => self.peer.record_broken_transfer(error),
+                (Ok(Ok(_)), true) => self.peer.record_finished_transfer(),
+                _ => {}
+            }
             let result = result.and_then(|result| self.baseline.check(&self.peer, result));
             let Ok(Ok(matching)) = result else { return Some(result) };
             let (now, committed) = (self.peer.now(), self.log_store.committed());
@@ -399,16 +416,16 @@ async fn next_response(
 ) -> Option<RpcResult<StreamAppendResult<TypeConfig>>> {
     loop {
         let has_in_flight = !in_flight.is_empty();
-        let response = match tokio::time::timeout(APPEND_TIMEOUT, responses.next()).await {
-            Ok(response) => response?,
-            Err(_) if has_in_flight => {
+        let response = match unless_stalled(APPEND_TIMEOUT, || peer.append_progress(), responses.next()).await {
+            Some(response) => response?,
+            None if has_in_flight => {
                 peer.metrics.sent_failures.inc();
                 return Some(Err(RPCError::Unreachable(unreachable(&format!(
                     "member {:x} did not respond for {APPEND_TIMEOUT:?}",
                     peer.id
                 )))));
             }
-            Err(_) => continue,
+            None => continue,
         };
         if !peer.is_inbound_open() {
             return Some(Err(RPCError::Unreachable(unreachable(&"the inbound link is cut"))));
@@ -457,12 +474,12 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let (peer, log_store) = (self.0.clone(), self.1.clone());
+        let (peer, log_store, batcher) = (self.0.clone(), self.1.clone(), self.3.clone());
         let mut input = within_term(input, log_store.clone(), self.2);
         Box::pin(async move {
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             if !first.entries.is_empty() {
-                return append(peer, log_store, stream::once(ready(first)).chain(input)).await;
+                return append(peer, log_store, batcher, stream::once(ready(first)).chain(input)).await;
             }
             let result = heartbeat(&peer, first).await?;
             let succeeded = result.is_ok();
@@ -472,7 +489,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             }
             // The stream opens only when openraft polls for more, which it never does for a
             // heartbeat.
-            let rest = stream::once(append(peer, log_store, input)).flat_map(|opened| match opened {
+            let rest = stream::once(append(peer, log_store, batcher, input)).flat_map(|opened| match opened {
                 Ok(responses) => responses,
                 Err(error) => stream::once(ready(Err(error))).boxed(),
             });
@@ -574,6 +591,7 @@ impl RaftClient {
         // The reader finishes when the stream ends. Check it first, because a read error truncates
         // the stream.
         reader.await.map_err(io::Error::other).and_then(|read| read).map_err(unreadable)?;
+        let response = response.inspect_err(|failure| self.0.record_broken_transfer(failure));
         let response = response.map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
         let leader_vote = vote;
         let vote = self.0.check_term(response.vote.as_ref()).and_then(|()| codec::decode_vote(response.vote));
@@ -618,43 +636,25 @@ pub(crate) fn stream_file(
     file: Arc<dyn File>,
 ) -> (Task<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    #[cfg(not(feature = "simulation"))]
-    let reader = task::spawn_blocking(move || read_chunks(&*file, &sender));
-    #[cfg(feature = "simulation")]
-    let reader = task::spawn(async move { read_chunks(&*file, &sender).await });
-    (reader, throttled(ReceiverStream::new(chunks)))
+    (task::spawn(read_chunks(file, sender)), throttled(ReceiverStream::new(chunks)))
 }
 
-/// Reads a file into `chunks` until the file ends or the receiver is dropped.
-#[cfg(not(feature = "simulation"))]
-fn read_chunks(file: &dyn File, chunks: &mpsc::Sender<peer::SnapshotRequest>) -> io::Result<()> {
-    let mut offset = 0;
-    while let Some(chunk) = read_chunk(file, &mut offset)? {
-        if chunks.blocking_send(chunk).is_err() {
-            break;
+/// Reads a file into `chunks` until the file ends or the receiver is dropped. Holds no thread while
+/// it waits for a slow receiver.
+async fn read_chunks(file: Arc<dyn File>, chunks: mpsc::Sender<peer::SnapshotRequest>) -> io::Result<()> {
+    let (file, mut offset) = (DeferredDrop::new(file), 0);
+    loop {
+        let file = Arc::clone(&file);
+        let read = crate::base::blocking::spawn(move || {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            file.read_at(offset, &mut chunk).map(|read| Bytes::from(chunk).slice(..read))
+        });
+        let chunk = read.await.map_err(io::Error::other)??;
+        offset += chunk.len() as u64;
+        if chunk.is_empty() || chunks.send(peer::SnapshotRequest { head: None, chunk }).await.is_err() {
+            return Ok(());
         }
     }
-    Ok(())
-}
-
-/// Reads a file into `chunks`. Async variant for the simulator.
-#[cfg(feature = "simulation")]
-async fn read_chunks(file: &dyn File, chunks: &mpsc::Sender<peer::SnapshotRequest>) -> io::Result<()> {
-    let mut offset = 0;
-    while let Some(chunk) = read_chunk(file, &mut offset)? {
-        if chunks.send(chunk).await.is_err() {
-            break;
-        }
-    }
-    Ok(())
-}
-
-fn read_chunk(file: &dyn File, offset: &mut u64) -> io::Result<Option<peer::SnapshotRequest>> {
-    let mut chunk = vec![0; CHUNK_BYTES];
-    let read = file.read_at(*offset, &mut chunk)?;
-    chunk.truncate(read);
-    *offset += read as u64;
-    Ok((read > 0).then(|| peer::SnapshotRequest { head: None, chunk: chunk.into() }))
 }
 
 /// Paces chunks at the snapshot rate limit. A sleep per chunk would fall far short of that rate,
@@ -770,7 +770,9 @@ mod tests {
         log_store.save_vote(&Vote::new_committed(4, 1)).await.unwrap();
         let (identity, metrics) = (Arc::new(Identity::new(1, 1)), Arc::new(Metrics::new(&Config::for_test())));
         let peers = Peers::new(identity, Arc::new(TcpDialer), None, metrics, Clock::system(), Duration::from_secs(60));
-        let mut connection = Network(Arc::new(peers), log_store.clone()).new_client(2, &MemberInfo::default()).await;
+        let mut connection = Network(Arc::new(peers), log_store.clone(), Arc::new(Batcher::new(1)))
+            .new_client(2, &MemberInfo::default())
+            .await;
         log_store.save_vote(&Vote::new_committed(5, 3)).await.unwrap();
         let input =
             stream::poll_fn(|_| -> Poll<Option<AppendEntriesRequest<TypeConfig>>> { panic!("unexpected poll") });

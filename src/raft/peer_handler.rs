@@ -15,6 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::Error;
 use super::membership::{self, from_wire};
+use super::network::CHUNK_TIMEOUT;
 use super::transport::codec::{self, Malformed};
 use super::{Leadership, Node};
 use crate::base::blocking::DeferredDrop;
@@ -51,7 +52,7 @@ impl From<Malformed> for RequestError {
 /// priority, and the member cannot serve until the read is done.
 async fn read_on_own_thread<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     crate::base::blocking::run_on_thread("install", read)
-        .await?
+        .await
         .ok_or_else(|| io::Error::other("the reader thread panicked"))?
 }
 
@@ -247,7 +248,7 @@ impl Node {
             Rejection::NoSpace { bytes: header.bytes, free_bytes }
         })?);
         let mut received = 0;
-        while let Some(chunk) = chunks.next().await {
+        while let Ok(Some(chunk)) = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await {
             received += chunk.len() as u64;
             if received > header.bytes {
                 break;
@@ -339,7 +340,12 @@ impl Node {
             origin: self.identity.origin.get().map(|origin| origin.to_wire()).unwrap_or_default(),
             ..confirm_secret(self.peers.secret_for(from), request)
         });
-        peer::ConfirmResponse { vote: self.latest_vote(), entry_format: ENTRY_FORMAT, ..handshake.unwrap_or_default() }
+        peer::ConfirmResponse {
+            vote: self.latest_vote(),
+            entry_format: ENTRY_FORMAT,
+            is_disk_hung: self.is_disk_hung(self.identity.member_id),
+            ..handshake.unwrap_or_default()
+        }
     }
 
     /// Handles a follower's ReadIndex request.

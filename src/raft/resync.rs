@@ -35,7 +35,7 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use super::error::Error;
-use super::network::stream_file;
+use super::network::{CHUNK_TIMEOUT, stream_file};
 use super::peer_handler::confirm_secret;
 use super::transport::lineage::Lineage;
 use super::transport::{self, Dial, GROUP};
@@ -44,8 +44,8 @@ use crate::persist::snapshot::Snapshots;
 use crate::proto::peer::{self, Envelope};
 use crate::state::Command;
 
-/// Timeout for each snapshot chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a barrier entry.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum interval between snapshots written at a peer's request.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
@@ -168,7 +168,7 @@ impl ResyncClient {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let (connection, request) =
             (transport::connection_to(self.dial.clone(), urls), peer::BarrierRequest { envelope });
-        let result = tokio::time::timeout(CHUNK_TIMEOUT, connection.unary(&request)).await;
+        let result = tokio::time::timeout(BARRIER_TIMEOUT, connection.unary(&request)).await;
         let response = result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?.map_err(to_io_error)?;
         Ok(response.index)
     }

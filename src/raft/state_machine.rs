@@ -123,8 +123,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 // Prefetch on another thread, so that page faults block neither this thread nor
                 // readers.
                 self.applier.progress.notify_waiters();
-                // If no thread can be spawned, apply takes the page faults itself.
-                drop(crate::base::blocking::run_on_thread("apply", move || Record::page_in(&cold_records)).await);
+                crate::base::blocking::run_on_thread("apply", move || Record::page_in(&cold_records)).await;
             }
             let work = commands
                 .iter()
@@ -139,7 +138,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.applier.progress.notify_waiters();
                 let applier = self.applier.clone();
                 let applied =
-                    crate::base::blocking::run_on_thread("apply", move || applier.apply(entry, &commands)).await?;
+                    crate::base::blocking::run_on_thread("apply", move || applier.apply(entry, &commands)).await;
                 applied.ok_or_else(|| io::Error::other("applying an entry panicked"))??;
             }
             if let Some(responder) = responder {

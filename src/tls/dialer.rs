@@ -109,6 +109,8 @@ impl Dialer {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
+        // A certificate names an IPv6 address without its zone.
+        let host = host.split_once('%').map_or(host, |(address, _)| address);
         let name = match ServerName::try_from(host.to_owned()) {
             Ok(name) => name,
             // A name such as `etcd.1` is verified but not sent: for an IP address, rustls omits

@@ -29,7 +29,7 @@ pub trait Resolver: Sync {
     fn addresses_of(&self, name: &str) -> impl Future<Output = io::Result<Vec<IpAddr>>> + Send;
 }
 
-/// The system's resolver. It caches nothing, because pods change addresses.
+/// The system's resolver. Each call asks again, because Pods change addresses.
 pub struct System;
 
 impl Resolver for System {
@@ -56,7 +56,7 @@ impl Resolver for System {
     }
 
     async fn addresses_of(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
+        crate::base::host_lookup::latest(name).await
     }
 }
 

@@ -7,9 +7,14 @@
 use std::io;
 use std::net::IpAddr;
 
+use futures_util::{StreamExt, stream};
+
 use super::Error;
 use super::resolver::Resolver;
 use super::x509::Certificate;
+
+/// Names are resolved concurrently, so that the delays of a slow resolver do not add up.
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 /// Checks a certificate against the address that it came from.
 ///
@@ -35,8 +40,11 @@ pub async fn check(certificate: &[u8], ip: IpAddr, resolver: &impl Resolver) -> 
 async fn matches_any_name(ip: IpAddr, names: &[String], resolver: &impl Resolver) -> io::Result<bool> {
     let mut outcome = Ok(false);
     // Forward lookups come first, because an unanswered reverse lookup outlasts the peer's timeout.
-    for name in names.iter().filter(|name| !name.starts_with("*.")) {
-        match resolver.addresses_of(name).await {
+    let lookups: Vec<_> =
+        names.iter().filter(|name| !name.starts_with("*.")).map(|name| resolver.addresses_of(name)).collect();
+    let mut lookups = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
+    while let Some(addresses) = lookups.next().await {
+        match addresses {
             Ok(addresses) if addresses.iter().any(|address| address.to_canonical() == ip) => return Ok(true),
             Ok(_) => {}
             Err(error) => outcome = Err(error),

@@ -83,6 +83,12 @@ impl Member {
         self
     }
 
+    /// Keeps listening on the current peer URL if `peer_url` is changed afterwards.
+    pub fn with_listen_url_kept(self) -> Self {
+        let flag = format!("--listen-peer-urls={}", self.peer_url);
+        self.with(&[flag])
+    }
+
     /// Starts the member with the given `--initial-cluster` and `--initial-cluster-state`. An empty
     /// `cluster` omits both flags.
     pub fn start(&mut self, cluster: &str, state: &str) {

@@ -30,6 +30,7 @@ mod cli;
 mod cluster;
 mod cluster_guards;
 mod corrupt;
+mod degraded;
 mod disaster;
 mod disk;
 mod embed;

@@ -150,6 +150,10 @@ async fn unhealthy_reason(probe: &dyn Probe, serializable: bool, excluded: &[&st
     if !serializable && !probe.has_leader() {
         return Some("RAFT NO LEADER".into());
     }
+    // A learner rejects everything but serializable reads.
+    if !serializable && probe.is_learner() {
+        return Some("RANGE ERROR:etcdserver: rpc not supported for learner".into());
+    }
     let read = if serializable { probe.serializable_read().await } else { probe.linearizable_read().await };
     read.err().map(|error| format!("RANGE ERROR:{error}"))
 }

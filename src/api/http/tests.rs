@@ -197,6 +197,8 @@ async fn member_without_quorum_is_live_but_not_ready() {
     assert!(get(&failing_backup, "/readyz").await.starts_with("200"), "backups do not affect readiness");
     let learner = endpoints(FakeMember { learner: true, ..FakeMember::default() });
     assert!(get(&learner, "/readyz").await.contains("[-]non_learner failed: not supported for learner\n"));
+    assert!(get(&learner, "/health").await.starts_with("503"));
+    assert!(get(&learner, "/health?serializable=true").await.starts_with("200"));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use ::http::header::CONTENT_TYPE;
 use ::http::{Request, Response};
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt};
 use hyper::body::Incoming;
 use prost::Message;
 use tonic::body::Body;
@@ -23,6 +23,7 @@ use crate::proto::Codec;
 use crate::proto::peer::Question;
 use crate::proto::peer::peer_server::{self, Peer as _};
 use crate::raft::transport::MESSAGE_BYTES_MAX;
+use crate::raft::transport::connection::progress::{self, ReceivedBytes};
 
 /// Size limit for a multiplexed peer request; enough to renew thousands of leases.
 const MUX_REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -67,6 +68,10 @@ impl PeerServices {
         match request.uri().path() {
             "/kelson_peer.Peer/Append" => serve_appends(peer, request),
             "/kelson_peer.Peer/Talk" => serve_multiplexed(&peer, request),
+            progress::PATH => match request.extensions().get().and_then(ReceivedBytes::take_reports) {
+                Some(reports) => Box::pin(std::future::ready(streaming_response(reports.map(Ok)))),
+                None => reject(unknown_method(&request, false)),
+            },
             "/kelson_peer.Peer/Propose" => {
                 self.unary(request, entries_bytes_max, async move |message| peer.serve_proposal(message).await)
             }

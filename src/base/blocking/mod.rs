@@ -68,29 +68,49 @@ pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Ta
     task::spawn(async move { work() })
 }
 
-/// Runs `work` on a dedicated thread, where other work cannot delay it. Returns `None` if it
-/// panicked.
-///
-/// # Errors
-/// Fails if the thread cannot be spawned.
+/// Starts `work` on a dedicated thread, where other work cannot delay it, or on the blocking pool if
+/// no thread can be created. The result is `None` if it panicked.
 #[cfg(not(feature = "simulation"))]
-pub async fn run_on_thread<T: Send + 'static>(
+pub fn run_on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
-) -> std::io::Result<Option<T>> {
+) -> impl Future<Output = Option<T>> {
     let (sender, receiver) = oneshot::channel();
     // The send fails if the caller has stopped waiting.
-    member_scope::spawn_thread(name, move || drop(sender.send(work())))?;
-    Ok(receiver.await.ok())
+    start_thread_or_job(name, Box::new(move || drop(sender.send(work()))));
+    async move { receiver.await.ok() }
 }
 
-/// Runs `work` as a task. Returns `None` if it panicked.
+#[cfg(not(feature = "simulation"))]
+fn start_thread_or_job(name: &str, work: Box<dyn FnOnce() + Send>) {
+    // A failed spawn drops its closure.
+    let work = Arc::new(parking_lot::Mutex::new(Some(work)));
+    let run = move || work.lock().take().map_or((), |work| work());
+    if let Err(error) = member_scope::spawn_thread(name, run.clone()) {
+        tracing::warn!(%error, name, "cannot create a thread; raise the limit on tasks");
+        drop(spawn(run));
+    }
+}
+
+/// Runs `work` as a task. The result is `None` if it panicked.
 #[cfg(feature = "simulation")]
-pub async fn run_on_thread<T: Send + 'static>(
+pub fn run_on_thread<T: Send + 'static>(
     _name: &str,
     work: impl FnOnce() -> T + Send + 'static,
-) -> std::io::Result<Option<T>> {
-    Ok(spawn(work).await.ok())
+) -> impl Future<Output = Option<T>> {
+    futures_util::FutureExt::map(spawn(work), Result::ok)
+}
+
+/// Keeps a thread in the current runtime's blocking pool. If no thread can be created, tokio queues
+/// a job for the existing ones, but panics if there is none.
+pub async fn keep_pool_thread() -> std::convert::Infallible {
+    /// Below the 10 s after which tokio ends an idle thread.
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(7);
+    loop {
+        // Fails only at shutdown.
+        drop(task::spawn_blocking(|| ()).await);
+        tokio::time::sleep(INTERVAL).await;
+    }
 }
 
 /// Drops `value` on the blocking pool. Use this for values that are expensive to drop.
@@ -240,7 +260,7 @@ impl Pool {
     /// low-priority blocking pool.
     ///
     /// # Errors
-    /// See [`Pool::run`]. Also returns [`PoolError::Full`] if the thread cannot be spawned.
+    /// See [`Pool::run`].
     ///
     /// # Panics
     /// Panics if `work` panics.
@@ -255,7 +275,7 @@ impl Pool {
             lower_priority(nice);
             (work(), permits)
         });
-        let (result, _) = job.await.map_err(|_| PoolError::Full)?.expect("job should not panic");
+        let (result, _) = job.await.expect("job should not panic");
         Ok(result)
     }
 

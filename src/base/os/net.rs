@@ -53,6 +53,14 @@ pub fn is_closed_by_peer(socket: BorrowedFd<'_>) -> bool {
     false
 }
 
+/// Returns the index of the network interface called `name`, if there is one.
+#[expect(unsafe_code, reason = "the standard library cannot look up an interface")]
+pub fn interface_index(name: &str) -> Option<u32> {
+    let name = std::ffi::CString::new(name).ok()?;
+    // SAFETY: the argument is a NUL-terminated string that outlives the call.
+    Some(unsafe { libc::if_nametoindex(name.as_ptr()) }).filter(|index| *index != 0)
+}
+
 /// Picks a free port on 127.0.0.1 that the kernel will not assign to other sockets. A listener with
 /// `SO_REUSEADDR` can still bind it, and until then connections are refused.
 ///

@@ -49,14 +49,14 @@ use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
 use crate::raft::transport::Io;
+use crate::raft::transport::connection::progress::{self, ReceivedBytes};
 use crate::tls::{self, ClientIdentity, Encrypted, HandshakeInfo, SniffedStream, TlsStream};
 
 /// HTTP/2 flow-control window per client stream. Large enough that a big request does not stall
 /// every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Flow-control window per peer stream: a lagging follower receives at most this much per round
-/// trip. A full window must cross a link of 10 Mbit/s within the sender's keepalive and append
-/// timeouts, because pings and retries queue behind it.
+/// trip.
 const PEER_STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Maximum frame size on the peer port. The sender makes one system call per frame.
 const PEER_FRAME_BYTES_MAX: u32 = 128 << 10;
@@ -375,6 +375,9 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
     let registration = options.conn_stats.as_ref().map(|conn_stats| conn_stats.register(address));
     let counts = registration.as_ref().map(Registration::counts);
     let traffic = options.traffic.clone().map(|traffic| TrafficCounters { per_connection: counts.clone(), ..traffic });
+    let peer_traffic = (options.side == Side::Peer).then(TrafficCounters::unregistered);
+    let received_bytes = peer_traffic.as_ref().map(|traffic| ReceivedBytes::new(traffic.received.clone()));
+    let traffic = peer_traffic.or(traffic);
     // True if the connection has read a RST_STREAM frame in this turn.
     let has_resets = Arc::<AtomicBool>::default();
     let may_be_reset = has_resets.clone();
@@ -392,6 +395,9 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
         if request.uri().path().starts_with("/v3") {
             request.extensions_mut().insert(caller.handle());
             request.extensions_mut().insert(upgrade_slot.clone());
+        }
+        if let Some(received_bytes) = received_bytes.as_ref().filter(|_| request.uri().path() == progress::PATH) {
+            request.extensions_mut().insert(received_bytes.clone());
         }
         if let Some(auth) = executor.pending_auth() {
             request.extensions_mut().insert(auth.clone());

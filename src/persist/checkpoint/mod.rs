@@ -53,6 +53,7 @@ use super::applied_state::DurablePosition;
 use super::index_image::{BackendState, ImageOrigin};
 use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority};
 use crate::base::memory_budget;
+use crate::base::pending_io::PendingIo;
 use crate::config::CompactionPauses;
 use crate::persist::LiveState;
 use crate::state::{BlobFile, Revision, Store};
@@ -89,6 +90,7 @@ type OpenResult = (BackendOpener, Result<Box<dyn Backend>, backend::Error>);
 pub struct Checkpoint(Arc<Inner>);
 
 struct Inner {
+    pending_io: PendingIo,
     // Pending requests for the thread. Held only briefly.
     requests: Mutex<Requests>,
     /// Wakes the thread when a request arrives.
@@ -185,6 +187,7 @@ impl Checkpoint {
         // Without an open backend, the size is unknown until the first commit.
         let size = init.backend.as_ref().and_then(|backend| backend.size_on_disk().ok()).unwrap_or(0);
         Self(Arc::new(Inner {
+            pending_io: PendingIo::default(),
             key: AtomicU64::new(key),
             is_backend_disabled: false,
             may_rekey: AtomicBool::new(false),
@@ -258,10 +261,16 @@ impl Checkpoint {
             // A low priority is fine: unwritten revisions are in memory and in the WAL, so no
             // request waits for this thread.
             lower_priority(BACKGROUND_NICE);
+            inner.pending_io.attach_thread();
             inner.run(&mut writer).await;
         };
         let running = WorkerLoop::start("checkpoint", run);
         *self.0.thread.lock() = Some(running.expect("cannot spawn the checkpoint thread"));
+    }
+
+    /// Returns the disk operations of the checkpoint thread.
+    pub fn pending_io(&self) -> &PendingIo {
+        &self.0.pending_io
     }
 
     /// Returns the applied index that is durable in the backend.

@@ -286,6 +286,11 @@ impl Batcher {
         self.waiting_commands.load(Ordering::Relaxed)
     }
 
+    /// Returns true if commands wait for the next batch.
+    pub fn has_queued(&self) -> bool {
+        !self.queues.lock().light.is_empty()
+    }
+
     /// Takes the reply channels of an applied batch, in command order. Returns `None` if the batch
     /// belongs to another session or was abandoned.
     ///

@@ -102,8 +102,9 @@ impl Node {
         let sent = self.peers.all().into_iter().filter(|peer| is_recipient(peer)).map(|peer| {
             let request = peer::ConfirmRequest { envelope: peer.envelope(), ..request.clone() };
             async move {
-                if let Err(failure) = peer.call_control(peer.response_timeout * 2, &request).await {
-                    tracing::debug!(%failure, "failed to send acknowledgements");
+                match peer.call_control(peer.response_timeout * 2, &request).await {
+                    Ok(response) => peer.set_disk_hung(response.is_disk_hung),
+                    Err(failure) => tracing::debug!(%failure, "failed to send acknowledgements"),
                 }
             }
         });

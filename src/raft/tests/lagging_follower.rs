@@ -15,7 +15,7 @@ async fn client_and_snapshot(url: String, dir: &Path) -> (network::RaftClient, s
     let (identity, tcp) = (Arc::new(Identity::new(7, 8)), Arc::new(transport::TcpDialer));
     let peers = Peers::new(identity, tcp, None, metrics(), Clock::system(), Duration::from_millis(100));
     let member = MemberInfo { peer_urls: vec![url], ..MemberInfo::default() };
-    let client = Network(Arc::new(peers), log_store).new_client(9, &member).await;
+    let client = Network(Arc::new(peers), log_store, Arc::new(Batcher::new(1))).new_client(9, &member).await;
     let snapshots = Snapshots::open(Arc::new(RealDisk), dir.to_owned()).unwrap();
     let store = Store::new();
     let applied_state = AppliedState { log_id: Some(raft_types::log_id(1, 7)), ..AppliedState::default() };

@@ -66,6 +66,9 @@ impl ConnStats {
 pub struct MeteredStream {
     io: Box<dyn Io>,
     stats: Option<Arc<ConnStats>>,
+    /// Bytes read from this stream.
+    pub(super) received: Arc<AtomicU64>,
+    pub(super) is_tls: bool,
 }
 
 impl MeteredStream {
@@ -74,7 +77,7 @@ impl MeteredStream {
         if let Some(stats) = &stats {
             stats.on_open();
         }
-        Self { io, stats }
+        Self { io, stats, received: Arc::default(), is_tls: false }
     }
 
     fn record_sent(&self, bytes: usize) {
@@ -96,8 +99,10 @@ impl AsyncRead for MeteredStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
+        let bytes = (buffer.filled().len() - before) as u64;
+        self.received.fetch_add(bytes, Ordering::Relaxed);
         if let Some(stats) = &self.stats {
-            stats.metrics.received_bytes.inc_by((buffer.filled().len() - before) as u64);
+            stats.metrics.received_bytes.inc_by(bytes);
         }
         Poll::Ready(Ok(()))
     }

@@ -11,6 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 
 use super::conn_stats::Io;
+use crate::base::host_lookup;
 use crate::config::{Address, Url};
 
 /// Lower bound of [`response_timeout`], for short election timeouts.
@@ -22,7 +23,8 @@ pub type DialFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> +
 
 /// Opens byte streams to peers, encrypted or not.
 pub trait Dial: Send + Sync + 'static {
-    /// Opens a stream to a peer URL.
+    /// Opens a stream to a peer URL. Each step must have its own timeout, so that a slow lookup
+    /// does not use up the time for connecting. See [`connect_timeout`].
     fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a>;
 
     /// Returns `--election-timeout`, which reflects the latency that the operator expects between
@@ -38,14 +40,14 @@ pub fn response_timeout(dial: &dyn Dial) -> Duration {
     (dial.election_timeout() / 2).max(RESPONSE_TIMEOUT_MIN)
 }
 
-/// Returns the timeout for connecting to one URL. With TLS, connecting takes three round trips.
-fn connect_timeout(dial: &dyn Dial) -> Duration {
-    response_timeout(dial) * 2
+/// Returns the timeout for a TCP handshake. As in etcd, it allows for one lost SYN by default.
+pub fn connect_timeout(dial: &dyn Dial) -> Duration {
+    response_timeout(dial) * 4
 }
 
-/// Like [`response_timeout`], but allows time to connect first, possibly to more than one address.
+/// Like [`response_timeout`], but for the first request on a connection.
 pub fn first_response_timeout(dial: &dyn Dial) -> Duration {
-    connect_timeout(dial) * 2
+    response_timeout(dial) * 4
 }
 
 /// A dialer that never uses TLS, regardless of the URL's scheme.
@@ -53,7 +55,7 @@ pub struct TcpDialer;
 
 impl Dial for TcpDialer {
     fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
-        Box::pin(connect(url))
+        Box::pin(connect_from(None, url, connect_timeout(self)))
     }
 }
 
@@ -62,20 +64,20 @@ impl Dial for TcpDialer {
 /// # Errors
 /// Fails if name resolution or the connection fails.
 pub async fn connect(url: &Url) -> io::Result<Box<dyn Io>> {
-    connect_from(None, url).await
+    connect_from(None, url, Duration::MAX).await
 }
 
 /// Like [`connect`], but binds to the local address `source`. The OS picks the address if `source`
-/// is `None` or of the wrong address family.
+/// is `None` or of the wrong address family. `timeout` applies to each address of the host.
 ///
 /// # Errors
 /// Fails if name resolution, binding or the connection fails.
-pub async fn connect_from(source: Option<IpAddr>, url: &Url) -> io::Result<Box<dyn Io>> {
+pub async fn connect_from(source: Option<IpAddr>, url: &Url, timeout: Duration) -> io::Result<Box<dyn Io>> {
     let Some(port) = url.port() else {
         let Ok(Address::Unix(path)) = url.peer_address() else { return Err(io::ErrorKind::InvalidInput.into()) };
         return Ok(Box::new(UnixStream::connect(path).await?));
     };
-    let stream = connect_tcp(source, url.host(), port).await?;
+    let stream = connect_tcp(source, url.host(), port, timeout).await?;
     stream.set_nodelay(true)?;
     Ok(Box::new(stream))
 }
@@ -86,19 +88,20 @@ pub async fn connect_from(source: Option<IpAddr>, url: &Url) -> io::Result<Box<d
 ///
 /// # Errors
 /// Returns the resolver's error, or the last error if all addresses fail.
-pub async fn connect_tcp(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut addresses = tokio::net::lookup_host((host, port)).await?.collect::<Vec<_>>().into_iter();
+async fn connect_tcp(source: Option<IpAddr>, host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
+    let mut addresses = host_lookup::for_dialing(host, port).await?.into_iter();
     let (mut attempts, mut last_error) = (FuturesUnordered::new(), io::Error::from(io::ErrorKind::NotFound));
     loop {
         match addresses.next() {
-            Some(address) => attempts.push(connect_address(source, address)),
+            Some(address) => attempts.push(tokio::time::timeout(timeout, connect_address(source, address))),
             None if attempts.is_empty() => return Err(last_error),
             None => {}
         }
         tokio::select! {
             Some(connected) = attempts.next() => match connected {
-                Ok(stream) => return Ok(stream),
-                Err(error) => last_error = error,
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, "connection timed out"),
             },
             () = tokio::time::sleep(FALLBACK_DELAY), if addresses.len() > 0 => {}
         }
@@ -114,18 +117,17 @@ async fn connect_address(source: Option<IpAddr>, address: SocketAddr) -> io::Res
     socket.connect(address).await
 }
 
-/// Dials `urls` in order and returns the first stream that connects.
-pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<Box<dyn Io>> {
+/// Dials `urls` in order and returns the first stream that connects, with its URL.
+pub(super) async fn dial_any(dial: &dyn Dial, urls: &[String]) -> io::Result<(Box<dyn Io>, Url)> {
     let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no peer URL");
     for text in urls {
         let result = match Url::parse(text) {
-            Ok(url) => tokio::time::timeout(connect_timeout(dial), dial.dial(&url)).await,
-            Err(error) => Ok(Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{text}: {error}")))),
+            Ok(url) => dial.dial(&url).await.map(|io| (io, url.clone())),
+            Err(error) => Err(io::Error::new(io::ErrorKind::InvalidInput, error)),
         };
         match result {
-            Ok(Ok(io)) => return Ok(io),
-            Ok(Err(error)) => last_error = io::Error::new(error.kind(), format!("{text}: {error}")),
-            Err(_) => last_error = io::Error::new(io::ErrorKind::TimedOut, format!("{text}: connection timed out")),
+            Ok(connected) => return Ok(connected),
+            Err(error) => last_error = io::Error::new(error.kind(), format!("{text}: {error}")),
         }
     }
     Err(last_error)
@@ -142,7 +144,7 @@ mod tests {
         // Only Linux treats all of 127.0.0.0/8 as loopback addresses.
         let source = IpAddr::from(if cfg!(target_os = "linux") { [127, 0, 0, 2] } else { [127, 0, 0, 1] });
         for (requested, expected) in [(Some(source), source), (None, [127, 0, 0, 1].into())] {
-            let _stream = connect_from(requested, &url).await.unwrap();
+            let _stream = connect_from(requested, &url, Duration::MAX).await.unwrap();
             assert_eq!(listener.accept().await.unwrap().1.ip(), expected);
         }
     }

@@ -1,5 +1,5 @@
 //! Peer transport, the counterpart of etcd's `rafthttp`: a set of connections to each other member,
-//! opened on demand and reopened after failures.
+//! opened in advance and reopened after failures.
 //!
 //! Each peer has three connections, to avoid head-of-line blocking:
 //! - `control` for heartbeats, votes and confirmations;
@@ -41,7 +41,7 @@ use acks::Acks;
 pub use conn_stats::Io;
 pub use connection::{CallError, MESSAGE_BYTES_MAX};
 pub use dial::{
-    Dial, DialFuture, TcpDialer, connect, connect_from, connect_tcp, first_response_timeout, response_timeout,
+    Dial, DialFuture, TcpDialer, connect, connect_from, connect_timeout, first_response_timeout, response_timeout,
 };
 pub use peer::{Peer, call_once, connection_to, fetch_members};
 
@@ -96,7 +96,7 @@ pub struct Peers {
     secrets: RandomState,
     /// True once the peers have confirmed that this member was removed.
     removal_confirmed: AtomicBool,
-    /// Signalled when a peer is added.
+    /// Signalled when a peer is added or has restarted.
     peer_added: channel::Sender<()>,
     acks: Arc<Acks>,
     // Written on membership changes and read once per call.
@@ -204,18 +204,9 @@ impl Peers {
         }
     }
 
-    /// Measures the round-trip time to every peer with a request that is served from memory, like
-    /// etcd's prober.
+    /// Probes every peer, like etcd's prober, and keeps its connections open.
     pub async fn probe(&self) {
-        let probes = self.all().into_iter().map(|peer| async move {
-            let request = ConfirmRequest { envelope: peer.envelope(), ..ConfirmRequest::default() };
-            let started = self.clock.now();
-            match peer.call_control(peer.response_timeout * 2, &request).await {
-                Ok(_) => peer.record_round_trip(started),
-                Err(failure) => tracing::debug!(%failure, "peer probe failed"),
-            }
-        });
-        futures_util::future::join_all(probes).await;
+        futures_util::future::join_all(self.all().into_iter().map(Peer::probe)).await;
     }
 
     /// Returns the peer for member `id`, creating it or updating its URLs from `info`. Must be
@@ -233,7 +224,7 @@ impl Peers {
         peer
     }
 
-    /// Returns a channel that is signalled when a peer is added.
+    /// Returns a channel that is signalled when a peer is added or has restarted.
     pub fn watch_new_peers(&self) -> channel::Receiver<()> {
         self.peer_added.subscribe()
     }

@@ -69,21 +69,22 @@ struct ParallelWriter {
 }
 
 impl ParallelWriter {
-    fn new(file: Arc<dyn File>) -> Self {
+    /// Returns `None` if the threads cannot be created.
+    fn new(file: Arc<dyn File>) -> Option<Self> {
         let (write_tx, write_rx) = sync_channel::<Arc<Vec<u8>>>(QUEUED_CHUNKS_MAX);
         let (hash_tx, hash_rx) = sync_channel::<Arc<Vec<u8>>>(QUEUED_CHUNKS_MAX);
-        let writer = std::thread::spawn(move || -> std::io::Result<Arc<dyn File>> {
+        let writer = std::thread::Builder::new().spawn(move || -> std::io::Result<Arc<dyn File>> {
             write_rx
                 .into_iter()
                 .try_fold(0, |offset, chunk| file.write_at(offset, &chunk).map(|()| offset + chunk.len() as u64))?;
             Ok(file)
         });
-        let hasher = std::thread::spawn(move || {
+        let hasher = std::thread::Builder::new().spawn(move || {
             let mut hash = Context::new(&SHA256);
             hash_rx.into_iter().for_each(|chunk| hash.update(&chunk));
             finish_hash(hash)
         });
-        Self { senders: Some([write_tx, hash_tx]), writer: Some(writer), hasher: Some(hasher) }
+        Some(Self { senders: Some([write_tx, hash_tx]), writer: Some(writer.ok()?), hasher: Some(hasher.ok()?) })
     }
 
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<()> {
@@ -289,9 +290,9 @@ impl BoltWriter {
     /// # Errors
     /// Fails if a write fails.
     pub fn measured(file: Arc<dyn File>, path: &Path, layout: &Layout, hash_in_parallel: bool) -> Result<Self, Error> {
-        let out = match hash_in_parallel {
-            true => Output::Parallel(ParallelWriter::new(file)),
-            false => Output::File(Stream::background_writer(file), Some(Box::new(Context::new(&SHA256)))),
+        let out = match hash_in_parallel.then(|| ParallelWriter::new(file.clone())).flatten() {
+            Some(writer) => Output::Parallel(writer),
+            None => Output::File(Stream::background_writer(file), Some(Box::new(Context::new(&SHA256)))),
         };
         Ok(Self { measured: Some(*layout), ..Self::with_output(out, path, &layout.encode())? })
     }

@@ -67,10 +67,15 @@ impl SnapshotReader {
         // Use a separate handle, because an encrypted file caches only the last chunk read.
         let file = BoltFile::open(disk, &self.path)?;
         Ok(std::thread::scope(|scope| {
-            let verifier = scope.spawn(|| file.verify_hash());
+            let verifier = std::thread::Builder::new().spawn_scoped(scope, || file.verify_hash());
             let output = action();
-            let verified =
-                verifier.join().unwrap_or_else(|_| Err(self.corrupt("the hash verification thread panicked")));
+            let verified = match verifier {
+                Ok(thread) => {
+                    thread.join().unwrap_or_else(|_| Err(self.corrupt("the hash verification thread panicked")))
+                }
+                // No thread can be created.
+                Err(_) => file.verify_hash(),
+            };
             (verified.map(drop), output)
         }))
     }

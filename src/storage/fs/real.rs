@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use super::direct_writer::DirectWriter;
 use super::{Disk, File, FileStat, Kind, Lock, Mapping, OpenMode, Space};
-use crate::base::os;
+use crate::base::{os, pending_io};
 
 /// As in etcd, only the owner may access a member's files.
 const FILE_MODE: u32 = 0o600;
@@ -67,6 +67,7 @@ fn nearest_existing(path: &Path) -> io::Result<PathBuf> {
 
 impl Disk for RealDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
+        let _operation = pending_io::begin();
         let mut options = fs::OpenOptions::new();
         options.read(true).mode(FILE_MODE);
         match mode {
@@ -112,6 +113,7 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let _operation = pending_io::begin();
         // Preserve the owner, because root may be replacing a file that a service must open later.
         // Without permission to chown, the new file stays with the caller.
         if let (Ok(new), Ok(old)) = (fs::metadata(from), fs::metadata(to))
@@ -136,6 +138,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        let _operation = pending_io::begin();
         fs::File::open(path)?.sync_all()
     }
 
@@ -216,6 +219,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let _operation = pending_io::begin();
         self.0.write_all_at(bytes, offset).map_err(quota_as_no_space)
     }
 
@@ -228,10 +232,12 @@ impl File for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        let _operation = pending_io::begin();
         self.0.sync_data()
     }
 
     fn sync_all(&self) -> io::Result<()> {
+        let _operation = pending_io::begin();
         self.0.sync_all()
     }
 

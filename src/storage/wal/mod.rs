@@ -58,6 +58,7 @@ use super::fs::{Disk, PAGE_BYTES};
 use crate::base::blocking::{Notifier, WorkerLoop};
 use crate::base::clock::Clock;
 use crate::base::memory_budget;
+use crate::base::pending_io::PendingIo;
 use crate::storage::encryption::Cipher;
 use format::{Kind, Record};
 
@@ -341,6 +342,7 @@ struct Shared {
     fsyncs: AtomicU64,
     /// See [`Wal::set_sync_delay`].
     sync_delay_micros: AtomicU64,
+    pending_io: PendingIo,
     cipher: Option<Cipher>,
 }
 
@@ -427,6 +429,7 @@ impl Wal {
             committed: stream.committed.clone(),
         };
         let shared = Arc::new(Shared {
+            pending_io: PendingIo::default(),
             state: Mutex::new(State {
                 queue: Vec::new(),
                 queued_bytes: 0,
@@ -613,6 +616,11 @@ impl Wal {
     /// because a write can also fail while the WAL is idle, with no completion to report it.
     pub fn failure(&self) -> Option<String> {
         self.0.shared.state.lock().failed.clone()
+    }
+
+    /// Returns the writer's operations.
+    pub fn pending_io(&self) -> &PendingIo {
+        &self.0.shared.pending_io
     }
 
     /// Makes a full disk fail the WAL instead of blocking it, so that shutdown does not hang.

@@ -166,6 +166,7 @@ impl Writer {
         self.retire();
         loop {
             let work = self.next_work().await;
+            let _operation = self.shared.pending_io.begin();
             let result = match work {
                 Work::Requests => self.write_requests().await,
                 Work::Idle => self.record_durable(),

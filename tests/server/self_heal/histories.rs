@@ -181,3 +181,25 @@ async fn force_new_cluster_starts_a_history_on_a_single_member_but_does_not_spli
     members[1].ready().await;
     assert_same(&members, &keys).await;
 }
+
+/// The check at startup finds no running peer.
+#[tokio::test]
+async fn empty_member_that_starts_before_its_cluster_does_not_vote() {
+    let root = tempfile::tempdir().unwrap();
+    let mut members = start_three(root.path()).await;
+    let keys = write_key(&members[0]).await;
+    assert_same(&members, &keys).await;
+    for member in &mut members {
+        member.stop().await;
+    }
+    fs::remove_dir_all(&members[2].data).unwrap();
+    members[2].restart();
+    until("the member listens", async || members[2].log().contains("serving peer traffic")).await;
+    members[..2].iter_mut().for_each(Member::restart);
+    let (code, log) = members[2].ended().await;
+    assert!(code == Some(1) && log.contains("started without data"), "{log}");
+    for member in &mut members[..2] {
+        member.ready().await;
+    }
+    assert_same(&members[..2], &keys).await;
+}

@@ -89,6 +89,7 @@ impl Maintenance {
             errors.push(Error::from(raft::Error::NoLeader).message().into_owned());
         }
         errors.extend(store.alarms().iter().map(format_alarm));
+        errors.extend(self.node.hang().map(|hang| hang.to_string()));
         errors.extend(self.node.storage().warnings());
         pb::StatusResponse {
             header: header::current(&self.node),

@@ -31,9 +31,9 @@ pub use lazy_decode::LazyMessage;
 
 /// Maximum number of queued hash requests.
 const QUEUED_HASHES_MAX: usize = 16;
-/// A snapshot transfer that makes almost no progress for this long is aborted. A peer waiting for
-/// the next transfer retries for longer than this.
-const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A snapshot transfer that makes almost no progress for this long is aborted. Progress shows only
+/// after half a flow-control window, which takes 42 s at 50 kB/s.
+const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent requests per multiplexed stream. Handling a request may require
 /// authenticating its sender, which may be authenticating this member at the same time. Serving
 /// requests in order would deadlock.

@@ -5,34 +5,36 @@
 //! general-purpose client, with their own queue and task, cost more than such a message. This
 //! client has none, and looks the same to the server.
 
+mod liveness;
 mod mux;
+pub mod progress;
 
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{FutureExt, Stream, StreamExt};
 use h2::client::{ResponseFuture, SendRequest};
-use h2::{PingPong, RecvStream, SendStream};
+use h2::{RecvStream, SendStream};
 use http::{HeaderValue, Request, StatusCode, header};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use super::conn_stats::MeteredStream;
-use crate::base::task;
+use crate::base::task::{self, Task};
 use crate::proto::peer;
+use liveness::{Attempt, Liveness};
 use mux::Mux;
 
-/// Interval between keepalive pings. The peer must respond within `KEEPALIVE_TIMEOUT`.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A ping may queue behind a full stream window, which takes 3.4 s at 10 Mbit/s.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Size from which a unary request needs progress reports.
+const BULK_BYTES_MIN: usize = 16 << 10;
 /// Flow-control windows, so that a batch of entries need not wait for the receiver's window at
 /// every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -133,6 +135,8 @@ type SessionFuture = Shared<BoxFuture<'static, Result<Session, String>>>;
 struct Session {
     sender: SendRequest<Bytes>,
     mux: Arc<Mux>,
+    /// Started by the first call with bulk data.
+    progress_reader: Arc<OnceLock<Task<()>>>,
 }
 
 /// A connection that is opened on first use and reopened after a failure.
@@ -142,12 +146,31 @@ pub struct Connection {
     runtime: Handle,
     /// The current connection attempt. Locked only to clone or replace it.
     current: Mutex<Option<SessionFuture>>,
+    liveness: Arc<Liveness>,
 }
 
 impl Connection {
     /// Creates a connection without dialing. Must be called on the runtime that will drive it.
     pub fn new(open: Connector) -> Self {
-        Self { open, runtime: Handle::current(), current: Mutex::new(None) }
+        Self { open, runtime: Handle::current(), current: Mutex::new(None), liveness: Arc::default() }
+    }
+
+    /// Opens the connection, unless it is open.
+    ///
+    /// # Errors
+    /// Fails if the peer is unreachable.
+    pub async fn open(&self) -> Result<(), CallError> {
+        self.ready_session().await.map(drop).map_err(CallError::NotSent)
+    }
+
+    /// Returns true if this connection cannot be opened, although `other` is open.
+    pub fn has_failed_beside(&self, other: &Self) -> bool {
+        self.liveness.has_failed_beside(&other.liveness)
+    }
+
+    /// Returns a number that grows while bulk data arrives at the peer. See [`progress`].
+    pub fn progress(&self) -> u64 {
+        self.liveness.progress_reports.load(Ordering::Relaxed)
     }
 
     /// Makes a unary call.
@@ -155,8 +178,9 @@ impl Connection {
     /// # Errors
     /// Fails if the peer is unreachable, rejects the request, or disconnects before it responds.
     pub async fn unary<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
-        let (mut requests, responses) = self.call(Q::METHOD).await?;
-        requests.0.send_data(encode_frame(request), true).map_err(|error| CallError::Unknown(unavailable(&error)))?;
+        let frame = encode_frame(request);
+        let (mut requests, responses) = self.call(Q::METHOD, frame.len() >= BULK_BYTES_MIN).await?;
+        requests.0.send_data(frame, true).map_err(|error| CallError::Unknown(unavailable(&error)))?;
         responses.single().await.map_err(CallError::Unknown)
     }
 
@@ -167,7 +191,7 @@ impl Connection {
     /// See [`Connection::unary`].
     pub async fn unary_multiplexed<Q: UnaryRequest>(&self, request: &Q) -> Result<Q::Response, CallError> {
         if mux::MULTIPLEXED_METHODS.contains(&Q::METHOD) {
-            let Session { mut sender, mux } = self.ready_session().await.map_err(CallError::NotSent)?;
+            let Session { mut sender, mux, .. } = self.ready_session().await.map_err(CallError::NotSent)?;
             let receiver = mux.send(request, &self.runtime, || start_call(&mut sender, mux::STREAM_METHOD))?;
             if let Some(receiver) = receiver
                 && let Ok(reply) = receiver.await
@@ -191,12 +215,20 @@ impl Connection {
         Q: Message + 'static,
         A: Message + Default,
     {
-        let (outgoing, responses) = self.call(method).await?;
+        let (outgoing, responses) = self.call(method, true).await?;
         Ok(ResponseStream { sending: Some(send_all(outgoing, requests).boxed()), ..responses })
     }
 
-    async fn call<A>(&self, method: &str) -> Result<(RequestSink, ResponseStream<A>), CallError> {
-        start_call(&mut self.ready_session().await.map_err(CallError::NotSent)?.sender, method)
+    async fn call<A>(&self, method: &str, is_bulk: bool) -> Result<(RequestSink, ResponseStream<A>), CallError> {
+        let Session { mut sender, progress_reader, .. } = self.ready_session().await.map_err(CallError::NotSent)?;
+        let call = start_call(&mut sender.clone(), method)?;
+        if is_bulk && progress_reader.get().is_none() {
+            let (mut request, reports) = start_call(&mut sender, progress::METHOD)?;
+            request.0.send_data(Bytes::new(), true).map_err(|error| CallError::NotSent(error.to_string()))?;
+            let reader = progress::count_reports(reports, self.liveness.clone());
+            progress_reader.get_or_init(|| task::spawn_on(&self.runtime, reader).abort_on_drop());
+        }
+        Ok(call)
     }
 
     /// Returns a session that is ready for a request, connecting if necessary.
@@ -205,9 +237,11 @@ impl Connection {
             let connection = self.current.lock().get_or_insert_with(|| self.connect()).clone();
             let was_established = connection.peek().is_some();
             let ready = match connection.clone().await {
-                Ok(Session { sender, mux }) => {
-                    sender.ready().await.map(|sender| Session { sender, mux }).map_err(|error| error.to_string())
-                }
+                Ok(Session { sender, mux, progress_reader }) => sender
+                    .ready()
+                    .await
+                    .map(|sender| Session { sender, mux, progress_reader })
+                    .map_err(|error| error.to_string()),
                 Err(error) => Err(error),
             };
             if ready.is_err() {
@@ -227,9 +261,10 @@ impl Connection {
 
     /// Connects in a spawned task, so that the attempt survives cancelled callers.
     fn connect(&self) -> SessionFuture {
-        let dialing = (self.open)();
+        let (dialing, attempt) = ((self.open)(), Attempt::start(self.liveness.clone()));
         let connecting = task::spawn_on(&self.runtime, async move {
             let stream = dialing.await?;
+            let (received, is_tls) = (stream.received.clone(), stream.is_tls);
             let mut builder = h2::client::Builder::new();
             builder
                 .enable_push(false)
@@ -238,19 +273,23 @@ impl Connection {
                 .max_local_error_reset_streams(None)
                 .data_frame_budget(LATE_FRAME_BYTES_MAX);
             let (sender, mut connection) = builder.handshake(stream).await.map_err(|error| error.to_string())?;
-            let keepalive = connection.ping_pong().map(run_keepalive);
-            task::spawn(async move {
-                let result = tokio::select! {
-                    result = connection => result.map_err(|error| error.to_string()),
-                    () = async { if let Some(keepalive) = keepalive { keepalive.await } } => {
-                        Err("keepalive timed out".to_owned())
-                    }
+            let pings = connection.ping_pong().expect("the first call returns the handle");
+            let (opened, first_response) = oneshot::channel();
+            let driver = task::spawn(async move {
+                let reason = tokio::select! {
+                    // After a pause of this process, read before the keepalive decides.
+                    biased;
+                    result = connection => result.err().map(|error| error.to_string())?,
+                    reason = attempt.keep_alive(pings, received, is_tls, opened) => reason,
                 };
-                if let Err(error) = result {
-                    tracing::debug!(error, "peer connection failed");
-                }
+                tracing::debug!(error = reason, "peer connection failed");
+                Some(reason)
             });
-            Ok(Session { sender, mux: Arc::default() })
+            // The peer checks this member's certificate after the handshake, which may take lookups.
+            if is_tls && first_response.await.is_err() {
+                return Err(driver.await.ok().flatten().unwrap_or_else(|| "the peer closed the connection".to_owned()));
+            }
+            Ok(Session { sender, mux: Arc::default(), progress_reader: Arc::default() })
         });
         connecting.map(|joined| joined.unwrap_or_else(|_| Err("this member is stopping".to_owned()))).boxed().shared()
     }
@@ -272,16 +311,6 @@ fn start_call<A>(sender: &mut SendRequest<Bytes>, method: &str) -> Result<(Reque
         response: PhantomData,
     };
     Ok((RequestSink(requests), responses))
-}
-
-/// Pings the peer periodically, and returns when a ping fails or times out.
-async fn run_keepalive(mut pings: PingPong) {
-    loop {
-        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-        if !matches!(tokio::time::timeout(KEEPALIVE_TIMEOUT, pings.ping(h2::Ping::opaque())).await, Ok(Ok(_))) {
-            return;
-        }
-    }
 }
 
 /// Encodes a message with its gRPC prefix.

@@ -258,6 +258,7 @@ impl Backend for SledBackend {
     }
 
     fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
+        let _operation = crate::base::pending_io::begin();
         self.check_free_space(batch.bytes() as u64)?;
         let changes = batch.changes();
         changes.iter().for_each(|(key, _)| assert_key(key));
@@ -281,6 +282,7 @@ impl Backend for SledBackend {
     }
 
     fn flush(&mut self) -> Result<(), Error> {
+        let _operation = crate::base::pending_io::begin();
         self.flush_sled()?;
         if self.manifest_checksum == Some(self.checksum) {
             return Ok(());

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::Stream;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::sync::watch as channel;
@@ -24,6 +25,7 @@ use crate::raft::transport::acks::{Acks, RollbackEvidence};
 use crate::raft::transport::addresses::Addresses;
 use crate::raft::transport::codec::Malformed;
 use crate::raft::transport::conn_stats::{ConnStats, MeteredStream};
+use crate::raft::transport::connection::progress::unless_stalled;
 use crate::raft::transport::connection::{Connection, ResponseStream, UnaryRequest};
 use crate::raft::transport::dial::dial_any;
 use crate::raft::transport::lineage::Lineage;
@@ -96,6 +98,11 @@ pub struct Peer {
     lineage: Mutex<Option<Lineage>>,
     /// True if the peer rejected the last snapshot for lack of disk space.
     pub is_out_of_space: AtomicBool,
+    is_disk_hung: AtomicBool,
+    /// Transfers that have broken off since the peer last caught up.
+    broken_transfers: AtomicU64,
+    /// See [`Peers::watch_new_peers`].
+    peer_added: channel::Sender<()>,
 }
 
 impl Peer {
@@ -136,6 +143,9 @@ impl Peer {
             origin: Mutex::new(None),
             lineage: Mutex::new(None),
             is_out_of_space: AtomicBool::new(false),
+            is_disk_hung: AtomicBool::new(false),
+            broken_transfers: AtomicU64::new(0),
+            peer_added: peers.peer_added.clone(),
         }
     }
 
@@ -206,6 +216,7 @@ impl Peer {
         };
         if let Some(own) = own.filter(|own| secrets.contains(own)) {
             *self.verified_secret.lock() = Some(own);
+            self.peer_added.send_replace(());
         }
         Ok(self.is_secret_verified(secret))
     }
@@ -371,6 +382,66 @@ impl Peer {
         self.links.as_ref().is_none_or(|links| links.is_open(self.id, self.identity.member_id))
     }
 
+    /// Returns the connections, in the order of preference as a fallback.
+    fn connections(&self) -> [&Connection; 3] {
+        [&self.files, &self.entries, &self.control]
+    }
+
+    /// Returns `preferred`, or another connection if only new connections fail, as they do once a
+    /// certificate has expired. [`Peer::probe`] keeps trying to reopen `preferred`.
+    fn usable<'a>(&'a self, preferred: &'a Connection) -> &'a Connection {
+        self.connections().into_iter().find(|other| preferred.has_failed_beside(other)).unwrap_or(preferred)
+    }
+
+    /// Returns true if entries currently take another connection than their own.
+    pub fn uses_fallback(&self) -> bool {
+        !std::ptr::eq(self.usable(&self.entries), &self.entries)
+    }
+
+    /// Returns a number that grows while entries arrive at the peer.
+    pub fn append_progress(&self) -> u64 {
+        self.usable(&self.entries).progress()
+    }
+
+    /// Measures the round-trip time and asks for the state of the peer's disk. If the peer responds,
+    /// also opens and authenticates all connections, so that a failover needs no new one.
+    pub(super) async fn probe(self: Arc<Self>) {
+        let request = peer::ConfirmRequest { envelope: self.envelope(), ..Default::default() };
+        let (started, timeout) = (self.now(), self.response_timeout * 2);
+        match self.call_control(timeout, &request).await {
+            Ok(response) => self.set_disk_hung(response.is_disk_hung),
+            Err(failure) => return tracing::debug!(%failure, "peer probe failed"),
+        }
+        self.record_round_trip(started);
+        // The dialer logs its failures, and a slow dial continues after the timeout.
+        let calls = join_all(self.connections().map(|connection| connection.unary(&request)));
+        tokio::time::timeout(timeout, calls).await.ok();
+    }
+
+    /// Records whether the peer reports a hung disk.
+    pub fn set_disk_hung(&self, is_hung: bool) {
+        self.is_disk_hung.store(is_hung, Ordering::Relaxed);
+    }
+
+    /// Returns true if the peer last reported a hung disk.
+    pub fn is_disk_hung(&self) -> bool {
+        self.is_disk_hung.load(Ordering::Relaxed)
+    }
+
+    /// Records that a transfer of entries or of a snapshot broke off, and warns if that repeats.
+    pub fn record_broken_transfer(&self, reason: &dyn std::fmt::Display) {
+        let restarts = self.broken_transfers.fetch_add(1, Ordering::Relaxed) + 1;
+        if restarts > 1 && restarts.is_power_of_two() {
+            let member = format!("{:x}", self.id);
+            tracing::warn!(member, restarts, %reason, "a transfer to a member keeps restarting; check its link and disk");
+        }
+    }
+
+    /// Records that the peer has everything that was sent to it.
+    pub fn record_finished_transfer(&self) {
+        self.broken_transfers.store(0, Ordering::Relaxed);
+    }
+
     /// Makes a small call on the control connection. The peer serves such calls from memory or with
     /// one disk write.
     ///
@@ -381,7 +452,8 @@ impl Peer {
         timeout: Duration,
         request: &Q,
     ) -> Result<Q::Response, CallError> {
-        self.tracked_call(timeout, pin!(self.control.unary_multiplexed(request))).await
+        let response = pin!(self.usable(&self.control).unary_multiplexed(request));
+        self.tracked_call(timeout, None, response).await
     }
 
     /// Makes a call that carries commands, on the entries connection.
@@ -393,7 +465,8 @@ impl Peer {
         timeout: Duration,
         request: &Q,
     ) -> Result<Q::Response, CallError> {
-        self.tracked_call(timeout, pin!(self.entries.unary(request))).await
+        let connection = self.usable(&self.entries);
+        self.tracked_call(timeout, Some(connection), pin!(connection.unary(request))).await
     }
 
     /// Opens an AppendEntries stream. The caller must apply its own timeout to the responses.
@@ -405,7 +478,7 @@ impl Peer {
         timeout: Duration,
         requests: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> Result<ResponseStream<peer::AppendResponse>, CallError> {
-        self.guarded_call(timeout, pin!(self.entries.streaming("Append", requests)))
+        self.guarded_call(timeout, None, pin!(self.usable(&self.entries).streaming("Append", requests)))
             .await
             .inspect_err(|failure| self.record_failure(failure))
     }
@@ -419,22 +492,26 @@ impl Peer {
         timeout: Duration,
         chunks: impl Stream<Item = peer::SnapshotRequest> + Send + 'static,
     ) -> Result<peer::SnapshotResponse, CallError> {
+        let connection = self.usable(&self.files);
         let response =
-            async { self.files.streaming("Snapshot", chunks).await?.single().await.map_err(CallError::Unknown) };
-        self.tracked_call(timeout, pin!(response)).await
+            async { connection.streaming("Snapshot", chunks).await?.single().await.map_err(CallError::Unknown) };
+        self.tracked_call(timeout, Some(connection), pin!(response)).await
     }
 
     /// Runs a call with a timeout, and records its success or failure. The call is borrowed,
-    /// because each `async fn` that took it by value would store and move another copy.
+    /// because each `async fn` that took it by value would store and move another copy. Progress on
+    /// the `bulk` connection restarts the timeout.
     async fn tracked_call<A>(
         &self,
         timeout: Duration,
+        bulk: Option<&Connection>,
         response: Pin<&mut impl Future<Output = Result<A, CallError>>>,
     ) -> Result<A, CallError> {
-        let response = self.guarded_call(timeout, response).await.and_then(|response| match self.is_inbound_open() {
-            true => Ok(response),
-            false => Err(CallError::Unknown(Status::deadline_exceeded("the inbound link is cut"))),
-        });
+        let response =
+            self.guarded_call(timeout, bulk, response).await.and_then(|response| match self.is_inbound_open() {
+                true => Ok(response),
+                false => Err(CallError::Unknown(Status::deadline_exceeded("the inbound link is cut"))),
+            });
         match &response {
             Ok(_) => self.record_response(),
             Err(failure) => self.record_failure(failure),
@@ -445,6 +522,7 @@ impl Peer {
     async fn guarded_call<A>(
         &self,
         timeout: Duration,
+        bulk: Option<&Connection>,
         response: Pin<&mut impl Future<Output = Result<A, CallError>>>,
     ) -> Result<A, CallError> {
         if !self.is_outbound_open() {
@@ -457,7 +535,7 @@ impl Peer {
                 Err(CallError::NotSent(format!("member {:x} did not send its member list in time", self.id)))
             })?;
         }
-        tokio::time::timeout(timeout, response).await.unwrap_or_else(|_| {
+        unless_stalled(timeout, || bulk.map_or(0, Connection::progress), response).await.unwrap_or_else(|| {
             Err(CallError::Unknown(Status::deadline_exceeded(format!(
                 "member {:x} did not respond within {timeout:?}",
                 self.id
@@ -518,7 +596,7 @@ impl Peer {
             *last_redial_at = Some(now);
         }
         self.addresses.record_miss();
-        [&self.control, &self.entries, &self.files].into_iter().for_each(Connection::reset);
+        self.connections().into_iter().for_each(Connection::reset);
         true
     }
 }
@@ -534,13 +612,15 @@ fn new_connection(
         let (dial, urls, stats) = (dial.clone(), addresses.dial_order(), stats.clone());
         let is_quiet = links.as_ref().is_some_and(|links| links.is_quiet.load(Ordering::Relaxed));
         Box::pin(async move {
-            let io = dial_any(&*dial, &urls).await.map_err(|error| {
+            let (io, url) = dial_any(&*dial, &urls).await.map_err(|error| {
                 if !is_quiet {
                     tracing::warn!(%error, "failed to connect to a peer");
                 }
                 error.to_string()
             })?;
-            Ok(MeteredStream::new(io, stats))
+            let mut stream = MeteredStream::new(io, stats);
+            stream.is_tls = url.is_tls();
+            Ok(stream)
         })
     }))
 }
@@ -559,7 +639,8 @@ pub async fn fetch_members(
     call_once(dial, urls, &members_request(linearizable), timeout).await
 }
 
-/// Makes one call to the process at `urls`, on a new connection.
+/// Makes one call to the process at `urls`, on a new connection. `timeout` starts once that is
+/// open, because a slow lookup must not make a running member look absent.
 ///
 /// # Errors
 /// Fails if the process rejects the request or does not respond within `timeout`.
@@ -573,6 +654,7 @@ pub async fn call_once<Q: UnaryRequest>(
     let quiet_links = Links::default();
     quiet_links.set_quiet(true);
     let connection = new_connection(dial, Arc::new(Addresses::new(urls)), None, Some(quiet_links));
+    connection.open().await?;
     tokio::time::timeout(timeout, connection.unary(request)).await.unwrap_or_else(|_| {
         Err(CallError::Unknown(Status::deadline_exceeded(format!("no response within {timeout:?}"))))
     })
@@ -590,202 +672,4 @@ fn members_request(linearizable: bool) -> peer::MembersRequest {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::atomic::AtomicUsize;
-
-    use bytes::Bytes;
-    use futures_util::future::join_all;
-    use h2::server::SendResponse;
-    use http::{HeaderMap, HeaderValue};
-    use prost::Message;
-    use tokio::io::{DuplexStream, duplex};
-
-    use super::*;
-    use crate::config::Url;
-    use crate::persist::raft_types::MemberInfo;
-    use crate::raft::transport::connection::encode_frame;
-    use crate::raft::transport::dial::RESPONSE_TIMEOUT_MIN;
-    use crate::raft::transport::tests::peers;
-    use crate::raft::transport::{DialFuture, Io, TcpDialer};
-
-    /// Responds to every request with an empty message and the gRPC status `code`.
-    async fn serve_empty(server_io: DuplexStream, code: &'static str) {
-        serve_fixed(server_io, Bytes::from_static(&[0; 5]), code).await;
-    }
-
-    /// Responds to every request with `message` and `code`, like an older peer without `Talk`.
-    async fn serve_fixed(server_io: DuplexStream, message: Bytes, code: &'static str) {
-        let mut connection = h2::server::handshake(server_io).await.unwrap();
-        while let Some(Ok((request, respond))) = connection.accept().await {
-            match request.uri().path().ends_with("/Talk") {
-                true => send_unimplemented(respond),
-                false => send_reply(respond, message.clone(), code),
-            }
-        }
-    }
-
-    fn send_unimplemented(mut respond: SendResponse<Bytes>) {
-        let unimplemented = http::Response::builder().header("grpc-status", "12").body(()).unwrap();
-        respond.send_response(unimplemented, true).unwrap();
-    }
-
-    fn send_reply(mut respond: SendResponse<Bytes>, message: Bytes, code: &'static str) {
-        let mut body = respond.send_response(http::Response::new(()), false).unwrap();
-        body.send_data(message, false).unwrap();
-        let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static(code))]);
-        body.send_trailers(trailers).unwrap();
-    }
-
-    /// Reaches the wrong member on the first dial, like a stale DNS record.
-    #[derive(Default)]
-    struct MisroutedDialer(AtomicUsize);
-
-    impl Dial for MisroutedDialer {
-        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
-            let (client_io, server_io) = duplex(1 << 16);
-            let is_first = self.0.fetch_add(1, Ordering::Relaxed) == 0;
-            tokio::spawn(serve_empty(server_io, if is_first { "9" } else { "0" }));
-            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
-        }
-    }
-
-    /// Otherwise the connection stays open for as long as the wrong member runs.
-    #[tokio::test]
-    async fn peer_is_redialed_after_reaching_wrong_member() {
-        let peers = peers(MisroutedDialer::default());
-        let member =
-            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
-        let request = peer::ConfirmRequest::default();
-        let call = || member.call_control(Duration::from_secs(60), &request);
-        let error = call().await.unwrap_err();
-        assert!(matches!(error, CallError::Unknown(status) if status.code() == Code::FailedPrecondition));
-        assert!(call().await.is_ok());
-    }
-
-    /// Connects to a mock peer that takes longer than the minimum response timeout.
-    struct HighLatencyDialer;
-
-    impl Dial for HighLatencyDialer {
-        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
-            let (client_io, server_io) = duplex(1 << 16);
-            tokio::spawn(async move {
-                tokio::time::sleep(RESPONSE_TIMEOUT_MIN * 3 / 2).await;
-                serve_empty(server_io, "0").await;
-            });
-            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
-        }
-
-        fn election_timeout(&self) -> Duration {
-            Duration::from_secs(1000)
-        }
-    }
-
-    /// With a fixed timeout, distant members could never authenticate each other.
-    #[tokio::test]
-    async fn response_timeout_scales_with_election_timeout() {
-        let peers = peers(HighLatencyDialer);
-        let member =
-            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
-        assert!(matches!(member.verify_secret(7).await, Ok(false)), "the peer responds in time and denies the secret");
-        assert_eq!(response_timeout(&TcpDialer), RESPONSE_TIMEOUT_MIN);
-    }
-
-    /// Connects to mock peers that return a leader-confirmed member list. The list at port 1 omits
-    /// member 1, and all others include it.
-    struct MemberListDialer;
-
-    impl Dial for MemberListDialer {
-        fn dial<'a>(&'a self, url: &'a Url) -> DialFuture<'a> {
-            let (client_io, server_io) = duplex(1 << 16);
-            let local_member = pb::Member { id: 1, ..pb::Member::default() };
-            let members = if url.port() == Some(1) { Vec::new() } else { vec![local_member] };
-            let list =
-                peer::MembersResponse { cluster_id: 1, members, confirmed: true, ..peer::MembersResponse::default() };
-            tokio::spawn(serve_fixed(server_io, encode_frame(&list), "0"));
-            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
-        }
-    }
-
-    /// An impostor at a dead member's address could invent a majority of peers that report the
-    /// removal.
-    #[tokio::test]
-    async fn only_confirmed_peers_count_towards_removal() {
-        let peers = peers(MemberListDialer);
-        let urls_at = |port: u16| vec![format!("http://127.0.0.1:{port}")];
-        let add_peer =
-            |id, port| peers.get_or_add(id, &MemberInfo { peer_urls: urls_at(port), ..MemberInfo::default() });
-        let _others = [add_peer(2, 2), add_peer(3, 1)];
-        (100..110).for_each(|id| peers.add_discovered(id, urls_at(1), true));
-        peers.check_still_member(Duration::from_secs(60)).await;
-        assert!(!peers.is_removal_confirmed());
-        let _majority = add_peer(4, 1);
-        peers.check_still_member(Duration::from_secs(60)).await;
-        assert!(peers.is_removal_confirmed());
-    }
-
-    /// A member that is removed while it waits for its first snapshot must still exit.
-    #[tokio::test]
-    async fn new_member_accepts_removal_unless_a_discovered_peer_lists_it() {
-        for (port_of_last, is_removed) in [(2, false), (1, true)] {
-            let peers = peers(MemberListDialer);
-            for (id, port) in [(2, 1), (3, 1), (4, 1), (5, port_of_last)] {
-                peers.add_discovered(id, vec![format!("http://127.0.0.1:{port}")], true);
-            }
-            peers.check_still_member(Duration::from_secs(60)).await;
-            assert_eq!(peers.is_removal_confirmed(), is_removed);
-        }
-    }
-
-    const SECRET: u64 = 7;
-
-    /// Connects to a mock peer that owns `SECRET` and counts verification calls.
-    struct SecretDialer(Arc<AtomicUsize>);
-
-    impl Dial for SecretDialer {
-        fn dial<'a>(&'a self, _: &'a Url) -> DialFuture<'a> {
-            let ((client_io, server_io), calls) = (duplex(1 << 16), self.0.clone());
-            tokio::spawn(async move {
-                let mut connection = h2::server::handshake(server_io).await.unwrap();
-                while let Some(Ok((request, respond))) = connection.accept().await {
-                    if request.uri().path().ends_with("/Talk") {
-                        send_unimplemented(respond);
-                        continue;
-                    }
-                    calls.fetch_add(1, Ordering::Relaxed);
-                    tokio::spawn(async move {
-                        let confirm = request.into_body().data().await.unwrap().unwrap();
-                        let confirm = peer::ConfirmRequest::decode(&confirm[5..]).unwrap();
-                        let own = if confirm.others.contains(&SECRET) { SECRET } else { 0 };
-                        let is_own = Some(confirm.shown == Some(SECRET));
-                        send_reply(
-                            respond,
-                            encode_frame(&peer::ConfirmResponse { is_own, own, ..Default::default() }),
-                            "0",
-                        );
-                    });
-                }
-            });
-            Box::pin(async move { Ok(Box::new(client_io) as Box<dyn Io>) })
-        }
-
-        fn election_timeout(&self) -> Duration {
-            Duration::from_secs(120)
-        }
-    }
-
-    /// With one call per secret, an impostor could flood the peer or lock it out after a restart.
-    #[tokio::test]
-    async fn concurrent_secrets_are_verified_in_one_call() {
-        let calls = Arc::<AtomicUsize>::default();
-        let peers = peers(SecretDialer(calls.clone()));
-        let member =
-            peers.get_or_add(2, &MemberInfo { peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() });
-        let forged = join_all((100..120).map(|secret| member.verify_secret(secret)));
-        let (forged, own) = tokio::join!(forged, member.verify_secret(SECRET));
-        assert!(forged.iter().all(|result| matches!(result, Ok(false))), "{forged:?}");
-        assert!(matches!(own, Ok(true)), "{own:?}");
-        assert_eq!(calls.load(Ordering::Relaxed), 1);
-        assert!(matches!(member.verify_secret(SECRET + 1).await, Ok(false)));
-        assert!(member.is_secret_verified(SECRET));
-    }
-}
+mod tests;

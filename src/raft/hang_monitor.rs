@@ -1,0 +1,133 @@
+//! Detects operations that do not finish, which no latency histogram shows. The health checks and
+//! the other members read the result.
+//!
+//! The leader writes in parallel with its followers, so it keeps committing on a hung disk while
+//! the cluster has silently lost a voter. It therefore hands over as soon as it can.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Node;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// A WAL write is overdue after this many election timeouts, but not before `WAL_TIMEOUT_MIN`.
+const WAL_ELECTION_TIMEOUTS: u32 = 2;
+const WAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// The checkpoint gets this many times as long, because it writes in bulk and at a low priority.
+const CHECKPOINT_FACTOR: u32 = 8;
+/// Election timeouts for which a leader with a hung disk tries to hand over, and then pauses.
+const RESIGN_ELECTION_TIMEOUTS: u32 = 3;
+const RETRY_ELECTION_TIMEOUTS: u32 = 10;
+
+/// An overdue operation, with the time that it was allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Hang {
+    /// A write or sync of the WAL.
+    #[error("the disk is hung or full: a WAL write has been in progress for more than {0:?}")]
+    Wal(Duration),
+    /// A write or sync of the state, which may be on another disk.
+    #[error("the disk is hung: a checkpoint write has been in progress for more than {0:?}")]
+    Checkpoint(Duration),
+    /// The commit or the application of the next entry.
+    #[error("writes are stalled: no log entry has been applied for more than {0:?}; check the disks of all voters")]
+    Apply(Duration),
+}
+
+/// Measures for how long pending work has not advanced. It counts samples instead of reading a
+/// clock, so that a suspended process does not look hung.
+#[derive(Default)]
+struct StallTimer {
+    position: Option<u64>,
+    stalled_for: Duration,
+}
+
+impl StallTimer {
+    /// Takes the current position, or `None` if no work is pending.
+    fn sample(&mut self, position: Option<u64>) -> Duration {
+        let is_stalled = std::mem::replace(&mut self.position, position) == position && position.is_some();
+        self.stalled_for = if is_stalled { self.stalled_for + SAMPLE_INTERVAL } else { Duration::ZERO };
+        self.stalled_for
+    }
+}
+
+impl Node {
+    /// Returns this member's overdue operation, if it has one.
+    pub fn hang(&self) -> Option<Hang> {
+        *self.hang.borrow()
+    }
+
+    /// Returns true if member `id`, which may be this one, last reported a hung disk.
+    pub fn is_disk_hung(&self, id: u64) -> bool {
+        if id == self.identity.member_id {
+            return matches!(self.hang(), Some(Hang::Wal(_) | Hang::Checkpoint(_)));
+        }
+        self.peers.get(id).is_some_and(|peer| peer.is_disk_hung())
+    }
+
+    /// Keeps [`Node::hang`] up to date.
+    pub(super) async fn run_hang_monitor(self: Arc<Self>) {
+        let wal_timeout = (self.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
+        let (checkpoint_timeout, apply_timeout) = (wal_timeout * CHECKPOINT_FACTOR, self.request_timeout());
+        let [mut wal, mut checkpoint, mut apply] = <[StallTimer; 3]>::default();
+        loop {
+            tokio::time::sleep(self.meter().clock.until_next(SAMPLE_INTERVAL)).await;
+            let applied = self.applier.applied_index();
+            let has_backlog = self.log_store.last_index() > applied && self.leadership().leader.is_some();
+            let wal = wal.sample(self.storage.wal.pending_io().position());
+            let checkpoint = checkpoint.sample(self.storage.checkpoint.pending_io().position());
+            let apply = apply.sample(has_backlog.then_some(applied));
+            let hang = (wal >= wal_timeout)
+                .then_some(Hang::Wal(wal_timeout))
+                .or((checkpoint >= checkpoint_timeout).then_some(Hang::Checkpoint(checkpoint_timeout)))
+                .or((apply >= apply_timeout).then_some(Hang::Apply(apply_timeout)));
+            if hang == self.hang() {
+                continue;
+            }
+            self.hang.send_replace(hang);
+            self.meter().metrics.disk.hung.set(self.is_disk_hung(self.identity.member_id).into());
+            match hang {
+                Some(hang) => tracing::warn!("{hang}"),
+                None => tracing::info!("no operation is overdue any more"),
+            }
+        }
+    }
+
+    /// Transfers leadership while this member's disk is hung and the others can do without it.
+    pub(super) async fn run_hang_transfers(self: Arc<Self>) {
+        let mut hang = self.hang.subscribe();
+        while hang.wait_for(Option::is_some).await.is_ok() {
+            if self.is_disk_hung(self.identity.member_id) && self.is_leader() {
+                // The members may share the disk, so ask for their current state.
+                self.peers.probe().await;
+                if self.is_disk_hung(self.identity.member_id) && self.can_others_elect() {
+                    tracing::warn!("transferring leadership because the disk is hung");
+                    self.resign_leadership(self.election_timeout() * RESIGN_ELECTION_TIMEOUTS).await;
+                    tokio::time::sleep(self.election_timeout() * RETRY_ELECTION_TIMEOUTS).await;
+                }
+            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Returns true if the other voters form a quorum, and their disks have kept up with this
+    /// member's. Otherwise a transfer would also stop the reads and lease renewals.
+    fn can_others_elect(&self) -> bool {
+        let durable = self.raft.watch_log_progress().get().and_then(|durable| durable.last_log_id);
+        let required = durable.map_or(0, |id| id.index + 1).min(self.log_store.last_index());
+        let voters = self.voters();
+        let able = voters.iter().filter(|&&id| self.is_active(id) && self.replication_progress(id).1 >= Some(required));
+        able.count() > voters.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pending_work_without_progress_is_stalled() {
+        let mut timer = StallTimer::default();
+        let stalls = [None, None, Some(1), Some(1), Some(1), Some(2), Some(2), None].map(|at| timer.sample(at));
+        assert_eq!(stalls, [0, 0, 0, 1, 2, 0, 1, 0].map(|samples| SAMPLE_INTERVAL * samples));
+    }
+}
