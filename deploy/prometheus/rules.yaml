@@ -81,3 +81,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the backup falls behind"
           description: What was written since cannot be restored. The leader's log says what the backup's place answers.
+
+      - alert: KelsonLogLinesDropped
+        expr: increase(kelson_log_dropped_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is dropping log lines"
+          description: The member keeps serving. Check the program that reads its log, or the disk of its log file.

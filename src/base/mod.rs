@@ -6,6 +6,7 @@ pub mod clock;
 pub mod dns;
 pub mod escape;
 pub mod host_lookup;
+pub mod log_backlog;
 pub mod member_scope;
 pub mod memory_budget;
 pub mod mmap;

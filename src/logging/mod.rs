@@ -3,9 +3,10 @@
 //!
 //! Output is human-readable text or JSON in etcd's zap layout, which log collectors expect:
 //! `{"level":…,"ts":…,"caller":…,"msg":…}`, followed by the event's fields. `repeats` suppresses
-//! duplicate messages.
+//! duplicate messages, and `queue` keeps a blocked output from blocking the member.
 
 mod journal;
+mod queue;
 mod repeats;
 mod rotation;
 
@@ -13,7 +14,6 @@ use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::fs::OpenOptions;
 use std::io::{self, IsTerminal};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -22,15 +22,15 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
-use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::base::escape;
+use crate::base::{escape, log_backlog, os};
 use crate::config::{Log, LogFormat, LogLevel, LogOutput};
 use journal::Journal;
+use queue::Queue;
 use repeats::RepeatFilter;
 
 pub use crate::config::{Recent, Rotation};
@@ -55,6 +55,8 @@ const TERMINAL_FIELDS: [&str; 4] = ["name", "data-dir", "listen-peer-urls", "lis
 const ID_DIGITS_MIN: usize = 17;
 /// Longer messages and field values are truncated, because clients choose some of them.
 const TEXT_BYTES_MAX: usize = 8 << 10;
+/// Time for which a panic waits for the log. It is short, because the member may survive the panic.
+const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An error from [`init`].
 #[derive(Debug, thiserror::Error)]
@@ -73,9 +75,15 @@ pub enum Error {
     /// A global subscriber is already installed.
     #[error("logging is already initialized")]
     Again,
+    /// A writer thread or the exit handler cannot be set up.
+    #[error("cannot start the log writer: {0}")]
+    Writer(io::Error),
 }
 
 /// Installs the global subscriber, and a hook that logs panics. `now` must be monotonic.
+///
+/// A return from `main` and `process::exit` wait up to a second for queued lines. Before an abort
+/// or an `exec`, the caller must call `log_backlog::flush`.
 pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'static) -> Result<(), Error> {
     let layers = log.outputs.iter().filter_map(|output| layer(log, output, Box::new(now.clone())).transpose());
     let mut layers = layers.collect::<Result<Vec<_>, _>>()?;
@@ -85,7 +93,11 @@ pub fn init(log: &Log, now: impl Fn() -> Duration + Clone + Send + Sync + 'stati
     layers.push(recent.with_filter(filter(LogLevel::Warn)).boxed());
     tracing_subscriber::registry().with(layers).try_init().map_err(|_| Error::Again)?;
     std::panic::set_hook(Box::new(log_panic));
-    Ok(())
+    os::process::at_exit(flush_at_exit).map_err(Error::Writer)
+}
+
+extern "C" fn flush_at_exit() {
+    log_backlog::flush(log_backlog::EXIT_TIMEOUT);
 }
 
 /// Packs fields into the single event field `fields`, which the formatter expands. This works
@@ -101,30 +113,31 @@ fn layer<S>(log: &Log, output: &LogOutput, now: repeats::NowFn) -> Result<Option
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
-    let (writer, is_terminal) = match output {
+    let (writer, is_terminal): (Box<dyn io::Write + Send>, _) = match output {
         LogOutput::Off => return Ok(None),
-        LogOutput::Stderr => (BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
-        LogOutput::Stdout => (BoxMakeWriter::new(io::stdout), io::stdout().is_terminal()),
+        LogOutput::Stderr => (Box::new(io::stderr()), io::stderr().is_terminal()),
+        LogOutput::Stdout => (Box::new(io::stdout()), io::stdout().is_terminal()),
         LogOutput::Journal => {
             let journal = Journal::open().map_err(Error::NoJournal)?;
-            (BoxMakeWriter::new(Mutex::new(journal)), false)
+            (Box::new(journal), false)
         }
         LogOutput::File(path) => {
             let open_error = |source| Error::Open { path: path.display().to_string(), source };
-            let writer = match &log.rotation {
+            let writer: Box<dyn io::Write + Send> = match &log.rotation {
                 None => {
                     let file = OpenOptions::new().create(true).append(true).open(path).map_err(open_error)?;
-                    BoxMakeWriter::new(Mutex::new(file))
+                    Box::new(file)
                 }
                 Some(rotation) => {
                     // etcd creates the directory only for a rotated log.
                     path.parent().map_or(Ok(()), std::fs::create_dir_all).map_err(open_error)?;
-                    BoxMakeWriter::new(Mutex::new(RotatingFile::open(path, rotation).map_err(open_error)?))
+                    Box::new(RotatingFile::open(path, rotation).map_err(open_error)?)
                 }
             };
             (writer, false)
         }
     };
+    let writer = Queue::start(writer).map_err(Error::Writer)?;
     let default = if is_terminal { LogFormat::Console } else { LogFormat::Json };
     let formatter =
         LineFormatter { format: log.format.unwrap_or(default), colored: is_terminal, repeats: RepeatFilter::new(now) };
@@ -154,6 +167,8 @@ fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
     let reason = panic.payload_as_str().unwrap_or("no reason given");
     tracing::error!(location, thread, reason, "panicked");
+    // A panic that cannot unwind aborts the process.
+    log_backlog::flush(PANIC_FLUSH_TIMEOUT);
 }
 
 /// Formats events for one output and suppresses duplicates.
@@ -352,7 +367,7 @@ pub fn capture_logs(action: impl FnOnce()) -> String {
 mod tests {
     use super::*;
     use std::io::Write;
-    use std::sync::Arc;
+    use std::sync::{Arc, Mutex};
 
     /// A writer whose clones share one buffer.
     #[derive(Clone, Default)]

@@ -4,7 +4,7 @@
 use prometheus::{Counter, Gauge, IntCounter, IntGauge};
 
 use super::Registrar;
-use crate::base::os;
+use crate::base::{log_backlog, os};
 
 /// Resource usage of this process.
 pub(super) struct Process {
@@ -18,6 +18,7 @@ pub(super) struct Process {
     start_time_seconds: Gauge,
     network_received_bytes: IntCounter,
     network_sent_bytes: IntCounter,
+    log_dropped_lines: IntCounter,
     /// etcd's aliases for `open_fds` and `max_fds`.
     os_fd_used: IntGauge,
     os_fd_limit: IntGauge,
@@ -43,6 +44,10 @@ impl Process {
                 "process_network_transmit_bytes_total",
                 "IP bytes sent by all processes in this network namespace.",
             ),
+            log_dropped_lines: registrar.counter(
+                "kelson_log_dropped_lines_total",
+                "Log lines dropped because an output was blocked or failed.",
+            ),
             os_fd_used: registrar.gauge("os_fd_used", "Open file descriptors."),
             os_fd_limit: registrar.gauge("os_fd_limit", "Limit on open file descriptors."),
         }
@@ -60,6 +65,7 @@ impl Process {
 
     /// Updates the metrics. Any that cannot be read keep their previous value.
     pub(super) fn refresh(&self) {
+        self.log_dropped_lines.inc_by(log_backlog::dropped_lines() - self.log_dropped_lines.get());
         if let Some(usage) = os::process::Usage::current() {
             self.cpu_seconds.inc_by((usage.cpu_seconds - self.cpu_seconds.get()).max(0.0));
             self.virtual_bytes.set(usage.virtual_bytes);

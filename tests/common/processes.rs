@@ -19,6 +19,9 @@ use crate::common::port::free_port;
 /// Path of the binary under test.
 pub const KELSON: &str = env!("CARGO_BIN_EXE_kelson");
 
+/// A change to the command that starts a member.
+type Prepare = Box<dyn Fn(&mut Command) + Send + Sync>;
+
 /// One member, running or not.
 pub struct Member {
     pub name: String,
@@ -38,6 +41,8 @@ pub struct Member {
     pub mounts: Option<String>,
     /// Environment variables in addition to `PATH`.
     pub environment: Vec<(&'static str, String)>,
+    /// Applied last, on every start.
+    pub prepare: Prepare,
     /// `--initial-cluster` and `--initial-cluster-state` of the last start.
     beginning: [String; 2],
     child: Option<Child>,
@@ -63,6 +68,7 @@ impl Member {
             files_max: None,
             mounts: None,
             environment: Vec::new(),
+            prepare: Box::new(|_| ()),
             beginning: Default::default(),
             child: None,
         }
@@ -132,6 +138,7 @@ impl Member {
         if !cluster.is_empty() {
             command.args(["--initial-cluster", cluster, "--initial-cluster-state", state]);
         }
+        (self.prepare)(&mut command);
         self.child = Some(command.spawn().unwrap());
     }
 
@@ -202,8 +209,16 @@ impl Member {
         (code, self.log())
     }
 
-    /// Returns the log output since the last start.
+    /// Returns the log output since the last start, including the lines that were still queued.
     pub fn log(&self) -> String {
+        let threads =
+            self.child.as_ref().and_then(|child| std::fs::read_dir(format!("/proc/{}/task", child.id())).ok());
+        for thread in threads.into_iter().flatten().flatten() {
+            let is_writing = |stat: String| stat.contains("(log) R") || stat.contains("(log) D");
+            while std::fs::read_to_string(thread.path().join("stat")).is_ok_and(is_writing) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
         std::fs::read_to_string(&self.log).unwrap()
     }
 }

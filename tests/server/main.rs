@@ -25,6 +25,7 @@ mod audit;
 mod auth;
 mod autopilot;
 mod backup;
+mod blocked_log;
 mod certificates;
 mod cli;
 mod cluster;

@@ -25,6 +25,17 @@ pub fn raise_descriptor_limit(wanted: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Runs `handler` when `main` returns or any thread calls `process::exit`. Other threads are still
+/// running then.
+///
+/// # Errors
+/// Fails if memory is exhausted.
+#[expect(unsafe_code, reason = "the standard library has no exit handlers")]
+pub fn at_exit(handler: extern "C" fn()) -> io::Result<()> {
+    // SAFETY: the handler is a safe function, which lives as long as the process.
+    if unsafe { libc::atexit(handler) } == 0 { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
+}
+
 /// Returns the number of open file descriptors.
 pub fn open_descriptors() -> Option<usize> {
     let entries = std::fs::read_dir(if is_linux() { "/proc/self/fd" } else { "/dev/fd" }).ok()?;

@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use kelson::config::{ETCD_VERSION, help, suggest};
-use kelson::internal::base::member_scope;
+use kelson::internal::base::{log_backlog, member_scope};
 use kelson::internal::metrics;
 
 use args::native::{self, ROOT};
@@ -64,7 +64,7 @@ const ETCD_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 
 fn main() -> ExitCode {
     memory_tuning::tune_for_footprint();
-    member_scope::claim_process(std::process::abort);
+    member_scope::claim_process(abort);
     metrics::set_allocated(allocator::allocated_bytes);
     help::set_commit(build_info::commit_hash());
     let mut args: Vec<_> = std::env::args_os().skip(1).collect();
@@ -83,6 +83,12 @@ fn main() -> ExitCode {
         Some((.., run)) => run(args),
         None => native::usage_error(&[&ROOT], &unknown_command_message(&word)),
     }
+}
+
+/// Aborts the process once the log has the reason.
+fn abort() -> ! {
+    log_backlog::flush(log_backlog::EXIT_TIMEOUT);
+    std::process::abort()
 }
 
 /// Removes the subcommand, if any, from the front of `args`. When invoked as `etcd`, the binary

@@ -45,6 +45,7 @@ use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::router::ResponseFuture;
 use crate::base::blocking::init_blocking_thread;
 use crate::base::clock::Clock;
+use crate::base::log_backlog::Unwritten;
 use crate::base::member_scope;
 use crate::config::{AuditFilter, AuditLog};
 use crate::logging::{RotatingFile, Rotation};
@@ -70,7 +71,7 @@ pub struct Audit {
     filter: Arc<AuditFilter>,
     backlog: Arc<Backlog>,
     /// Set to `None` on drop, which stops the writer.
-    entries: Option<SyncSender<AuditEntry>>,
+    entries: Option<SyncSender<(AuditEntry, Unwritten)>>,
     // Locked only on drop.
     writer_done: Mutex<Receiver<()>>,
 }
@@ -179,8 +180,10 @@ impl Audit {
     }
 
     fn enqueue(&self, entry: AuditEntry) {
-        if self.entries.as_ref().is_none_or(|entries| entries.try_send(entry).is_err()) {
-            self.backlog.dropped.fetch_add(1, Ordering::Relaxed);
+        if self.entries.as_ref().is_none_or(|entries| entries.try_send((entry, Unwritten::default())).is_err())
+            && self.backlog.dropped.fetch_add(1, Ordering::Relaxed) == 0
+        {
+            tracing::warn!("the audit log is blocked or too slow; dropping records");
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::api::middleware::response_body::PREFIX_BYTES;
 use crate::api::middleware::slow_log::format_timestamp;
 use crate::api::router::format_remote_addr;
 use crate::base::clock::Clock;
+use crate::base::log_backlog::Unwritten;
 use crate::base::memory_budget;
 use crate::config::AuditFilter;
 use crate::metrics::code_name;
@@ -120,8 +121,9 @@ pub struct Writer {
 
 impl Writer {
     /// Writes entries until all senders are dropped.
-    pub fn run(&mut self, entries: &Receiver<AuditEntry>) {
-        while let Ok(entry) = entries.recv() {
+    pub fn run(&mut self, entries: &Receiver<(AuditEntry, Unwritten)>) {
+        // The first entry's guard makes an exit wait for the whole batch.
+        while let Ok((entry, _unwritten)) = entries.recv() {
             let (mut text, mut count) = (String::new(), 0);
             let mut next = Some(entry);
             while let Some(entry) = next {
@@ -129,7 +131,8 @@ impl Writer {
                     text += &json_line;
                     count += 1;
                 }
-                next = if text.len() < WRITE_BATCH_BYTES { entries.try_recv().ok() } else { None };
+                next =
+                    if text.len() < WRITE_BATCH_BYTES { entries.try_recv().ok().map(|(entry, _)| entry) } else { None };
             }
             self.write(&text, count);
         }

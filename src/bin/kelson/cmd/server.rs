@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode};
 
 use kelson::Config;
 use kelson::config::{self, Parsed};
+use kelson::internal::base::log_backlog;
 
 use crate::console::{print, print_error};
 use crate::process::notify::notify_service_manager;
@@ -96,6 +97,7 @@ async fn run_member(
 /// a restart within the process, this keeps no thread or mapping of the failed member. Returns only
 /// on failure.
 fn restart_process() -> io::Error {
+    log_backlog::flush(log_backlog::EXIT_TIMEOUT);
     let mut args = std::env::args_os();
     match std::env::current_exe() {
         Ok(binary) => Command::new(binary).arg0(args.next().unwrap_or_default()).args(args).exec(),

@@ -10,7 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
+use kelson::internal::base::log_backlog;
 use kelson::internal::storage::blob_store::IMAGE;
+
+/// Time for which the handler waits for space in a full stderr pipe.
+const STDERR_TIMEOUT_MS: libc::c_int = 100;
 
 /// The log line and the path of the image. A signal handler must not allocate.
 static PREPARED: OnceLock<(String, CString)> = OnceLock::new();
@@ -38,9 +42,12 @@ extern "C" fn handle(signal: libc::c_int) {
     // SAFETY: these calls are async-signal-safe, and both buffers live as long as the process.
     unsafe {
         if let Some((line, image)) = PREPARED.get() {
-            // Unlink first, because the write blocks if nothing reads stderr.
+            log_backlog::flush(log_backlog::EXIT_TIMEOUT);
             libc::unlink(image.as_ptr());
-            libc::write(libc::STDERR_FILENO, line.as_ptr().cast(), line.len());
+            let mut stderr = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
+            if libc::poll(&raw mut stderr, 1, STDERR_TIMEOUT_MS) == 1 {
+                libc::write(libc::STDERR_FILENO, line.as_ptr().cast(), line.len());
+            }
         }
         libc::signal(signal, libc::SIG_DFL);
         libc::raise(signal);

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use kelson::internal::base::mutants::{Mutant, planted};
-use kelson::internal::base::task;
+use kelson::internal::base::{log_backlog, task};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::notify::notify_service_manager;
@@ -37,9 +37,8 @@ fn extension() -> Duration {
 
 /// Spawns a thread that forces an exit at the deadline, even if all other threads are blocked.
 ///
-/// Logging blocks while nothing reads the output, so the watchdog exits without logging. Call this
-/// after [`shutdown_requested`]; otherwise a signal between the two calls would reach only the
-/// watchdog.
+/// The watchdog does not wait for the log. Call this after [`shutdown_requested`]; otherwise a
+/// signal between the two calls would reach only the watchdog.
 pub fn spawn_watchdog() {
     if planted(Mutant::DeafUntilReady) {
         return;
@@ -49,9 +48,10 @@ pub fn spawn_watchdog() {
     };
     let watchdog = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime
-            .and_then(|runtime| runtime.block_on(wait_for_forced_exit()))
-            .map_or_else(warn, |code| std::process::exit(code));
+        runtime.and_then(|runtime| runtime.block_on(wait_for_forced_exit())).map_or_else(warn, |code| {
+            log_backlog::abandon();
+            std::process::exit(code)
+        });
     };
     if let Err(error) = std::thread::Builder::new().name("signals".to_owned()).spawn(watchdog) {
         warn(error);

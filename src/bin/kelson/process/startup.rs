@@ -10,7 +10,6 @@ use kelson::internal::base::task;
 use kelson::internal::logging;
 
 use super::memory_tuning;
-use crate::console::print_error;
 
 /// Returns true if the binary was invoked under the file name `name`.
 pub fn is_invoked_as(name: &str) -> bool {
@@ -39,7 +38,10 @@ pub fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
     raise_open_file_limit();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return print_error(&format!("cannot start the runtime: {error}")),
+        Err(error) => {
+            tracing::error!(%error, "cannot start the runtime");
+            return ExitCode::FAILURE;
+        }
     };
     task::spawn_on(runtime.handle(), memory_tuning::tune_huge_pages());
     match runtime.block_on(member) {
