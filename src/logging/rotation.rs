@@ -18,6 +18,7 @@ use flate2::write::GzEncoder;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
+use crate::base::os;
 use crate::config::Rotation;
 
 const MEGABYTE: u64 = 1 << 20;
@@ -160,7 +161,11 @@ fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
         } else if rotation.compress && plain.exists() {
             let mut encoder = GzEncoder::new(File::create(&compressed)?, Compression::default());
             io::copy(&mut File::open(&plain)?, &mut encoder)?;
-            encoder.finish()?.set_modified(modified)?;
+            match encoder.finish()?.set_modified(modified) {
+                // The file's age then counts from now.
+                Err(error) if os::fs::is_refused(&error) => {}
+                result => result?,
+            }
             fs::remove_file(&plain)?;
         }
     }

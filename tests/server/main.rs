@@ -69,6 +69,8 @@ mod requests;
 mod rot;
 mod round_trip;
 mod runbooks;
+#[cfg(target_os = "linux")]
+mod seccomp;
 mod self_heal;
 mod snapshot;
 mod state;

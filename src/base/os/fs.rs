@@ -12,7 +12,29 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use rustix::io::Errno;
+
+use super::optional::Call;
 use super::read_kernel_file;
+
+/// Returns true if the file system or a seccomp filter does not offer the call that failed. Use it
+/// only for calls that have a fallback, and never for a sync.
+pub fn is_refused(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported)
+        || matches!(Errno::from_io_error(error), Some(Errno::OPNOTSUPP | Errno::NODEV | Errno::NOTTY))
+}
+
+/// Changes the owner of `path`, without following a symbolic link.
+///
+/// # Errors
+/// Returns the OS error, or `Unsupported` if a seccomp filter may forbid the call.
+pub fn set_owner(path: &Path, user: u32, group: u32) -> io::Result<()> {
+    if !Call::Lchown.is_safe() {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    std::os::unix::fs::lchown(path, Some(user), Some(group))
+}
 
 /// Returns the `open` flag that bypasses the page cache.
 ///
@@ -37,9 +59,9 @@ pub fn preallocate(file: &File, len: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     if super::is_linux() {
         use rustix::fs::{FallocateFlags, fallocate};
-        use rustix::io::{Errno, retry_on_intr};
+        use rustix::io::retry_on_intr;
         match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, len)) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+            Err(errno) if is_refused(&errno.into()) => {}
             result => return Ok(result?),
         }
     }

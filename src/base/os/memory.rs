@@ -4,6 +4,7 @@
 use rustix::param::page_size;
 
 pub use super::memory_limit::limit_bytes;
+use super::optional::Call;
 use super::{is_linux, read_kernel_file};
 
 /// Pages queried per `mincore` call.
@@ -51,6 +52,9 @@ pub fn mappings_max() -> Option<u64> {
 /// Returns true if `bytes` can be read without disk I/O. Returns false if the kernel cannot tell.
 #[expect(unsafe_code, reason = "mincore has no safe wrapper")]
 pub fn is_resident(bytes: &[u8]) -> bool {
+    if !Call::Mincore.is_safe() {
+        return false;
+    }
     let (start, len) = page_span(bytes);
     let chunk_bytes = MINCORE_PAGES * page_size();
     (0..len).step_by(chunk_bytes).all(|offset| {

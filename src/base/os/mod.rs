@@ -11,6 +11,7 @@ mod macos;
 pub mod memory;
 mod memory_limit;
 pub mod net;
+pub mod optional;
 pub mod process;
 #[cfg(all(test, debug_assertions, target_os = "linux"))]
 mod tests;

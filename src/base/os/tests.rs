@@ -77,3 +77,11 @@ fn usage_is_reported() {
     let usage = process::Usage::current().unwrap();
     assert!(if expects_linux() { usage.threads > 0 } else { usage.cpu_seconds > 0.0 }, "{usage:?}");
 }
+
+#[test]
+fn refusals_are_distinguished_from_disk_failures() {
+    use rustix::io::Errno;
+    let is_refused = |errno: Errno| fs::is_refused(&errno.into());
+    assert!([Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL, Errno::PERM].into_iter().all(is_refused));
+    assert!(![Errno::IO, Errno::NOSPC, Errno::DQUOT, Errno::ROFS].into_iter().any(is_refused));
+}

@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_process};
 
+use super::optional::Call;
 use super::read_kernel_file;
 
 const TASK_DIR: &str = "/proc/self/task";
@@ -24,7 +25,7 @@ pub fn id() -> Option<Pid> {
 /// # Errors
 /// Returns the OS error.
 pub fn lower_priority(nice: i32) -> io::Result<()> {
-    let Some(thread) = id() else { return Ok(()) };
+    let Some(thread) = id().filter(|_| Call::SetPriority.is_safe()) else { return Ok(()) };
     // Start from the main thread's value, because this thread may have inherited a lowered
     // priority.
     Ok(setpriority_process(Some(thread), getpriority_process(Some(getpid()))? + nice)?)

@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use kelson::config::{ETCD_VERSION, help, suggest};
-use kelson::internal::base::{log_backlog, member_scope};
+use kelson::internal::base::{log_backlog, member_scope, os};
 use kelson::internal::metrics;
 
 use args::native::{self, ROOT};
@@ -28,7 +28,7 @@ use cmd::{
     top, verify,
 };
 use process::startup::is_invoked_as;
-use process::{allocator, build_info, memory_tuning};
+use process::{allocator, build_info, memory_tuning, seccomp_probe};
 
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
@@ -63,6 +63,10 @@ const COMMANDS: &[Subcommand] = &[
 const ETCD_COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 
 fn main() -> ExitCode {
+    if is_invoked_as(seccomp_probe::PROGRAM) {
+        return seccomp_probe::run();
+    }
+    os::optional::set_probe(seccomp_probe::survives);
     memory_tuning::tune_for_footprint();
     member_scope::claim_process(abort);
     metrics::set_allocated(allocator::allocated_bytes);

@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 
 use super::{File, Mapping, PAGE_BYTES};
+use crate::base::os;
 use crate::base::tunable::Tunable;
 
 /// Size of each direct write. A smaller file is written through the page cache.
@@ -61,10 +62,8 @@ impl AlignedBuffer {
     fn write_pages(&mut self, direct: &dyn File, file: &dyn File, offset: u64) -> io::Result<u64> {
         let aligned_len = self.bytes().len() / PAGE_BYTES * PAGE_BYTES;
         match direct.write_at(offset, &self.bytes()[..aligned_len]) {
-            // The device needs a larger alignment, so use the page cache.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                file.write_at(offset, &self.bytes()[..aligned_len])?
-            }
+            // The device needs a larger alignment, or the file system has no direct writes.
+            Err(error) if os::fs::is_refused(&error) => file.write_at(offset, &self.bytes()[..aligned_len])?,
             written => written?,
         }
         self.buffer.drain(self.start..self.start + aligned_len);

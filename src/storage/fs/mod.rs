@@ -52,8 +52,8 @@ pub enum OpenMode {
     /// and are visible through other handles. Reads of full pages return what is on the device,
     /// which after a failed sync can be less than the page cache shows.
     ///
-    /// Opening fails with `InvalidInput` or `Unsupported` if direct I/O is unavailable. If the
-    /// device needs a larger alignment, a write fails with `InvalidInput` and has no effect.
+    /// If direct I/O is unavailable or needs a larger alignment, the open or a write fails without
+    /// effect, with an error that satisfies `os::fs::is_refused`.
     Direct,
     /// Opens a file for reading and writing. Creates it with mode 0600, or truncates it if it
     /// exists.

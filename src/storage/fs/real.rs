@@ -120,7 +120,7 @@ impl Disk for RealDisk {
             && old.is_file()
             && new.uid() != old.uid()
         {
-            drop(std::os::unix::fs::lchown(from, Some(old.uid()), Some(old.gid())));
+            drop(os::fs::set_owner(from, old.uid(), old.gid()));
         }
         fs::rename(from, to)
     }
@@ -143,7 +143,11 @@ impl Disk for RealDisk {
     }
 
     fn space(&self, dir: &Path) -> io::Result<Option<Space>> {
-        let stats = rustix::fs::statvfs(dir)?;
+        let stats = match rustix::fs::statvfs(dir) {
+            Ok(stats) => stats,
+            // If the directory is accessible, its file system just does not report its space.
+            Err(_) => return fs::metadata(dir).map(|_| None),
+        };
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         // No blocks means unknown or unlimited: ramfs, tmpfs with `size=0`, FUSE without statfs.
         Ok((stats.f_blocks > 0)
@@ -165,7 +169,11 @@ impl Disk for RealDisk {
     }
 
     fn check_writable(&self, dir: &Path) -> io::Result<()> {
-        Ok(rustix::fs::access(nearest_existing(dir)?, rustix::fs::Access::WRITE_OK)?)
+        match rustix::fs::access(nearest_existing(dir)?, rustix::fs::Access::WRITE_OK) {
+            // The first write decides instead.
+            Err(Errno::NOSYS | Errno::OPNOTSUPP | Errno::INVAL) => Ok(()),
+            checked => Ok(checked?),
+        }
     }
 
     fn mount_point(&self, path: &Path) -> Option<PathBuf> {

@@ -55,7 +55,7 @@ pub struct Faults {
     pub read_only: bool,
     /// File syncs report success but persist nothing. Shows that the crash tests detect data loss.
     pub fake_sync: bool,
-    /// Direct writes fail with EINVAL, as on a file system that requires a larger alignment.
+    /// Direct writes fail with EOPNOTSUPP, although the open succeeded.
     pub fail_direct_writes: bool,
     /// `mmap` fails with ENOMEM.
     pub fail_mmap: bool,
@@ -507,7 +507,7 @@ impl File for SimFile {
         if self.is_direct {
             assert_page_aligned(offset, bytes);
             if self.machine.faults.lock().faults.fail_direct_writes {
-                return Err(Errno::INVAL.into());
+                return Err(Errno::OPNOTSUPP.into());
             }
         }
         let mut data = self.inode.data.write();

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{Error, LogEntry, io_error, read_error};
+use crate::base::os;
 use crate::storage::encryption::{DataKey, OVERHEAD_BYTES};
 use crate::storage::fs::{Disk, File, OpenMode, PageBuffer, write_with_periodic_sync};
 use crate::storage::wal::format::{HeaderError, Position, Record, SEGMENT_HEADER_BYTES, SegmentHeader};
@@ -186,16 +187,16 @@ impl SegmentBuilder<'_> {
                     FillControl::Abort => return Err(io::ErrorKind::Interrupted.into()),
                 }
                 let chunk_len = zeroes.len().min((self.header.bytes - offset) as usize);
-                let write =
-                    |file: &dyn File| file.write_at(offset, &zeroes[..chunk_len]).and_then(|()| file.sync_data());
+                let write = |file: &dyn File| file.write_at(offset, &zeroes[..chunk_len]);
                 match direct_file.as_deref().map(write) {
-                    Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
+                    Some(Err(error)) if os::fs::is_refused(&error) => {
                         direct_file = None;
                         write(file)?;
                     }
                     Some(written) => written?,
                     None => write(file)?,
                 }
+                file.sync_data()?;
                 offset += chunk_len as u64;
             }
             Ok(())

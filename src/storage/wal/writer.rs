@@ -18,6 +18,7 @@ use super::segment_index::SegmentIndexBuilder;
 use super::watermark::{Watermark, WatermarkFile};
 use super::{Error, QueuedRequest, Request, Shared, WalOptions};
 use crate::base::mutants::{Mutant, planted};
+use crate::base::os;
 use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::{Disk, File, PAGE_BYTES, PageBuffer};
 use crate::storage::wal::format::{
@@ -491,7 +492,7 @@ impl Writer {
             let written = file.write_at(offset, self.pages.fill_from(&[bytes]));
             self.pages.shrink_to(BUFFER_RETAINED_BYTES);
             match written {
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                Err(error) if os::fs::is_refused(&error) => {
                     tracing::debug!(
                         %error,
                         file = %self.segment.path.display(),

@@ -9,7 +9,7 @@ use kelson::internal::base::os;
 use kelson::internal::base::task;
 use kelson::internal::logging;
 
-use super::memory_tuning;
+use super::{memory_tuning, seccomp_probe};
 
 /// Returns true if the binary was invoked under the file name `name`.
 pub fn is_invoked_as(name: &str) -> bool {
@@ -36,6 +36,7 @@ fn raise_open_file_limit() {
 /// Runs a member or proxy on a new runtime, and logs its failure.
 pub fn block_on(member: impl Future<Output = Result<(), String>>) -> ExitCode {
     raise_open_file_limit();
+    seccomp_probe::probe_all();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
