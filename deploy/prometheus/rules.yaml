@@ -88,3 +88,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is dropping log lines"
           description: The member keeps serving. Check the program that reads its log, or the disk of its log file.
+
+      - alert: KelsonCertificateExpiresSoon
+        expr: kelson_certificate_expiry_timestamp_seconds - time() > 0 <= 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: a certificate of {{ $labels.source }} expires in {{ $value | humanizeDuration }}"
+          description: Renew it, or remove it if it is unused. kelson explain gives the steps.
+
+      - alert: KelsonCertificateExpired
+        expr: kelson_certificate_expiry_timestamp_seconds <= time()
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: a certificate of {{ $labels.source }} has expired"
+          description: Open connections continue, but new ones that need it fail. Renew it before you restart any member.

@@ -50,3 +50,26 @@ tests:
             exp_annotations:
               summary: a has used 145% of its quota
               description: Writes are refused once it is full. Compact, delete (/debug/prefixes says what takes the room), or raise --quota-backend-bytes.
+
+  - name: one certificate comes within 30 days of its expiry, and another expires
+    interval: 1m
+    input_series:
+      - {series: 'kelson_certificate_expiry_timestamp_seconds{instance="a", source="--cert-file"}', values: "2592600x20"}
+      - {series: 'kelson_certificate_expiry_timestamp_seconds{instance="b", source="--cert-file"}', values: "300x20"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: KelsonCertificateExpired, exp_alerts: []}
+      - {eval_time: 9m, alertname: KelsonCertificateExpiresSoon, exp_alerts: []}
+      - eval_time: 10m
+        alertname: KelsonCertificateExpiresSoon
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, source: --cert-file}
+            exp_annotations:
+              summary: "a: a certificate of --cert-file expires in 30d 0h 0m 0s"
+              description: Renew it, or remove it if it is unused. kelson explain gives the steps.
+      - eval_time: 5m
+        alertname: KelsonCertificateExpired
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: b, source: --cert-file}
+            exp_annotations:
+              summary: "b: a certificate of --cert-file has expired"
+              description: Open connections continue, but new ones that need it fail. Renew it before you restart any member.

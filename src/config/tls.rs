@@ -378,6 +378,34 @@ fn quote_list(names: &[String]) -> String {
     format!("[{}]", quoted.join(" "))
 }
 
+/// The environment variables that add CAs for an object store.
+#[cfg(feature = "full")]
+pub(crate) struct BucketTrust {
+    /// Names a PEM file.
+    pub bundle_variable: &'static str,
+    /// Holds the PEM text of a proxy's CA.
+    pub proxy_variable: &'static str,
+}
+
+#[cfg(feature = "full")]
+impl BucketTrust {
+    pub const AWS: Self = Self { bundle_variable: "AWS_CA_BUNDLE", proxy_variable: "AWS_PROXY_CA_CERTIFICATE" };
+    pub const GOOGLE: Self =
+        Self { bundle_variable: "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE", proxy_variable: "GOOGLE_PROXY_CA_CERTIFICATE" };
+    pub const AZURE: Self =
+        Self { bundle_variable: "REQUESTS_CA_BUNDLE", proxy_variable: "AZURE_PROXY_CA_CERTIFICATE" };
+
+    /// Returns the variables for a `--backup-url`, or `None` if it names no object store.
+    pub fn of(url: &str) -> Option<Self> {
+        match url.split_once("://")?.0 {
+            "s3" => Some(Self::AWS),
+            "gs" => Some(Self::GOOGLE),
+            "az" | "abfs" | "abfss" => Some(Self::AZURE),
+            _ => None,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -37,6 +37,7 @@ use crate::bootstrap::{
 };
 use crate::client::Client;
 use crate::config::{Config, Url};
+use crate::maintenance::certificate_expiry::ExpiryMonitor;
 use crate::maintenance::space_alarm::memory::set_limit;
 use crate::maintenance::{self, corrupt};
 use crate::metrics::Metrics;
@@ -221,6 +222,7 @@ impl Server {
         }
         // Load the TLS files early to fail fast, because reading the data may be slow.
         let transports = Transports::open(&config, &clock)?;
+        let certificates = ExpiryMonitor::new(tls::Inventory::new(&config, &transports, "--discovery-"), clock.clone());
         if needs_import {
             let migrated = task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
@@ -235,6 +237,7 @@ impl Server {
         etcd_import::warn_of_unused_wal_disk(&config);
         let tokens = Tokens::open(&config, clock.clone())?;
         let metrics = Arc::new(Metrics::new(&config));
+        certificates.export_to(&metrics);
         set_limit(config.memory_limit_bytes);
         mmap::set_enabled(config.maps_files());
         mmap::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
@@ -348,7 +351,7 @@ impl Server {
             raft.run(start).await??
         };
         let io_threads = Arc::new(IoThreads::start(io_thread_count(&config), raft.handle(), &clock)?);
-        let tasks = Tasks::start(&config, &node, &lessor, backups, raft.handle());
+        let tasks = Tasks::start(&config, &node, &lessor, backups, certificates, raft.handle());
         let access = Arc::new(Authenticator::new(node.clone(), tokens, &config).with_faults(overrides.faults.clone()));
         let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
         let services =

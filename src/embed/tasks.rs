@@ -11,6 +11,7 @@ use crate::backup::{self, BackupStatus, EncryptedStore};
 use crate::base::member_scope;
 use crate::config::Config;
 use crate::lease::Lessor;
+use crate::maintenance::certificate_expiry::ExpiryMonitor;
 use crate::maintenance::compactor::Compactor;
 use crate::maintenance::corrupt;
 use crate::maintenance::disk_usage::DiskUsage;
@@ -36,11 +37,13 @@ impl Tasks {
         node: &Arc<Node>,
         lessor: &Arc<Lessor>,
         backups: Option<Arc<dyn BackupStore>>,
+        certificates: ExpiryMonitor,
         raft: &Handle,
     ) -> Self {
         let (storage, clock) = (node.storage(), &node.meter().clock);
         let mut running = SupervisedTasks::default();
         running.spawn_on(supervisor::halt_on_failure(node.clone()), raft);
+        running.spawn_on(certificates.run(), raft);
         if config.data_dir.is_some() && member_scope::is_embedded() {
             running.spawn_on(supervisor::watch_files(node.clone()), raft);
         }

@@ -1,6 +1,7 @@
 //! Background tasks of a running member. `embed` starts them. They use the public methods of
 //! [`Node`] and the member's [`Storage`](crate::persist::Storage), and Raft does not know of them.
 
+pub mod certificate_expiry;
 mod compaction_hasher;
 pub mod compactor;
 pub mod corrupt;

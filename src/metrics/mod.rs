@@ -67,12 +67,15 @@ pub struct Metrics {
     pub scrapes: Scrapes,
     /// Calls by method and code.
     pub grpc: Grpc,
+    /// By `source`, `common_name` and `serial`.
+    pub certificate_expiry: IntGaugeVec,
     /// The last hour of samples, if `--enable-ui` is set.
     pub history: Option<History>,
     process: Process,
     memory: Memory,
     refresh: OnceLock<RefreshFn>,
     refresh_prefixes: OnceLock<RefreshFn>,
+    refresh_certificates: OnceLock<RefreshFn>,
     // Serializes refreshes. Some counters are advanced by a computed delta, which concurrent
     // scrapes would add twice.
     render_lock: Mutex<()>,
@@ -242,11 +245,17 @@ impl Metrics {
             health: Health::new(&registrar),
             scrapes: Scrapes::new(&registrar),
             grpc: Grpc::new(&registrar, config.metrics == MetricsLevel::Extensive),
+            certificate_expiry: registrar.gauge_vec(
+                "kelson_certificate_expiry_timestamp_seconds",
+                "Unix time at which a certificate or CA in use expires. The source is its flag or variable.",
+                &["source", "common_name", "serial"],
+            ),
             process: Process::new(&registrar),
             memory: Memory::new(&registrar),
             history: config.enable_ui.then(History::default),
             refresh: OnceLock::new(),
             refresh_prefixes: OnceLock::new(),
+            refresh_certificates: OnceLock::new(),
             render_lock: Mutex::default(),
             renderer: exposition::Renderer::default(),
             registry: registrar.0.clone(),
@@ -270,6 +279,11 @@ impl Metrics {
         self.refresh_prefixes.get_or_init(|| Box::new(refresh));
     }
 
+    /// Like [`Metrics::set_refresh`], for the expiry of certificates.
+    pub fn set_refresh_certificates(&self, refresh: impl Fn(&Self) + Send + Sync + 'static) {
+        self.refresh_certificates.get_or_init(|| Box::new(refresh));
+    }
+
     /// Publishes the member ID once it is known.
     pub fn set_member_id(&self, id: u64) {
         self.server.id.reset();
@@ -286,6 +300,9 @@ impl Metrics {
         let _guard = self.render_lock.lock();
         self.refresh();
         if let Some(refresh) = self.refresh_prefixes.get().filter(|_| has_key_names) {
+            refresh(self);
+        }
+        if let Some(refresh) = self.refresh_certificates.get() {
             refresh(self);
         }
         self.memory.refresh();

@@ -1,6 +1,7 @@
 //! Stub for `tls` in builds without TLS. It has the same API and rejects any configuration that
 //! enables TLS.
 
+pub mod expiry;
 mod sniff;
 
 use std::io;
@@ -135,6 +136,24 @@ impl Transports {
         }
         Ok(Self { client: None, peer: None, dialer: Arc::new(Dialer) })
     }
+}
+
+/// The certificates in use, of which this build has none.
+pub struct Inventory;
+
+impl Inventory {
+    /// Creates the empty inventory.
+    pub fn new(_: &Config, _: &Transports, _: &str) -> Self {
+        Self
+    }
+
+    /// Returns nothing.
+    pub fn list(&self) -> Vec<expiry::Expiry> {
+        Vec::new()
+    }
+
+    /// Does nothing.
+    pub async fn reload(self: Arc<Self>) {}
 }
 
 /// Returns false, because no peer has a certificate.

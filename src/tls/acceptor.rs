@@ -40,7 +40,7 @@ pub struct HandshakeInfo {
 
 /// Accepts TLS connections from clients or from peers.
 pub struct Acceptor {
-    files: Arc<Reloader<ServerConfig>>,
+    pub(super) files: Arc<Reloader<ServerConfig>>,
     /// True if a client certificate's SANs must cover its source address.
     checks_addresses: bool,
     handshake_timeout: Duration,

@@ -47,6 +47,11 @@ pub fn parse(path: &Path, file: &[u8]) -> Result<Vec<Certificate>, String> {
     if anchors.is_empty() { Err(skipped.unwrap_or_else(|| no_certificate(file))) } else { Ok(anchors) }
 }
 
+/// Returns true if `path` names the CA bundle of a distribution.
+pub fn is_system_file(path: &Path) -> bool {
+    SYSTEM_FILES.iter().any(|file| path == Path::new(file))
+}
+
 /// Loads the system's CAs. Like Go, it skips certificates that it cannot parse.
 pub fn system() -> Vec<Certificate> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty());

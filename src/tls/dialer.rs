@@ -21,7 +21,7 @@ use crate::config::tls::Side;
 
 /// Establishes TLS on outgoing connections.
 pub struct Dialer {
-    files: Arc<Reloader<ClientConfig>>,
+    pub(super) files: Arc<Reloader<ClientConfig>>,
 }
 
 impl Dialer {

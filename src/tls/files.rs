@@ -17,6 +17,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 
 use super::crl::RevocationList;
+use super::expiry::Expiry;
 use super::x509::Certificate;
 use super::{Error, anchors, key_file};
 use crate::base::blocking::Pool;
@@ -52,7 +53,12 @@ pub enum KeyPairSource {
         key: TlsFile,
     },
     /// A generated pair, for a member without a data directory.
-    InMemory(Arc<CertifiedKey>),
+    InMemory {
+        /// The flag that enables it.
+        flag: String,
+        /// The certificate and its key.
+        pair: Arc<CertifiedKey>,
+    },
 }
 
 /// The TLS files for either client or peer connections.
@@ -131,6 +137,8 @@ pub struct Reloader<T> {
     read_pool: Pool,
     // Held while parsing. Handshakes lock it on the read pool, so it never blocks an async task.
     cached: Mutex<Option<Cached<T>>>,
+    /// The certificates in use. Unlike `cached`, this is never locked during I/O.
+    expiries: Mutex<Vec<Expiry>>,
 }
 
 struct Cached<T> {
@@ -163,12 +171,9 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         provider: Arc<CryptoProvider>,
         build: impl Fn(Material) -> Result<T, Error> + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        let contents = sources.read()?;
-        sources.parse_pair(&contents, &provider)?;
-        sources.parse_roots(&contents)?;
-        sources.parse_revoked(&contents)?;
+        let expiries = Mutex::new(sources.validate(&provider)?);
         let read_pool = Pool::new(READ_THREADS, QUEUED_READS_MAX);
-        Ok(Self { sources, provider, build: Box::new(build), read_pool, cached: Mutex::new(None) })
+        Ok(Self { sources, provider, build: Box::new(build), read_pool, cached: Mutex::new(None), expiries })
     }
 
     /// Returns the value for the files' current contents.
@@ -191,6 +196,23 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         }
     }
 
+    /// Returns the certificates as last loaded.
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.expiries.lock().clone()
+    }
+
+    /// Brings [`Reloader::expiries`] up to date without a handshake. Blocks on file I/O.
+    pub fn refresh(&self) {
+        let is_built = self.cached.lock().is_some();
+        let loaded = match is_built {
+            true => self.load().map(drop),
+            false => self.sources.validate(&self.provider).map(|expiries| *self.expiries.lock() = expiries),
+        };
+        if let Err(error) = loaded {
+            tracing::warn!(%error, "cannot reload the TLS files");
+        }
+    }
+
     fn load(&self) -> Result<Arc<T>, Error> {
         let contents = self.sources.read()?;
         let mut cached = self.cached.lock();
@@ -210,21 +232,42 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         };
         let roots = self.sources.parse_roots(&contents)?;
         let revoked = self.sources.parse_revoked(&contents)?;
+        let expiries = self.sources.expiries(pair.as_deref(), roots.as_deref());
         let value = Arc::new((self.build)(Material { pair: pair.clone(), roots, revoked })?);
         if cached.is_some() {
             tracing::info!("reloaded the TLS files; new connections use them");
         }
+        *self.expiries.lock() = expiries;
         *cached = Some(Cached { contents, pair, value: value.clone() });
         Ok(value)
     }
 }
 
 impl Sources {
+    /// Reads and parses all files, and returns their certificates.
+    fn validate(&self, provider: &CryptoProvider) -> Result<Vec<Expiry>, Error> {
+        let contents = self.read()?;
+        let (pair, roots) = (self.parse_pair(&contents, provider)?, self.parse_roots(&contents)?);
+        self.parse_revoked(&contents)?;
+        Ok(self.expiries(pair.as_deref(), roots.as_deref()))
+    }
+
+    fn expiries(&self, pair: Option<&CertifiedKey>, roots: Option<&[Certificate]>) -> Vec<Expiry> {
+        let chain = self.pair.as_ref().zip(pair).map(|(source, pair)| {
+            let (KeyPairSource::Files { cert: TlsFile { flag, .. }, .. } | KeyPairSource::InMemory { flag, .. }) =
+                source;
+            expiries(flag, pair.cert.iter().map(|der| &der[..]))
+        });
+        let roots =
+            self.ca.as_ref().zip(roots).map(|(ca, roots)| expiries(&ca.flag, roots.iter().map(|root| &root.der[..])));
+        chain.into_iter().chain(roots).flatten().collect()
+    }
+
     fn read(&self) -> Result<Contents, Error> {
         let read = |file: &Option<TlsFile>| file.as_ref().map(TlsFile::read).transpose();
         let pair = match &self.pair {
             Some(KeyPairSource::Files { cert, key }) => Some((cert.read()?, key.read()?)),
-            Some(KeyPairSource::InMemory(_)) | None => None,
+            Some(KeyPairSource::InMemory { .. }) | None => None,
         };
         Ok(Contents { pair, ca: read(&self.ca)?, crl: read(&self.crl)? })
     }
@@ -234,7 +277,7 @@ impl Sources {
             (Some(KeyPairSource::Files { cert, key }), Some((chain, key_pem))) => {
                 parse_pair(cert, chain, key, key_pem, provider).map(Some)
             }
-            (Some(KeyPairSource::InMemory(pair)), _) => Ok(Some(pair.clone())),
+            (Some(KeyPairSource::InMemory { pair, .. }), _) => Ok(Some(pair.clone())),
             (Some(KeyPairSource::Files { .. }) | None, _) => Ok(None),
         }
     }
@@ -250,6 +293,15 @@ impl Sources {
         };
         RevocationList::parse(bytes).map_err(|reason| file.invalid(reason))
     }
+}
+
+/// Describes those of the DER `blocks` that are certificates.
+pub fn expiries<'a>(source: &str, blocks: impl Iterator<Item = &'a [u8]>) -> Vec<Expiry> {
+    let describe = |Certificate { not_after, common_name, serial, .. }| {
+        let digits: Vec<_> = serial.iter().map(|byte| format!("{byte:02X}")).collect();
+        Expiry { not_after, source: source.to_owned(), common_name, serial: format!("{:0>2}", digits.concat()) }
+    };
+    blocks.filter_map(|der| Certificate::parse(der).ok()).map(describe).collect()
 }
 
 /// Parses a certificate and its key, and checks that they belong together.

@@ -12,7 +12,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rcgen::{
@@ -41,9 +41,9 @@ const NOT_AFTER_MAX: OffsetDateTime = time::Date::MAX.midnight().assume_utc();
 /// # Errors
 /// Returns [`Error::SelfSigned`] if the pair cannot be generated or written.
 pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Option<KeyPairSource>, Error> {
-    let (tls, name) = match side {
-        Side::Client => (&config.client_tls, "client"),
-        Side::Peer => (&config.peer_tls, "peer"),
+    let tls = match side {
+        Side::Client => &config.client_tls,
+        Side::Peer => &config.peer_tls,
     };
     if !tls.makes_certificate() {
         return Ok(None);
@@ -58,9 +58,9 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
         let [cert_file, key_file] =
             ["cert.pem", "key.pem"].map(|file| TlsFile { flag: flag.clone(), path: file.into() });
         let generated = files::parse_pair(&cert_file, cert.as_bytes(), &key_file, key.as_bytes(), &provider)?;
-        return Ok(Some(KeyPairSource::InMemory(generated)));
+        return Ok(Some(KeyPairSource::InMemory { flag, pair: generated }));
     };
-    let directory = data_dir.join("fixtures").join(name);
+    let directory = directory(data_dir, side);
     let [cert_file, key_file] =
         ["cert.pem", "key.pem"].map(|file| TlsFile { flag: flag.clone(), path: directory.join(file) });
     if !is_usable(&cert_file, &key_file, &provider, now) {
@@ -75,6 +75,11 @@ pub fn load_or_generate(side: Side, config: &Config, clock: &Clock) -> Result<Op
         tracing::info!(certificate = %cert_file.path.display(), "generated a self-signed certificate");
     }
     Ok(Some(KeyPairSource::Files { cert: cert_file, key: key_file }))
+}
+
+/// Returns the directory of the generated files.
+pub fn directory(data_dir: &Path, side: Side) -> PathBuf {
+    data_dir.join(if side == Side::Client { "fixtures/client" } else { "fixtures/peer" })
 }
 
 /// Returns true if the files hold a matching, unexpired pair. Anything else is safe to replace,

@@ -26,6 +26,7 @@ mod auth;
 mod autopilot;
 mod backup;
 mod blocked_log;
+mod certificate_expiry;
 mod certificates;
 mod cli;
 mod cluster;

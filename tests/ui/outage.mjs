@@ -1,5 +1,5 @@
 // Checks in headless Chromium that the status page stays true while three real members lose quorum,
-// regain it, raise an alarm and stop.
+// regain it, raise an alarm and stop, and that it announces the expiry of their certificates.
 //
 //   node tests/ui/outage.mjs target/debug/kelson [screenshot.png]
 
@@ -45,7 +45,7 @@ const page = () => browser.evaluate(`(${readPage})()`);
 const refresh = () => browser.evaluate("import('/ui/ask.js').then(({ again }) => again())");
 
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
-const { members, urls } = await startMembers(kelson, directory, ['a', 'b', 'c']);
+const { members, urls } = await startMembers(kelson, directory, ['a', 'b', 'c'], ['--peer-auto-tls']);
 const exits = members.map((member) => once(member, 'exit'));
 const succeeds = (url, options) => until(() => fetch(url, options).then(({ ok }) => ok, () => false), Boolean);
 
@@ -54,6 +54,13 @@ try {
   await browser.resize([1280, 860]);
   await browser.tell('Page.navigate', { url: `${urls[0]}/ui` });
   await until(page, ({ banner }) => banner.startsWith('3 of 3'));
+
+  // The generated certificates last 365 days.
+  for (const [days, expected] of [[340, /--peer-auto-tls expires in 24 d/], [366, /has expired/], [0, /^$/]]) {
+    await browser.evaluate(`void (Date.now = () => new Date().getTime() + ${days} * 86400e3)`);
+    await refresh();
+    await until(page, ({ problems }) => ['a', 'b', 'c'].every((name) => expected.test(problems[name])));
+  }
 
   members[1].kill('SIGKILL');
   members[2].kill('SIGSTOP');

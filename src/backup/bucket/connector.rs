@@ -25,6 +25,7 @@ use super::listing::ListingFilter;
 use super::redirect::{Redirects, Signer};
 use super::stall;
 use crate::base::os;
+use crate::config::tls::BucketTrust;
 
 /// Covers the TCP and TLS handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,16 +52,15 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Creates a connector. `prefix` starts the names of the cloud's variables. `ca_variable` names
-    /// its CA bundle.
+    /// Creates a connector. `prefix` starts the names of the cloud's variables.
     ///
     /// # Errors
     /// Names the CA or proxy variable that is invalid.
-    pub fn new(env: &Environment, prefix: &str, ca_variable: &str) -> Result<Self, String> {
+    pub fn new(env: &Environment, prefix: &str, trust: &BucketTrust) -> Result<Self, String> {
         let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| describe(&error))?
-            .with_root_certificates(roots(env, prefix, ca_variable)?)
+            .with_root_certificates(roots(env, trust)?)
             .with_no_client_auth();
         let builder = || {
             os::net::http_client_builder(STALL_TIMEOUT)
@@ -101,7 +101,8 @@ impl HttpConnector for Connector {
 }
 
 /// The system's CAs, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`, and the cloud's own bundle.
-fn roots(env: &Environment, prefix: &str, ca_variable: &str) -> Result<RootCertStore, String> {
+fn roots(env: &Environment, trust: &BucketTrust) -> Result<RootCertStore, String> {
+    let BucketTrust { bundle_variable: ca_variable, proxy_variable } = *trust;
     let mut loaded = vec![rustls_native_certs::load_native_certs()];
     if env.has("SSL_CERT_DIR") && !env.has("SSL_CERT_FILE") {
         // As in Go and OpenSSL, the directory does not replace the system's bundle.
@@ -125,9 +126,8 @@ fn roots(env: &Environment, prefix: &str, ca_variable: &str) -> Result<RootCertS
         let pem = std::fs::read(path).map_err(|error| format!("{ca_variable}: cannot read {path}: {error}"))?;
         add(&format!("{ca_variable}: {path}"), &pem)?;
     }
-    let proxy_variable = format!("{prefix}PROXY_CA_CERTIFICATE");
-    if let Some(pem) = env.get(&proxy_variable) {
-        add(&proxy_variable, pem.as_bytes())?;
+    if let Some(pem) = env.get(proxy_variable) {
+        add(proxy_variable, pem.as_bytes())?;
     }
     Ok(roots)
 }

@@ -13,6 +13,7 @@ use super::connector::Connector;
 use super::credentials::{Identity, aws, azure, google};
 use super::environment::Environment;
 use super::error::describe;
+use crate::config::tls::BucketTrust;
 
 /// Retries of one request. They are few, because the backup uploader retries as well.
 const RETRIES: usize = 3;
@@ -34,7 +35,7 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
     match scheme {
         "s3" => {
             let identity = aws::resolve(&mut env)?;
-            let connector = Connector::new(&env, "AWS_", "AWS_CA_BUNDLE")?;
+            let connector = Connector::new(&env, "AWS_", &BucketTrust::AWS)?;
             let signer = connector.signer.clone();
             let builder = env
                 .settings("AWS_")
@@ -48,7 +49,7 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
         }
         "gs" => {
             let identity = google::resolve(&mut env)?;
-            let connector = Connector::new(&env, "GOOGLE_", "CLOUDSDK_CORE_CUSTOM_CA_CERTS_FILE")?;
+            let connector = Connector::new(&env, "GOOGLE_", &BucketTrust::GOOGLE)?;
             let builder = env
                 .settings("GOOGLE_")
                 .fold(GoogleCloudStorageBuilder::new(), |builder, (key, value)| builder.with_config(key, value));
@@ -57,7 +58,7 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
         }
         "az" | "abfs" | "abfss" => {
             let identity = azure::resolve(&mut env)?;
-            let connector = Connector::new(&env, "AZURE_", "REQUESTS_CA_BUNDLE")?;
+            let connector = Connector::new(&env, "AZURE_", &BucketTrust::AZURE)?;
             let builder = env
                 .settings("AZURE_")
                 .fold(MicrosoftAzureBuilder::new(), |builder, (key, value)| builder.with_config(key, value));

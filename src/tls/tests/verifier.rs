@@ -26,7 +26,8 @@ async fn a_valid_chain_without_its_private_key_is_rejected_in_both_directions() 
     for version in [TlsVersion::Tls12, TlsVersion::Tls13] {
         let config = Config { tls_max_version: Some(version), ..files.config() };
         let (key, _) = key_file::private_key(other.key.as_bytes(), &provider(&config)).unwrap();
-        let pair = KeyPairSource::InMemory(Arc::new(CertifiedKey::new(vec![der(&leaf.cert).into()], key)));
+        let pair = Arc::new(CertifiedKey::new(vec![der(&leaf.cert).into()], key));
+        let pair = KeyPairSource::InMemory { flag: String::new(), pair };
         let sources = Sources { pair: Some(pair), ..Sources::new(Side::Peer, &files.tls, None) };
         let honest = open(&config).unwrap();
         let (_, accepted) = handshake_pair(&Dialer::new(&config, &sources).unwrap(), &honest.peer.unwrap()).await;

@@ -8,6 +8,8 @@ const SAMPLES_MAX = 360;
 /** A member that is asked may be the one that hangs. */
 const FIRST_PATIENCE = 1500;
 const NO_LEADER = 'running, no leader';
+const CERTIFICATES_INTERVAL_MS = 30000;
+const EXPIRY_NOTICE_SECONDS = 30 * 86400;
 
 /** What the parts of the page found out last. */
 const known = { members: [], leader: null, autopilot: null, history: null, metrics: {}, metricsFrom: null };
@@ -125,12 +127,40 @@ async function look(member, isHere) {
     if (found.trouble) found.status = await status();
     if (!leaderOf(found.status)) found.trouble = NO_LEADER;
     if (fault) found.trouble = fault;
+    lookAtCertificates(found);
     found.autopilot = await fetchAutopilot(found.url);
   } catch (error) {
     found.status = null;
     found.trouble = error.message;
   }
   return found;
+}
+
+/** The certificates of each member by its ID, and the time of the last request for them. */
+const certificates = new Map();
+
+async function lookAtCertificates({ ID, url }) {
+  const last = certificates.get(ID) ?? { requested: 0, all: [] };
+  if (Date.now() - last.requested < CERTIFICATES_INTERVAL_MS) return;
+  last.requested = Date.now();
+  certificates.set(ID, last);
+  try {
+    const response = await fetched(`${url}/metrics`);
+    if (!response.ok) return;
+    const series = (await response.text()).matchAll(/^kelson_certificate_expiry_timestamp_seconds\{common_name="(.*)",serial=".*",source="(.*)"\} (.+)$/gm);
+    last.all = [...series].map(([, name, source, notAfter]) => ({ name, source, notAfter: Number(notAfter) }));
+    if (known.members.length) showMembers();
+  } catch {
+    // The last known dates stay, because an expired certificate may be the cause.
+  }
+}
+
+function expiryWarnings({ ID }) {
+  return (certificates.get(ID)?.all ?? []).flatMap(({ name, source, notAfter }) => {
+    const left = notAfter - Date.now() / 1000;
+    if (left > EXPIRY_NOTICE_SECONDS) return [];
+    return `Certificate ${name && `"${name}" `}of ${source} ${left > 0 ? `expires in ${age(left)}` : 'has expired'}.`;
+  });
 }
 
 /** The reason why a running member is not ready, or null. */
@@ -213,8 +243,9 @@ function showMembers() {
     const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
     const priority = autopilotEntry(member.ID)?.leader_priority ?? null;
     if (priority !== null) facts.push(`priority ${priority}`);
+    const expiring = expiryWarnings(member);
     card.url = member.url;
-    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
+    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length || expiring.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';
     card.name.disabled = !status || isHere;
     card.role.textContent = trouble && member.ID !== known.leader ? '' : roleOf(member);
@@ -222,7 +253,7 @@ function showMembers() {
     card.role.hidden = !card.role.textContent;
     card.where.textContent = (member.clientURLs ?? []).join(' ');
     card.facts.textContent = facts.join(' · ');
-    card.reason.textContent = trouble || (status?.errors ?? []).join('\n');
+    card.reason.textContent = [...(trouble ? [trouble] : status?.errors ?? []), ...expiring].join('\n');
     const buttons = buttonsFor(member.name);
     const offered = buttons.map(({ textContent }) => textContent).join();
     if (offered !== card.offered) card.buttons.replaceChildren(...buttons);

@@ -46,6 +46,12 @@ impl Scrape {
         self.series(name).iter().filter_map(move |series| Some((series.label(label)?, series.value)))
     }
 
+    /// Returns the values of `labels` and the sample value of each series. A missing label is "".
+    pub fn by_labels<const N: usize>(&self, name: &str, labels: [&str; N]) -> Vec<([String; N], f64)> {
+        let row = |series: &Series| (labels.map(|label| series.label(label).unwrap_or_default()), series.value);
+        self.series(name).iter().map(row).collect()
+    }
+
     /// Returns a histogram, summed over all label values.
     pub fn histogram(&self, name: &str) -> BucketCounts {
         let mut histogram = BucketCounts::default();

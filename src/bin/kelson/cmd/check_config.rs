@@ -11,7 +11,7 @@ use kelson::internal::api::grpc::authn::token::Tokens;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::data_dir;
 use kelson::internal::storage::encryption::key_provider::KeyProviders;
-use kelson::internal::tls::Transports;
+use kelson::internal::tls::{Transports, configured_certificates};
 use rustix::fs::{Access, access};
 
 use crate::args::{Command, exit, native};
@@ -30,7 +30,7 @@ Accepts the server's flags, environment variables and --config-file; see kelson 
 
 /// Runs the command.
 pub fn run(args: Vec<OsString>) -> ExitCode {
-    let (mut config, warnings) = match Config::from_args(args, std::env::vars_os()) {
+    let (mut config, mut warnings) = match Config::from_args(args, std::env::vars_os()) {
         Ok(Parsed::Run { config, warnings, .. }) => (config, warnings),
         Ok(Parsed::Help) => return print(&native::help(&[&native::ROOT, &COMMAND])),
         Ok(Parsed::Print(text)) => return print(&text),
@@ -39,6 +39,10 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     config.resolve_initial_cluster();
     match check(&config) {
         Ok(()) => {
+            let now_seconds = Clock::system().unix_time().as_secs().cast_signed();
+            for expiry in configured_certificates(&config) {
+                warnings.extend(expiry.warning(now_seconds).map(|warning| format!("{warning}. {}", expiry.advice())));
+            }
             let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
             print(&format!("{warnings}The configuration is valid.\n"))
         }

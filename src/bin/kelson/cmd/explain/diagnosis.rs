@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kelson::config::go_parse::{byte_size, go_duration};
 use kelson::internal::base::clock::Clock;
+use kelson::internal::tls::expiry::Expiry;
 use serde_json::{Value, json};
 
 use crate::cmd::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER};
@@ -100,6 +101,7 @@ pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<Stri
         let Ok(sample) = &entry.sample else { continue };
         let (name, previous) = (entry.name(), previous_sample(previous, sample));
         check_status(&name, sample, &mut findings);
+        check_certificates(&name, sample, &mut findings);
         check_db_size(&name, sample, &mut findings);
         check_lag(&name, cluster, sample, previous, &mut findings);
         check_latency(&name, sample, previous, &mut findings);
@@ -138,6 +140,12 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
                 format!("{} is {reason}", entry.name()),
                 "Leave it running. It retries until it is admitted or its files are back",
             ),
+            _ if reason.contains("certificate has expired") || reason.contains("expired certificate") => findings
+                .problem(
+                    format!("{endpoint}: {reason}"),
+                    "Check the clocks, and renew the expired certificate: the member's, this client's or their CA's. \
+                 The member reloads its files",
+                ),
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
                 "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
@@ -419,6 +427,18 @@ fn check_status(name: &str, sample: &Sample, findings: &mut Findings) {
             format!("{name}: no metrics: {reason}"),
             "Disk and load checks were skipped. Use an endpoint that serves HTTP",
         );
+    }
+}
+
+fn check_certificates(name: &str, sample: &Sample, findings: &mut Findings) {
+    let Ok(metrics) = &sample.metrics else { return };
+    let now_seconds = Clock::system().unix_time().as_secs().cast_signed();
+    let series = metrics.by_labels("kelson_certificate_expiry_timestamp_seconds", ["source", "common_name", "serial"]);
+    for ([source, common_name, serial], not_after) in series {
+        let expiry = Expiry { not_after: not_after as i64, source, common_name, serial };
+        if let Some(warning) = expiry.warning(now_seconds) {
+            findings.problem(format!("{name}: {warning}"), expiry.advice());
+        }
     }
 }
 

@@ -26,9 +26,10 @@ use kelson::config::{Discovery, Log, LogLevel, TlsConfig, TlsVersion, Url, tls};
 use kelson::internal::api::http::key_names;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::base::task;
+use kelson::internal::maintenance::certificate_expiry::ExpiryMonitor;
 use kelson::internal::metrics::{Metrics, Prefixes};
 use kelson::internal::raft::transport::Io;
-use kelson::internal::tls::{HandshakeInfo, Transports, leaf_common_name};
+use kelson::internal::tls::{HandshakeInfo, Inventory, Transports, leaf_common_name};
 use kelson::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use tokio::net::{TcpListener, TcpStream};
@@ -256,6 +257,8 @@ async fn serve(
 ) -> Result<(), String> {
     let scope = Scope { has_grpc: true, has_key_names: proxy.namespace.is_empty() };
     let transports = Transports::open(&config, &Clock::system()).map_err(|error| error.to_string())?;
+    let certificates = ExpiryMonitor::new(Inventory::new(&config, &transports, "--"), Clock::system());
+    certificates.export_to(&proxy.metrics);
     let url = &config.listen_client_urls[0];
     let listener = listen(url).await?;
     tracing::info!(address = %url, "listening for gRPC proxy client requests");
@@ -275,6 +278,7 @@ async fn serve(
         () = proxy.clone().accept(listener, transports.client, scope) => {
             Err("the listener stopped unexpectedly".into())
         }
+        never = certificates.run() => match never {},
         never = proxy.upstream.monitor() => match never {},
         () = proxy.upstream.auto_sync(&config, sync_interval), if !sync_interval.is_zero() => {
             Err("endpoint synchronization stopped unexpectedly".into())
