@@ -103,6 +103,14 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
         "log-entries" = files.wal.entries.len(),
         "importing the data of an etcd member"
     );
+    match etcd_wal::count_v2_keys(&*disk, fs::parent_of(&db), &wal_dir, files.wal.state.commit) {
+        Ok(0) => {}
+        Ok(keys) => tracing::warn!(
+            "v2-keys" = keys,
+            "etcd's v2 keys are not imported, because kelson has no v2 API; they remain in etcd's files"
+        ),
+        Err(error) => tracing::warn!(%error, "cannot count etcd's v2 keys; if there are any, they are not imported"),
+    }
     let imported = ImportedState::read(&files).map_err(migration_error)?;
     let HashKv { hash, revision, compact_revision } = imported.hash;
     let dir = DataDir::open_for_import(disk.clone(), data_dir, config.wal_dir.as_deref())?;

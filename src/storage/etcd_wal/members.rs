@@ -54,16 +54,21 @@ impl Members {
     /// Fails on I/O errors or corruption, or if the WAL does not cover the entries from the
     /// snapshot through `until`.
     pub fn read(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path, until: u64) -> Result<Self, Error> {
-        let (after, initial) = newest_snapshot(disk, snap_dir, until)?;
+        let (after, initial) = newest_snapshot(disk, snap_dir, until, members)?;
         let mut changes = super::read_conf_changes(disk, wal_dir, after, until)?;
         changes.retain(|change| change.index.unwrap_or_default() <= until);
         Ok(Self { initial, changes })
     }
 }
 
-/// Returns the index and members of the newest intact snapshot at or before `until`. Without one,
-/// returns 0 and no members.
-fn newest_snapshot(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<Member>), Error> {
+/// Returns the index of the newest intact snapshot at or before `until`, and what `extract` finds
+/// in its v2 store. Without one, returns 0 and nothing.
+pub(super) fn newest_snapshot<T>(
+    disk: &dyn Disk,
+    dir: &Path,
+    until: u64,
+    extract: fn(&Value) -> Option<Vec<T>>,
+) -> Result<(u64, Vec<T>), Error> {
     let names = disk.read_dir(dir).map_err(io_error("read", dir))?;
     let mut files: Vec<((u64, u64), String)> =
         names.into_iter().filter_map(|name| Some((parse_name(&name)?, name))).collect();
@@ -73,8 +78,8 @@ fn newest_snapshot(disk: &dyn Disk, dir: &Path, until: u64) -> Result<(u64, Vec<
         let path = dir.join(name);
         let bytes = fs::read(disk, &path).map_err(io_error("read", &path))?;
         // Like etcd, fall back to an older snapshot if this one is corrupt.
-        if let Some(members) = decode(bytes.into()) {
-            return Ok((index, members));
+        if let Some(items) = decode(bytes.into()).as_ref().and_then(extract) {
+            return Ok((index, items));
         }
     }
     Ok((0, Vec::new()))
@@ -86,13 +91,16 @@ fn parse_name(name: &str) -> Option<(u64, u64)> {
     Some((u64::from_str_radix(term, 16).ok()?, u64::from_str_radix(index, 16).ok()?))
 }
 
-/// Decodes the members of a snapshot file. Returns `None` if the file is corrupt or has no member
-/// list.
-fn decode(file: Bytes) -> Option<Vec<Member>> {
+/// Decodes the v2 store of a snapshot file. Returns `None` if the file is corrupt.
+fn decode(file: Bytes) -> Option<Value> {
     let SnapFile { crc, data } = SnapFile::decode(file).ok()?;
     let data = data.filter(|data| crc32c::crc32c(data) == crc.unwrap_or_default())?;
     let tree = RaftSnapshot::decode(data).ok()?.data?;
-    let tree: Value = serde_json::from_slice(&tree).ok()?;
+    serde_json::from_slice(&tree).ok()
+}
+
+/// Returns the members in a v2 store, or `None` if it has no member list.
+fn members(tree: &Value) -> Option<Vec<Member>> {
     let members = tree.pointer(MEMBERS)?.as_object()?.iter().map(|(id, member)| {
         let attributes = member.pointer(ATTRIBUTES)?.as_str()?;
         let parsed: Member = serde_json::from_str(attributes).ok()?;
@@ -112,6 +120,11 @@ pub fn encode(members: &[Member]) -> Vec<u8> {
     let members: serde_json::Map<String, Value> = members.collect();
     let tree =
         serde_json::json!({ "Root": { "Children": { "0": { "Children": { "members": { "Children": members } } } } } });
+    encode_tree(&tree)
+}
+
+#[cfg(test)]
+pub(super) fn encode_tree(tree: &Value) -> Vec<u8> {
     let data: Bytes = RaftSnapshot { data: Some(tree.to_string().into()) }.encode_to_vec().into();
     SnapFile { crc: Some(crc32c::crc32c(&data)), data: Some(data) }.encode_to_vec()
 }

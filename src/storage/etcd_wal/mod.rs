@@ -3,7 +3,7 @@
 //! the guard file that keeps etcd from starting on kelson's data directory.
 //!
 //! Reading follows `storage/wal` of etcd 3.4 to 3.7, and never modifies the WAL. Entry payloads are
-//! opaque here.
+//! opaque here, except to `v2_keys`.
 //!
 //! ```text
 //! <sequence>-<index>.wal   16 hex digits each: sequence number from 0, first possible entry
@@ -31,6 +31,7 @@ pub use self::members::Members;
 pub use self::members::encode as encode_members;
 pub use self::message::{ConfChange, ConfState, Entry, HardState, Snapshot};
 pub use self::tail::{Tail, tail};
+pub use self::v2_keys::count_v2_keys;
 
 mod members;
 mod message;
@@ -38,6 +39,7 @@ mod segment;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod v2_keys;
 
 /// File name of the first segment of a new WAL.
 pub const FIRST_FILE: &str = "0000000000000000-0000000000000000.wal";
