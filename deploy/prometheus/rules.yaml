@@ -82,6 +82,13 @@ groups:
           summary: "{{ $labels.instance }}: the backup falls behind"
           description: What was written since cannot be restored. The leader's log says what the backup's place answers.
 
+      - alert: KelsonDiskHung
+        expr: kelson_disk_hung == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} does not complete its writes"
+          description: The member no longer counts towards the quorum. Repair its volume before you restart another member.
       - alert: KelsonLogLinesDropped
         expr: increase(kelson_log_dropped_lines_total[15m]) > 0
         labels: {severity: warning}

@@ -11,8 +11,8 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 
 use super::{File, Mapping, PAGE_BYTES};
-use crate::base::os;
 use crate::base::tunable::Tunable;
+use crate::base::{os, pending_io};
 
 /// Size of each direct write. A smaller file is written through the page cache.
 const BUFFER_BYTES: Tunable<usize> = Tunable::new(2 << 20, 4 * PAGE_BYTES);
@@ -77,17 +77,28 @@ impl Appender {
             let (part, rest) = bytes.split_at(bytes.len().min(BUFFER_BYTES.get() - self.active.bytes().len()));
             self.active.buffer.extend_from_slice(part);
             if self.active.bytes().len() == BUFFER_BYTES.get() {
-                let empty = self.wait()?.unwrap_or_else(AlignedBuffer::new);
-                let (mut full, offset) = (std::mem::replace(&mut self.active, empty), self.offset);
-                let (direct, file) = (self.direct.clone(), file.clone());
-                self.offset += BUFFER_BYTES.get() as u64;
-                let in_flight =
-                    std::thread::Builder::new().spawn(move || full.write_pages(&*direct, &*file, offset).map(|_| full));
-                self.in_flight = Some(in_flight.inspect_err(|error| self.failure = Some(error.kind()))?);
+                self.write_active(file).inspect_err(|error| self.failure = Some(error.kind()))?;
             }
             bytes = rest;
         }
         Ok(())
+    }
+
+    /// Writes the full buffer on a new thread, or on this one if none can be created.
+    fn write_active(&mut self, file: &Arc<dyn File>) -> io::Result<()> {
+        let empty = self.wait()?.unwrap_or_else(AlignedBuffer::new);
+        let (direct, buffered, offset) = (self.direct.clone(), file.clone(), self.offset);
+        self.offset += BUFFER_BYTES.get() as u64;
+        let (sender, receiver) = std::sync::mpsc::sync_channel::<AlignedBuffer>(1);
+        let write = move || {
+            let mut full = receiver.recv().map_err(io::Error::other)?;
+            full.write_pages(&*direct, &*buffered, offset).map(|_| full)
+        };
+        self.in_flight = std::thread::Builder::new().spawn(write).ok();
+        if self.in_flight.is_none() {
+            return self.active.write_pages(&*self.direct, &**file, offset).map(drop);
+        }
+        sender.send(std::mem::replace(&mut self.active, empty)).map_err(|_| io::Error::other("the writer has exited"))
     }
 
     /// Waits until all data before `offset` has been written.
@@ -95,6 +106,7 @@ impl Appender {
         if let Some(kind) = self.failure {
             return Err(kind.into());
         }
+        let _operation = pending_io::begin();
         let written = self
             .in_flight
             .take()
