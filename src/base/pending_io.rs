@@ -1,5 +1,5 @@
-//! Tracks the disk operation that a worker thread has in progress, so that `raft::hang_monitor` can
-//! see one that never finishes.
+//! Tracks the disk operation that a worker thread has in progress, so that the hang monitor
+//! (`raft::guards::hang_monitor`) can see one that never finishes.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -11,7 +11,6 @@ pub mod error;
 pub mod force_new_cluster;
 mod forward;
 pub mod guards;
-mod hang_monitor;
 mod initialize;
 mod leader_check;
 mod leader_transfer;
@@ -76,7 +75,7 @@ use transport::{Dial, Links, Peers, codec};
 
 pub use applier::LeaseObserver;
 pub use error::Error;
-pub use hang_monitor::Hang;
+pub use guards::hang_monitor::Hang;
 pub use leadership::Leadership;
 pub use options::Options;
 

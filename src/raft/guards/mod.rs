@@ -4,6 +4,7 @@
 pub mod divergence;
 pub mod entry_format;
 pub mod handshake;
+pub mod hang_monitor;
 pub mod history;
 pub mod member_files;
 pub mod peer_auth;

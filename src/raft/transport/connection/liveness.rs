@@ -32,7 +32,6 @@ pub(super) struct Liveness {
     opened_at: AtomicU64,
     /// Logical start time of the last failed attempt, or 0 if one has succeeded since.
     failed_at: AtomicU64,
-    pub progress_reports: AtomicU64,
 }
 
 impl Liveness {

@@ -11,7 +11,7 @@ pub mod progress;
 
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
@@ -147,12 +147,19 @@ pub struct Connection {
     /// The current connection attempt. Locked only to clone or replace it.
     current: Mutex<Option<SessionFuture>>,
     liveness: Arc<Liveness>,
+    progress_reports: Arc<AtomicU64>,
 }
 
 impl Connection {
     /// Creates a connection without dialing. Must be called on the runtime that will drive it.
     pub fn new(open: Connector) -> Self {
-        Self { open, runtime: Handle::current(), current: Mutex::new(None), liveness: Arc::default() }
+        Self {
+            open,
+            runtime: Handle::current(),
+            current: Mutex::new(None),
+            liveness: Arc::default(),
+            progress_reports: Arc::default(),
+        }
     }
 
     /// Opens the connection, unless it is open.
@@ -170,7 +177,7 @@ impl Connection {
 
     /// Returns a number that grows while bulk data arrives at the peer. See [`progress`].
     pub fn progress(&self) -> u64 {
-        self.liveness.progress_reports.load(Ordering::Relaxed)
+        self.progress_reports.load(Ordering::Relaxed)
     }
 
     /// Makes a unary call.
@@ -225,7 +232,7 @@ impl Connection {
         if is_bulk && progress_reader.get().is_none() {
             let (mut request, reports) = start_call(&mut sender, progress::METHOD)?;
             request.0.send_data(Bytes::new(), true).map_err(|error| CallError::NotSent(error.to_string()))?;
-            let reader = progress::count_reports(reports, self.liveness.clone());
+            let reader = progress::count_reports(reports, self.progress_reports.clone());
             progress_reader.get_or_init(|| task::spawn_on(&self.runtime, reader).abort_on_drop());
         }
         Ok(call)

@@ -6,7 +6,7 @@
 //! pings. Each message extends the sender's timeouts. An earlier release rejects the call.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 
 use super::ResponseStream;
-use super::liveness::Liveness;
 
 /// The method's name.
 pub(super) const METHOD: &str = "Progress";
@@ -50,9 +49,9 @@ impl ReceivedBytes {
 }
 
 /// Counts the receiver's reports until the connection closes.
-pub(super) async fn count_reports(mut reports: ResponseStream<()>, liveness: Arc<Liveness>) {
+pub(super) async fn count_reports(mut reports: ResponseStream<()>, count: Arc<AtomicU64>) {
     while let Some(Ok(())) = reports.next().await {
-        liveness.progress_reports.fetch_add(1, Ordering::Relaxed);
+        count.fetch_add(1, Ordering::Relaxed);
     }
 }
 

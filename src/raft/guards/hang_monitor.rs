@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Node;
+use crate::raft::Node;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A WAL write is overdue after this many election timeouts, but not before `WAL_TIMEOUT_MIN`.
@@ -65,7 +65,7 @@ impl Node {
     }
 
     /// Keeps [`Node::hang`] up to date.
-    pub(super) async fn run_hang_monitor(self: Arc<Self>) {
+    pub(crate) async fn run_hang_monitor(self: Arc<Self>) {
         let wal_timeout = (self.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
         let (checkpoint_timeout, apply_timeout) = (wal_timeout * CHECKPOINT_FACTOR, self.request_timeout());
         let [mut wal, mut checkpoint, mut apply] = <[StallTimer; 3]>::default();
@@ -93,7 +93,7 @@ impl Node {
     }
 
     /// Transfers leadership while this member's disk is hung and the others can do without it.
-    pub(super) async fn run_hang_transfers(self: Arc<Self>) {
+    pub(crate) async fn run_hang_transfers(self: Arc<Self>) {
         let mut hang = self.hang.subscribe();
         while hang.wait_for(Option::is_some).await.is_ok() {
             if self.is_disk_hung(self.identity.member_id) && self.is_leader() {
