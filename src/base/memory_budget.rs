@@ -48,6 +48,8 @@ pub const CHECKPOINT: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB);
 pub const LARGE_CHECKPOINT: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
 /// Key versions buffered for sorting while a store is rebuilt.
 pub const RESTORE_SORT: MemoryBudget = MemoryBudget::new(8, MIB, 104 * MIB);
+/// The index of changed keys that resuming watchers share.
+pub const WATCH_CHANGE_INDEX: MemoryBudget = MemoryBudget::new(16, 0, 256 * MIB);
 /// Messages queued for the audit log.
 pub const AUDIT: MemoryBudget = MemoryBudget::new(32, 4 * MIB, 64 * MIB);
 
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
 
     /// Each budget with its row label in the manual.
-    const DOCUMENTED: [(&str, MemoryBudget); 11] = [
+    const DOCUMENTED: [(&str, MemoryBudget); 12] = [
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
@@ -86,6 +88,7 @@ mod tests {
         ("Backend cache", CHECKPOINT),
         ("Backend cache with millions of entries", LARGE_CHECKPOINT),
         ("Startup sort buffer", RESTORE_SORT),
+        ("Change index for resuming watchers", WATCH_CHANGE_INDEX),
         ("Audit log queue", AUDIT),
     ];
 

@@ -35,7 +35,7 @@ pub fn register(
             ("leases", lease_bytes),
             ("log", wal.cache_bytes + wal.offset_table_bytes),
             ("checkpoint", node.storage().checkpoint.memory_bytes()),
-            ("watchers", hub.watchers() as u64 * WATCHER_BYTES),
+            ("watchers", hub.watchers() as u64 * WATCHER_BYTES + hub.change_index_bytes() as u64),
             ("connections", clients.in_use() as u64 * CONNECTION_BYTES),
             ("requests", request_budget.bytes() as u64),
             ("answers", request_budget.response_budget().bytes() as u64),

@@ -15,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use slab::Slab;
 use tonic::Status;
 
+use super::change_index::ChangeIndex;
 use super::group::{Counters, Entry, Group, Inbox};
 use super::range_index::{KeyRange, RangeIndex};
 use super::{History, Options, WatchStream};
@@ -29,6 +30,8 @@ type HeaderFn = dyn Fn(i64) -> pb::ResponseHeader + Send + Sync;
 const UNSUBSCRIBES_PER_LOCK: usize = 64;
 /// The groups that [`Hub::for_each_range`] visits before it releases the registry to the writer.
 const VISITS_PER_LOCK: usize = 1024;
+/// The revisions between two checks for compacted parts of the change index.
+const REVISIONS_PER_PRUNE: i64 = 256;
 
 /// Per-stream options from the request's metadata.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,6 +60,7 @@ pub struct Hub {
     pub(super) history: Arc<dyn History>,
     pub(super) header: Box<HeaderFn>,
     pub(super) options: Options,
+    pub(super) change_index: ChangeIndex,
     pub(super) counters: Arc<Counters>,
     /// Every batch up to this revision has been pushed to the groups. It is written under the
     /// registry lock, after the groups and inboxes. A stream that reads it and then finds its inbox
@@ -145,8 +149,16 @@ impl Hub {
         options: Options,
     ) -> Self {
         let published = AtomicI64::new(history.revision());
-        let counters = Arc::default();
-        Self { history, header: Box::new(header), options, counters, published, registry: Mutex::default() }
+        let (counters, change_index) = (Arc::default(), ChangeIndex::new(options.change_index_bytes_max));
+        Self {
+            history,
+            header: Box::new(header),
+            options,
+            change_index,
+            counters,
+            published,
+            registry: Mutex::default(),
+        }
     }
 
     /// Publishes the batches of one log entry. `revision` is the store's revision after that entry.
@@ -159,6 +171,7 @@ impl Hub {
         let mut wakers = Vec::new();
         let mut registry = self.registry.lock();
         let mut published = self.published.load(Ordering::Relaxed);
+        let is_prune_due = revision / REVISIONS_PER_PRUNE > published / REVISIONS_PER_PRUNE;
         if planted(Mutant::PublishedEarly) {
             self.published.store(revision, Ordering::Release);
         }
@@ -184,6 +197,9 @@ impl Hub {
         registry.notify_revision_waiters(published, &mut wakers);
         drop(registry);
         wakers.into_iter().for_each(Waker::wake);
+        if is_prune_due {
+            self.change_index.prune(self.history.compact_revision());
+        }
     }
 
     /// Returns true if `keys` match more than `ranges_max` watched ranges in total. A range counts
@@ -279,6 +295,11 @@ impl Hub {
     /// Returns the number of watchers that are catching up from the history.
     pub fn unsynced_watchers(&self) -> usize {
         self.counters.unsynced.load(Ordering::Relaxed)
+    }
+
+    /// Returns the memory used by the change index.
+    pub fn change_index_bytes(&self) -> usize {
+        self.change_index.bytes()
     }
 
     /// Returns the number of batches buffered in groups.

@@ -17,9 +17,11 @@
 //! 2. `Group::push` buffers the batch and notifies each stream's inbox, with one wakeup per stream.
 //! 3. `WatchStream::poll_next` sends the event when HTTP/2 flow control allows.
 
+mod change_index;
 mod group;
 mod hub;
 pub mod range_index;
+mod slice;
 mod stream;
 mod synced;
 #[cfg(test)]
@@ -31,6 +33,7 @@ mod watcher;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::base::memory_budget;
 use crate::state::EventBatch;
 
 pub use hub::{AccessPolicy, Hub, StreamOptions};
@@ -59,6 +62,26 @@ pub trait History: Send + Sync {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Arc<EventBatch>>, CompactedAt>;
+
+    /// Like [`History::history`], but may omit the previous records.
+    ///
+    /// # Errors
+    /// See [`History::history`].
+    fn history_without_previous(
+        &self,
+        after: i64,
+        up_to: i64,
+        revisions_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
+        self.history(after, up_to, revisions_max, bytes_max)
+    }
+
+    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
+    /// distinct `keys`. Returns `None` if the caller must use [`History::history`] instead.
+    fn history_of_keys(&self, _keys: &[&[u8]], _after: i64, _up_to: i64) -> Option<Vec<Arc<EventBatch>>> {
+        None
+    }
 }
 
 /// The requested history has been compacted. Holds the compacted revision.
@@ -81,6 +104,8 @@ pub struct Options {
     /// The bytes that a stream takes at once from its groups or from the history. A single batch
     /// may exceed this. With small records, a full slice occupies the thread for about 2 ms.
     pub slice_bytes_max: usize,
+    /// The size of the index through which unsynced watchers share their history reads.
+    pub change_index_bytes_max: usize,
 }
 
 /// The most revisions in one response, as in etcd.
@@ -94,6 +119,7 @@ impl Default for Options {
             watchers_per_stream_max: 1_000_000,
             window_bytes_max: 64 << 20,
             slice_bytes_max: 256 << 10,
+            change_index_bytes_max: memory_budget::WATCH_CHANGE_INDEX.bytes(),
         }
     }
 }
@@ -115,5 +141,20 @@ impl History for crate::state::Store {
         bytes_max: usize,
     ) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
         Self::history(self, after, up_to, revisions_max, bytes_max).map_err(|compacted| CompactedAt(compacted.0))
+    }
+
+    fn history_without_previous(
+        &self,
+        after: i64,
+        up_to: i64,
+        revisions_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
+        Self::history_without_previous(self, after, up_to, revisions_max, bytes_max)
+            .map_err(|compacted| CompactedAt(compacted.0))
+    }
+
+    fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<Arc<EventBatch>>> {
+        self.view().history_of_keys(keys, after, up_to)
     }
 }

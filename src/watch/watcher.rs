@@ -88,6 +88,11 @@ impl Watcher {
         }
     }
 
+    /// Returns true if the client asked for previous values.
+    pub fn wants_prev_kv(&self) -> bool {
+        self.has_flag(PREV_KV)
+    }
+
     fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::blob_file::BlobFile;
-use super::key_index::KeyIndex;
+use super::key_index::{KeyIndex, VersionRef};
 use crate::proto::Record;
-use crate::state::event::{Change, ChangeKind, EventBatch, SharedBatch};
+use crate::state::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
 use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Batches per segment. With segments, growing the history never reallocates all of it under the
@@ -186,11 +186,19 @@ impl ReadLimits {
 }
 
 /// Rebuilds the batches in `blob_file` that are newer than `after`, oldest first. Previous records
-/// come from `index`, which has every version since the compacted revision.
-pub fn read_batches(blob_file: &BlobFile, index: &KeyIndex, after: i64, limits: ReadLimits) -> Vec<SharedBatch> {
+/// come from `index`, which has every version since the compacted revision. Without an index they
+/// are omitted.
+pub fn read_batches(
+    blob_file: &BlobFile,
+    index: Option<&KeyIndex>,
+    after: i64,
+    limits: ReadLimits,
+) -> Vec<SharedBatch> {
     let mut batches = Vec::new();
     let mut bytes = 0;
-    if Record::may_be_paged_out() {
+    if let Some(index) = index
+        && Record::may_be_paged_out()
+    {
         let upcoming = blob_file.items(after).take_while(|item| item.revision.main <= limits.up_to);
         for item in upcoming.take(limits.revisions_max.min(PREFETCH_REVISIONS_MAX)) {
             index
@@ -208,15 +216,15 @@ pub fn read_batches(blob_file: &BlobFile, index: &KeyIndex, after: i64, limits: 
         }
         let mut changes = Vec::with_capacity(1);
         while let Some(item) = items.next_if(|item| item.revision.main == revision) {
-            let key = item.record.key();
-            let current = (!item.is_tombstone).then(|| item.record.clone());
-            let previous = if let Some(latest) = latest.get_mut(key) {
-                std::mem::replace(latest, current)
-            } else {
+            let previous = index.and_then(|index| {
+                let key = item.record.key();
+                let current = (!item.is_tombstone).then(|| item.record.clone());
+                if let Some(latest) = latest.get_mut(key) {
+                    return std::mem::replace(latest, current);
+                }
                 latest.insert(key.to_vec(), current);
-                let version = index.get(key).and_then(|entry| entry.version_before(item.revision));
-                version.filter(|version| !version.is_tombstone()).map(|version| version.record().into_owned())
-            };
+                index.get(key)?.version_before(item.revision).and_then(live_record)
+            });
             changes.push(Change {
                 kind: if item.is_tombstone { ChangeKind::Delete } else { ChangeKind::Put },
                 previous,
@@ -228,6 +236,38 @@ pub fn read_batches(blob_file: &BlobFile, index: &KeyIndex, after: i64, limits: 
         batches.push(Arc::new(batch));
     }
     batches
+}
+
+/// Rebuilds the changes of the distinct `keys` with revisions in `(after, up_to]`, oldest first.
+/// `after` must not be below the compacted revision.
+pub fn read_keys(index: &KeyIndex, keys: &[&[u8]], after: i64, up_to: i64) -> Vec<SharedBatch> {
+    if Record::may_be_paged_out() {
+        keys.iter().flat_map(|key| index.records_needed_to_read(key, up_to)).for_each(|record| record.prefetch());
+    }
+    let revisions = Revision { main: after + 1, sub: 0 }..Revision { main: up_to.saturating_add(1), sub: 0 };
+    let (mut changes, mut versions) = (Vec::new(), Vec::new());
+    for entry in keys.iter().filter_map(|key| index.get(key)) {
+        entry.for_each_version_in(&revisions, |version| versions.push(version));
+        let mut before = entry.version_before(revisions.start);
+        while let Some(version) = versions.pop() {
+            let kind = if version.is_tombstone() { ChangeKind::Delete } else { ChangeKind::Put };
+            let previous = before.replace(version).and_then(live_record);
+            changes.push((version.revision(), Change { kind, record: version.record().into_owned(), previous }));
+        }
+    }
+    changes.sort_unstable_by_key(|(revision, _)| *revision);
+    let mut batches = Vec::<EventBatch>::new();
+    for (revision, change) in changes {
+        match batches.last_mut() {
+            Some(batch) if batch.revision == revision.main => batch.changes.push(change),
+            _ => batches.push(EventBatch { revision: revision.main, changes: vec![change] }),
+        }
+    }
+    batches.into_iter().map(Arc::new).collect()
+}
+
+fn live_record(version: VersionRef<'_>) -> Option<Record> {
+    (!version.is_tombstone()).then(|| version.record().into_owned())
 }
 
 /// Returns the total size of a batch's records.

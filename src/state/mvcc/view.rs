@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::hash::{self, HashKv};
+use super::history;
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
@@ -13,7 +14,7 @@ use super::txn;
 use super::write_txn::WriteTxn;
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::error::Error;
-use crate::state::event::Revision;
+use crate::state::event::{Revision, SharedBatch};
 
 /// One page of a range; see [`View::page`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -133,6 +134,12 @@ impl View {
             Record::page_in(&page.records);
         }
         Ok(page)
+    }
+
+    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
+    /// distinct `keys`. Returns `None` if `after` is below the compacted revision.
+    pub fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
+        (after >= self.compact_revision).then(|| history::read_keys(&self.index, keys, after, up_to))
     }
 
     /// Iterates over a snapshot's content: all retained records, including tombstones, in revision

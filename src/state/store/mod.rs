@@ -195,7 +195,21 @@ impl Store {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, |data| data.compact_revision)
+        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, true, |data| data.compact_revision)
+    }
+
+    /// Like [`Store::history`], but omits previous records that would have to be looked up.
+    ///
+    /// # Errors
+    /// See [`Store::history`].
+    pub fn history_without_previous(
+        &self,
+        after: i64,
+        up_to: i64,
+        revisions_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<SharedBatch>, CompactedAt> {
+        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, false, |data| data.compact_revision)
     }
 
     /// Like [`Store::history`] without an upper bound, for the checkpoint, which must see every
@@ -203,7 +217,7 @@ impl Store {
     /// [`Store::compact_slice`] keeps until they are checkpointed.
     pub fn backlog(&self, after: i64, revisions_max: usize, bytes_max: usize) -> Vec<SharedBatch> {
         let limits = ReadLimits { up_to: i64::MAX, revisions_max, bytes_max };
-        self.batches_after(after, limits, |_| 0).expect("no revision is below 0")
+        self.batches_after(after, limits, true, |_| 0).expect("no revision is below 0")
     }
 
     /// Implements [`Store::history`]. `oldest_readable` returns the lowest revision that may be
@@ -212,6 +226,7 @@ impl Store {
         &self,
         mut after: i64,
         limits: ReadLimits,
+        needs_previous: bool,
         oldest_readable: impl Fn(&StoreData) -> i64,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
         loop {
@@ -226,7 +241,7 @@ impl Store {
                     Some(blob_file) => (blob_file.clone(), data.view()),
                 }
             };
-            let batches = history::read_batches(&blob_file, &view.index, after, limits);
+            let batches = history::read_batches(&blob_file, needs_previous.then_some(&view.index), after, limits);
             if !batches.is_empty() {
                 return Ok(batches);
             }

@@ -438,6 +438,21 @@ impl Harness {
         let mut after = all.iter().filter(|batch| batch.revision > compacted.max(1)).take(3).peekable();
         assert_eq!(slice.is_empty(), after.peek().is_none());
         assert!(slice.iter().zip(after).all(|(actual, expected)| actual == expected));
+        let bare = self.store.history_without_previous(compacted.max(1), i64::MAX, 3, usize::MAX).unwrap();
+        assert!(bare.iter().flat_map(|batch| batch.records()).eq(slice.iter().flat_map(|batch| batch.records())));
+        self.check_history_of_keys(&all[all.partition_point(|batch| batch.revision <= compacted)..]);
+        self.check_history_of_keys(slice.get(1..).unwrap_or_default());
+        assert_eq!(self.store.view().history_of_keys(&[], compacted - 1, i64::MAX), None);
+    }
+
+    /// Checks that reading consecutive batches by key gives the same result.
+    fn check_history_of_keys(&self, batches: &[SharedBatch]) {
+        let Some((first, last)) = batches.first().zip(batches.last()) else { return };
+        let mut keys: Vec<_> =
+            batches.iter().flat_map(|batch| &batch.changes).map(|change| change.record.key()).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        assert_eq!(self.store.view().history_of_keys(&keys, first.revision - 1, last.revision).unwrap(), batches);
     }
 
     fn check_counts(&self) {

@@ -3,6 +3,7 @@
 mod contract;
 mod install;
 mod property;
+mod resume;
 mod threads;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ struct HistoryState {
     /// detect lost events.
     drop_every: i64,
     reads: usize,
+    changes_read: usize,
 }
 
 impl Default for HistoryState {
@@ -50,6 +52,7 @@ impl Default for HistoryState {
             batches_max: usize::MAX,
             drop_every: 0,
             reads: 0,
+            changes_read: 0,
         }
     }
 }
@@ -133,7 +136,35 @@ impl History for FakeHistory {
             bytes += batch.changes.iter().map(|change| change.record.as_bytes().len()).sum::<usize>();
             fits
         });
-        Ok(limited.cloned().collect())
+        let batches: Vec<_> = limited.cloned().collect();
+        state.changes_read += batches.iter().map(|batch| batch.changes.len()).sum::<usize>();
+        Ok(batches)
+    }
+
+    fn history_without_previous(
+        &self,
+        after: i64,
+        up_to: i64,
+        revisions_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Arc<EventBatch>>, CompactedAt> {
+        let mut batches = self.history(after, up_to, revisions_max, bytes_max)?;
+        batches
+            .iter_mut()
+            .flat_map(|batch| &mut Arc::make_mut(batch).changes)
+            .for_each(|change| change.previous = None);
+        Ok(batches)
+    }
+
+    fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<Arc<EventBatch>>> {
+        let state = &mut *self.0.lock();
+        let batches = state.batches.range(after + 1..=up_to).filter_map(|(&revision, batch)| {
+            let changes: Vec<_> =
+                batch.changes.iter().filter(|change| keys.contains(&change.record.key())).cloned().collect();
+            state.changes_read += changes.len();
+            (!changes.is_empty()).then(|| Arc::new(EventBatch { revision, changes }))
+        });
+        (after >= state.compacted).then(|| batches.collect())
     }
 }
 
