@@ -4,8 +4,10 @@
 //! An export is expensive and may spill to disk (see `spool`), so exports are limited:
 //!
 //! - Clients that arrive before an export starts share it.
-//! - At most `EXPORTS_MAX` exist at a time.
-//! - A new export waits until a client has read the previous one in full, or for `ABORT_COOLDOWN`.
+//! - At most `SPOOLED_EXPORTS_MAX` have a spill file.
+//! - While those are in use, each client gets a *paced* export, which is written as fast as the
+//!   client reads. Like etcd's, it pins a view of the store until then.
+//! - An export stops when its last client has gone.
 //! - A client that stops reading loses its export ([`Reclaimable`]).
 //!
 //! Readers hold no thread: the blocking pool reads a chunk when HTTP/2 polls for it. Chunks are
@@ -23,7 +25,6 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::{Instant, timeout_at};
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -32,28 +33,28 @@ use super::Error;
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
 use crate::base::mutants::{Mutant, planted};
-use crate::base::task;
+use crate::base::{mmap, task};
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
-/// Maximum number of live exports, including the one being written.
-const EXPORTS_MAX: usize = 3;
+/// Maximum number of exports that have a spill file.
+const SPOOLED_EXPORTS_MAX: usize = 3;
+/// Maximum number of paced exports, each of which holds a thread. A simulation has no threads.
+const PACED_EXPORTS_MAX: u64 = if cfg!(feature = "simulation") { 0 } else { 32 };
+/// One paced export is allowed for each this much of the memory limit.
+const MEMORY_PER_PACED_EXPORT_BYTES: u64 = 256 << 20;
 /// Maximum number of concurrent downloads. Further requests are rejected.
 const READERS_MAX: usize = 256;
-/// Delay after an export that no client has read in full. Limits the work that aborting clients can
-/// cause.
-const ABORT_COOLDOWN: Duration = Duration::from_secs(20);
 
 /// Timeouts for snapshot clients. Tests shorten them.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    abort_cooldown: Duration,
     stall_timeout: Duration,
 }
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { abort_cooldown: ABORT_COOLDOWN, stall_timeout: SLOW_CLIENT_TIMEOUT }
+        Self { stall_timeout: SLOW_CLIENT_TIMEOUT }
     }
 }
 
@@ -84,15 +85,13 @@ pub struct SnapshotExporter {
     source: SnapshotSource,
     timeouts: Timeouts,
     next_export: SingleFlight<Result<ExportCursor, Error>>,
-    write_pool: Pool,
-    export_slots: Arc<Semaphore>,
+    start_pool: Pool,
+    spooled_slots: Arc<Semaphore>,
+    paced_slots: Arc<Semaphore>,
     /// Cloned by each task that waits for an export slot, so its reference count shows contention.
     waiters: Arc<()>,
     reader_slots: Arc<Semaphore>,
     read_pool: Pool,
-    /// Earliest start of the next export. Cleared when a client has read the previous export in
-    /// full.
-    not_before: watch::Sender<Option<Instant>>,
 }
 
 /// An export that is complete or still being written.
@@ -100,11 +99,10 @@ struct SharedExport {
     bytes: u64,
     /// The writer's progress, or the error that stopped it.
     written: watch::Receiver<Result<Progress, String>>,
-    /// `Some` until drop.
+    /// The spill file. A paced export has none.
     file: Option<Arc<dyn File>>,
-    /// The cooldown deadline of the [`SnapshotExporter`].
-    not_before: watch::Sender<Option<Instant>>,
-    _permit: OwnedSemaphorePermit,
+    /// Shared with the writer, which may outlive the readers.
+    _permit: Arc<OwnedSemaphorePermit>,
 }
 
 /// An export and one reader's position in it.
@@ -136,16 +134,17 @@ struct Reader {
 impl SnapshotExporter {
     /// Creates an exporter that takes its snapshots from `source`.
     pub fn new(source: SnapshotSource, timeouts: Timeouts) -> Self {
+        let paced_max = u64::min(mmap::memory_limit_bytes() / MEMORY_PER_PACED_EXPORT_BYTES, PACED_EXPORTS_MAX);
         Self {
             source,
             timeouts,
             next_export: SingleFlight::default(),
-            write_pool: Pool::new(1, EXPORTS_MAX),
-            export_slots: Arc::new(Semaphore::new(EXPORTS_MAX)),
+            start_pool: Pool::new(1, READERS_MAX),
+            spooled_slots: Arc::new(Semaphore::new(SPOOLED_EXPORTS_MAX)),
+            paced_slots: Arc::new(Semaphore::new(paced_max as usize)),
             waiters: Arc::default(),
             reader_slots: Arc::new(Semaphore::new(READERS_MAX)),
             read_pool: Pool::new(2, READERS_MAX),
-            not_before: watch::Sender::new(None),
         }
     }
 
@@ -181,42 +180,57 @@ impl SnapshotExporter {
         Ok(Box::pin(chunks))
     }
 
-    /// Joins the next export that has not started yet.
+    /// Joins the next spooled export, or starts a paced one if that would have to wait. A paced
+    /// export is not shared, because its slowest client would delay the others.
     fn join_next_export(self: &Arc<Self>) -> impl Future<Output = Result<ExportCursor, Error>> + Send + use<> {
         let exporter = self.clone();
-        self.next_export.join(|begin| async move { exporter.start_export(begin).await })
+        let spooled = self.next_export.join(|begin| async move {
+            let waiter = exporter.waiters.clone();
+            let permit = exporter.spooled_slots.clone().acquire_owned().await;
+            drop(waiter);
+            exporter.start_export(permit.map_err(|_| Error::from(PoolError::ShuttingDown))?, Some(begin)).await
+        });
+        let (exporter, must_wait) = (self.clone(), self.spooled_slots.available_permits() == 0);
+        async move {
+            let permit = tokio::select! {
+                biased;
+                export = spooled => return export,
+                Ok(permit) = exporter.paced_slots.clone().acquire_owned(), if must_wait => permit,
+            };
+            exporter.start_export(permit, None).await
+        }
     }
 
-    async fn start_export(&self, begin: StartGuard<Result<ExportCursor, Error>>) -> Result<ExportCursor, Error> {
-        let waiter = self.waiters.clone();
-        let permit =
-            self.export_slots.clone().acquire_owned().await.map_err(|_| Error::from(PoolError::ShuttingDown))?;
-        drop(waiter);
-        let mut last = self.not_before.subscribe();
-        let not_before = *last.borrow();
-        if let Some(not_before) = not_before {
-            let fully_read = last.wait_for(Option::is_none);
-            // Proceed on either outcome.
-            drop(timeout_at(not_before, fully_read).await);
-        }
-        let (source, not_before, cooldown) =
-            (self.source.clone(), self.not_before.clone(), self.timeouts.abort_cooldown);
+    /// Starts a spooled export for the clients of `flight`, or else a paced one.
+    async fn start_export(
+        &self,
+        permit: OwnedSemaphorePermit,
+        flight: Option<StartGuard<Result<ExportCursor, Error>>>,
+    ) -> Result<ExportCursor, Error> {
+        let (source, permit, is_spooled) = (self.source.clone(), Arc::new(permit), flight.is_some());
+        let writer_permit = permit.clone();
         let (progress, written) = watch::channel(Ok(Progress::default()));
         let make = move || {
-            begin.mark_started();
+            if let Some(flight) = flight {
+                flight.mark_started();
+            }
             let SnapshotExport { bytes, file, fill } = source().map_err(Error::Snapshot)?;
-            not_before.send_replace(Some(Instant::now() + cooldown));
+            let file = is_spooled.then_some(file);
             let spool = spool::create(file.clone());
-            Ok::<_, Error>((
-                SharedExport { bytes, written, file: Some(file), not_before, _permit: permit },
-                fill,
-                spool,
-            ))
+            Ok::<_, Error>((SharedExport { bytes, written, file, _permit: permit }, fill, spool))
         };
-        let (export, fill, (spool, start)) = self.write_pool.run(make).await??;
-        let write_pool = self.write_pool.clone();
-        // The task exits by itself once all readers have dropped the export.
-        task::spawn(async move { write_pool.run(move || write_export(fill, spool, progress)).await });
+        let (export, fill, (spool, start)) = self.start_pool.run_in_task(make).await??;
+        let write = move || {
+            blocking::init_blocking_thread();
+            write_export(fill, spool, progress);
+            drop(writer_permit);
+        };
+        // Each writer has a thread, because it waits for its readers. It exits once they are gone.
+        task::spawn(async move {
+            if let Err(error) = blocking::run_on_thread("export", write).await {
+                tracing::warn!(%error, "cannot start a thread for a snapshot");
+            }
+        });
         Ok((Arc::new(export), start))
     }
 }
@@ -302,8 +316,6 @@ impl Reader {
         if offset == bytes {
             self.offset += 1;
             let checksum = export.wait(|written| written.checksum.is_some()).await?;
-            // The download is complete, so the next export needs no cooldown.
-            export.not_before.send_replace(None);
             return Ok(checksum.map(|checksum| response(0, checksum)));
         }
         let end = bytes.min(offset + CHUNK_BYTES as u64);
@@ -311,7 +323,7 @@ impl Reader {
         let blob = match self.export.consume(|(_, position)| (position.advance(end), 0)).ok_or_else(stalled)? {
             Chunk::Memory(blob) => blob,
             Chunk::Spilled(chunk) => {
-                let read = move || chunk.read(export.file.as_deref().expect("the file is set until drop"));
+                let read = move || chunk.read(export.file.as_deref().expect("a spilled chunk has a file"));
                 self.read_pool.run_in_task(read).await?.map_err(|error| Error::Snapshot(error.to_string()))?
             }
         };
@@ -375,42 +387,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn aborting_clients_cause_one_export_per_cooldown() {
-        let timeouts = Timeouts { abort_cooldown: Duration::from_secs(3600), ..Timeouts::default() };
-        let (exporter, export_count) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
+    async fn simultaneous_clients_share_an_export() {
+        let (exporter, export_count) = exporter(1_000_000, vec![0; 1_000_000], Timeouts::default());
         let mut open: Vec<_> = (0..30).map(|_| exporter.send().unwrap()).collect();
         for chunks in &mut open {
             chunks.next().await.unwrap().unwrap();
-        }
-        drop(open);
-        for _ in 0..30 {
-            let mut chunks = exporter.send().unwrap();
-            assert!(tokio::time::timeout(Duration::from_millis(1), chunks.next()).await.is_err());
         }
         assert_eq!(export_count.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]
-    async fn complete_download_clears_the_cooldown() {
-        let timeouts = Timeouts { abort_cooldown: Duration::from_millis(10), ..Timeouts::default() };
-        let (exporter, export_count) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
-        let mut aborted = exporter.send().unwrap();
-        aborted.next().await.unwrap().unwrap();
-        drop(aborted);
-        assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await, "an export starts after the cooldown");
-        assert_eq!(*exporter.not_before.borrow(), None);
-        assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await);
-        assert_eq!(export_count.load(Ordering::Relaxed), 3, "each request gets a fresh export");
+    async fn slow_and_interrupted_downloads_delay_no_other() {
+        let (exporter, _) = exporter(1_000_000, vec![0; 1_000_000], Timeouts::default());
+        let (mut slow, paced_max) = (Vec::new(), exporter.paced_slots.available_permits());
+        let downloads = async {
+            for number in 0..4 * SPOOLED_EXPORTS_MAX {
+                let mut chunks = exporter.send().unwrap();
+                chunks.next().await.unwrap().unwrap();
+                slow.extend((number % 2 == 0).then_some(chunks));
+            }
+            assert!(exporter.send().unwrap().all(|blob| blob.is_ok()).await);
+            for mut chunks in slow {
+                assert!(chunks.all(|blob| blob.is_ok()).await);
+            }
+            drop(exporter.paced_slots.acquire_many(paced_max as u32).await.unwrap());
+        };
+        tokio::time::timeout(SLOW_CLIENT_TIMEOUT, downloads).await.expect("no download or writer hangs");
     }
 
     #[tokio::test]
     async fn stalled_client_releases_its_export() {
-        let timeouts = Timeouts { stall_timeout: Duration::from_millis(10), ..Timeouts::default() };
+        let timeouts = Timeouts { stall_timeout: Duration::from_millis(10) };
         let (exporter, _) = exporter(1_000_000, vec![0; 1_000_000], timeouts);
         let mut chunks = exporter.send().unwrap();
         // On a busy machine, the timeout may pass before the first chunk is ready.
         let first = chunks.next().await.unwrap();
-        while exporter.export_slots.available_permits() < EXPORTS_MAX {
+        while exporter.spooled_slots.available_permits() < SPOOLED_EXPORTS_MAX {
             sleep(Duration::from_millis(5)).await;
         }
         let rest: Vec<_> = chunks.collect().await;

@@ -2,7 +2,7 @@
 //!
 //! Chunks stay in memory while the readers keep up, and spill to a file otherwise. A fast client
 //! thus causes no disk I/O, and a slow client cannot stall the writer, which pins a view of the
-//! store.
+//! store. A spool without a file makes the writer wait for its reader instead.
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -57,7 +57,7 @@ impl Drop for PooledBuffer {
 
 /// The writing end of a spool.
 pub struct Writer {
-    file: Arc<dyn File>,
+    file: Option<Arc<dyn File>>,
     file_bytes: u64,
     /// Total size of the finished chunks.
     bytes: u64,
@@ -92,8 +92,8 @@ pub struct SpilledChunk {
     bytes: usize,
 }
 
-/// Creates a spool over an empty file. Returns the writer and the start position for readers.
-pub fn create(file: Arc<dyn File>) -> (Writer, Position) {
+/// Creates a spool, with an empty spill file or none. Returns the writer and the start position.
+pub fn create(file: Option<Arc<dyn File>>) -> (Writer, Position) {
     let (recycle, free) = sync_channel(MEMORY_CHUNKS_MAX.get());
     (0..MEMORY_CHUNKS_MAX.get()).for_each(|_| drop(recycle.try_send(Vec::new())));
     let (link, clock) = (Link::default(), Clock::system());
@@ -132,7 +132,13 @@ impl Writer {
         }
         let timeout = Duration::from_secs_f64(end as f64 / BYTES_PER_SECOND_MIN).saturating_sub(self.clock.now());
         // The simulation must not block.
-        match self.free.recv_timeout(if cfg!(feature = "simulation") { Duration::ZERO } else { timeout }) {
+        let timeout = if cfg!(feature = "simulation") { Duration::ZERO } else { timeout };
+        let free = match &self.file {
+            Some(file) => self.free.recv_timeout(timeout).map_err(|_| file),
+            // A reader that is dropped returns its buffers too.
+            None => Ok(self.free.recv().expect("the writer holds a sender")),
+        };
+        match free {
             Ok(free) => {
                 let buffer =
                     PooledBuffer { bytes: std::mem::replace(&mut self.current, free), recycle: self.recycle.clone() };
@@ -140,10 +146,10 @@ impl Writer {
                 let link = std::mem::replace(&mut self.tail, next.clone());
                 link.get_or_init(|| MemoryChunk { offset, bytes: Bytes::from_owner(buffer), next });
             }
-            Err(_) => {
+            Err(file) => {
                 match self.file_bytes < CACHED_BYTES_MAX {
-                    true => self.file.write_at(self.file_bytes, &self.current)?,
-                    false => fs::write_with_periodic_sync(&*self.file, self.file_bytes, &self.current)?,
+                    true => file.write_at(self.file_bytes, &self.current)?,
+                    false => fs::write_with_periodic_sync(&**file, self.file_bytes, &self.current)?,
                 }
                 self.file_bytes += end - offset;
             }
@@ -194,7 +200,7 @@ mod tests {
     #[test]
     fn chunks_spill_only_while_a_reader_lags() {
         let file = SimDisk::new().open(Path::new("/copy"), OpenMode::Create).unwrap();
-        let (mut writer, mut fast) = create(file.clone());
+        let (mut writer, mut fast) = create(Some(file.clone()));
         let mut slow = fast.clone();
         let read = |position: &mut Position, index: usize| {
             let (bytes, in_memory) = match position.advance(((index + 1) * CHUNK_BYTES) as u64) {
