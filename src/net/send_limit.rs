@@ -29,6 +29,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
+use crate::api::grpc::limits::slow_client::PROGRESS_BYTES_MIN;
 
 /// A stream that holds this much waits until all of it is written. That is two frames of a large
 /// response. They are still in the CPU cache when they are written, and the next two reuse their
@@ -162,14 +163,14 @@ impl SendMonitor {
         (range.end <= frame.bytes.len()).then_some(FrameSlice { frame, range })
     }
 
-    /// Completes if the client fails to read its pending bytes within `timeout` while the response
-    /// budget is exhausted. The caller then closes the connection, because frames queued in `h2`
-    /// cannot be reclaimed otherwise.
+    /// Completes if the client reads neither its pending bytes nor [`PROGRESS_BYTES_MIN`] within
+    /// `timeout` while the response budget is exhausted. The caller then closes the connection,
+    /// because frames queued in `h2` cannot be reclaimed otherwise.
     pub async fn wait_stalled(self, timeout: Duration) {
         while let Some((held, released, was_full)) = self.sample() {
             tokio::time::sleep(timeout).await;
             if self.sample().is_some_and(|(_, released_now, is_full)| {
-                was_full && is_full && released_now.wrapping_sub(released) < held
+                was_full && is_full && released_now.wrapping_sub(released) < held.min(PROGRESS_BYTES_MIN as usize)
             }) {
                 return;
             }
@@ -423,6 +424,18 @@ mod tests {
         limit.monitor().wait_stalled(timeout).await;
         drop(frame);
         assert!(tokio::time::timeout(10 * timeout, limit.monitor().wait_stalled(timeout)).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn client_that_reads_part_of_its_backlog_is_not_stalled() {
+        let (limit, timeout) = (SendLimit::new(ResponseBudget::new(1)), Duration::from_millis(50));
+        let [read, _unread] = [(); 2].map(|()| next(&mut body(&limit, PROGRESS_BYTES_MIN as usize)).unwrap());
+        let mut stalled = std::pin::pin!(limit.monitor().wait_stalled(timeout));
+        assert!(futures_util::poll!(&mut stalled).is_pending());
+        drop(read);
+        tokio::time::sleep(2 * timeout).await;
+        assert!(futures_util::poll!(&mut stalled).is_pending());
+        stalled.await;
     }
 
     #[tokio::test]

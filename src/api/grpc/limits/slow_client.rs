@@ -3,7 +3,7 @@
 //!
 //! HTTP/2 polls a response body only after the client has consumed the earlier data, so the body
 //! cannot notice a stalled client. A watchdog task drops the resource instead, if the client reads
-//! less than `PROGRESS_BYTES_MIN` in one timeout period.
+//! less than `PROGRESS_BYTES_MIN` in one timeout period while other clients wait for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use crate::base::task::{self, Task};
 
 /// Time in which a client must read `PROGRESS_BYTES_MIN`.
 pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum progress per timeout period.
-const PROGRESS_BYTES_MIN: u64 = 512 << 10;
-
-/// Minimum progress while other clients wait for the resource: about 0.5 MB/s.
-const CONTENDED_PROGRESS_BYTES_MIN: u64 = 64 * PROGRESS_BYTES_MIN;
+/// Minimum progress per timeout period: about 9 kB/s.
+pub const PROGRESS_BYTES_MIN: u64 = 512 << 10;
+/// Periods allowed for that progress while no other client waits. A slow client can take minutes to
+/// consume what its socket and its HTTP/2 window hold, and the member sees nothing of that.
+const UNCONTENDED_PERIODS_MAX: u32 = 10;
 
 /// A resource that is dropped early if the client reads too slowly.
 pub struct Reclaimable<T: Send + 'static> {
@@ -31,7 +31,7 @@ pub struct Reclaimable<T: Send + 'static> {
 // Locked while the next chunk of the response is produced, and briefly by the watchdog.
 struct Slot<T> {
     resource: Option<T>,
-    /// Bytes consumed since the watchdog's last check.
+    /// Bytes consumed since the watchdog last saw enough progress.
     progress_bytes: u64,
 }
 
@@ -67,12 +67,17 @@ async fn reclaim_when_stalled<T: Send + 'static>(
     timeout: Duration,
     is_contended: impl Fn() -> bool + Send,
 ) {
+    let mut periods = 0;
     loop {
         sleep(timeout).await;
-        let required_bytes = if is_contended() { CONTENDED_PROGRESS_BYTES_MIN } else { PROGRESS_BYTES_MIN };
+        periods += 1;
+        let periods_max = if is_contended() { 1 } else { UNCONTENDED_PERIODS_MAX };
         let resource = {
             let mut slot = slot.lock();
-            if std::mem::take(&mut slot.progress_bytes) >= required_bytes {
+            if slot.progress_bytes >= PROGRESS_BYTES_MIN {
+                (slot.progress_bytes, periods) = (0, 0);
+            }
+            if periods < periods_max {
                 continue;
             }
             slot.resource.take()
@@ -87,24 +92,26 @@ async fn reclaim_when_stalled<T: Send + 'static>(
 mod tests {
     use super::*;
 
+    /// Returns the period in which a client that reads `reads` in turn and then stalls is aborted.
+    async fn aborted_in(is_contended: bool, reads: &[u64]) -> usize {
+        let slot = Arc::new(Mutex::new(Slot { resource: Some(()), progress_bytes: 0 }));
+        let periods = Mutex::new(0_usize);
+        let end_period = || {
+            let mut periods = periods.lock();
+            slot.lock().progress_bytes += reads.get(*periods).unwrap_or(&0);
+            *periods += 1;
+            is_contended
+        };
+        reclaim_when_stalled(slot.clone(), Duration::ZERO, end_period).await;
+        assert!(slot.lock().resource.is_none());
+        periods.into_inner()
+    }
+
     #[tokio::test]
-    async fn resource_is_reclaimed_only_from_slow_clients() {
-        let reclaimable = Reclaimable::new(7, Duration::from_millis(50), || false);
-        while reclaimable.consume(|&mut resource| (resource, 0)).is_some() {
-            sleep(Duration::from_millis(5)).await;
-        }
-        for is_contended in [false, true] {
-            let reclaimable = Reclaimable::new(7, Duration::from_millis(50), move || is_contended);
-            let progress = if is_contended { CONTENDED_PROGRESS_BYTES_MIN } else { PROGRESS_BYTES_MIN };
-            for _ in 0..20 {
-                assert_eq!(reclaimable.consume(|&mut resource| (resource, progress)), Some(7));
-                sleep(Duration::from_millis(5)).await;
-            }
-        }
-        let reclaimable = Reclaimable::new(7, Duration::from_millis(50), || true);
-        reclaimable.consume(|_| ((), PROGRESS_BYTES_MIN)).unwrap();
-        while reclaimable.consume(|&mut resource| (resource, 0)).is_some() {
-            sleep(Duration::from_millis(5)).await;
-        }
+    async fn client_at_50_kb_per_second_is_aborted_only_after_it_stalls() {
+        let bytes = 50_000 * SLOW_CLIENT_TIMEOUT.as_secs();
+        assert_eq!(aborted_in(true, &[bytes; 5]).await, 6);
+        assert_eq!(aborted_in(true, &[1; 5]).await, 1);
+        assert_eq!(aborted_in(false, &[0, 0, 3 * bytes]).await, 3 + UNCONTENDED_PERIODS_MAX as usize);
     }
 }

@@ -218,7 +218,7 @@ where
 
 /// Wraps a snapshot stream so that a stalled peer releases the only transfer slot.
 fn with_stall_timeout(parts: resync::ChunkStream, timeout: Duration) -> SnapshotStream {
-    let reclaimable = Reclaimable::new(parts, timeout, || false);
+    let reclaimable = Reclaimable::new(parts, timeout, || true);
     Box::pin(futures_util::stream::poll_fn(move |cx| {
         let next = reclaimable.consume(|parts| {
             let next = parts.poll_next_unpin(cx);
