@@ -31,7 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Threads that read files for handshakes.
 const READ_THREADS: usize = 2;
-const QUEUED_READS_MAX: usize = 4096;
+/// After a restart all clients connect at once. Each connection queues at most one read.
+const QUEUED_READS_MAX: usize = 1 << 20;
 
 /// A file and the flag that names it.
 #[derive(Clone, Debug)]

@@ -156,3 +156,11 @@ async fn thousands_of_leases_expire_together() {
     assert!(granted.iter().all(Result::is_ok));
     until("all leases expire", async || leases(&member).await.is_empty()).await;
 }
+
+#[tokio::test]
+async fn burst_of_lease_lists_is_queued() {
+    let member = Member::start().await;
+    grant(&member, 1, 600).await;
+    let lists = futures_util::future::join_all((0..1000).map(|_| leases(&member))).await;
+    assert!(lists.iter().all(|ids| *ids == [1]));
+}

@@ -68,7 +68,8 @@ const JSON_GROWTH_MAX: usize = 2;
 /// Larger requests are parsed on the blocking pool, one at a time, because a three-byte list
 /// element can take a hundred bytes in memory.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-const QUEUED_PARSES_MAX: usize = 256;
+/// The request budget bounds the memory of this queue.
+const QUEUED_PARSES_MAX: usize = 1 << 14;
 
 /// The gateway of one member.
 pub struct Gateway {

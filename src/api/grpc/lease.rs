@@ -29,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const LEADER_WAIT_ELECTIONS: u32 = 3;
 
 /// Maximum number of queued `LeaseLeases` requests.
-const QUEUED_LISTS_MAX: usize = 256;
+const QUEUED_LISTS_MAX: usize = 1 << 14;
 
 /// etcd's `Lease` service.
 #[derive(Clone)]

@@ -15,9 +15,11 @@ use crate::state::{Store, auth};
 
 /// bcrypt ignores input beyond this length.
 const PASSWORD_BYTES_MAX: usize = 72;
-/// Number of hashing threads, and maximum number of queued passwords.
+/// Number of hashing threads.
 const HASH_THREADS: usize = 2;
-const QUEUED_MAX: usize = 1024;
+/// Maximum number of queued passwords. After a restart all clients log in at once, and queue behind
+/// the first check of their password.
+const QUEUED_MAX: usize = 1 << 14;
 /// Nice value of the hashing threads. A serving thread that competes with both keeps 60% of a core.
 /// Their priority is above that of other background work, or logins would time out on a busy host.
 const HASH_THREAD_NICE: i32 = 5;
@@ -140,6 +142,15 @@ mod tests {
         assert!(!hasher.is_cached("u", &hasher.digest(b"$2a$2", b"secret")), "the password was reset");
         assert!(!hasher.is_cached("v", &digest));
         assert_ne!(digest, PasswordHasher::new(4).digest(b"$2a$1", b"secret"), "each hasher has its own key");
+    }
+
+    #[tokio::test]
+    async fn burst_of_passwords_is_queued() {
+        let hasher = PasswordHasher::new(4);
+        let mut queued: Vec<_> = (0..3000).map(|_| Box::pin(hasher.hash("x".into()))).collect();
+        for hash in &mut queued {
+            assert!(futures_util::FutureExt::now_or_never(hash).is_none_or(|hash| hash.is_ok()));
+        }
     }
 
     #[tokio::test]
