@@ -45,7 +45,7 @@ impl<'a> StartupPorts<'a> {
         let budget = RequestBudget::new(REQUEST_BYTES_MAX, ResponseBudget::new(UNREAD_BYTES_MAX));
         let options = listener::Options {
             side: Side::Peer,
-            ..listener::Options::new(STREAMS_MAX, ConnLimits::new(config.max_connections).peers, clock, budget)
+            ..listener::Options::new(STREAMS_MAX, ConnLimits::new(config).peers, clock, budget)
         };
         let (closed, accept_tasks) = (channel::Sender::new(false), JoinSet::new());
         Self { config, transports, io_threads, options, closed, accept_tasks }
@@ -71,7 +71,7 @@ impl<'a> StartupPorts<'a> {
         for url in &config.listen_metrics_urls {
             urls.push((with_url_context(url, url.peer_address())?, url.is_tls()));
         }
-        let conn_limit = ConnLimits::new(config.max_connections).clients;
+        let conn_limit = ConnLimits::new(config).clients;
         while let Some((address, is_tls)) = urls.pop() {
             let has_both = urls.iter().any(|(other, is_other_tls)| *other == address && *is_other_tls != is_tls);
             urls.retain(|(other, _)| *other != address);

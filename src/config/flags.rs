@@ -778,10 +778,10 @@ const EXTENSIONS: &[Flag] = &[
     ),
     Flag::extension(
         "max-connections",
-        "10000",
+        "0",
         Kind::Usize(|b| &mut b.config.max_connections),
-        "Maximum number of concurrent client connections. Further connections are rejected. A low open file limit \
-         (ulimit -n) reduces the maximum.",
+        "Maximum number of concurrent client connections. Further connections serve only health probes and metrics. \
+         0 derives it from the memory limit. The open file limit (ulimit -n) caps it in either case.",
     ),
     Flag::extension(
         "calls-per-address",

@@ -247,7 +247,8 @@ pub struct Config {
     pub control_url: Option<String>,
     /// Number of threads that serve connections; 0 means one per two cores. Kelson extension.
     pub io_threads: usize,
-    /// Maximum number of concurrent client connections. Kelson extension.
+    /// Maximum number of concurrent client connections; 0 derives it from the open-file and memory
+    /// limits. Kelson extension.
     pub max_connections: usize,
     /// Memory limit of the member; 0 uses the container's limit or the machine's memory. Kelson
     /// extension.
@@ -578,7 +579,7 @@ impl Default for Config {
             enable_ui: false,
             control_url: None,
             io_threads: 0,
-            max_connections: 10_000,
+            max_connections: 0,
             disk_reserve: DiskReserve::Usual,
             memory_limit_bytes: 0,
             hot_bytes: 0,

@@ -4,14 +4,12 @@ use std::sync::{Arc, Weak};
 
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::metrics::{MemoryPart, Metrics};
-use crate::net::conn_limit::ConnLimit;
+use crate::net::conn_limit::{CONNECTION_BYTES, ConnLimit};
 use crate::raft::Node;
 use crate::state::MemoryUsage;
 use crate::watch::Hub;
 
-/// Estimated memory of an idle connection that has served a call, and of the only watcher of a key
-/// on a shared stream. Measured with 5,000 connections and 20,000 watchers.
-const CONNECTION_BYTES: u64 = 23 << 10;
+/// Estimated memory of the only watcher of a key on a shared stream. Measured with 20,000 watchers.
 const WATCHER_BYTES: u64 = 470;
 
 /// Registers the callback that reports the memory of each component.

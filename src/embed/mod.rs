@@ -350,7 +350,7 @@ impl Server {
             };
             raft.run(start).await??
         };
-        let io_threads = Arc::new(IoThreads::start(io_thread_count(&config), raft.handle(), &clock)?);
+        let io_threads = Arc::new(IoThreads::start(IoThreads::configured_count(&config), raft.handle(), &clock)?);
         let tasks = Tasks::start(&config, &node, &lessor, backups, certificates, raft.handle());
         let access = Arc::new(Authenticator::new(node.clone(), tokens, &config).with_faults(overrides.faults.clone()));
         let (backup_status, disk_usage) = (tasks.backup_status.clone(), tasks.disk_usage.clone());
@@ -368,7 +368,7 @@ impl Server {
             tasks,
             io_threads,
             peer_io_threads: None,
-            conn_limits: ConnLimits::new(config.max_connections),
+            conn_limits: ConnLimits::new(&config),
             raft,
             files,
         };
@@ -667,15 +667,4 @@ fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, flu
 
 fn random_u64() -> Result<u64, Error> {
     getrandom::u64().map_err(|error| Error::Io(io::Error::other(error.to_string())))
-}
-
-/// Returns the number of threads that serve connections: by default half the cores.
-///
-/// On two cores, sharing one thread between connections, Raft and apply uses a third less CPU per
-/// put than separate threads, because a command does not change threads until it reaches the WAL.
-fn io_thread_count(config: &Config) -> usize {
-    match config.io_threads {
-        0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),
-        threads => threads,
-    }
 }

@@ -2,11 +2,10 @@
 //! storage: a member exits if it cannot open the next WAL segment, and clients must not be able to
 //! cause that.
 //!
-//! A client over the limit is disconnected immediately instead of queued, so that it can try
-//! another member. Peers and probes have no such alternative and get separate limits. When one of
-//! those is reached, a new connection evicts one from the address that holds the most. Otherwise
-//! idle connections from one host could lock out the peers. A connection authenticated as a member
-//! is never evicted.
+//! A client over the limit is served only if it is a probe (see `overflow`). Peer and metrics ports
+//! have separate limits. When one of those is reached, a new connection evicts one from the address
+//! that holds the most. Otherwise idle connections from one host could lock out the peers. A
+//! connection authenticated as a member is never evicted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -16,22 +15,41 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use super::io_threads::IoThreads;
+use super::overflow::Overflow;
 use crate::api::grpc::peer::PeerAuthFlag;
 use crate::base::mutants::{Mutant, planted};
+use crate::base::{member_scope, mmap};
+use crate::config::{Config, QUOTA_BYTES_DEFAULT};
+use crate::storage::wal::SEGMENT_BYTES;
 
-/// Descriptors reserved for files: about 20, plus 70 per checkpoint. Two checkpoints are open
-/// during a rebuild.
-const RESERVED_FILES: usize = 168;
-/// Minimum limits for the peer and probe ports. Each peer has three inbound and three outbound
-/// connections.
+/// Estimated memory of an idle connection that has served a call. Measured with 5,000 connections.
+pub const CONNECTION_BYTES: u64 = 23 << 10;
+
+/// Descriptors reserved for files other than the WAL: about 30 for blob files, snapshots and
+/// backups, plus 85 per checkpoint. Two checkpoints are open during a rebuild.
+const RESERVED_FILES: usize = 200;
+/// The WAL keeps every segment open, and grows to this multiple of the state's size. It gets at most
+/// half as many descriptors as the clients.
+const WAL_PER_STATE: u64 = 4;
+/// Descriptors of one tokio runtime, and the number of runtimes besides the I/O threads.
+const FILES_PER_RUNTIME: usize = 4;
+const OTHER_RUNTIMES: usize = 4;
+/// Outbound connections: three to each of eight peers, and one for a health check or a lookup.
+const OUTBOUND_FILES: usize = 32;
+/// Minimum limits for the peer and probe ports. Each of eight peers has three inbound connections,
+/// and may replace them before this member has seen them fail.
 const PEERS_MIN: usize = 48;
-const PROBES_MIN: usize = 16;
+const PROBES_MIN: usize = 8;
 /// Maximum limits, used when descriptors are plentiful. The peer limit stays low, because
 /// unauthenticated connections can fill every free slot and are each scheduled before a new member.
 const PEERS_MAX: usize = 128;
 const PROBES_MAX: usize = 256;
 /// Minimum client limit, however low the descriptor limit is.
-const CLIENTS_MIN: usize = 8;
+const CLIENTS_MIN: usize = 16;
+/// Bounds for the number of overflow slots.
+const OVERFLOW_MIN: usize = 16;
+const OVERFLOW_MAX: usize = 256;
 
 /// A limit on concurrent connections, shared by one or more listeners.
 #[derive(Clone)]
@@ -39,6 +57,8 @@ pub struct ConnLimit {
     free: Arc<Semaphore>,
     /// The maximum number of connections.
     pub capacity: usize,
+    /// Admits probes over the limit.
+    pub(super) overflow: Option<Overflow>,
     /// The current connections, tracked only if eviction is enabled.
     registry: Option<Arc<Mutex<Registry>>>,
 }
@@ -82,7 +102,7 @@ impl ConnLimit {
     /// Creates a first-come, first-served limit.
     pub fn new(capacity: usize) -> Self {
         let capacity = capacity.min(Semaphore::MAX_PERMITS);
-        Self { free: Arc::new(Semaphore::new(capacity)), capacity, registry: None }
+        Self { free: Arc::new(Semaphore::new(capacity)), capacity, overflow: None, registry: None }
     }
 
     /// Creates a limit that is shared fairly between addresses by evicting connections.
@@ -157,26 +177,54 @@ pub struct ConnLimits {
 }
 
 impl ConnLimits {
-    /// Derives the limits from the process's open-file limit. `connections_max` is
-    /// `--max-connections`.
-    pub fn new(connections_max: usize) -> Self {
+    /// Derives the limits from `--max-connections` and the open-file and memory limits.
+    pub fn new(config: &Config) -> Self {
         let files_max = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
         let files_max = if planted(Mutant::FilesNotKept) { usize::MAX } else { files_max };
-        let [clients, peers, probes] = split_descriptors(files_max, connections_max);
+        let [clients, peers, probes, overflow] = split_descriptors(files_max, config);
+        let clients = clients.min(match config.max_connections {
+            // The host program needs descriptors too.
+            0 if member_scope::is_embedded() => clients_for_memory(mmap::memory_limit_bytes()).min(files_max / 2),
+            0 => clients_for_memory(mmap::memory_limit_bytes()),
+            configured => configured,
+        });
+        let overflow = Some(Overflow::new(overflow));
         Self {
-            clients: ConnLimit::new(clients),
+            clients: ConnLimit { overflow: overflow.clone(), ..ConnLimit::new(clients) },
             peers: ConnLimit::with_eviction(peers),
-            probes: ConnLimit::with_eviction(probes),
+            probes: ConnLimit { overflow, ..ConnLimit::with_eviction(probes) },
         }
     }
 }
 
-/// Returns the limits for clients, peers and probes.
-fn split_descriptors(files_max: usize, connections_max: usize) -> [usize; 3] {
+/// Returns the number of idle connections that fit in half of the memory limit.
+fn clients_for_memory(limit_bytes: u64) -> usize {
+    usize::try_from(limit_bytes / 2 / CONNECTION_BYTES).unwrap_or(usize::MAX).max(CLIENTS_MIN)
+}
+
+/// Returns the descriptors that a member needs besides its WAL and its inbound connections.
+fn fixed_descriptors(config: &Config) -> usize {
+    let urls = [
+        &config.listen_client_urls,
+        &config.listen_client_http_urls,
+        &config.listen_peer_urls,
+        &config.listen_metrics_urls,
+    ];
+    // A listener also holds the connection that it has accepted and not yet admitted.
+    let listeners = 2 * urls.into_iter().flatten().count();
+    let runtimes = FILES_PER_RUNTIME * (IoThreads::configured_count(config) + OTHER_RUNTIMES);
+    RESERVED_FILES + OUTBOUND_FILES + listeners + runtimes
+}
+
+/// Returns the limits for clients, peers, probes and overflow slots.
+fn split_descriptors(files_max: usize, config: &Config) -> [usize; 4] {
     let peers = (files_max / 16).clamp(PEERS_MIN, PEERS_MAX);
     let probes = (files_max / 64).clamp(PROBES_MIN, PROBES_MAX);
-    let clients = files_max.saturating_sub(RESERVED_FILES + peers + probes).max(CLIENTS_MIN);
-    [clients.min(connections_max), peers, probes]
+    let overflow = (files_max / 16).clamp(OVERFLOW_MIN, OVERFLOW_MAX);
+    let rest = files_max.saturating_sub(fixed_descriptors(config) + peers + probes + overflow);
+    let state_bytes = config.quota_backend_bytes.unwrap_or(u64::MAX).max(QUOTA_BYTES_DEFAULT);
+    let wal = (state_bytes / SEGMENT_BYTES * WAL_PER_STATE).min(rest as u64 / 3) as usize;
+    [(rest - wal).max(CLIENTS_MIN), peers, probes, overflow]
 }
 
 #[cfg(test)]
@@ -190,15 +238,23 @@ mod tests {
 
     #[test]
     fn clients_get_the_remaining_descriptors() {
-        for (files_max, expected) in [
-            (64, [CLIENTS_MIN, PEERS_MIN, PROBES_MIN]),
-            (256, [24, PEERS_MIN, PROBES_MIN]),
-            (1024, [776, 64, PROBES_MIN]),
-            (1 << 20, [10_000, PEERS_MAX, PROBES_MAX]),
-            (usize::MAX, [10_000, PEERS_MAX, PROBES_MAX]),
+        for (files_max, io_threads, expected) in [
+            (256, 1, [CLIENTS_MIN, PEERS_MIN, PROBES_MIN, OVERFLOW_MIN]),
+            (1024, 1, [416, 64, 16, 64]),
+            (1024, 64, [248, 64, 16, 64]),
+            (65_536, 1, [64_128, PEERS_MAX, PROBES_MAX, OVERFLOW_MAX]),
         ] {
-            assert_eq!(split_descriptors(files_max, 10_000), expected, "{files_max} files");
+            let config = Config { io_threads, ..Config::default() };
+            assert_eq!(split_descriptors(files_max, &config), expected, "{files_max} files");
         }
+        let large = Config { io_threads: 1, quota_backend_bytes: Some(8 << 30), ..Config::default() };
+        assert_eq!(split_descriptors(65_536, &large)[0], 62_592);
+    }
+
+    #[test]
+    fn default_limit_follows_the_memory_limit() {
+        assert_eq!(Config::default().max_connections, 0);
+        assert_eq!([128 << 20, 1 << 30].map(clients_for_memory), [2849, 22_795]);
     }
 
     #[test]

@@ -25,6 +25,7 @@ use crate::base::blocking::{BACKGROUND_NICE, init_blocking_thread, lower_priorit
 use crate::base::clock::Clock;
 use crate::base::member_scope;
 use crate::base::task;
+use crate::config::Config;
 
 /// Connections that a listener accepts per thread before it waits for them to be served.
 pub const ACCEPT_BATCH: usize = 32;
@@ -168,6 +169,17 @@ impl Drop for IoThreads {
 }
 
 impl IoThreads {
+    /// Returns the number of threads that serve connections: by default half the cores.
+    ///
+    /// On two cores, sharing one thread between connections, Raft and apply uses a third less CPU per
+    /// put than separate threads, because a command does not change threads until it reaches the WAL.
+    pub fn configured_count(config: &Config) -> usize {
+        match config.io_threads {
+            0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1)),
+            threads => threads,
+        }
+    }
+
     /// Starts `count` threads for clients. If `count` is 1, clients are served on `raft` instead,
     /// so that a command does not change threads until it reaches the WAL.
     ///

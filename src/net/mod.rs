@@ -7,6 +7,7 @@ pub mod conn_limit;
 pub mod header_timeout;
 pub mod io_threads;
 pub mod listener;
+mod overflow;
 pub mod ping_policy;
 pub mod scheduler;
 pub mod send_limit;

@@ -414,27 +414,46 @@ async fn client_that_sends_without_reading_is_disconnected() {
     member.put("k", "v").await;
 }
 
-/// Opens a connection and waits for the server's first byte. Returns `None` if the connection is
-/// rejected.
-async fn served(member: &Member) -> Option<TcpStream> {
-    let mut socket = socket(member).await;
-    // A rejected connection may be closed before the first write.
-    let has_spoken = socket.write_all(&greeting(&[])).await.is_ok();
-    (has_spoken && matches!(socket.read(&mut [0]).await, Ok(1))).then_some(socket)
+/// Sends a GET request on a new connection. Returns the connection if the request succeeds.
+async fn served(member: &Member, path: &str) -> Option<TcpStream> {
+    get_on(socket(member).await, path).await
+}
+
+async fn get_on(mut socket: TcpStream, path: &str) -> Option<TcpStream> {
+    let mut status = [0; 12];
+    socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).await.ok()?;
+    socket.read_exact(&mut status).await.ok()?;
+    (status == *b"HTTP/1.1 200").then_some(socket)
+}
+
+/// Calls `path` with an empty message on a new connection, and returns the start of the response.
+async fn call_once(member: &Member, path: &str) -> Result<Option<Bytes>, h2::Error> {
+    let (mut sender, connection) = connect(member).await;
+    tokio::spawn(connection);
+    let request = Request::post(format!("http://localhost{path}")).header("content-type", "application/grpc");
+    let (response, mut body) = sender.send_request(request.body(()).unwrap(), false)?;
+    body.send_data(Bytes::from_static(&[0; 5]), true)?;
+    response.await?.into_body().data().await.transpose()
 }
 
 #[tokio::test]
-async fn connection_limit_rejects_only_new_connections() {
+async fn connection_limit_rejects_new_clients_but_not_probes() {
     const PLACES: usize = 4;
     let member = Member::start_with(Config { max_connections: PLACES, ..Config::for_test() }).await;
     let mut others = Vec::new();
-    while let Some(socket) = served(&member).await {
+    while let Some(socket) = served(&member, "/version").await {
         others.push(socket);
         assert!(others.len() < PLACES, "the member's own client has one");
     }
     member.put("k", "v").await;
+    for path in ["/health", "/livez", "/readyz?verbose", "/metrics"] {
+        assert!(served(&member, path).await.is_some(), "{path}");
+    }
+    let health = call_once(&member, "/grpc.health.v1.Health/Check").await.unwrap();
+    assert_eq!(health.unwrap()[5..], [8, 1], "SERVING");
+    assert_eq!(call_once(&member, RANGE).await.unwrap_err().reason(), Some(h2::Reason::REFUSED_STREAM));
     drop(others);
-    until("a place is free", async || served(&member).await.is_some()).await;
+    until("a place is free", async || served(&member, "/version").await.is_some()).await;
 }
 
 /// If connections used up all file descriptors, the WAL could not open its next segment and the
@@ -460,6 +479,10 @@ async fn connection_limit_reserves_descriptors_for_wal() {
         others.push(socket);
     }
     until("some are turned away", async || member.log().contains(TURNED_AWAY)).await;
+    until("a probe displaces an idle connection", async || {
+        get_on(TcpStream::connect(address).await.unwrap(), "/health").await.is_some()
+    })
+    .await;
     // Write more than one WAL segment.
     let value = "v".repeat(1 << 20);
     for number in 0..24 {

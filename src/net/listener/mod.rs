@@ -6,7 +6,6 @@
 
 pub mod pipe;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -34,6 +33,7 @@ use super::cancellation;
 use super::conn_limit::ConnLimit;
 use super::header_timeout::HeaderTimer;
 use super::io_threads::{ConnExecutor, IoThreads};
+use super::overflow::{self, Slot};
 use super::ping_policy::{self, PingPolicy};
 use super::send_limit::SendLimit;
 use super::socket::{AcceptedSocket, BoundSocket};
@@ -42,9 +42,10 @@ use crate::api::gateway::websocket::UpgradeSlot;
 use crate::api::grpc::concurrency;
 use crate::api::grpc::limits::request_budget::RequestBudget;
 use crate::api::grpc::limits::slow_client::SLOW_CLIENT_TIMEOUT;
+use crate::api::grpc::peer::PeerAuthFlag;
 use crate::api::middleware::conn_stats::{ConnStats, Registration};
 use crate::api::middleware::recv_backlog::{BIDI_METHODS, RecvBacklog};
-use crate::api::router::{Handler, format_remote_addr};
+use crate::api::router::{Handler, ResponseFuture, format_remote_addr};
 use crate::base::clock::Clock;
 use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
@@ -153,6 +154,8 @@ struct ConnContext {
     handler: Arc<dyn Handler>,
     options: Arc<Options>,
     draining: channel::Receiver<bool>,
+    /// Set if the connection is over the limit, and may only serve a probe.
+    overflow: Option<Arc<Slot>>,
 }
 
 /// Drives a connection until it closes. Each phase is boxed separately, so a connection holds only
@@ -180,18 +183,29 @@ pub async fn accept(
         match accepted {
             Ok(accepted) if cancellation::is_abandoned(&accepted) => {}
             Ok(accepted) => {
-                let Some(mut permit) = options.conn_limit.try_acquire(accepted.address().map(|address| address.ip()))
-                else {
+                let mut permit = options.conn_limit.try_acquire(accepted.address().map(|address| address.ip()));
+                let (mut overflow, mut expired) = (None, None);
+                if permit.is_none() {
                     tracing::warn!(max = options.conn_limit.capacity, "too many connections; rejecting new ones");
-                    continue;
-                };
+                    let Some(slots) = &options.conn_limit.overflow else { continue };
+                    (overflow, expired) = tokio::select! {
+                        (slot, expired) = slots.acquire() => (Some(Arc::new(slot)), Some(Box::pin(expired))),
+                        _ = draining.wait_for(|&draining| draining) => return Ok(()),
+                    };
+                }
                 let (handler, options, draining) = (handler.clone(), options.clone(), draining.clone());
-                let (guard, executor) = (io_threads.track_connection(), io_threads.new_executor(&permit.auth));
-                let context =
-                    ConnContext { address: accepted.address(), executor: executor.clone(), handler, options, draining };
+                let auth = permit.as_ref().map_or_else(PeerAuthFlag::default, |permit| permit.auth.clone());
+                let (guard, executor) = (io_threads.track_connection(), io_threads.new_executor(&auth));
+                let address = accepted.address();
+                let context = ConnContext { address, executor: executor.clone(), handler, options, draining, overflow };
                 executor.execute(async move {
-                    let (evicted, max) = (permit.evicted.take(), context.options.conn_limit.capacity);
-                    let _guards = (guard, permit);
+                    let evicted = permit.as_mut().and_then(|permit| permit.evicted.take());
+                    let max = context.options.conn_limit.capacity;
+                    let _guards = (guard, permit, context.overflow.clone());
+                    if let Some(slot) = &context.overflow {
+                        Box::pin(tokio::time::sleep(overflow::START_DELAY)).await;
+                        slot.set_idle();
+                    }
                     let executor = context.executor.clone();
                     let connection = match serve_accepted(accepted, context) {
                         Ok(connection) => connection,
@@ -199,6 +213,7 @@ pub async fn accept(
                     };
                     tokio::select! {
                         () = connection => {}
+                        Some(()) = OptionFuture::from(expired) => {}
                         Some(_) = OptionFuture::from(evicted) => {
                             tracing::warn!(max, "too many connections; evicted one from the address with the most");
                         }
@@ -247,7 +262,7 @@ async fn handshake(stream: Stream, acceptor: Arc<tls::Acceptor>, mut context: Co
     let (address, options) = (context.address, context.options.clone());
     let mut client_info = HandshakeInfo { address, ..HandshakeInfo::default() };
     let accepting = async {
-        if !options.allows_plaintext {
+        if !options.allows_plaintext && context.overflow.is_none() {
             return acceptor
                 .accept(stream, &mut client_info)
                 .await
@@ -256,8 +271,13 @@ async fn handshake(stream: Stream, acceptor: Arc<tls::Acceptor>, mut context: Co
         let sniffed = tokio::time::timeout(options.preface_timeout, SniffedStream::sniff(stream)).await;
         let sniffed =
             sniffed.map_err(|_| tls::Error::Timeout(options.preface_timeout))?.map_err(tls::Error::Handshake)?;
-        if !sniffed.is_tls() {
+        if options.allows_plaintext && !sniffed.is_tls() {
             return Ok(Transport::Plain(sniffed));
+        }
+        if let Some(slot) = &context.overflow
+            && sniffed.is_tls()
+        {
+            slot.set_grace(overflow::HANDSHAKE_GRACE);
         }
         acceptor.accept_sniffed(sniffed, &mut client_info).await.map(|stream| Transport::Encrypted(Box::new(stream)))
     };
@@ -329,7 +349,13 @@ fn missing_host_response() -> Response<Body> {
 /// This is not an `async fn`, because that future would reserve space for every setup temporary,
 /// often twice.
 fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: ConnContext) -> ConnFuture {
-    let ConnContext { address, executor, handler, options, mut draining } = context;
+    let ConnContext { address, executor, handler, options, mut draining, overflow } = context;
+    // An overflow connection closes gracefully after its first request.
+    let overflow = overflow.map(|slot| {
+        slot.set_idle();
+        (slot, Arc::<AtomicBool>::default())
+    });
+    let mut has_request = overflow.as_ref().map(|(_, has_request)| has_request.clone());
     let mut builder = auto::Builder::new(executor.clone());
     builder
         .http2()
@@ -356,6 +382,7 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
     let http1_activity = Arc::<AtomicBool>::default();
     builder
         .http1()
+        .keep_alive(overflow.is_none())
         .timer(HeaderTimer::new(options.header_timeout, http1_activity.clone()))
         .header_read_timeout(IDLE_TIMEOUT)
         .max_headers(HEADERS_MAX)
@@ -408,14 +435,28 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
             request.extensions_mut().insert(streams.clone());
         }
         let send_limit = send_limit.clone();
-        let response = match lacks_host_header(&request) {
-            true => Box::pin(std::future::ready(missing_host_response())),
+        let slot = overflow.as_ref().map(|(slot, has_request)| {
+            has_request.store(true, Ordering::Relaxed);
+            slot.clone()
+        });
+        let is_admitted = slot.is_none() || overflow::is_probe(request.uri().path());
+        let response = is_admitted.then(|| match lacks_host_header(&request) {
+            true => Box::pin(std::future::ready(missing_host_response())) as ResponseFuture,
             false => handler.call(request, address),
-        };
+        });
         let may_be_reset = may_be_reset.load(Ordering::Relaxed);
         async move {
             cancellation::check_reset(may_be_reset).await;
-            Ok::<_, Infallible>(response.await.map(|body| send_limit.wrap(body)))
+            // This tells a gRPC client that it can safely retry elsewhere. HTTP/1 just disconnects.
+            let response = response.ok_or_else(|| h2::Error::from(h2::Reason::REFUSED_STREAM))?;
+            if let Some(slot) = &slot {
+                slot.set_grace(overflow::LIFETIME);
+            }
+            let response = response.await;
+            if let Some(slot) = &slot {
+                slot.set_idle();
+            }
+            Ok::<_, h2::Error>(response.map(|body| send_limit.wrap(body)))
         }
     });
     let is_established = Arc::<AtomicBool>::default();
@@ -439,6 +480,10 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
         }
         has_resets.store(false, Ordering::Relaxed);
         let polled = connection.as_mut().poll(cx);
+        if polled.is_pending() && has_request.take_if(|has_request| has_request.load(Ordering::Relaxed)).is_some() {
+            connection.as_mut().graceful_shutdown();
+            cx.waker().wake_by_ref();
+        }
         if is_established.load(Ordering::Relaxed) {
             preface_deadline = None;
         }

@@ -31,7 +31,8 @@ pub async fn accept(
         };
         let (handler, options, draining) = (handler.clone(), options.clone(), draining.clone());
         let (guard, executor) = (io_threads.track_connection(), io_threads.new_executor(&PeerAuthFlag::default()));
-        let context = ConnContext { address: None, executor: executor.clone(), handler, options, draining };
+        let context =
+            ConnContext { address: None, executor: executor.clone(), handler, options, draining, overflow: None };
         executor.execute(async move {
             let (_guard, executor) = (guard, context.executor.clone());
             serve(Box::new(pipe), None, context).await;

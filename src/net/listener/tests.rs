@@ -9,7 +9,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::api::grpc::limits::response_budget::ResponseBudget;
-use crate::api::router::ResponseFuture;
 use crate::config::{Address, Config, TlsConfig, Url};
 use crate::net::authority_filter::PREFACE;
 use crate::net::io_threads::ACCEPT_BATCH;
@@ -318,6 +317,7 @@ async fn connection_future_is_small() {
     );
     let context = ConnContext {
         address: None,
+        overflow: None,
         executor,
         handler: Arc::new(EchoIdentity),
         options,
