@@ -1,5 +1,6 @@
 //! Checks of what Raft assumes but cannot verify: that a peer is the member it claims to be, that
-//! no member has lost acknowledged data, and that all members share one history and entry format.
+//! no member has lost acknowledged data, that all members share one history and entry format, and
+//! that disk writes finish.
 
 pub mod divergence;
 pub mod entry_format;

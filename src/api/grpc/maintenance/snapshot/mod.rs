@@ -32,8 +32,8 @@ use self::spool::{CHUNK_BYTES, Chunk, Position};
 use super::Error;
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
+use crate::base::mmap;
 use crate::base::mutants::{Mutant, planted};
-use crate::base::{mmap, task};
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
@@ -226,11 +226,7 @@ impl SnapshotExporter {
             drop(writer_permit);
         };
         // Each writer has a thread, because it waits for its readers. It exits once they are gone.
-        task::spawn(async move {
-            if let Err(error) = blocking::run_on_thread("export", write).await {
-                tracing::warn!(%error, "cannot start a thread for a snapshot");
-            }
-        });
+        drop(blocking::run_on_thread("export", write));
         Ok((Arc::new(export), start))
     }
 }
