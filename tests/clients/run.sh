@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Runs real clients against one member: etcdctl and etcdutl, Go's clientv3, two Python clients, Node's etcd3 and Rust's etcd-client. Each has a
-# small program in its folder here; a program prints `ok NAME` or `FAIL NAME: why` for each thing it checks.
+# Runs real clients against one member: etcdctl and etcdutl, Go's clientv3, two Python clients, Node's etcd3 and Rust's etcd-client. Java's
+# jetcd gets three members. Each has a small program in its folder here, which prints `ok NAME` or `FAIL NAME: why` for each check.
 #
-# usage: tests/clients/run.sh [--endpoint HOST:PORT] [--perf] [CLIENT...]
-#   CLIENT          etcdctl go aetcd etcd3 node rust; without any, all of them
+# usage: tests/clients/run.sh [--endpoint HOST:PORT[,...]] [--perf] [CLIENT...]
+#   CLIENT          etcdctl go aetcd etcd3 node rust jetcd; without any, all of them
 #   --endpoint      a running server, whose keys under /clients/ are written over and whose history is compacted; without it the script
-#                   starts `kelson dev` and stops it at the end
+#                   starts `kelson dev` and stops it at the end. jetcd uses all endpoints, the other clients the first
 #   --perf          also `etcdctl check perf` (a minute) and `etcdctl check datascale`, whose verdicts are printed, not judged
 # environment:
 #   KELSON          the binary (default target/release/kelson, then target/debug/kelson)
@@ -18,14 +18,14 @@ here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 cache=${CLIENTS_CACHE:-$HOME/.cache/kelson-clients}
 scratch=$(mktemp -d)
-server=
-export PERF= ENDPOINT=
+servers=()
+export PERF= ENDPOINT= ENDPOINTS=
 
 finish() {
-  if [ -n "$server" ]; then
+  for server in "${servers[@]}"; do
     kill "$server" 2>/dev/null
     wait "$server" 2>/dev/null
-  fi
+  done
   rm -rf "$scratch"
 }
 trap finish EXIT
@@ -33,28 +33,30 @@ trap finish EXIT
 chosen=()
 while [ $# -gt 0 ]; do
   case $1 in
-    --endpoint) ENDPOINT=${2#http://} && shift ;;
+    --endpoint) ENDPOINTS=${2//http:\/\//} && ENDPOINT=${ENDPOINTS%%,*} && shift ;;
     --perf) PERF=1 ;;
     -*) echo "unknown flag: $1" >&2 && exit 2 ;;
     *) chosen+=("$1") ;;
   esac
   shift
 done
-[ ${#chosen[@]} -gt 0 ] || chosen=(etcdctl go aetcd etcd3 node rust)
+[ ${#chosen[@]} -gt 0 ] || chosen=(etcdctl go aetcd etcd3 node rust jetcd)
 
-start_member() {
-  local kelson=${KELSON:-$root/target/release/kelson}
+start_members() { # start_members COUNT VARIABLE: leaves the comma-separated endpoints in VARIABLE
+  local kelson=${KELSON:-$root/target/release/kelson} server endpoints
   [ -x "$kelson" ] || kelson=$root/target/debug/kelson
-  "$kelson" dev >"$scratch/endpoint" 2>"$scratch/log" &
+  : >"$scratch/$2"
+  "$kelson" dev --members "$1" >"$scratch/$2" 2>"$scratch/$2.log" &
   server=$!
+  servers+=("$server")
   for _ in $(seq 100); do
-    ENDPOINT=$(sed -n 's|.*"endpoint":"http://\([^"]*\)".*|\1|p' "$scratch/endpoint")
-    [ -z "$ENDPOINT" ] || return 0
+    endpoints=$(sed -n 's|http://||g; s|"||g; s|.*endpoints:\[\([^]]*\)\].*|\1|p' "$scratch/$2")
+    [ -z "$endpoints" ] || { printf -v "$2" %s "$endpoints" && return 0; }
     kill -0 "$server" 2>/dev/null || break
     sleep 0.1
   done
   echo "the member did not start: $kelson" >&2
-  cat "$scratch/log" >&2
+  cat "$scratch/$2.log" >&2
   exit 1
 }
 
@@ -117,8 +119,16 @@ prepare_rust() {
   program=("$cache/rust/debug/client")
 }
 
+prepare_jetcd() {
+  have java javac mvn || return
+  mvn --quiet --batch-mode --file "$here/java" dependency:build-classpath -Dmdep.outputFile="$scratch/classpath" >"$scratch/maven.log" 2>&1 ||
+    { cat "$scratch/maven.log" >&2 && reason="Maven could not fetch jetcd" && return 1; }
+  [ -n "$ENDPOINTS" ] || start_members 3 ENDPOINTS
+  program=(java --class-path "$(cat "$scratch/classpath")" "$here/java/JetcdClient.java")
+}
+
 passed=0 failed=0 skipped=0
-[ -n "$ENDPOINT" ] || start_member
+[ -n "$ENDPOINT" ] || start_members 1 ENDPOINT
 for client in "${chosen[@]}"; do
   reason="there is no such client"
   if ! declare -F "prepare_$client" >/dev/null || ! "prepare_$client"; then
