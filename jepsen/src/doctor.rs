@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use crate::chaosfs::{ChaosFs, Directories};
+use crate::resolver::Resolver;
 use crate::target::binary_of;
 use crate::verdict::Verdict;
 
@@ -64,6 +65,12 @@ pub fn run() -> Verdict {
             there: faketime(),
             without: "the `clock` fault is unavailable (it affects only dynamically linked servers, so not etcd)",
             install: "apt-get install libfaketime",
+        },
+        Ability {
+            name: "cc",
+            there: resolver(),
+            without: "the `slow-resolver` fault is unavailable (it affects only dynamically linked servers)",
+            install: "apt-get install build-essential",
         },
         Ability {
             name: "etcd",
@@ -170,6 +177,11 @@ fn cgroup() -> Result<String, String> {
         return Ok("v2".into());
     }
     file("/sys/fs/cgroup/memory").map(|_| "v1".into())
+}
+
+/// Checks that the library of the `slow-resolver` fault compiles.
+pub fn resolver() -> Result<String, String> {
+    Resolver::build().map(|_| "the slow resolver compiles".into()).map_err(|error| error.to_string())
 }
 
 /// Returns the path of libfaketime if it is installed.

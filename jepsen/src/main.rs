@@ -631,7 +631,10 @@ fn move_into_namespace() -> anyhow::Result<()> {
 fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> {
     let chaosfs = if kinds.iter().any(|kind| kind.needs_chaosfs()) { doctor::chaosfs() } else { Ok(()) };
     let lacks = |kind: Nemesis| match kind {
-        Nemesis::Clock if !template.loads_libraries() => Some("the server is statically linked".to_owned()),
+        Nemesis::Clock | Nemesis::SlowResolver if !template.loads_libraries() => {
+            Some("the server is statically linked".to_owned())
+        }
+        Nemesis::SlowResolver => doctor::resolver().err(),
         Nemesis::Clock => doctor::faketime().err(),
         kind if kind.needs_chaosfs() => chaosfs.clone().err(),
         _ => None,
@@ -644,8 +647,11 @@ fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> 
 fn possible(template: &Template) -> Vec<Nemesis> {
     // Rogue peers speak kelson's peer protocol and have no certificate. Hostile clients use
     // plaintext, and they test resource limits that only kelson guarantees.
-    let listens = !template.tls && template.is_kelson();
-    let kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_clear_text()).collect();
+    let is_kelson = template.is_kelson();
+    let listens = !template.tls && is_kelson;
+    let mut kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_clear_text()).collect();
+    // etcd logs synchronously.
+    kinds.retain(|kind| is_kelson || *kind != Nemesis::BlockedLog);
     let lacking = impossible(&kinds, template);
     for (kind, why) in &lacking {
         eprintln!("jepsen: skipping nemesis {}: {why} (see `jepsen doctor`)", kind.name());
@@ -882,7 +888,7 @@ struct CrashArgs {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum SuiteName {
-    /// Twelve runs of 40 s
+    /// Twelve runs of 40 s and one of 20 s
     Smoke,
     /// Every workload five times, 90 s each
     Nightly,

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::client::Client;
+use crate::log_pipe::LogPipe;
 use crate::tls::Files;
 
 /// The range from which ports are allocated, below the kernel's ephemeral range.
@@ -74,8 +75,7 @@ pub struct Launch {
     pub client_url: String,
     /// The advertised peer URL, as stored in the membership.
     pub peer_url: String,
-    /// The client and peer listen URLs, if the member is behind the harness's proxies. `None` means
-    /// the advertised URLs.
+    /// The client and peer listen URLs. `None` means the advertised URLs.
     pub listen_urls: Option<(String, String)>,
     /// `name=url,…` of all members.
     pub initial_cluster: String,
@@ -89,6 +89,8 @@ pub struct Launch {
     pub arguments: Vec<String>,
     /// The member's certificates, if the URLs use `https`.
     pub tls: Option<Files>,
+    /// True to send the output through a [`LogPipe`].
+    pub pipes_log: bool,
 }
 
 /// The reason that a server did not become ready.
@@ -163,7 +165,7 @@ impl Template {
         self.binary.file_name().is_some_and(|name| name.to_string_lossy().starts_with("etcd"))
     }
 
-    /// Returns true if the binary is dynamically linked, so that libfaketime can be preloaded. This
+    /// Returns true if the binary is dynamically linked, so that a library can be preloaded. This
     /// is assumed for non-ELF files such as scripts.
     pub fn loads_libraries(&self) -> bool {
         let mut head = Vec::new();
@@ -279,9 +281,16 @@ impl Template {
         writeln!(output, "---- start ----")?;
         let log_from = output.seek(SeekFrom::End(0))?;
         let mut command = self.command(launch, data_dir);
-        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let child = command.spawn()?;
-        Ok(Server { child, url: launch.client_url.clone(), log: log.to_owned(), log_from })
+        let log_pipe = if launch.pipes_log {
+            let (pipe, writer) = LogPipe::new(output)?;
+            command.stdout(writer.try_clone()?).stderr(writer);
+            Some(pipe)
+        } else {
+            command.stdout(output.try_clone()?).stderr(output);
+            None
+        };
+        let child = command.stdin(Stdio::null()).spawn()?;
+        Ok(Server { child, url: launch.client_url.clone(), log: log.to_owned(), log_from, log_pipe })
     }
 }
 
@@ -291,6 +300,7 @@ pub struct Server {
     url: String,
     log: PathBuf,
     log_from: u64,
+    log_pipe: Option<LogPipe>,
 }
 
 impl Server {
@@ -377,6 +387,11 @@ impl Server {
         &self.url
     }
 
+    /// Returns the pipe that carries the output, if there is one.
+    pub fn log_pipe(&self) -> Option<&LogPipe> {
+        self.log_pipe.as_ref()
+    }
+
     /// Returns the last lines logged since this start.
     pub fn log_tail(&self) -> String {
         let shorten = |log: String| {
@@ -387,6 +402,7 @@ impl Server {
     }
 
     fn read_log(&self) -> io::Result<String> {
+        self.log_pipe().map_or(Ok(()), LogPipe::flush)?;
         let mut file = File::open(&self.log)?;
         let end = file.seek(SeekFrom::End(0))?;
         file.seek(SeekFrom::Start(self.log_from.max(end.saturating_sub(TAIL_BYTES))))?;

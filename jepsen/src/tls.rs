@@ -13,6 +13,7 @@ use rcgen::{
 };
 
 pub use crate::client::Credentials;
+use crate::resolver::host_name;
 
 /// The subdirectory of a run that holds the certificates.
 pub const DIRECTORY: &str = "tls";
@@ -44,7 +45,8 @@ pub fn make(directory: &Path, members: &[Vec<IpAddr>]) -> anyhow::Result<(Vec<Fi
     let ca = directory.join(CA);
     std::fs::write(&ca, authority.pem())?;
     let issue = |name: &str, addresses: &[IpAddr]| -> anyhow::Result<Files> {
-        let mut params = CertificateParams::new(addresses.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+        let names = addresses.iter().map(ToString::to_string).flat_map(|address| [host_name(&address), address]);
+        let mut params = CertificateParams::new(names.collect::<Vec<_>>())?;
         params.distinguished_name.push(DnType::CommonName, name);
         // A member is also a TLS client of its peers.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

@@ -40,7 +40,7 @@ const JEPSEN: Layers = &[
     &["tls"],
     &["chaosfs", "client", "model", "plan", "run_dir", "workload"],
     &["history"],
-    &["operator", "proto", "pulse", "rng", "shrink"],
+    &["log_pipe", "operator", "proto", "pulse", "resolver", "rng", "shrink"],
 ];
 
 const SIM: Layers = &[

@@ -1,5 +1,5 @@
 //! Deferred syncs. A slow sync completes after its delay, and a held sync fails at the next power
-//! cut.
+//! cut unless it is released.
 //!
 //! The FUSE thread queues them here so that other requests proceed, as on a disk whose cache flush
 //! hangs.
@@ -93,8 +93,16 @@ impl Held {
         state.waiting.iter_mut().for_each(|(due, _)| *due = None);
     }
 
+    /// Stops holding, and makes the pending syncs due.
     pub(super) fn release(&self) {
-        self.state.lock().holding = false;
+        let mut state = self.state.lock();
+        state.holding = false;
+        state.waiting.iter_mut().for_each(|(due, _)| *due = Some(Instant::now()));
+        self.changed.notify_one();
+    }
+
+    pub(super) fn pending(&self) -> u64 {
+        self.state.lock().waiting.len() as u64
     }
 
     /// Fails all pending syncs with `EIO`.

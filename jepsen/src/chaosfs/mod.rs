@@ -84,6 +84,16 @@ impl ChaosFs {
         self.shared.held.hold();
     }
 
+    /// Undoes [`ChaosFs::hold_syncs`] without a power cut. The pending syncs succeed.
+    pub fn resume_syncs(&self) {
+        self.shared.held.release();
+    }
+
+    /// Returns the number of held or slow syncs in flight.
+    pub fn pending_syncs(&self) -> u64 {
+        self.shared.held.pending()
+    }
+
     /// Fails pending syncs with `EIO` without persisting them. Call this after killing the server,
     /// which cannot exit while a sync is pending.
     pub fn drop_held_syncs(&self) {

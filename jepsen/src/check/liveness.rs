@@ -10,7 +10,7 @@ use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
 use crate::history::op::{Member, Op, Request};
 use crate::nemesis::schedule::Kind;
-use crate::nemesis::{BROKEN, HARNESS, SILENT, SUSPECT};
+use crate::nemesis::{BROKEN, HARNESS, PROBE_KEY, SILENT, SUSPECT};
 
 const SECOND: u64 = 1_000_000_000;
 /// Time allowed after healing for the first successful request.
@@ -20,7 +20,7 @@ const PROGRESS_MAX: u64 = 10 * SECOND;
 /// clear its alarm.
 const WHOLE_MAX: u64 = 30 * SECOND;
 /// The key reserved for probe reads and writes after healing.
-pub const RECOVERED: &str = "\u{1}";
+pub const RECOVERED: &str = PROBE_KEY;
 
 /// Reports only the server failures recorded outside the client history, such as crashes.
 pub fn check_broken(faults: &[Fault]) -> Finding {

@@ -9,7 +9,7 @@ use crate::history::op::{Member, Op, Reply, Request};
 
 /// Faults that restart a member. Its applied index and revision may then be lower until it catches
 /// up.
-const ENDS: [&str; 11] = [
+const ENDS: [&str; 15] = [
     "kill",
     "power",
     "rolling",
@@ -21,6 +21,10 @@ const ENDS: [&str; 11] = [
     "broken",
     "spare",
     "priority",
+    "no-connect",
+    "slow-resolver",
+    "hung-disk",
+    "blocked-log",
 ];
 
 /// Checks all Status and HashKV responses.

@@ -5,9 +5,9 @@
 //! [`Client::watch`], and observers use the read methods.
 
 mod admin;
-mod autopilot;
 pub mod call;
 mod credentials;
+mod http;
 mod login;
 mod watch;
 

@@ -53,7 +53,7 @@ impl Cluster {
         let mut requests = JoinSet::new();
         for member in (0..self.machines()).filter(|member| self.pid(*member).is_some()) {
             let client = self.client(member, ASK_DEADLINE).ok()?;
-            let plaintext = self.client_socket(member).ok().filter(|_| self.tls.is_none());
+            let plaintext = self.plaintext(member);
             requests.spawn(async move {
                 let list = client.members().await.ok()?;
                 let voter_ids = client.voter_ids(plaintext).await.ok()?;

@@ -24,6 +24,7 @@ use rustix::process::Signal;
 use crate::chaosfs::{self, ChaosFs, Cut, Directories};
 use crate::client::{Client, ROOT, Standing};
 use crate::pulse::Pulse;
+use crate::resolver::{Resolver, host_name};
 use crate::run_dir::RunDir;
 use crate::target::{Launch, Server, ServerFailed, Template};
 use crate::tls::{self, Credentials, Files};
@@ -54,6 +55,10 @@ pub struct Options {
     pub disks: Option<Directories>,
     /// True to enable clock faults.
     pub clocks: bool,
+    /// True to put host names in the peer URLs, which a [`Resolver`] resolves.
+    pub has_host_names: bool,
+    /// True to enable [`Cluster::set_log_blocked`].
+    pub pipes_logs: bool,
     /// True to lower the members' file descriptor and memory limits, for runs with hostile clients.
     pub is_poor: bool,
     /// True if authentication will be enabled. The harness then sends its own requests as root.
@@ -94,6 +99,8 @@ pub struct Cluster {
     place: Place,
     run_dir: RunDir,
     clocks: bool,
+    resolver: Option<Resolver>,
+    pipes_logs: bool,
     is_poor: bool,
     /// True if the server may exit on a full disk. kelson must keep running.
     ends_when_full: bool,
@@ -129,7 +136,8 @@ impl Cluster {
         }
         let link_delay = Duration::from_millis(options.template.link_delay_ms);
         let place = Place::new(machines, link_delay).context("cannot set up the cluster network")?;
-        let Options { mut template, dir: run_dir, clocks, is_poor, has_users, .. } = options;
+        let resolver = options.has_host_names.then(Resolver::build).transpose().context("cannot build the resolver")?;
+        let Options { mut template, dir: run_dir, clocks, pipes_logs, is_poor, has_users, .. } = options;
         let addresses: Vec<_> = (0..machines).map(|member| place.addresses(member)).collect();
         let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("cannot generate TLS certificates");
         let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
@@ -141,7 +149,19 @@ impl Cluster {
         if is_poor && !ends_when_full {
             template.arguments.push(UNREAD_MAX.into());
         }
-        Ok(Self { template, bodies, place, run_dir, clocks, is_poor, ends_when_full, tls, credentials })
+        Ok(Self {
+            template,
+            bodies,
+            place,
+            run_dir,
+            clocks,
+            resolver,
+            pipes_logs,
+            is_poor,
+            ends_when_full,
+            tls,
+            credentials,
+        })
     }
 
     /// Returns true if the members run with a reduced response budget.
@@ -185,8 +205,27 @@ impl Cluster {
         Ok(self.place.for_clients(member).parse()?)
     }
 
+    /// Returns a member's client address unless it uses TLS.
+    pub fn plaintext(&self, member: u32) -> Option<SocketAddr> {
+        self.client_socket(member).ok().filter(|_| self.tls.is_none())
+    }
+
+    /// Returns the members' resolver if the peer URLs have host names.
+    pub fn resolver(&self) -> Option<&Resolver> {
+        self.resolver.as_ref()
+    }
+
     /// Returns a member's advertised peer URL.
     pub fn peer_url(&self, member: u32) -> String {
+        let address = self.place.for_peers(member);
+        match address.split_once(':') {
+            Some((ip, port)) if self.resolver.is_some() => self.with_scheme(&format!("{}:{port}", host_name(ip))),
+            _ => self.with_scheme(&address),
+        }
+    }
+
+    /// Returns [`Cluster::peer_url`] with an IP address. The harness cannot resolve member names.
+    pub fn resolved_peer_url(&self, member: u32) -> String {
         self.with_scheme(&self.place.for_peers(member))
     }
 
@@ -222,15 +261,25 @@ impl Cluster {
     fn launch(&self, member: u32, body: &Body) -> Launch {
         let name = |member: u32| format!("m{member}");
         let named = |one| format!("{}={}", name(one), self.peer_url(one));
-        let mut environment = Vec::new();
+        let (mut environment, mut preloads) = (Vec::new(), Vec::new());
         if self.clocks
             && let Ok(library) = crate::doctor::faketime()
         {
             let file = self.clock_file(member).display().to_string();
-            let set = [("LD_PRELOAD", library), ("FAKETIME_TIMESTAMP_FILE", file), ("FAKETIME_NO_CACHE", "1".into())];
+            preloads.push(library);
+            let set = [("FAKETIME_TIMESTAMP_FILE", file), ("FAKETIME_NO_CACHE", "1".into())];
             environment.extend(set.map(|(name, value)| (name.to_owned(), value)));
             environment.push(("DONT_FAKE_MONOTONIC".into(), "1".into()));
         }
+        if let Some(resolver) = &self.resolver {
+            preloads.push(resolver.library());
+            environment.extend(resolver.environment());
+        }
+        if !preloads.is_empty() {
+            environment.push(("LD_PRELOAD".into(), preloads.join(":")));
+        }
+        let advertised = || (self.place.for_clients(member), self.place.for_peers(member));
+        let (clients, peers) = self.place.listens(member).unwrap_or_else(advertised);
         let mut inside = self.place.inside(member);
         if self.is_poor {
             inside.extend(["prlimit", FILES_MAX, "--"].map(str::to_owned));
@@ -242,16 +291,14 @@ impl Cluster {
             name: name(member),
             client_url: self.url(member),
             peer_url: self.peer_url(member),
-            listen_urls: self
-                .place
-                .listens(member)
-                .map(|(clients, peers)| (self.with_scheme(&clients), self.with_scheme(&peers))),
+            listen_urls: Some((self.with_scheme(&clients), self.with_scheme(&peers))),
             initial_cluster: (0..self.size().max(member + 1)).map(named).collect::<Vec<_>>().join(","),
             joins: body.joins,
             arguments,
             inside,
             environment,
             tls: self.tls.as_ref().map(|files| files[member as usize].clone()),
+            pipes_log: self.pipes_logs,
         }
     }
 
@@ -362,6 +409,18 @@ impl Cluster {
     /// Calls `act` on a member's chaosfs, if it has one, to read counters or set faults.
     pub fn disk<T>(&self, member: u32, act: impl FnOnce(&ChaosFs) -> T) -> Option<T> {
         self.body(member).lock().fs.as_ref().map(act)
+    }
+
+    /// Blocks or unblocks a member's log. Returns false if it has no running process with a pipe.
+    pub fn set_log_blocked(&self, member: u32, is_blocked: bool) -> io::Result<bool> {
+        let body = self.body(member).lock();
+        let Some(pipe) = body.server.as_ref().and_then(Server::log_pipe) else { return Ok(false) };
+        if is_blocked {
+            pipe.block()?;
+        } else {
+            pipe.unblock()?;
+        }
+        Ok(true)
     }
 
     /// Sets whether the member is allowed to exit.

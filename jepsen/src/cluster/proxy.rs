@@ -41,6 +41,8 @@ struct State {
     lossy: BTreeMap<Party, u64>,
     slow: BTreeMap<Party, Duration>,
     pids: BTreeMap<u32, u32>,
+    /// The number of rejected connections, or `None` while members may connect.
+    rejected: Option<u64>,
     held: u64,
     chunks: u64,
     /// The thread of each call to [`Links::owner`].
@@ -71,6 +73,16 @@ impl Links {
     /// Delays all traffic to and from `members`.
     pub fn slow(&self, members: &[u32], delay: Duration) {
         self.0.lock().slow = members.iter().map(|member| (Party::Member(*member), delay)).collect();
+    }
+
+    /// Closes every new connection from a member. [`Links::heal`] does not undo this.
+    pub fn block_connects(&self) {
+        self.0.lock().rejected = Some(0);
+    }
+
+    /// Undoes [`Links::block_connects`] and returns the number of rejected connections.
+    pub fn allow_connects(&self) -> u64 {
+        self.0.lock().rejected.take().unwrap_or(0)
     }
 
     /// Returns the number of chunks delayed since the last heal.
@@ -163,14 +175,21 @@ impl Links {
 
     async fn connect(&self, near: TcpStream, from: SocketAddr, member: u32, target: SocketAddr) {
         // If the member is down, closing the accepted connection tells the caller. Callers retry
-        // rapidly, so this precedes the costly lookup, unless a partition may have to stall them.
+        // rapidly, so this precedes the costly lookup, unless a fault may apply to them.
         let is_partitioned = !self.0.lock().cuts.is_empty();
-        let far = if is_partitioned { None } else { Some(TcpStream::connect(target).await) };
+        let is_rejecting = self.0.lock().rejected.is_some();
+        let far = if is_partitioned || is_rejecting { None } else { Some(TcpStream::connect(target).await) };
         if matches!(far, Some(Err(_))) {
             return;
         }
         let (links, to) = (self.clone(), Party::Member(member));
         let Ok(from) = tokio::task::spawn_blocking(move || links.owner(from)).await else { return };
+        if from != Party::Clients
+            && let Some(rejected) = &mut self.0.lock().rejected
+        {
+            *rejected += 1;
+            return;
+        }
         self.pass(from, to).await;
         self.pass(to, from).await;
         let far = match far {
@@ -266,6 +285,27 @@ mod tests {
         }
         assert_eq!(links.heal(), 1);
         assert_eq!(far.read_u8().await.unwrap(), b'b');
+        task.abort();
+    }
+
+    #[tokio::test]
+    async fn blocked_connects_leave_established_connections_open() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let links = Links::default();
+        links.runs(1, std::process::id());
+        let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = proxy.local_addr().unwrap();
+        let task = links.serve(proxy, 0, server.local_addr().unwrap()).unwrap();
+        let mut near = TcpStream::connect(address).await.unwrap();
+        let (mut far, _) = server.accept().await.unwrap();
+        near.write_u8(0).await.unwrap();
+        far.read_u8().await.unwrap();
+        links.block_connects();
+        links.heal();
+        TcpStream::connect(address).await.unwrap().read_u8().await.unwrap_err();
+        near.write_u8(1).await.unwrap();
+        assert_eq!(far.read_u8().await.unwrap(), 1);
+        assert_eq!(links.allow_connects(), 1);
         task.abort();
     }
 

@@ -32,6 +32,12 @@ flush chain bridge jepsen pre
 flush chain bridge jepsen out
 ";
 
+/// Drops the members' SYN packets. The table is separate, so that healing a partition keeps it.
+const NO_CONNECT: &str = "add table bridge connects
+add chain bridge connects pre { type filter hook prerouting priority -1; }
+add rule bridge connects pre tcp flags & (syn | ack) == syn counter drop
+";
+
 impl Traffic {
     /// Blocks traffic for each `(from, to)` pair, replacing any earlier partition.
     pub fn cut(&self, pairs: &[(Party, Party)]) -> io::Result<()> {
@@ -62,6 +68,25 @@ impl Traffic {
             )
         });
         self.apply(&rules.collect::<String>())
+    }
+
+    /// Makes new connections between members fail. Established ones and clients are unaffected.
+    pub fn block_connects(&self) -> io::Result<()> {
+        if let Self::Proxies(links) = self {
+            links.block_connects();
+            return Ok(());
+        }
+        tool("nft", &["-f", "-"], NO_CONNECT).map(drop)
+    }
+
+    /// Undoes [`Traffic::block_connects`] and returns the number of failed attempts.
+    pub fn allow_connects(&self) -> io::Result<Dropped> {
+        if let Self::Proxies(links) = self {
+            return Ok(links.allow_connects());
+        }
+        let listed = tool("nft", &["list", "table", "bridge", "connects"], "")?;
+        tool("nft", &["delete", "table", "bridge", "connects"], "")?;
+        Ok(numbers_after(&listed, "counter packets "))
     }
 
     fn apply(&self, rules: &str) -> io::Result<()> {

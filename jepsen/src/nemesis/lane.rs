@@ -113,6 +113,7 @@ impl Lane {
             Kind::DiskFull | Kind::SyncError | Kind::SlowSync => fault.of_disk().await,
             Kind::Member | Kind::Ghost => fault.of_membership().await,
             Kind::Wipe | Kind::Spare | Kind::Priority => fault.of_repair().await,
+            Kind::NoConnect | Kind::SlowResolver | Kind::HungDisk | Kind::BlockedLog => fault.of_environment().await,
             Kind::Impostor => fault.impostor().await,
             Kind::Stranger => fault.of_stranger().await,
             Kind::LongWork | Kind::Unread | Kind::Flood => fault.of_clients().await,

@@ -3,6 +3,7 @@
 //! [`schedule`] expands a seed into concurrent lanes of faults, [`lane`] executes one lane against
 //! a cluster, and [`guard`] restarts members that exit unexpectedly.
 
+mod degraded;
 pub mod guard;
 mod hostile;
 pub mod impostor;
@@ -31,6 +32,8 @@ use crate::history::op::{Op, Outcome, Request};
 const REQUESTS_FROM: u64 = 1 << 40;
 /// Process number of all requests sent by nemeses.
 const PROCESS: u32 = 40_000;
+/// The key reserved for the harness's probe reads and writes.
+pub const PROBE_KEY: &str = "\u{1}";
 /// Name prefix of windows that record a server failure rather than an injected fault. See
 /// [`Windows::broken`].
 pub const BROKEN: &str = "broken: ";
@@ -107,6 +110,10 @@ impl Windows {
         let mut faults = self.faults.lock();
         faults.push(fault);
         faults.len() - 1
+    }
+
+    fn start_of(&self, number: usize) -> u64 {
+        self.faults.lock()[number].start
     }
 
     /// Closes a window after its fault is healed. `evidence` shows that the fault took effect.

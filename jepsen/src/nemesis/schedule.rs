@@ -67,6 +67,14 @@ pub enum Kind {
     Spare,
     /// A member is restarted with the highest leader priority.
     Priority,
+    /// New connections between members fail, and the leader is killed.
+    NoConnect,
+    /// Name lookups are slow, and the leader is killed and restarted.
+    SlowResolver,
+    /// The leader's fsyncs hang.
+    HungDisk,
+    /// The followers' log pipes are full, and the leader is killed.
+    BlockedLog,
 }
 
 /// A lane of the schedule. Faults in the same lane never overlap.
@@ -116,8 +124,11 @@ impl Kind {
     /// The kinds that make the members run with kelson's `--self-heal`.
     pub const SELF_HEAL: [Self; 3] = [Self::Wipe, Self::Spare, Self::Priority];
 
+    /// The kinds that require a failover in a degraded environment, and so three members.
+    pub const DEGRADED: [Self; 4] = [Self::NoConnect, Self::SlowResolver, Self::HungDisk, Self::BlockedLog];
+
     /// All kinds except [`Kind::SELF_HEAL`]. The swarm of a seed depends on this list.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 27] = [
         Self::Kill,
         Self::Rolling,
         Self::Pause,
@@ -141,6 +152,10 @@ impl Kind {
         Self::LongWork,
         Self::Unread,
         Self::Flood,
+        Self::NoConnect,
+        Self::SlowResolver,
+        Self::HungDisk,
+        Self::BlockedLog,
     ];
 
     /// Returns the name used on the command line and in reports.
@@ -172,6 +187,10 @@ impl Kind {
             Self::Wipe => "wipe",
             Self::Spare => "spare",
             Self::Priority => "priority",
+            Self::NoConnect => "no-connect",
+            Self::SlowResolver => "slow-resolver",
+            Self::HungDisk => "hung-disk",
+            Self::BlockedLog => "blocked-log",
         }
     }
 
@@ -182,7 +201,7 @@ impl Kind {
 
     /// Returns true if the data directories must be on chaosfs.
     pub fn needs_chaosfs(self) -> bool {
-        matches!(self, Self::PowerCut | Self::DiskFull | Self::SyncError | Self::SlowSync)
+        matches!(self, Self::PowerCut | Self::DiskFull | Self::SyncError | Self::SlowSync | Self::HungDisk)
     }
 
     /// Returns true if the members must accept plaintext, unauthenticated connections.
@@ -223,6 +242,7 @@ impl Kind {
             Self::Clock => (&[Leader, Follower, Minority, All], (3000, 9000)),
             Self::Priority => (&[Follower], (2000, 8000)),
             Self::Member | Self::Wipe | Self::Spare => (&[Leader, Follower, Follower], (0, 2000)),
+            Self::NoConnect | Self::SlowResolver | Self::HungDisk | Self::BlockedLog => (&[Leader], (0, 1000)),
             Self::Ghost => (&[Follower], (0, 2000)),
             Self::Impostor => (&[Leader, Follower], (2000, 8000)),
             Self::Stranger => (&[All], (500, 3000)),
@@ -233,6 +253,8 @@ impl Kind {
             Self::MoveLeader | Self::Compact | Self::Defrag | Self::Snapshot => (&[Leader, Follower], (0, 0)),
         };
         let quiet_ms = match self.lane() {
+            // These wait for a healthy cluster themselves.
+            _ if Self::DEGRADED.contains(&self) => (300, 1000),
             LaneOf::Processes | LaneOf::Network => (1000, 6000),
             LaneOf::Operators => (300, 3000),
         };
@@ -300,12 +322,12 @@ mod tests {
         let all = |seed| steps(&Kind::ALL, LaneOf::Processes, seed, time);
         assert_eq!(all(1), all(1));
         assert_ne!(all(1), all(2));
-        let first: std::collections::BTreeSet<Kind> = all(1).iter().take(11).map(|step| step.kind).collect();
-        assert_eq!(first.len(), 11);
+        let first: std::collections::BTreeSet<Kind> = all(1).iter().take(15).map(|step| step.kind).collect();
+        assert_eq!(first.len(), 15);
         // Every kind gets a step, however short the run.
         let short: std::collections::BTreeSet<Kind> =
             steps(&Kind::ALL, LaneOf::Processes, 1, Duration::from_secs(5)).iter().map(|step| step.kind).collect();
-        assert_eq!(short.len(), 11);
+        assert_eq!(short.len(), 15);
     }
 
     #[test]

@@ -39,7 +39,7 @@ impl Fault<'_> {
         self.windows.aim(self.number, &all);
         while Instant::now() < until {
             for member in &all {
-                let url = self.cluster.peer_url(*member);
+                let url = self.cluster.resolved_peer_url(*member);
                 let Some((mut client, known)) = meet(&url).await else { continue };
                 let another = known.members.iter().map(|member| member.id).find(|id| *id != known.member_id);
                 let name = another.filter(|_| self.rng.chance(0.5)).unwrap_or_else(|| self.rng.bits());

@@ -98,6 +98,11 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         // Hostile clients do not authenticate, so the server would just reject them.
         options.kinds.retain(|kind| !kind.is_of_clients());
     }
+    if options.members < 3 {
+        for kind in options.kinds.extract_if(.., |kind| Kind::DEGRADED.contains(kind)) {
+            eprintln!("jepsen: skipping nemesis {}: it needs 3 or more members", kind.name());
+        }
+    }
     let name = format!("{}-{}", options.load.kind.name(), options.members);
     let dir = RunDir::begin(options.load.out.as_deref(), &name, options.load.seed)?;
     let arguments = options.arguments(&dir);
@@ -114,7 +119,18 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let disks = kinds.iter().any(|kind| kind.needs_chaosfs()).then_some(directories);
     let (is_on_chaosfs, link_delay_ms) = (disks.is_some(), template.link_delay_ms);
     let (clocks, is_poor) = (kinds.contains(&Kind::Clock), kinds.iter().any(|kind| kind.is_of_clients()));
-    let options = cluster::Options { template, members, disks, clocks, is_poor, has_users, dir: dir.clone() };
+    let (has_host_names, pipes_logs) = (kinds.contains(&Kind::SlowResolver), kinds.contains(&Kind::BlockedLog));
+    let options = cluster::Options {
+        template,
+        members,
+        disks,
+        clocks,
+        has_host_names,
+        pipes_logs,
+        is_poor,
+        has_users,
+        dir: dir.clone(),
+    };
     let cluster = Arc::new(Cluster::new(options)?);
     cluster.start_all(START_MAX).await?;
     if link_delay_ms > 0 {

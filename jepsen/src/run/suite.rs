@@ -21,6 +21,8 @@ use crate::workload::Kind;
 const CLIENTS: u32 = 10;
 /// Requests per second across all clients.
 const RATE: u64 = 500;
+/// A rate at which no queue fills up and so reveals a hung disk.
+const LIGHT_RATE: u64 = 50;
 /// Watchers per run.
 const READERS: usize = 30;
 /// One-way delay between the members of a pipelined run, as between regions.
@@ -31,10 +33,10 @@ const PIPELINED_CLIENTS: u32 = 8;
 /// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
-    /// Twelve runs of 40 s.
+    /// Twelve runs of 40 s and one of 20 s.
     Smoke,
     /// Every workload with five seeds, on three and five members, with random subsets of the
-    /// faults.
+    /// faults. Four more runs have only a degraded environment.
     Nightly,
 }
 
@@ -119,6 +121,11 @@ impl Suite {
             installs: false,
             link_delay_ms: 0,
         };
+        // These runs have no other faults, which would excuse a failed failover.
+        let degraded = |workload, members, seconds, number| Entry {
+            rate: LIGHT_RATE,
+            ..entry(workload, members, &Nemesis::DEGRADED, seconds, number)
+        };
         match self {
             Self::Smoke => vec![
                 entry(Kind::Register, 3, &[Kill, Partition, Pause], 40, 1),
@@ -134,6 +141,7 @@ impl Suite {
                 Entry { clients: 20, rate: 2500, ..entry(Kind::Reads, 3, &[Isolate, Slow], 40, 10) },
                 Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
+                degraded(Kind::Register, 3, 20, 13),
             ],
             Self::Nightly => {
                 let mut all = Vec::new();
@@ -148,6 +156,12 @@ impl Suite {
                         all.push(if round == 4 { run.pipelined() } else { run });
                     }
                 }
+                all.extend([
+                    degraded(Kind::Register, 3, 90, 500),
+                    degraded(Kind::Lease, 3, 90, 501),
+                    degraded(Kind::Watch, 5, 90, 502),
+                    degraded(Kind::Append, 5, 90, 503),
+                ]);
                 all
             }
         }
@@ -344,7 +358,7 @@ mod tests {
         assert!(Suite::Smoke.criteria().missing(&sum, &kinds(&without)).is_empty());
         assert_eq!(
             Suite::Smoke.criteria().missing(&sum, &kinds(&Nemesis::ALL)),
-            ["power-cut: got 0, need 1", "slow-sync: got 0, need 1"]
+            ["power-cut: got 0, need 1", "slow-sync: got 0, need 1", "hung-disk: got 0, need 1"]
         );
     }
 
@@ -355,9 +369,9 @@ mod tests {
             let all = Suite::Smoke.entries(1, &Nemesis::ALL);
             chosen(all, &only).map(|chosen| chosen.into_iter().map(|(number, _)| number).collect::<Vec<_>>())
         };
-        assert_eq!(numbers(&["register", "3"]).unwrap(), [1, 3, 8, 12]);
+        assert_eq!(numbers(&["register", "3"]).unwrap(), [1, 3, 8, 12, 13]);
         assert_eq!(numbers(&["pipelined"]).unwrap(), [2]);
-        assert_eq!(numbers(&[]).unwrap().len(), 12);
+        assert_eq!(numbers(&[]).unwrap().len(), 13);
         assert!(numbers(&["registers"]).is_err());
     }
 
@@ -365,7 +379,7 @@ mod tests {
     fn nightly_covers_all_workloads_sizes_and_faults() {
         let entries = Suite::Nightly.entries(1, &Nemesis::ALL);
         let met: BTreeSet<(&str, u32)> = entries.iter().map(|entry| (entry.workload.name(), entry.members)).collect();
-        assert_eq!((entries.len(), met.len()), (70, 28));
+        assert_eq!((entries.len(), met.len()), (74, 28));
         let kinds: BTreeSet<Nemesis> = entries.iter().flat_map(|entry| entry.kinds.iter().copied()).collect();
         assert_eq!(kinds.len(), Nemesis::ALL.len());
     }

@@ -31,5 +31,8 @@ pub async fn peers_port(server: SocketAddr) -> anyhow::Result<SocketAddr> {
     let (own, members) = (client.standing().await?.member, client.members().await?);
     let url = members.iter().find(|member| member.id == own).and_then(|member| member.peer_urls.first());
     let (_, address) = url.and_then(|url| url.split_once("://")).context("the member has no peer URL")?;
+    if let Some(address) = crate::resolver::resolve(address) {
+        return Ok(address);
+    }
     tokio::net::lookup_host(address).await?.next().context("the peer URL resolves to no address")
 }

@@ -117,6 +117,8 @@ async fn run_scenario(scenario: Scenario, options: &Options, dir: RunDir) -> any
         members: 3,
         disks: (scenario == Scenario::SlowDisks).then_some(Directories::Strict),
         clocks: false,
+        has_host_names: false,
+        pipes_logs: false,
         is_poor: false,
         has_users: false,
         dir,

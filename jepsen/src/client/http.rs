@@ -1,5 +1,5 @@
-//! Reads kelson's `/debug/autopilot`. `MemberList` shows a joining member as a voter before its
-//! promotion, so only this endpoint tells when a repair is complete.
+//! Reads a member's HTTP endpoints for the nemeses. `plaintext` is the member's address unless it
+//! uses TLS.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -9,21 +9,21 @@ use anyhow::Context;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::body::Body;
-use tonic::codegen::http::Request;
+use tonic::codegen::http::{Request, StatusCode};
 use tonic::codegen::{Body as _, Service};
 
 use super::Client;
 
-const PATH: &str = "/debug/autopilot";
-
 impl Client {
-    /// Returns the IDs of the promoted voters. `plaintext` is the member's address unless it uses
-    /// TLS. With authentication, an earlier call must have logged in.
+    /// Returns true if `/readyz` succeeds in time.
+    pub async fn is_ready(&self, plaintext: Option<SocketAddr>) -> bool {
+        self.http_get("/readyz", plaintext).await.is_ok_and(|(status, _)| status == StatusCode::OK)
+    }
+
+    /// Returns the IDs of the promoted voters. `MemberList` cannot tell, because it shows a joining
+    /// member as a voter. With authentication, an earlier call must have logged in.
     pub async fn voter_ids(&self, plaintext: Option<SocketAddr>) -> anyhow::Result<Vec<u64>> {
-        let body = match plaintext {
-            Some(address) => tokio::time::timeout(self.deadline, self.get_over_http1(address)).await??,
-            None => tokio::time::timeout(self.deadline, self.get_over_channel()).await??,
-        };
+        let (_, body) = self.http_get("/debug/autopilot", plaintext).await?;
         let report: serde_json::Value = serde_json::from_slice(&body)?;
         let mut ids = Vec::new();
         for member in report["members"].as_array().context("the report has no members")? {
@@ -34,23 +34,32 @@ impl Client {
         Ok(ids)
     }
 
+    async fn http_get(&self, path: &str, plaintext: Option<SocketAddr>) -> anyhow::Result<(StatusCode, Vec<u8>)> {
+        match plaintext {
+            Some(address) => tokio::time::timeout(self.deadline, self.get_over_http1(path, address)).await?,
+            None => tokio::time::timeout(self.deadline, self.get_over_channel(path)).await?,
+        }
+    }
+
     /// Uses a separate connection, because plaintext HTTP/2 serves only gRPC.
-    async fn get_over_http1(&self, address: SocketAddr) -> anyhow::Result<Vec<u8>> {
+    async fn get_over_http1(&self, path: &str, address: SocketAddr) -> anyhow::Result<(StatusCode, Vec<u8>)> {
         let token = self.login.token().map(|token| format!("token: {token}\r\n")).unwrap_or_default();
-        let request = format!("GET {PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{token}\r\n");
+        let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{token}\r\n");
         let mut socket = TcpStream::connect(address).await?;
         socket.write_all(request.as_bytes()).await?;
         let mut response = String::new();
         socket.read_to_string(&mut response).await?;
         let (_, body) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
-        Ok(body.as_bytes().to_vec())
+        let status = response.split(' ').nth(1).context("malformed HTTP status line")?.parse()?;
+        Ok((status, body.as_bytes().to_vec()))
     }
 
-    async fn get_over_channel(&self) -> anyhow::Result<Vec<u8>> {
+    async fn get_over_channel(&self, path: &str) -> anyhow::Result<(StatusCode, Vec<u8>)> {
         let mut channel = self.channel.clone();
         poll_fn(|cx| Service::<Request<Body>>::poll_ready(&mut channel, cx)).await?;
-        let request = Request::get(PATH).body(Body::empty())?;
+        let request = Request::get(path).body(Body::empty())?;
         let response = channel.call(request).await?;
+        let status = response.status();
         let mut body = pin!(response.into_body());
         let mut bytes = Vec::new();
         while let Some(frame) = poll_fn(|cx| body.as_mut().poll_frame(cx)).await {
@@ -58,6 +67,6 @@ impl Client {
                 bytes.extend_from_slice(&data);
             }
         }
-        Ok(bytes)
+        Ok((status, bytes))
     }
 }
