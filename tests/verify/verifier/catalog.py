@@ -4,7 +4,7 @@ from . import formats, tools
 from .suite import Suite
 
 DISK_FAULTS = (tools.ROOT, tools.FUSE, tools.JEPSEN)
-CLUSTER_FAULTS = (*DISK_FAULTS, tools.NETWORK, tools.FAKETIME)
+CLUSTER_FAULTS = (*DISK_FAULTS, tools.NETWORK, tools.FAKETIME, tools.CC)
 CONTROL_PLANE = (tools.OPENSSL, tools.KUBERNETES)
 IMAGE_TOOLS = (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.CC, tools.IMAGE_PACKAGES)
 
@@ -79,11 +79,11 @@ SUITES = (
     ),
     Suite(
         "clients", "compatibility",
-        "etcdctl and the Go, Python, Node and Rust [clients](../../tests/clients/README.md) work unchanged. "
+        "etcdctl and the Go, Python, Node, Rust and Java [clients](../../tests/clients/README.md) work unchanged. "
         "The short form omits Rust.",
-        formats.COUNTED_CHECKS, (tools.ETCD, tools.GO, tools.VENV, tools.NODE),
+        formats.COUNTED_CHECKS, (tools.ETCD, tools.GO, tools.VENV, tools.NODE, tools.MAVEN),
         full="tests/clients/run.sh",
-        quick="tests/clients/run.sh etcdctl go aetcd etcd3 node",
+        quick="tests/clients/run.sh etcdctl go aetcd etcd3 node jetcd",
     ),
     Suite(
         "etcd-e2e", "compatibility",
