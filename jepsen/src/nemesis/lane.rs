@@ -18,7 +18,7 @@ const AFTERMATH_MAX: Duration = Duration::from_secs(20);
 /// Maximum number of retries of a fault that had no effect.
 const REPEATS_MAX: usize = 2;
 /// Maximum overtime for fault kinds that have had no effect by the planned end of the workload.
-const LATE_MAX: Duration = Duration::from_secs(60);
+const LATE_MAX: Duration = Duration::from_secs(90);
 /// Maximum duration of a fault during overtime, in milliseconds.
 const LATE_HOLD_MS_MAX: u64 = 2500;
 /// Attempts per fault kind during overtime.

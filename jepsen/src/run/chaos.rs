@@ -97,6 +97,8 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     if has_users {
         // Hostile clients do not authenticate, so the server would just reject them.
         options.kinds.retain(|kind| !kind.is_of_clients());
+        // Constant permission changes can starve probe puts with "revision of auth store is old".
+        options.kinds.retain(|kind| !Kind::DEGRADED.contains(kind));
     }
     if options.members < 3 {
         for kind in options.kinds.extract_if(.., |kind| Kind::DEGRADED.contains(kind)) {
