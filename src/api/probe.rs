@@ -303,6 +303,8 @@ fn refresh_node_gauges(metrics: &Metrics, node: &Node) {
     mvcc.db_in_use_bytes.set(db_bytes);
     mvcc.db_total_bytes.set(saturating_i64(db_file_bytes(node)).max(db_bytes));
     mvcc.db_logical_bytes.set(saturating_i64(sizes.live_bytes));
+    // The autopilot sets this only while it runs.
+    metrics.autopilot.failure_tolerance.set(crate::autopilot::status(node).failure_tolerance as i64);
     metrics.lease.count.set(saturating_i64(store.lease_count() as u64));
     metrics.disk.wal_write_bytes.set(saturating_i64(node.storage().wal.sizes().written_bytes));
     metrics.disk.checkpoint_failures.set(saturating_i64(node.storage().checkpoint.failures()));

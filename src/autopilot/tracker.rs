@@ -67,7 +67,7 @@ impl Tracker {
             let is_known = self.members.contains_key(&id);
             let History { health, up_for, outages } = self.members.entry(id).or_default();
             let (was_up, is_up) = (health.is_reachable, !matches!(sample, Sample::Unreachable));
-            let has_reported = matches!(sample, Sample::Report(_));
+            let (has_reported, applied_before) = (matches!(sample, Sample::Report(_)), health.report.applied_index);
             match sample {
                 Sample::Report(report) => (health.report, health.needs_upgrade) = (report, false),
                 Sample::Unimplemented => (health.report, health.needs_upgrade) = (ReportResponse::default(), true),
@@ -85,6 +85,8 @@ impl Tracker {
             health.is_ready = has_reported && is_stable && health.report.applied_index >= local.applied_index;
             // Without a quorum, the local member may be the one that is cut off.
             health.down_for = extend(health.down_for, is_known && !was_up && !is_up && has_quorum);
+            let is_stuck = health.report.applied_index == applied_before && applied_before < local.applied_index;
+            health.stuck_for = extend(health.stuck_for, has_reported && is_stuck);
             health.faster_for = extend(health.faster_for, is_up && is_much_slower(&local, &health.report));
         }
         self.members.iter().map(|(id, history)| (*id, history.health.clone())).collect()

@@ -13,6 +13,8 @@ const DEFAULT_PRIORITY: u32 = 1;
 const SLOW_FACTOR: u64 = 4;
 /// A disk below this fsync latency is never slow.
 const SLOW_MICROS_MIN: u64 = 20_000;
+/// A voter that is stuck for more rounds than this could not help to commit a write in time.
+const STUCK_ROUNDS_MAX: u32 = 7;
 
 /// A member's part in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,6 +61,8 @@ pub(super) struct Health {
     pub down_for: Duration,
     /// Time for which the member's disk has been much faster than the local one.
     pub faster_for: Duration,
+    /// Time for which the member has been behind the local one without applying anything.
+    pub stuck_for: Duration,
 }
 
 /// A member of the applied membership.
@@ -130,7 +134,9 @@ impl View {
 
     /// Returns the number of further voters that can fail, or `None` without a quorum.
     pub fn failure_tolerance(&self) -> Option<usize> {
-        let working = self.with_role(Role::Voter).filter(|voter| voter.health.is_reachable && !voter.is_disk_hung());
+        let reachable = self.with_role(Role::Voter).filter(|voter| voter.health.is_reachable);
+        let working =
+            reachable.filter(|voter| !voter.is_disk_hung() && voter.health.stuck_for <= self.round * STUCK_ROUNDS_MAX);
         working.count().checked_sub(self.with_role(Role::Voter).count() / 2 + 1)
     }
 

@@ -5,6 +5,9 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use super::blocking;
+use super::task::Task;
+
 thread_local! {
     static ATTACHED: RefCell<Option<PendingIo>> = const { RefCell::new(None) };
 }
@@ -27,6 +30,20 @@ impl PendingIo {
     /// Makes [`begin`] on the calling thread report here.
     pub fn attach_thread(&self) {
         ATTACHED.set(Some(self.clone()));
+    }
+
+    /// Runs `work` with the calling thread attached.
+    pub fn track<T>(&self, work: impl FnOnce() -> T) -> T {
+        let outer = ATTACHED.replace(Some(self.clone()));
+        let output = work();
+        ATTACHED.set(outer);
+        output
+    }
+
+    /// Like [`PendingIo::track`], on the blocking pool.
+    pub fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+        let pending = self.clone();
+        blocking::spawn(move || pending.track(work))
     }
 
     /// Starts an operation.

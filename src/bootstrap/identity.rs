@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
 use super::recover::MemberStorage;
 use crate::bootstrap::Error;
 use crate::config::{ClusterState, Config, Url, ids};
@@ -176,8 +178,13 @@ async fn join_existing(config: &Config, dial: &Arc<dyn Dial>) -> Result<Identity
         if attempt > 0 {
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
+        // Concurrently, so that a frozen peer delays nothing.
+        let mut requests = FuturesUnordered::new();
         for urls in other_peer_urls(config) {
-            match fetch_members(dial.clone(), url_strings(urls), true, deadline).await {
+            requests.push(async move { (urls, fetch_members(dial.clone(), url_strings(urls), true, deadline).await) });
+        }
+        while let Some((urls, response)) = requests.next().await {
+            match response {
                 Ok(response) if !response.confirmed => {
                     reason = format!("{}: no leader confirmed the member list", url_strings(urls).join(","));
                 }

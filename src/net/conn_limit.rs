@@ -1,5 +1,5 @@
 //! Connection limits, which `listener` applies on accept. They reserve file descriptors for
-//! storage: a member exits if it cannot open the next WAL segment, and clients must not be able to
+//! storage: a member stalls if it cannot open the next WAL segment, and clients must not be able to
 //! cause that.
 //!
 //! A client over the limit is served only if it is a probe (see `overflow`). Peer and metrics ports

@@ -7,6 +7,7 @@
 //! request, and never picks an inactive member.
 
 use std::cmp::Reverse;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::membership::{AppliedChange, ChangeError, Error, HEALTH_INTERVAL};
@@ -112,6 +113,10 @@ impl Node {
         match tokio::time::timeout(timeout, transfer).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "leadership transfer failed"),
+            // Raft cannot follow the new leader until it has saved that vote.
+            Err(_)
+                if self.log_store.vote().is_some_and(|vote| vote.leader_id.voted_for != me)
+                    && self.is_disk_hung(me) => {}
             Err(_) => tracing::warn!(?timeout, "leadership transfer timed out"),
         }
     }
@@ -126,8 +131,8 @@ impl Node {
     }
 
     /// Stops this member from campaigning, so that it becomes the leader only by a transfer.
-    #[cfg(test)]
     pub(crate) fn disable_elections(&self) {
+        self.may_campaign.store(false, Ordering::Relaxed);
         self.raft.runtime_config().elect(false);
     }
 

@@ -8,17 +8,18 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::base::mutants::{Mutant, planted};
+use crate::base::pending_io::PendingIo;
 use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
 use crate::storage::wal::{Completion, Wal, WalState};
@@ -36,8 +37,20 @@ pub struct LogStore {
     wal: Arc<Wal>,
     // Read by several openraft tasks and written by one. Never held across an await.
     cache: Arc<Mutex<Cache>>,
+    vote_interceptor: Arc<OnceLock<mpsc::Sender<PendingVote>>>,
+    /// The disk operations with which a member catches up: log reads and snapshot transfers.
+    pub(super) catch_up_io: PendingIo,
     #[cfg(feature = "simulation")]
     observer: Option<Arc<dyn super::sim_observer::Observer>>,
+}
+
+/// A vote that is being saved.
+pub(super) struct PendingVote {
+    pub vote: Vote,
+    /// Closes when the write has ended.
+    pub saved: oneshot::Receiver<()>,
+    /// Raft continues once the write has ended and this is dropped.
+    pub hold: oneshot::Sender<()>,
 }
 
 struct Cache {
@@ -103,6 +116,8 @@ impl LogStore {
         Ok(Self {
             wal,
             cache: Arc::new(Mutex::new(cache)),
+            vote_interceptor: Arc::default(),
+            catch_up_io: PendingIo::default(),
             #[cfg(feature = "simulation")]
             observer: None,
         })
@@ -113,6 +128,14 @@ impl LogStore {
     #[must_use]
     pub fn with_observer(self, observer: Option<Arc<dyn super::sim_observer::Observer>>) -> Self {
         Self { observer, ..self }
+    }
+
+    /// Returns the votes that are saved from now on. Only the first caller gets them.
+    pub(super) fn intercept_votes(&self) -> mpsc::Receiver<PendingVote> {
+        // Raft saves one vote at a time.
+        let (sender, votes) = mpsc::channel(1);
+        self.vote_interceptor.get_or_init(|| sender);
+        votes
     }
 
     /// Returns the index of the last entry, or 0 if there is none.
@@ -234,9 +257,7 @@ impl LogStore {
             self.wal.read(start, end, READ_BYTES_MAX)
         } else {
             let wal = self.wal.clone();
-            crate::base::blocking::spawn(move || wal.read(start, end, READ_BYTES_MAX))
-                .await
-                .map_err(io::Error::other)?
+            self.catch_up_io.spawn(move || wal.read(start, end, READ_BYTES_MAX)).await.map_err(io::Error::other)?
         };
         entries.map_err(io::Error::other)?.into_iter().map(from_wal_entry).collect()
     }
@@ -272,7 +293,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if planted(Mutant::VoteNotKept) {
             return Ok(());
         }
-        self.await_durable(|done| self.wal.save_vote(bytes, done)).await
+        let ((saving, saved), (hold, released)) = (oneshot::channel(), oneshot::channel());
+        let pending = PendingVote { vote: *vote, saved, hold };
+        // Without an interceptor, this drops the hold.
+        drop(self.vote_interceptor.get().map(move |interceptor| interceptor.try_send(pending)));
+        self.await_durable(|done| self.wal.save_vote(bytes, done)).await?;
+        drop(saving);
+        released.await.ok();
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {

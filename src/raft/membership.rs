@@ -546,7 +546,8 @@ impl Node {
         // A member that is down is not part of the active quorum, so removing it is safe.
         let is_down =
             id != self.identity.member_id && self.peers.get(id).is_none_or(|peer| peer.connected_for().is_none());
-        if is_down || self.is_disk_hung(id) {
+        // A member with a hung disk may still be needed, unless the others have a quorum.
+        if is_down || self.is_disk_hung(id) && self.count_connected(others) >= quorum(others.len() + 1) {
             return Ok(());
         }
         let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();

@@ -33,7 +33,7 @@ pub mod transport;
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -62,6 +62,7 @@ use batcher::Batcher;
 use guards::divergence::DivergenceGuard;
 use guards::member_files::MemberFiles;
 use guards::restored_member::RestoreGuard;
+use guards::slow_votes::SlowVotes;
 use log_store::LogStore;
 use metrics::Meter;
 use network::Network;
@@ -282,6 +283,9 @@ pub struct Node {
     /// Clock time at which this member last took part in a leadership transfer.
     transfer_seen_at: parking_lot::Mutex<Option<Duration>>,
     hang: channel::Sender<Option<Hang>>,
+    slow_votes: SlowVotes,
+    /// See [`Node::disable_elections`].
+    may_campaign: AtomicBool,
     /// The state of `autopilot`, whose type belongs to a higher layer.
     pub(crate) autopilot: OnceLock<Box<dyn Any + Send + Sync>>,
     tasks: parking_lot::Mutex<Vec<Task<()>>>,
@@ -374,6 +378,8 @@ impl Node {
             exit_reason: channel::channel(None).0,
             transfer_seen_at: parking_lot::Mutex::new(None),
             hang: channel::Sender::new(None),
+            slow_votes: SlowVotes::default(),
+            may_campaign: AtomicBool::new(true),
             autopilot: OnceLock::new(),
             tasks: parking_lot::Mutex::new(Vec::new()),
             options,
@@ -399,6 +405,7 @@ impl Node {
             // These batches must never be proposed again, and without overlap none is overtaken.
             node.leader_batcher.run(|| false, |_, proposal| node.deliver_as_leader(proposal)).await;
         });
+        self.spawn(self.clone().run_slow_votes());
         self.spawn(self.clone().initialize());
         self.spawn(self.clone().run_leadership());
         self.spawn(self.clone().run_read_rounds(reads));

@@ -30,6 +30,7 @@ use tonic::Code;
 
 use crate::base::blocking::DeferredDrop;
 use crate::base::memory_budget;
+use crate::base::pending_io::PendingIo;
 use crate::base::task::{self, Task};
 use crate::persist::raft_types::{LogId, MemberInfo, TypeConfig, Vote};
 use crate::persist::snapshot::SnapshotFile;
@@ -580,11 +581,11 @@ impl RaftClient {
             let bytes = crate::base::blocking::spawn(move || file.open()?.len()).await.map_err(io::Error::other);
             self.probe_free_space(header(bytes.and_then(|bytes| bytes).map_err(unreadable)?)).await?;
         }
-        let file = snapshot.snapshot.open_verified().await.map_err(unreadable)?;
+        let file = snapshot.snapshot.open_verified(&self.1.catch_up_io).await.map_err(unreadable)?;
         let bytes = file.len().map_err(unreadable)?;
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "sending a snapshot");
         let (transfer, started) = (self.0.metrics.snapshots_sent.begin(), self.0.now());
-        let (reader, chunks) = stream_file(file);
+        let (reader, chunks) = stream_file(file, self.1.catch_up_io.clone());
         let requests = stream::once(ready(header(bytes))).chain(chunks);
         let response = self.0.send_file(snapshot_timeout(bytes), requests).await;
         self.0.is_out_of_space.store(is_rejected_with(&response, Code::ResourceExhausted), Ordering::Relaxed);
@@ -634,18 +635,23 @@ fn snapshot_timeout(bytes: u64) -> Duration {
 /// Streams a file at the snapshot rate limit. Returns the reader task and the chunks.
 pub(crate) fn stream_file(
     file: Arc<dyn File>,
+    disk: PendingIo,
 ) -> (Task<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    (task::spawn(read_chunks(file, sender)), throttled(ReceiverStream::new(chunks)))
+    (task::spawn(read_chunks(file, disk, sender)), throttled(ReceiverStream::new(chunks)))
 }
 
 /// Reads a file into `chunks` until the file ends or the receiver is dropped. Holds no thread while
 /// it waits for a slow receiver.
-async fn read_chunks(file: Arc<dyn File>, chunks: mpsc::Sender<peer::SnapshotRequest>) -> io::Result<()> {
+async fn read_chunks(
+    file: Arc<dyn File>,
+    disk: PendingIo,
+    chunks: mpsc::Sender<peer::SnapshotRequest>,
+) -> io::Result<()> {
     let (file, mut offset) = (DeferredDrop::new(file), 0);
     loop {
         let file = Arc::clone(&file);
-        let read = crate::base::blocking::spawn(move || {
+        let read = disk.spawn(move || {
             let mut chunk = vec![0; CHUNK_BYTES];
             file.read_at(offset, &mut chunk).map(|read| Bytes::from(chunk).slice(..read))
         });

@@ -188,6 +188,9 @@ impl Node {
         if self.is_rolled_back() || lacks_committed {
             return Err(Rejection::RolledBack.into());
         }
+        if !self.admits_candidate(from, pre_vote) {
+            return Err(Error::LeaderChanged.into());
+        }
         let voted = if pre_vote { self.raft.pre_vote(request).await } else { self.raft.vote(request).await };
         Ok(codec::encode_vote_response(&voted.map_err(|error| Error::Fatal(error.to_string()))?))
     }
@@ -236,12 +239,12 @@ impl Node {
         );
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
         let snapshots = self.storage.snapshots.clone();
-        let opened = crate::base::blocking::spawn(move || {
-            match snapshots.receivable_bytes()?.filter(|free_bytes| header.bytes > *free_bytes) {
+        let disk = self.log_store.catch_up_io.clone();
+        let opened =
+            disk.spawn(move || match snapshots.receivable_bytes()?.filter(|free_bytes| header.bytes > *free_bytes) {
                 Some(free_bytes) => Ok(Err(free_bytes)),
                 None => snapshots.receive().map(Ok),
-            }
-        });
+            });
         let opened = opened.await.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?;
         let mut file = DeferredDrop::new(opened.map_err(|free_bytes| {
             tracing::warn!(bytes = header.bytes, free_bytes, "rejecting a peer's snapshot: not enough disk space");
@@ -255,7 +258,7 @@ impl Node {
             }
             self.record_leader_contact();
             let mut writer = file.into_inner();
-            let written = crate::base::blocking::spawn(move || writer.write_all(&chunk).map(|()| writer)).await;
+            let written = disk.spawn(move || writer.write_all(&chunk).map(|()| writer)).await;
             file = DeferredDrop::new(written.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?);
         }
         if received != header.bytes {
@@ -263,7 +266,7 @@ impl Node {
         }
         let file = file.into_inner();
         let received = read_on_own_thread(move || {
-            let snapshot = file.finish_unverified()?;
+            let snapshot = disk.track(|| file.finish_unverified())?;
             Ok(Snapshot { meta: snapshot.meta()?, snapshot })
         });
         let snapshot = received.await.map_err(|error| {

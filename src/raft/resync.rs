@@ -98,8 +98,8 @@ impl Node {
         let send_permit =
             self.resync_limits.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
-        let file = snapshot.snapshot.open_verified().await.map_err(to_fatal)?;
-        let (_, chunks) = stream_file(file);
+        let file = snapshot.snapshot.open_verified(&self.log_store.catch_up_io).await.map_err(to_fatal)?;
+        let (_, chunks) = stream_file(file, self.log_store.catch_up_io.clone());
         // The stream holds the snapshot, so that its file is not deleted during the transfer.
         let state = (Box::pin(chunks), (DeferredDrop::new(snapshot), send_permit));
         Ok(Box::pin(stream::unfold(state, async |(mut chunks, snapshot)| {

@@ -71,3 +71,14 @@ fn latency_ignores_one_stall_and_expires() {
     assert_eq!(estimates, [None, None, None, None, Some(1000)]);
     assert_eq!((0..1000).position(|_| latency.record(5, 5.002).is_none()), Some(300));
 }
+
+#[test]
+fn voter_is_stuck_only_while_it_is_behind_and_applies_nothing() {
+    let mut tracker = Tracker::new(1, Duration::from_secs(1));
+    let at = |applied_index| Sample::Report(ReportResponse { applied_index, ..ReportResponse::default() });
+    let stuck_seconds = [3, 3, 3, 4, 9, 9].map(|applied| {
+        let samples = [(1, at(9)), (2, at(applied))].into();
+        tracker.record(Duration::from_secs(1), &[1, 2].into(), samples)[&2].stuck_for.as_secs()
+    });
+    assert_eq!(stuck_seconds, [0, 1, 2, 0, 0, 0]);
+}

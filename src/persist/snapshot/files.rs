@@ -124,12 +124,12 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// Fails on corruption or an I/O error.
-    pub async fn open_verified(&self) -> io::Result<Arc<dyn File>> {
+    pub async fn open_verified(&self, disk: &crate::base::pending_io::PendingIo) -> io::Result<Arc<dyn File>> {
         if planted(Mutant::SnapshotUnchecked) {
             return self.open();
         }
         let file = self.clone();
-        let checked = crate::base::blocking::spawn(move || file.verify().and_then(|()| file.open()));
+        let checked = disk.spawn(move || file.verify().and_then(|()| file.open()));
         checked.await.map_err(io::Error::other)?
     }
 

@@ -1,6 +1,6 @@
 //! Checks of what Raft assumes but cannot verify: that a peer is the member it claims to be, that
 //! no member has lost acknowledged data, that all members share one history and entry format, and
-//! that disk writes finish.
+//! that disk writes finish in time.
 
 pub mod divergence;
 pub mod entry_format;
@@ -12,3 +12,4 @@ pub mod peer_auth;
 pub mod rejection;
 pub mod restored_member;
 pub mod rollback;
+pub mod slow_votes;

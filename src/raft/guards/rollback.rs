@@ -125,7 +125,7 @@ impl Node {
             // A member that resumed from an image of its memory makes no new handshake.
             acks.recorded.notify_one();
         };
-        self.raft.runtime_config().elect(false);
+        self.disable_elections();
         let me = self.identity.member_id;
         let cause = format!("member {me:x} was rolled back: {evidence}");
         let marked = async {

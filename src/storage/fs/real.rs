@@ -214,6 +214,7 @@ fn quota_as_no_space(error: io::Error) -> io::Error {
 
 impl File for RealFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        let _operation = pending_io::begin();
         let mut read = 0;
         while read < buffer.len() {
             match self.0.read_at(&mut buffer[read..], offset + read as u64) {

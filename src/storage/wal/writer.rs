@@ -20,7 +20,7 @@ use super::{Error, QueuedRequest, Request, Shared, WalOptions};
 use crate::base::mutants::{Mutant, planted};
 use crate::base::os;
 use crate::storage::encryption::{Cipher, DataKey};
-use crate::storage::fs::{Disk, File, PAGE_BYTES, PageBuffer};
+use crate::storage::fs::{self, Disk, File, PAGE_BYTES, PageBuffer};
 use crate::storage::wal::format::{
     Kind, Position, RECORD_HEADER_BYTES, Record, SegmentHeader, StreamState, TAIL_PAGES, record_bytes,
 };
@@ -415,7 +415,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns segment `number`, waiting for disk space if necessary.
+    /// Returns segment `number`, waiting for disk space or a file descriptor if necessary.
     fn next_segment(&self, number: u32, bytes_min: u64) -> io::Result<Segment> {
         let mut has_logged = false;
         loop {
@@ -429,6 +429,9 @@ impl Writer {
                         tracing::error!(%error, "the WAL disk is full; writes are blocked until space is freed");
                         has_logged = true;
                     }
+                }
+                Err(error) if fs::is_transient(&error) && self.wait_for_space() => {
+                    tracing::error!(%error, "cannot open the next WAL segment; writes are blocked until that succeeds");
                 }
                 result => return result,
             }
