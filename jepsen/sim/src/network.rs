@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kelson::config::Url;
 use kelson::internal::api::grpc::peer::PeerService;
 use kelson::internal::bootstrap::self_heal::Applicant;
-use kelson::internal::raft::transport::{Dial, DialFuture, Io, connect_timeout, MESSAGE_BYTES_MAX};
+use kelson::internal::raft::transport::{Dial, DialFuture, Io, MESSAGE_BYTES_MAX, connect_timeout};
 use kelson::proto::peer::peer_server::PeerServer;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -116,7 +116,8 @@ impl Dial for SimDial {
         Box::pin(async move {
             let to = slot_of(url.host());
             let dialling = TcpStream::connect((url.host(), url.port().unwrap_or(PORT)));
- let dialled = tokio::time::timeout(connect_timeout(self), dialling).await.unwrap_or_else(|late| Err(late.into()));
+            let dialled =
+                tokio::time::timeout(connect_timeout(self), dialling).await.unwrap_or_else(|late| Err(late.into()));
             self.trace.note(format_args!("{} dials {to} {}", self.slot, dialled.is_ok()));
             let (number, cut) = self.wires.add((self.slot, to));
             let (slot, trace) = (self.slot, self.trace.clone());
