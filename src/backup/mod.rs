@@ -152,7 +152,11 @@ pub fn write_snapshot_on(
     Ok(restored)
 }
 
-fn parse_at(text: &str) -> Result<RestorePoint, String> {
+/// Parses a revision or a time, as given to `--at`.
+///
+/// # Errors
+/// Fails if `text` is neither.
+pub fn parse_at(text: &str) -> Result<RestorePoint, String> {
     let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
     revision.or_else(|| timestamp::parse(text).map(RestorePoint::Time)).ok_or_else(|| {
         format!("--at must be a revision such as 1234 or a time such as 2026-12-19T01:07:33Z, not \"{text}\"")
