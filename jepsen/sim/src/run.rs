@@ -28,6 +28,8 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A run with fewer successful operations is inconclusive.
 const ANSWERED_MIN: u64 = 10;
+/// Until that many have succeeded, load and faults continue for up to this multiple of their time.
+const LOAD_FACTOR_MAX: u32 = 4;
 
 /// Recorded panic messages. A panic terminates only its own task and would otherwise go unnoticed.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -96,7 +98,8 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     let mut cluster = Cluster::new(plan, prints);
     let mut nemesis = Nemesis::new(seed);
     let mut membership_at = Duration::ZERO;
-    while cluster.elapsed() < load {
+    let is_starved = |cluster: &Cluster| cluster.world.witness.counts().answered < ANSWERED_MIN;
+    while cluster.elapsed() < load || cluster.elapsed() < load * LOAD_FACTOR_MAX && is_starved(&cluster) {
         let ended = cluster.step();
         nemesis.step(&mut cluster, ended);
         if cluster.elapsed() >= membership_at {
