@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::{self, LogLevel, Parsed, go_parse, suggest};
+use kelson::internal::base::log_backlog;
 use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
 
@@ -171,6 +172,8 @@ async fn serve(
         }
         started => started.map_err(|error| error.to_string())?,
     };
+    // Test fixtures read the start-up log as soon as they have the endpoints.
+    log_backlog::flush(log_backlog::EXIT_TIMEOUT);
     if let Some(schedule) = chaos {
         print_error(&schedule.to_string());
     }
