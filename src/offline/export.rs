@@ -4,23 +4,25 @@
 //! The result matches that of `etcdutl snapshot restore`: etcd's database, and a WAL that holds the
 //! membership. Auth tokens, the elapsed time of leases and the members of the old cluster are not
 //! exported.
+//!
+//! Unlike `etcdutl`, it starts the Raft index and term above the source's, for clients that keep
+//! running. etcd holds a request until its index reaches that of the auth token, and Patroni rejects
+//! a cluster whose term has fallen.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use prost::Message;
-
 use super::stopped_member::StoppedMember;
-use crate::bootstrap::restore::{self, Source};
+use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::config::{Config, Encryption};
 use crate::persist::applied_state::AppliedState;
-use crate::persist::raft_types::log_id;
+use crate::persist::raft_types::{LogId, log_id};
 use crate::persist::snapshot::StateView;
 use crate::proto::etcdserverpb as pb;
 use crate::state::Store;
 use crate::storage::data_dir::{DataDir, ETCD_DB, ETCD_WAL};
 use crate::storage::etcd_snapshot::Member;
-use crate::storage::etcd_wal::{self, ConfChange, ConfState, Entry, HardState, Snapshot};
+use crate::storage::etcd_wal::{self, ConfState, HardState, Snapshot};
 use crate::storage::fs::progress::{self, ProgressCallback};
 use crate::storage::fs::{self, Disk, Kind, OpenMode, RealDisk};
 
@@ -68,9 +70,12 @@ pub fn export(
     let is_member = disk.kind(&source.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
     // Keeps the directory locked while its blob files are read.
     let member = is_member.then(|| open_member(&source.file, source_wal_dir, &config.encryption)).transpose()?;
-    let store = match &member {
-        Some(member) => member.replay()?.state.store,
-        None => read_file(config, source)?,
+    let (store, applied) = match &member {
+        Some(member) => {
+            let state = member.replay()?.state;
+            (state.store, state.applied_state.log_id.unwrap_or(log_id(FIRST_TERM, 0)))
+        }
+        None => restore::read_file(config, source).map_err(|error| error.to_string())?,
     };
     let summary = ExportSummary {
         data_dir: data_dir.clone(),
@@ -83,14 +88,10 @@ pub fn export(
     let members = initial_members(config)?;
     let sizes = store.sizes();
     let disk = progress::wrap(disk, sizes.live_bytes + sizes.history_bytes, on_progress);
-    write_data_dir(&disk, config, data_dir, &store, &members).map_err(|reason| {
+    write_data_dir(&disk, config, data_dir, &store, applied, &members).map_err(|reason| {
         format!("cannot finish writing {} ({reason}): remove it before you try again", data_dir.display())
     })?;
     Ok(summary)
-}
-
-fn read_file(config: &Config, source: &Source) -> Result<Store, String> {
-    restore::read_file(config, source).map(|(store, _)| store).map_err(|error| error.to_string())
 }
 
 fn open_member(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<StoppedMember, String> {
@@ -123,6 +124,7 @@ fn write_data_dir(
     config: &Config,
     data_dir: &Path,
     store: &Store,
+    applied: LogId,
     members: &[Member],
 ) -> Result<(), String> {
     let to_message = |error: &dyn std::fmt::Display| error.to_string();
@@ -131,7 +133,9 @@ fn write_data_dir(
     for dir in [fs::parent_of(&db), &wal] {
         disk.create_dir_all(dir).map_err(|error| to_message(&error))?;
     }
-    let last_index = members.len() as u64;
+    // Rounded, so that all members get the same index, and with a margin for the entries that
+    // followed a snapshot.
+    let last_index = (applied.index / HardState::EXPORT_INDEX_STEP + 2) * HardState::EXPORT_INDEX_STEP;
     let membership = restore::membership(config, log_id(FIRST_TERM, last_index)).map_err(|error| to_message(&error))?;
     let mut meta = store.meta();
     meta.members = members
@@ -147,31 +151,12 @@ fn write_data_dir(
         .set_len(written.bytes - HASH_BYTES)
         .and_then(|()| db_file.sync_all())
         .map_err(|error| to_message(&error))?;
+    let conf_state = ConfState { voters: members.iter().map(|member| member.id).collect(), learners: Vec::new() };
+    let snapshot = Snapshot { index: Some(last_index), term: Some(FIRST_TERM), conf_state: Some(conf_state) };
+    let (name, bytes) = etcd_wal::snap_file(members, &snapshot);
+    fs::replace(&**disk, &db.with_file_name(name), &bytes).map_err(|error| to_message(&error))?;
+    let state = HardState { term: LogSuffix::after_restore(applied.leader_id.term).term, vote: 0, commit: last_index };
     // Write the WAL last, because etcd treats a directory without one as uninitialized.
-    let wal_bytes = encode_wal(config, members);
+    let wal_bytes = etcd_wal::encode(config.member_id(), config.cluster_id(), &[], state, &snapshot);
     fs::replace(&**disk, &wal.join(etcd_wal::FIRST_FILE), &wal_bytes).map_err(|error| to_message(&error))
-}
-
-/// Encodes the WAL of a cluster that `members` have just bootstrapped.
-fn encode_wal(config: &Config, members: &[Member]) -> Vec<u8> {
-    let entries: Vec<Entry> = (1..)
-        .zip(members)
-        .map(|(index, member)| {
-            let context = serde_json::to_vec(member).expect("a member always serializes to JSON");
-            let change =
-                ConfChange { kind: Some(ConfChange::ADD), member_id: Some(member.id), context: Some(context.into()) };
-            Entry {
-                kind: Some(Entry::CONF_CHANGE),
-                term: Some(FIRST_TERM),
-                index: Some(index),
-                data: Some(change.encode_to_vec().into()),
-            }
-        })
-        .collect();
-    let voters: Vec<u64> = members.iter().map(|member| member.id).collect();
-    let commit = members.len() as u64;
-    let state = HardState { term: FIRST_TERM, vote: voters[0], commit };
-    let conf_state = Some(ConfState { voters, learners: Vec::new() });
-    let snapshot = Snapshot { index: Some(commit), term: Some(FIRST_TERM), conf_state };
-    etcd_wal::encode(config.member_id(), config.cluster_id(), &entries, state, &snapshot)
 }

@@ -159,6 +159,20 @@ async fn restore_commands_accept_freshly_formatted_disk() {
 }
 
 #[tokio::test]
+async fn every_export_raises_the_raft_term_and_index() {
+    let site = Site::new().with_snapshot().await;
+    let (scratch, mut previous) = (tempfile::tempdir().unwrap(), (1000, 1000));
+    for source in ["s.db", "d"] {
+        let copy = scratch.path().join(source);
+        site.sh(&format!("$K export etcd-data-dir {source} --data-dir {0}; rm -rf d; cp -r {0} d", copy.display()));
+        let state = etcd_wal::tail(&RealDisk, &copy.join("member/wal")).unwrap().state;
+        assert!(state.term > previous.0 && state.commit > previous.1, "{state:?} after {previous:?}");
+        previous = (state.term + 1000, state.commit + 1000);
+        site.serves(Some("old"), "old").await;
+    }
+}
+
+#[tokio::test]
 async fn a_restore_copied_into_a_member_is_not_ignored() {
     let site = Site::new().with_snapshot().await;
     site.sh("mv d founded; $K export etcd-data-dir s.db --data-dir r; $K snapshot restore s.db --data-dir own");
@@ -282,8 +296,8 @@ async fn a_wal_that_may_continue_an_earlier_restore_is_refused_with_both_next_st
     // Append the entry of etcd's first election, and leave the database as the restore wrote it.
     let dir = site.path("d/member/wal");
     let mut wal = etcd_wal::read(&RealDisk, &dir, 0).unwrap();
-    wal.entries.push(etcd_wal::Entry { index: Some(2), term: Some(2), ..Default::default() });
-    wal.state.term = 2;
+    wal.state.term += 1;
+    wal.entries.push(etcd_wal::Entry { index: Some(wal.after + 1), term: Some(wal.state.term), ..Default::default() });
     let bytes = etcd_wal::encode(wal.member_id, wal.cluster_id, &wal.entries, wal.state, wal.snapshots.last().unwrap());
     fs::write(dir.join(etcd_wal::FIRST_FILE), bytes).unwrap();
     let message = site.refuses("If etcd has run since this restore").await;

@@ -272,7 +272,7 @@ impl EtcdSource {
         // Only a restore puts keys into a database of term 1, and etcd leaves that term with its
         // first entry.
         let is_restored = meta.term == 1 && file.last_key(Bucket::Key).map_err(|error| error.to_string())?.is_some();
-        if is_restored && (wal.after != meta.consistent_index || !wal.entries.is_empty()) {
+        if is_restored && (wal.after != meta.consistent_index || wal.prev_term.is_none() || !wal.entries.is_empty()) {
             let wal_dir = wal_dir.to_owned();
             let marks_restore = |snapshot: &etcd_wal::Snapshot| {
                 (snapshot.index, snapshot.term) == (Some(meta.consistent_index), Some(1))
@@ -292,7 +292,11 @@ impl EtcdSource {
     fn is_fresh_restore(&self) -> bool {
         let WalContents { state, snapshots, entries, .. } = &self.wal;
         let last = snapshots.last().and_then(|snapshot| snapshot.index).unwrap_or_default();
-        state.term == 1 && last > 0 && last == state.commit && last == self.consistent_index && entries.is_empty()
+        state.is_as_restored()
+            && last > 0
+            && last == state.commit
+            && last == self.consistent_index
+            && entries.is_empty()
     }
 }
 

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! member/snap/<term>-<index>.snap    16 hex digits each, of the snapshot's last entry
-//! file := snappb.Snapshot{crc: CRC-32C of data, data: raftpb.Snapshot{data: JSON}}
+//! file := snappb.Snapshot{crc: CRC-32C of data, data: raftpb.Snapshot{data: JSON, metadata}}
 //! JSON := etcd's v2 store, with each member at /0/members/<id>/raftAttributes
 //! ```
 
@@ -12,9 +12,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use prost::Message;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::message::Entry;
+use super::message::{ConfState, Entry, Snapshot};
 use crate::storage::etcd_snapshot::{Error, Member, io_error};
 use crate::storage::fs::{self, Disk};
 
@@ -45,6 +45,18 @@ struct SnapFile {
 struct RaftSnapshot {
     #[prost(bytes = "bytes", optional, tag = "1")]
     data: Option<Bytes>,
+    #[prost(message, optional, tag = "2")]
+    metadata: Option<SnapshotMetadata>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct SnapshotMetadata {
+    #[prost(message, optional, tag = "1")]
+    conf_state: Option<ConfState>,
+    #[prost(uint64, optional, tag = "2")]
+    index: Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    term: Option<u64>,
 }
 
 impl Members {
@@ -109,22 +121,32 @@ fn members(tree: &Value) -> Option<Vec<Member>> {
     members.collect()
 }
 
-/// Encodes a snapshot file with these members, in etcd's format.
-#[cfg(test)]
-pub fn encode(members: &[Member]) -> Vec<u8> {
+/// Returns the name and contents of a snapshot file with these members. etcd before 3.7 needs one
+/// to start from a WAL that lacks the first entries.
+pub fn snap_file(members: &[Member], position: &Snapshot) -> (String, Vec<u8>) {
+    let directory = |path: &str, children: Value| json!({ "Path": path, "Children": children });
     let members = members.iter().map(|member| {
-        let attributes = serde_json::json!({ "peerURLs": member.peer_urls, "isLearner": member.is_learner });
-        let leaf = serde_json::json!({ "Children": { "raftAttributes": { "Value": attributes.to_string() } } });
-        (format!("{:x}", member.id), leaf)
+        let path = format!("/0/members/{:x}", member.id);
+        let leaf = |name: &str, value: Value| json!({ "Path": format!("{path}/{name}"), "Value": value.to_string() });
+        let raft = leaf("raftAttributes", json!({ "peerURLs": member.peer_urls, "isLearner": member.is_learner }));
+        let name = leaf("attributes", json!({ "name": member.name }));
+        (format!("{:x}", member.id), directory(&path, json!({ "raftAttributes": raft, "attributes": name })))
     });
-    let members: serde_json::Map<String, Value> = members.collect();
-    let tree =
-        serde_json::json!({ "Root": { "Children": { "0": { "Children": { "members": { "Children": members } } } } } });
-    encode_tree(&tree)
+    let cluster = directory("/0", json!({ "members": directory("/0/members", members.collect()) }));
+    let tree = json!({ "Root": directory("/", json!({ "0": cluster, "1": directory("/1", json!({})) })) });
+    let name = format!("{:016x}-{:016x}{SUFFIX}", position.term(), position.index());
+    (name, encode_tree(&tree, position))
 }
 
+/// Encodes a snapshot file with these members and no position.
 #[cfg(test)]
-pub(super) fn encode_tree(tree: &Value) -> Vec<u8> {
-    let data: Bytes = RaftSnapshot { data: Some(tree.to_string().into()) }.encode_to_vec().into();
+pub fn encode(members: &[Member]) -> Vec<u8> {
+    snap_file(members, &Snapshot::default()).1
+}
+
+pub(super) fn encode_tree(tree: &Value, position: &Snapshot) -> Vec<u8> {
+    let Snapshot { conf_state, index, term } = position.clone();
+    let metadata = Some(SnapshotMetadata { conf_state, index, term });
+    let data: Bytes = RaftSnapshot { data: Some(tree.to_string().into()), metadata }.encode_to_vec().into();
     SnapFile { crc: Some(crc32c::crc32c(&data)), data: Some(data) }.encode_to_vec()
 }

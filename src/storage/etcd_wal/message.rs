@@ -53,6 +53,17 @@ pub struct HardState {
     pub commit: u64,
 }
 
+impl HardState {
+    /// The log of a directory from `kelson export` starts at a multiple of this index.
+    pub const EXPORT_INDEX_STEP: u64 = 1 << 32;
+
+    /// Returns true if this is the state that `etcdutl snapshot restore` or `kelson export` leaves.
+    /// The first leader raises both the term and the commit index.
+    pub fn is_as_restored(&self) -> bool {
+        self.term == 1 || self.commit > 0 && self.commit.is_multiple_of(Self::EXPORT_INDEX_STEP)
+    }
+}
+
 /// `walpb.Snapshot`: marks the log position of a snapshot.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Snapshot {

@@ -26,9 +26,9 @@ use self::segment::Segment;
 use super::etcd_snapshot::{Error, io_error};
 use super::fs::{self, Disk};
 
-pub use self::members::Members;
 #[cfg(test)]
 pub use self::members::encode as encode_members;
+pub use self::members::{Members, snap_file};
 pub use self::message::{ConfChange, ConfState, Entry, HardState, Snapshot};
 pub use self::tail::{Tail, tail};
 pub use self::v2_keys::count_v2_keys;

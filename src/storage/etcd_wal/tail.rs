@@ -30,10 +30,9 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Returns true if a restore wrote the WAL and etcd never ran on it. An election would have
-    /// raised the term above 1.
+    /// Returns true if a restore wrote the WAL and etcd never ran on it.
     pub fn is_fresh_restore(&self) -> bool {
-        self.state.term == 1 && self.snapshot_index > 0 && self.snapshot_index == self.last_index
+        self.state.is_as_restored() && self.snapshot_index > 0 && self.snapshot_index == self.last_index
     }
 }
 

@@ -110,7 +110,10 @@ mod tests {
         let key = |path: &str| json!({ "Path": path, "Children": null });
         let empty = json!({ "Path": "/1/e", "Children": {} });
         let keys = json!({ "a": key("/1/a"), "b": key("/1/b"), "c": key("/1/c"), "e": empty });
-        let snapshot = members::encode_tree(&json!({ "Root": { "Children": { "1": { "Children": keys } } } }));
+        let snapshot = members::encode_tree(
+            &json!({ "Root": { "Children": { "1": { "Children": keys } } } }),
+            &Snapshot::default(),
+        );
         fs::replace(&disk, &dir.join("0000000000000001-0000000000000001.snap"), &snapshot).unwrap();
         assert_eq!(count_v2_keys(&disk, dir, dir, 9).unwrap(), 5);
     }
