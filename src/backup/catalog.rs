@@ -379,37 +379,42 @@ impl Catalog {
         own.map_or(unix_millis, |own| own.end_unix_millis().min(unix_millis))
     }
 
-    /// Returns the cluster's objects that no restore point from `since_unix_millis` onward needs,
-    /// assuming that no object is corrupt. Never includes the newest backup. `timeline` is the
-    /// timeline that the cluster currently writes.
-    pub fn expired_objects(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
+    /// Returns `timeline` and the timelines that it superseded, oldest first.
+    ///
+    /// A timeline that continued after this one started belongs to another cluster with the same ID,
+    /// such as the source of a restored copy, which has its own retention period.
+    fn lineage(&self, timeline: &str) -> Vec<&Timeline> {
         let Some((cluster_id, start_millis)) = parse_timeline(timeline) else { return Vec::new() };
-        let own: Vec<&Timeline> = self.timelines.iter().filter(|timeline| timeline.cluster_id == cluster_id).collect();
-        let is_old = |base: &BaseBackup| base.unix_millis <= since_unix_millis;
-        // Find the timeline whose base backup serves the oldest retained restore point.
-        let Some(oldest_needed) = own.iter().rposition(|timeline| timeline.bases.iter().any(is_old)) else {
-            return Vec::new();
-        };
+        let is_superseded = |other: &Timeline| *other.name < *timeline && other.end_unix_millis() <= start_millis;
+        let own = self.timelines.iter().filter(|other| other.cluster_id == cluster_id);
+        own.filter(|other| other.name == timeline || is_superseded(other)).collect()
+    }
+
+    /// Returns the base backup from which a restore to `since_unix_millis` starts.
+    pub fn anchor(&self, timeline: &str, since_unix_millis: u64) -> Option<&BaseBackup> {
+        let mut bases = self.lineage(timeline).into_iter().flat_map(|timeline| &timeline.bases);
+        bases.rfind(|base| base.unix_millis <= since_unix_millis)
+    }
+
+    /// Returns the cluster's objects that no restore point from `since_unix_millis` onward needs,
+    /// provided that the [anchor](Catalog::anchor) is intact. Never includes the newest backup.
+    /// `timeline` is the timeline that the cluster currently writes.
+    pub fn expired_objects(&self, timeline: &str, since_unix_millis: u64) -> Vec<&str> {
+        let Some(anchor) = self.anchor(timeline, since_unix_millis) else { return Vec::new() };
         let mut expired = Vec::new();
-        for (position, timeline) in own[..=oldest_needed].iter().copied().enumerate() {
-            let Timeline { bases, segments, .. } = timeline;
-            // A timeline that continued after the current one started was not superseded by it. It
-            // belongs to another cluster with the same ID, such as the source of a restored copy,
-            // which may just be idle.
-            if position < oldest_needed && timeline.end_unix_millis() <= since_unix_millis.min(start_millis) {
+        for timeline @ Timeline { bases, segments, .. } in self.lineage(timeline) {
+            if let Some(position) = bases.iter().position(|base| base == anchor) {
+                expired.extend(bases[..position].iter().map(|older| &*older.name));
+                // Keep the last segment, because a new leader identifies the timeline by it.
+                let last = segments.last().map(|segment| segment.last);
+                let is_covered = |segment: &&Segment| segment.last <= anchor.index && Some(segment.last) != last;
+                expired.extend(segments.iter().filter(is_covered).map(|segment| &*segment.name));
+                break;
+            }
+            if timeline.end_unix_millis() <= since_unix_millis {
                 expired.extend(bases.iter().map(|base| &*base.name));
                 expired.extend(segments.iter().map(|segment| &*segment.name));
-                continue;
             }
-            let Some(base) = bases.iter().rfind(|base| is_old(base)) else { continue };
-            // On an idle cluster, several base backups have the same index.
-            let is_superseded =
-                |other: &&BaseBackup| is_old(other) && other.index <= base.index && other.name != base.name;
-            expired.extend(bases.iter().filter(is_superseded).map(|older| &*older.name));
-            // Keep the last segment, because a new leader identifies the timeline by it.
-            let last = segments.last().map(|segment| segment.last);
-            let is_covered = |segment: &&Segment| segment.last <= base.index && Some(segment.last) != last;
-            expired.extend(segments.iter().filter(is_covered).map(|segment| &*segment.name));
         }
         expired
     }
@@ -603,9 +608,9 @@ mod tests {
             let oldest = |timeline: &Timeline| timeline.bases.iter().find(is_retained).map(|base| base.unix_millis);
             catalog.timelines.iter().map(oldest).collect::<Vec<_>>()
         };
-        assert_eq!(oldest(20, &first), [Some(10_000), Some(10_000)]);
-        assert_eq!(oldest(20, &copy), [Some(10_000), Some(10_000)]);
-        assert_eq!(oldest(8, &copy), [Some(7000), Some(10_000)], "the last base is retained at any age");
+        assert_eq!(oldest(20, &first), [Some(10_000), Some(5000)]);
+        assert_eq!(oldest(20, &copy), [Some(1000), Some(10_000)]);
+        assert_eq!(oldest(8, &copy), [Some(1000), Some(10_000)], "the source may be idle");
         assert_eq!(oldest(4, &copy), [None, Some(10_000)], "the first timeline is superseded");
     }
 

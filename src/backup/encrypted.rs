@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::store::{BackupStore, LocalFile, ObjectInfo};
+use crate::proto::keys::WrappedKey;
 use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{Disk, RealDisk, encrypted};
 
@@ -12,6 +13,7 @@ use crate::storage::fs::{Disk, RealDisk, encrypted};
 pub struct EncryptedStore {
     inner: Arc<dyn BackupStore>,
     cipher: Option<Cipher>,
+    is_current_key_required: bool,
 }
 
 /// The error for an object whose encryption key is not available.
@@ -19,16 +21,50 @@ pub struct EncryptedStore {
 #[error("{0}")]
 struct MissingKey(String);
 
-/// Returns true if an object could not be read because its encryption key is not available.
-pub fn is_missing_key(error: &io::Error) -> bool {
+/// Returns true if an object could not be read because its encryption key is not available. A
+/// KMS reports a revoked key and an outage alike, so both count.
+pub fn is_key_error(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<MissingKey>())
+}
+
+fn has_key_cause(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<encryption::Error>())
 }
 
 impl EncryptedStore {
     /// Wraps `inner`. Without a cipher, reading an encrypted object fails with an error that names
     /// the missing key.
     pub fn new(inner: Arc<dyn BackupStore>, cipher: Option<Cipher>) -> Self {
-        Self { inner, cipher }
+        Self { inner, cipher, is_current_key_required: false }
+    }
+
+    /// Returns a view that rejects the objects of any other key-encryption key than the current
+    /// one, because operators retire the others. With a key, it also rejects unencrypted objects.
+    pub(super) fn with_current_key_only(&self) -> Self {
+        Self { inner: self.inner.clone(), cipher: self.cipher.clone(), is_current_key_required: true }
+    }
+
+    /// Returns the ID of the data key for new objects, or 0 if they are unencrypted.
+    pub(super) fn key_id(&self) -> u64 {
+        self.cipher.as_ref().map_or(0, Cipher::current_id)
+    }
+
+    /// See [`Cipher::check_providers`].
+    pub(super) fn check_key(&self) -> Result<(), encryption::Error> {
+        self.cipher.as_ref().map_or(Ok(()), Cipher::check_providers)
+    }
+
+    /// Returns true if a fetched object is encrypted with a key that is not available.
+    pub(super) fn lacks_key_of(&self, file: &LocalFile) -> bool {
+        encrypted::check_key(&RealDisk, &file.path, self.cipher.as_ref()).is_err_and(|error| has_key_cause(&error))
+    }
+
+    fn admit(&self, read_key: impl FnOnce() -> io::Result<Option<WrappedKey>>) -> io::Result<()> {
+        let current = self.cipher.as_ref().and_then(Cipher::current).map(|key| key.wrapped().wrapped_by.clone());
+        if self.is_current_key_required && read_key()?.map(|key| key.wrapped_by) != current {
+            return Err(io::Error::other("it was not written with this member's current encryption key"));
+        }
+        Ok(())
     }
 }
 
@@ -51,10 +87,10 @@ impl BackupStore for EncryptedStore {
 
     fn get(&self, name: &str) -> io::Result<Vec<u8>> {
         let bytes = self.inner.get(name)?;
+        self.admit(|| encrypted::key_of_bytes(&bytes))?;
         encrypted::decode(self.cipher.as_ref(), bytes).map_err(|error| {
-            let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<encryption::Error>());
             let (kind, text) = (error.kind(), format!("{name}: {error}"));
-            match cause.is_some_and(encryption::Error::is_key_unavailable) {
+            match has_key_cause(&error) {
                 true => io::Error::new(kind, MissingKey(text)),
                 false => io::Error::new(kind, text),
             }
@@ -62,7 +98,9 @@ impl BackupStore for EncryptedStore {
     }
 
     fn fetch(&self, name: &str) -> io::Result<LocalFile> {
-        self.inner.fetch(name)
+        let file = self.inner.fetch(name)?;
+        self.admit(|| encrypted::key_of_file(&RealDisk, &file.path))?;
+        Ok(file)
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {

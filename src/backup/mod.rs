@@ -14,8 +14,12 @@
 #[cfg_attr(not(feature = "full"), path = "bucket/absent.rs")]
 mod bucket;
 pub mod catalog;
+mod chain;
 mod encrypted;
+mod expiry;
+mod jobs;
 pub mod restore;
+mod restore_point;
 pub mod segment;
 pub mod source;
 pub mod store;
@@ -38,6 +42,7 @@ use restore::{RestoredState, restore_to};
 use store::{BackupStore, DirectoryStore};
 
 pub use encrypted::EncryptedStore;
+pub use restore_point::parse_at;
 pub use uploader::run;
 
 /// The member's snapshot directory, which also stages files for upload.
@@ -145,29 +150,21 @@ pub fn write_snapshot_on(
     disk: &Arc<dyn Disk>,
     to: &Path,
 ) -> Result<RestoredState, String> {
-    let at = at.map_or(Ok(RestorePoint::Newest), parse_at)?;
+    let at = at.map_or(Ok(RestorePoint::Newest), parse_at).map_err(|reason| format!("--at: {reason}"))?;
     let (store, catalog) = open(from, encryption)?;
     let restored = restore_to(&*store, &catalog, at).map_err(|reason| format!("{from}: {reason}"))?;
     restored.state.write(disk, to).map_err(|error| error.to_string())?;
     Ok(restored)
 }
 
-/// Parses a revision or a time, as given to `--at`.
-///
-/// # Errors
-/// Fails if `text` is neither.
-pub fn parse_at(text: &str) -> Result<RestorePoint, String> {
-    let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
-    revision.or_else(|| timestamp::parse(text).map(RestorePoint::Time)).ok_or_else(|| {
-        format!("--at must be a revision such as 1234 or a time such as 2026-12-19T01:07:33Z, not \"{text}\"")
-    })
-}
-
 impl fmt::Display for RestoredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (revision, time) = (self.state.store().revision(), timestamp::format(self.unix_millis));
         write!(f, "revision {revision}, as of {time}, from {}", self.base.name)?;
-        self.corruptions.iter().try_for_each(|corruption| write!(f, "\nwarning: skipped a corrupt file: {corruption}"))
+        self.warnings.iter().try_for_each(|warning| write!(f, "\nwarning: {warning}"))?;
+        self.corruptions
+            .iter()
+            .try_for_each(|corruption| write!(f, "\nwarning: skipped an unreadable file: {corruption}"))
     }
 }
 
@@ -194,12 +191,8 @@ impl BackupStatus {
         *self.state.lock() = StatusState::default();
     }
 
-    fn set_error(&self, last_error: Option<String>) {
-        self.state.lock().last_error = last_error;
-    }
-
-    fn set_base(&self, unix_millis: Option<u64>) {
-        self.state.lock().base_unix_millis = unix_millis;
+    fn set(&self, base_unix_millis: Option<u64>, last_error: Option<String>) {
+        *self.state.lock() = StatusState { base_unix_millis, last_error };
     }
 
     /// Returns a description of the problem if backups are failing or the last one is too old. Only
@@ -227,7 +220,7 @@ impl BackupStatus {
             Some(last) => {
                 Ok(format!("the last successful backup is {} s old", now_unix_millis.saturating_sub(last) / 1000))
             }
-            None if is_leader => Err("no successful backup yet".to_owned()),
+            None if is_leader => Err("no successful backup yet, or this leader has not checked it yet".to_owned()),
             None => Ok("backups run on the leader".to_owned()),
         }
     }
@@ -236,15 +229,6 @@ impl BackupStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn at_accepts_a_revision_or_a_timestamp() {
-        assert_eq!(parse_at("17"), Ok(RestorePoint::Revision(17)));
-        assert_eq!(parse_at("1970-01-01T00:00:02Z"), Ok(RestorePoint::Time(2000)));
-        for text in ["0", "-1", "soon", ""] {
-            assert!(parse_at(text).unwrap_err().contains("--at"), "{text}");
-        }
-    }
 
     #[test]
     #[cfg(target_os = "linux")]
@@ -285,13 +269,13 @@ mod tests {
     fn status_reports_failed_and_overdue_backups() {
         let status = BackupStatus::new(Duration::from_secs(10));
         assert_eq!(status.problem(u64::MAX), None, "a follower reports no problem");
-        status.set_base(Some(1_000));
+        status.set(Some(1_000), None);
         assert_eq!(status.problem(21_000), None);
         let old = status.problem(21_001).unwrap();
         assert_eq!(old, "the last successful backup was at 1970-01-01T00:00:01.000Z");
         assert_eq!(status.report(true, 21_000).as_deref(), Ok("the last successful backup is 20 s old"));
         assert_eq!(status.report(true, 21_001), Err(old));
-        status.set_error(Some("disk full".to_owned()));
+        status.set(Some(1_000), Some("disk full".to_owned()));
         assert_eq!(status.problem(1_000).as_deref(), Some("disk full"));
         status.reset();
         assert!(status.report(true, 1_000).is_err() && status.report(false, 1_000).is_ok());

@@ -3,10 +3,11 @@
 
 use std::io;
 
-use super::catalog::{BaseBackup, Catalog, RestorePlan, RestorePoint, Segment};
+use super::catalog::{BaseBackup, Catalog, RestorePlan, RestorePoint, Segment, Timeline};
 use super::segment::{self, Record};
 use super::store::BackupStore;
 use super::timestamp;
+use super::verify::{check_base, check_segment};
 use crate::backup::source::{ReplayState, TimeMark};
 
 /// The result of a point-in-time restore.
@@ -21,6 +22,8 @@ pub struct RestoredState {
     pub unix_millis: u64,
     /// Corrupt objects that the restore worked around, each with its error.
     pub corruptions: Vec<String>,
+    /// Reasons why this state may be older than the one that was requested.
+    pub warnings: Vec<String>,
 }
 
 /// Rebuilds the state at `target`.
@@ -31,6 +34,7 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
     let RestorePlan { timeline, bases, segments } = catalog.plan(target)?;
     let (mut corruptions, mut replay_error) = (Vec::new(), None);
     let mut reached_index = 0;
+    let revision_min = bases.first().map_or(0, |best| best.revision);
     for base in bases {
         // Replay from an older base would stop at the same point.
         if replay_error.is_some() && base.index <= reached_index {
@@ -39,8 +43,12 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
         match open_base(store, &base) {
             Ok(state) => {
                 let unix_millis = base.unix_millis;
-                let mut restored = RestoredState { state, timeline: timeline.clone(), base, unix_millis, corruptions };
+                let (warnings, timeline) = (find_warnings(catalog, &timeline, target), timeline.clone());
+                let mut restored = RestoredState { state, timeline, base, unix_millis, corruptions, warnings };
                 match restored.replay(store, &segments, target) {
+                    Ok(()) if restored.state.store().revision() < revision_min => {
+                        return Err(restored.describe_early_end("a later base backup is unreadable"));
+                    }
                     Ok(()) => return Ok(restored),
                     Err(reason) => {
                         reached_index = reached_index.max(restored.state.index());
@@ -55,28 +63,57 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
     Err(replay_error.unwrap_or_else(|| format!("no intact base backup to restore from: {}", corruptions.join("; "))))
 }
 
-/// The two base backups that [`compare`] found to be consistent.
+/// Returns the reasons why `timeline` may lack writes from before `target`.
+fn find_warnings(catalog: &Catalog, timeline: &str, target: RestorePoint) -> Vec<String> {
+    let mut from_used = catalog.timelines.iter().skip_while(|other| other.name != timeline);
+    let end = from_used.next().map_or(0, Timeline::end_unix_millis);
+    match target {
+        RestorePoint::Time(millis) if end < millis => vec![format!(
+            "the backup ends at {}, before the requested time {}; any writes in between are missing",
+            timestamp::format(end),
+            timestamp::format(millis)
+        )],
+        RestorePoint::Newest => from_used
+            .map(|newer| format!("skipped the newer timeline {}, which has no base backup", newer.name))
+            .collect(),
+        RestorePoint::Time(_) | RestorePoint::Revision(_) | RestorePoint::Entry(_) => Vec::new(),
+    }
+}
+
+/// The two base backups that [`compare`] examined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparedBases {
     /// The older base backup.
     pub from: BaseBackup,
-    /// The newer base backup, which the replay reproduced.
+    /// The newer base backup.
     pub to: BaseBackup,
+    /// The reason why the older one could not be replayed. That is normal after a key rotation or a
+    /// gap. `None` if the replay reproduced the newer one.
+    pub obstacle: Option<String>,
 }
 
 /// Rebuilds the newest base backup from the previous one and the entries in between, and compares
 /// the result with the stored copy. Returns `None` if the timeline has only one base backup.
 ///
 /// # Errors
-/// Fails if the states differ, or if an object is missing or corrupt.
+/// Fails if the states differ, or if the newest base backup is corrupt.
 pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<ComparedBases>, String> {
     let mut older = catalog.clone();
     let Some(to) = older.timelines.last_mut().filter(|last| last.bases.len() > 1).and_then(|last| last.bases.pop())
     else {
         return Ok(None);
     };
-    let replayed = restore_to(store, &older, RestorePoint::Entry(to.index))?;
     let stored = open_base(store, &to).map_err(|error| format!("{}: {error}", to.name))?;
+    let replayed = match restore_to(store, &older, RestorePoint::Entry(to.index)) {
+        Ok(replayed) => replayed,
+        Err(reason) => {
+            let RestorePlan { bases, segments, .. } = older.plan(RestorePoint::Entry(to.index))?;
+            return match bases.into_iter().next().filter(|from| !is_readable(store, from, &segments, to.index)) {
+                Some(from) => Ok(Some(ComparedBases { from, to, obstacle: Some(reason) })),
+                None => Err(reason),
+            };
+        }
+    };
     let hash = |state: &ReplayState| state.store().hash_kv(0).map_err(|error| error.to_string());
     let (replayed_hash, stored_hash) = (hash(&replayed.state)?, hash(&stored)?);
     if replayed_hash != stored_hash {
@@ -91,7 +128,16 @@ pub fn compare(store: &dyn BackupStore, catalog: &Catalog) -> Result<Option<Comp
             replayed.base.name, to.name
         ));
     }
-    Ok(Some(ComparedBases { from: replayed.base, to }))
+    Ok(Some(ComparedBases { from: replayed.base, to, obstacle: None }))
+}
+
+/// Returns true if `base` and the entries after it, up to `last_index`, can be read.
+fn is_readable(store: &dyn BackupStore, base: &BaseBackup, segments: &[Segment], last_index: u64) -> bool {
+    let reached = segments.iter().fold(base.index, |reached, segment| {
+        let is_next = reached < last_index && (segment.first..=segment.last).contains(&(reached + 1));
+        if is_next && check_segment(store, segment).is_ok() { segment.last } else { reached }
+    });
+    reached >= last_index && check_base(store, base).is_ok()
 }
 
 fn open_base(store: &dyn BackupStore, base: &BaseBackup) -> io::Result<ReplayState> {

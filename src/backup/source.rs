@@ -58,6 +58,11 @@ impl BackupSource {
         self.storage.state.applied_index()
     }
 
+    /// Returns the term of the last applied entry. Blocks like [`BackupSource::time_mark`].
+    pub fn applied_term(&self) -> u64 {
+        self.storage.state.applied_state.lock().log_id.map_or(0, |id| id.leader_id.term)
+    }
+
     /// Writes the state to a snapshot file at `path`, throttled so that WAL writes are not starved.
     /// Returns the snapshot's applied index and time mark. Blocks.
     ///

@@ -62,6 +62,7 @@ impl Drop for LocalFile {
 /// Implementations must guarantee:
 /// - An object appears atomically and durably, even if the process is killed during the write.
 /// - After `put` or `commit`, the object has been read back and verified, and appears in listings.
+/// - An object whose upload failed may exist. It is deleted only if it is proved corrupt.
 /// - Errors name the location and the object.
 pub trait BackupStore: Send + Sync {
     /// Returns the disk through which to access the files of [`BackupStore::stage`] and
@@ -200,7 +201,7 @@ fn read_group(path: &Path, group: &str) -> io::Result<Vec<ObjectInfo>> {
         let entry = entry?;
         let bytes = match entry.metadata() {
             Ok(metadata) if metadata.is_file() => metadata.len(),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             // The entry is not a regular file, or was removed concurrently.
             Ok(_) | Err(_) => continue,
         };

@@ -38,7 +38,7 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
     let is_gone = |name: &str| existing.as_ref().is_some_and(|existing| !existing.contains(name));
     let mut report = Report::default();
     for (name, bytes, reason) in checked {
-        if reason.is_some() && is_gone(name) {
+        if reason.is_some() && is_gone(name) && store.exists(name).is_ok_and(|exists| !exists) {
             continue;
         }
         report.objects += 1;
@@ -46,6 +46,9 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
         report.findings.extend(reason.map(|reason| format!("{name}: {reason}")));
     }
     report.findings.extend(missing);
+    if catalog.timelines.is_empty() {
+        report.findings.push("no backup found".to_owned());
+    }
     let is_own = |name: &str| parse_timeline(name).is_some_and(|(cluster, _)| catalog.newest(cluster).is_some());
     match store.unreadable_groups() {
         Ok(groups) => {
@@ -56,13 +59,15 @@ pub fn verify(store: &dyn BackupStore, catalog: &Catalog) -> Report {
     report
 }
 
-fn check_base(store: &dyn BackupStore, base: &BaseBackup) -> Result<(), String> {
+/// Reads a base backup in full and checks its hash.
+pub(super) fn check_base(store: &dyn BackupStore, base: &BaseBackup) -> Result<(), String> {
     let file = store.fetch(&base.name).map_err(|error| error.to_string())?;
     let file = SnapshotReader::open_on(&*store.disk(), &file.path);
     file.and_then(|file| file.verify_hash()).map(drop).map_err(|error| error.to_string())
 }
 
-fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), String> {
+/// Reads a segment and checks that it holds the entries in its name.
+pub(super) fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), String> {
     let records = segment::decode(store.get(&expected.name).map_err(|error| error.to_string())?)?;
     let mut next = expected.first;
     for record in records {
@@ -77,7 +82,7 @@ fn check_segment(store: &dyn BackupStore, expected: &Segment) -> Result<(), Stri
 }
 
 /// Describes the entries missing between the first base backup and the last segment.
-fn find_gaps(timeline: &Timeline) -> Vec<String> {
+pub fn find_gaps(timeline: &Timeline) -> Vec<String> {
     let mut gaps = Vec::new();
     let Some(mut reached) = timeline.bases.first().map(|base| base.index) else {
         return vec![format!("{}: no base backup to restore from", timeline.name)];

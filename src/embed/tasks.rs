@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use crate::backup::store::BackupStore;
-use crate::backup::{self, BackupStatus, EncryptedStore};
+use crate::backup::{self, BackupStatus};
 use crate::base::member_scope;
 use crate::config::Config;
 use crate::lease::Lessor;
@@ -75,7 +75,6 @@ impl Tasks {
             running.spawn_on(async move { corrupt::run_compaction(&node, interval).await }, raft);
         }
         let backup_status = backups.map(|store| {
-            let store = Arc::new(EncryptedStore::new(store, storage.wal.cipher().cloned()));
             let status = Arc::new(BackupStatus::new(config.backup.interval));
             running.spawn_on(backup::run(node.clone(), store, config.backup.clone(), status.clone()), raft);
             status

@@ -185,6 +185,8 @@ pub struct Disk {
 /// Backups.
 #[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Backup {
+    /// Has no labels. A vector, so that the series can be absent.
+    healthy: IntGaugeVec,
     pub snapshot_time: IntGauge,
     pub backed_up_time: IntGauge,
     pub backed_up_revision: IntGauge,
@@ -573,6 +575,11 @@ impl Disk {
 impl Backup {
     fn new(registrar: &Registrar) -> Self {
         Self {
+            healthy: registrar.gauge_vec(
+                "kelson_backup_healthy",
+                "1 if the newest state can be restored with the configured keys. Only the leader exports it.",
+                &[],
+            ),
             snapshot_time: registrar.gauge(
                 "kelson_backup_snapshot_timestamp_seconds",
                 "Unix time of the last successful backup snapshot; 0 unless this member is the leader.",
@@ -593,8 +600,14 @@ impl Backup {
         }
     }
 
-    /// Zeroes the gauges, which only the leader reports.
+    /// Exports the result of `/readyz/backup`.
+    pub fn set_healthy(&self, is_healthy: bool) {
+        self.healthy.with_label_values::<&str>(&[]).set(is_healthy.into());
+    }
+
+    /// Clears the gauges, which only the leader reports.
     pub fn reset(&self) {
+        self.healthy.reset();
         for gauge in [&self.snapshot_time, &self.backed_up_time, &self.backed_up_revision] {
             gauge.set(0);
         }

@@ -222,6 +222,7 @@ fn metrics_reference_is_up_to_date() {
     metrics.health.check.with_label_values(&["livez", "x"]).set(1.0);
     metrics.health.checks.with_label_values(&["livez", "x", "success"]).inc();
     metrics.certificate_expiry.with_label_values(&["x"; 3]).set(1);
+    metrics.backup.set_healthy(true);
     metrics.peers.peer(1, 2);
     metrics.prefixes.set([("/a", [1; 4])]);
     metrics.set_measure(crate::base::clock::Clock::system(), Vec::new);

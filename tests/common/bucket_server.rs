@@ -2,7 +2,7 @@
 //! requests.
 //!
 //! The server can inject faults: reject a request, disconnect before or after executing it, send
-//! half a response, or store half an upload and report success.
+//! half a response, or store half an upload and report success. See also [`Quirks`].
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -14,8 +14,18 @@ use parking_lot::Mutex;
 /// Keys per list response. Kept small to exercise pagination.
 const KEYS_A_PAGE: usize = 7;
 
+/// Lasting faults.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Quirks {
+    /// Reads of objects get status 503.
+    pub fails_reads: bool,
+    /// Listings are slow and omit a quarter of their entries.
+    pub has_partial_listings: bool,
+}
+
 #[derive(Default)]
 struct Held {
+    quirks: Quirks,
     /// Objects keyed by `bucket/path`.
     objects: BTreeMap<String, Vec<u8>>,
     uploads: BTreeMap<String, BTreeMap<u32, Vec<u8>>>,
@@ -70,6 +80,7 @@ impl BucketServer {
         let accepting = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
+                stream.set_nodelay(true).unwrap();
                 let server = accepting.clone();
                 std::thread::spawn(move || server.serve(&stream));
             }
@@ -80,6 +91,24 @@ impl BucketServer {
     /// Makes one in `one_in` requests fail. 0 disables fault injection.
     pub fn fail_one_in(&self, one_in: u64) {
         self.held.lock().one_in = one_in;
+    }
+
+    pub fn set_quirks(&self, quirks: Quirks) {
+        self.held.lock().quirks = quirks;
+    }
+
+    /// Copies all objects into `dir`, as of one instant.
+    pub fn download(&self, dir: &std::path::Path) {
+        for (path, bytes) in &self.held.lock().objects {
+            std::fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
+            std::fs::write(dir.join(path), bytes).unwrap();
+        }
+    }
+
+    /// Replaces `from` with `to` in the names of all objects.
+    pub fn rename(&self, from: &str, to: &str) {
+        let objects = &mut self.held.lock().objects;
+        *objects = std::mem::take(objects).into_iter().map(|(path, bytes)| (path.replace(from, to), bytes)).collect();
     }
 
     pub fn failures(&self) -> u64 {
@@ -111,7 +140,12 @@ impl BucketServer {
     fn serve(&self, stream: &TcpStream) {
         let mut reader = BufReader::new(stream);
         while let Some(request) = read(&mut reader) {
-            let fault = self.held.lock().draw();
+            let (quirks, is_listing) = (self.held.lock().quirks, request.query.contains_key("list-type"));
+            if is_listing && quirks.has_partial_listings {
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            }
+            let is_refused = quirks.fails_reads && request.method == "GET" && !is_listing;
+            let fault = if is_refused { Some(Fault::Refuse) } else { self.held.lock().draw() };
             if fault == Some(Fault::HangUp) {
                 return;
             }
@@ -275,7 +309,10 @@ impl Held {
         let mut found = entries.filter(|(path, _)| **path > *after).collect::<BTreeMap<_, _>>().into_iter();
         let page: Vec<_> = found.by_ref().take(KEYS_A_PAGE).collect();
         let mut text = String::from("<ListBucketResult>");
-        for (path, object) in &page {
+        for (position, (path, object)) in page.iter().enumerate() {
+            if self.quirks.has_partial_listings && (self.state >> (2 * position)).is_multiple_of(4) {
+                continue;
+            }
             let key = path.strip_prefix(&format!("{bucket}/")).expect("it is in the bucket");
             let Some(object) = object else {
                 text += &format!("<CommonPrefixes><Prefix>{key}</Prefix></CommonPrefixes>");

@@ -1,7 +1,9 @@
 //! End-to-end backup tests: point-in-time restore by revision and by time, across leader changes,
 //! crashes, corrupted files and backup store outages.
 
+mod health;
 mod network;
+mod schedules;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -300,24 +302,6 @@ async fn store_outage_is_reported_and_backups_resume() {
     assert!(refusal.contains("missing") && refusal.contains(&format!("--at {before}")), "{refusal}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn emptied_store_gets_a_new_snapshot_after_the_next_write() {
-    let backups = tempfile::tempdir().unwrap();
-    let cluster = start(1, quick(backups.path(), NEVER_AGAIN)).await;
-    let store = cluster.member(0).server().node().store().clone();
-    kept(cluster.member(0).server(), store.revision()).await;
-    // Simulate an empty file system being mounted over the directory.
-    fs::remove_dir_all(backups.path().join(&catalogue(backups.path()).timelines[0].name)).unwrap();
-    cluster.client().put("key", "value").await.unwrap();
-    let newest = see(&store);
-    until("a new snapshot", async || {
-        catalogue(backups.path()).timelines.iter().any(|timeline| !timeline.bases.is_empty())
-    })
-    .await;
-    shutdown(cluster).await;
-    assert_eq!(made_again(backups.path(), RestorePoint::Newest), Ok(newest));
-}
-
 /// Returns the HTTP status of an endpoint under `/readyz`.
 async fn readyz(cluster: &Cluster, path: &str) -> u16 {
     let address = cluster.member(0).endpoint().strip_prefix("http://").unwrap();
@@ -478,11 +462,19 @@ async fn cli_lists_verifies_drills_and_restores() {
     let (code, said) = kelson(&["snapshot", "status", &file]);
     assert!(code == 0 && said.contains(&format!(", {wanted}, ")), "{said}");
 
+    let zone = [("TZ", "CET-1CEST,M3.5.0,M10.5.0/3".to_owned())];
+    let (code, said) = kelson_knowing(&zone, &["backup", "save", "x.db", "--from", &from, "--at", "2026-07-01 12:00"]);
+    assert!(code == 1 && said.contains("12:00:00.000Z for UTC, or 2026-07-01T12:00:00.000+02:00 for local"), "{said}");
+    let (code, said) = kelson(&["backup", "save", &path("now.db"), "--from", &from, "--at", "1ms ago"]);
+    assert!(code == 0 && said.contains("warning: the backup ends at"), "{said}");
+
     for (args, words) in [
         (vec!["backup", "restore", "--from", &from, "--data-dir", &data], "is not empty"),
         (vec!["backup", "save", &file, "--from", &from], "already exists"),
         (vec!["backup", "save", "x.db", "--from", &from, "--at", "99999"], "which has revisions"),
         (vec!["backup", "list", "--from", &data[..data.len() - 1]], "does not exist"),
+        (vec!["backup", "verify", "--from", &data], "no backup found"),
+        (vec!["backup", "save", "x.db", "--from", &from, "--at", "2999-01-01T00:00Z"], "in the future"),
         (vec!["backup", "list"], "missing required flag --from"),
         (vec!["backup", "restore", "--at", "5", "--data-dir", "x"], "--from"),
     ] {

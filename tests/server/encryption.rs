@@ -607,7 +607,7 @@ impl Plugin {
     }
 }
 
-fn serve_plugin(listener: UnixListener, plugin: impl KeyManagementService) -> JoinSet<()> {
+pub fn serve_plugin(listener: UnixListener, plugin: impl KeyManagementService) -> JoinSet<()> {
     let service = TowerToHyperService::new(KeyManagementServiceServer::new(plugin));
     let mut serving = JoinSet::new();
     serving.spawn(async move {

@@ -19,6 +19,26 @@ impl Environment {
         std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string())).collect()
     }
 
+    /// Checks the variables that start with `prefix` for the traces of a misread environment file.
+    ///
+    /// # Errors
+    /// Names the variable and the character, but not the value.
+    pub fn check_characters(&self, prefix: &str) -> Result<(), String> {
+        for (raw_name, value) in &self.0 {
+            let name = raw_name.trim_start_matches('\u{feff}');
+            let is_quoted = ['"', '\''].iter().any(|&quote| value.starts_with(quote) && value.ends_with(quote));
+            let problem = match name.starts_with(prefix) {
+                true if name != raw_name || value.starts_with('\u{feff}') => "has a byte order mark (U+FEFF)",
+                // A JSON document may end in any white space.
+                true if value.ends_with('\r') && !value.starts_with('{') => "ends in a carriage return (\\r)",
+                true if is_quoted => "is enclosed in quotes",
+                _ => continue,
+            };
+            return Err(format!("{} {problem}: correct the file that sets it", name.escape_debug()));
+        }
+        Ok(())
+    }
+
     /// The value of a variable, unless it is unset or empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())

@@ -94,6 +94,10 @@ impl HttpService for ListingFilter {
 }
 
 fn filter(page: &str) -> Result<String, HttpError> {
+    // `object_store` would take such a page for the last one, and a restore would miss the newest state.
+    if page.contains("<IsTruncated>true<") && !page.contains("<NextContinuationToken>") {
+        return Err(permanent("the listing is truncated, but has no continuation token"));
+    }
     let mut reader = quick_xml::Reader::from_str(page);
     let mut kept = String::new();
     // Positions do not count a byte order mark, so the reader's remaining input is used.
@@ -151,5 +155,6 @@ mod tests {
             assert_eq!(filtered.replace(' ', ""), page(&own).replace(' ', ""));
         }
         assert!(filter("<List><Contents><Key>truncated").is_err());
+        assert!(filter("<List><IsTruncated>true</IsTruncated></List>").is_err());
     }
 }

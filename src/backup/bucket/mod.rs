@@ -6,11 +6,12 @@ mod credentials;
 mod environment;
 mod error;
 mod listing;
+mod prefix;
 mod redirect;
 mod stall;
 mod store;
 
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -25,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use self::environment::Environment;
+use self::prefix::Prefix;
 use self::store::Store;
 use super::store::{BackupStore, FILE_OVERHEAD_BYTES, LocalFile, ObjectInfo, READ_BACK_MISMATCH};
 use crate::config::DiskReserve;
@@ -33,22 +35,21 @@ use crate::storage::fs::RealDisk;
 
 /// Part size for multipart uploads. S3 allows up to 10,000 parts.
 const PART_BYTES: usize = 16 << 20;
+/// Number of failed uploads at which no more are sent until one can be read. Otherwise a bucket
+/// that denies reads would fill up with retries.
+const FAILED_UPLOADS_MAX: usize = 8;
 
 /// A backup store under a prefix of an object store bucket.
 pub struct Bucket {
     /// The URL as configured.
     url: String,
     store: Arc<dyn Store>,
-    /// The prefix of all object names, with special characters encoded as in the store's own paths.
-    prefix: Location,
+    prefix: Prefix,
     /// The local directory for files that are being uploaded or downloaded.
     staging_dir: PathBuf,
     reserve: DiskReserve,
-    /// Objects from failed uploads, which may be partial or corrupt and must be deleted.
-    failed_uploads: Mutex<BTreeSet<String>>,
-    // Held while deleting failed uploads, so that a concurrent retry of the same object is not
-    // deleted.
-    cleanup_lock: Mutex<()>,
+    /// Failed uploads, which may be absent, intact or corrupt, with the checksums of what was sent.
+    failed_uploads: Mutex<VecDeque<(String, Checksum)>>,
     /// Driven only by the threads that block on a request, so uploads put no load on other threads.
     /// `None` only during drop.
     runtime: Option<Runtime>,
@@ -86,31 +87,18 @@ pub fn open(url: &str, staging_dir: PathBuf, reserve: DiskReserve) -> Result<Arc
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| with_url(&error))?;
-    Ok(Arc::new(Bucket::new(url, store, prefix.to_owned(), staging_dir, reserve, runtime)))
+    Ok(Arc::new(Bucket {
+        url: url.to_owned(),
+        store,
+        prefix: Prefix::new(prefix),
+        staging_dir,
+        reserve,
+        failed_uploads: Mutex::default(),
+        runtime: Some(runtime),
+    }))
 }
 
 impl Bucket {
-    fn new(
-        url: &str,
-        store: Arc<dyn Store>,
-        prefix: String,
-        staging_dir: PathBuf,
-        reserve: DiskReserve,
-        runtime: Runtime,
-    ) -> Self {
-        let (prefix, (failed_uploads, cleanup_lock)) = (Location::from(prefix), Default::default());
-        Self {
-            url: url.to_owned(),
-            store,
-            prefix,
-            staging_dir,
-            reserve,
-            failed_uploads,
-            cleanup_lock,
-            runtime: Some(runtime),
-        }
-    }
-
     /// Blocks on a request to the store. Must not be called from an async runtime.
     fn block_on<T>(&self, name: &str, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let runtime = self.runtime.as_ref().expect("the runtime is taken only on drop");
@@ -122,7 +110,7 @@ impl Bucket {
     }
 
     fn location(&self, name: &str) -> Location {
-        name.split('/').fold(self.prefix.clone(), |path, part| path.join(part))
+        self.prefix.locate(name)
     }
 
     fn staging_file(&self, bytes: u64) -> io::Result<LocalFile> {
@@ -176,30 +164,43 @@ impl Bucket {
         sent
     }
 
-    /// Runs an upload. If it fails, the object is deleted, either now or before the next upload.
-    fn with_cleanup(&self, name: &str, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        self.remove_failed_uploads(Some(name));
-        let sent = send();
-        if sent.is_err() {
-            self.failed_uploads.lock().insert(name.to_owned());
-            self.remove_failed_uploads(None);
-        }
-        sent
+    fn read_checksum(&self, name: &str) -> io::Result<Checksum> {
+        let mut checksum = Checksum::default();
+        self.read(name, |bytes| checksum.write_all(bytes))?;
+        Ok(checksum)
     }
 
-    /// Tries to delete the failed uploads. `retrying` is about to be uploaded again, so it leaves
-    /// the list even if its deletion fails.
-    fn remove_failed_uploads(&self, retrying: Option<&str>) {
-        let _guard = self.cleanup_lock.lock();
-        let failed_uploads = std::mem::take(&mut *self.failed_uploads.lock());
-        let remaining = failed_uploads.into_iter().filter(|name| {
-            let removed = self.remove(name);
-            removed
-                .inspect_err(|error| tracing::debug!(%error, "backup: cannot delete a failed upload; will retry"))
-                .is_err()
-        });
-        let remaining: Vec<_> = remaining.filter(|name| Some(name.as_str()) != retrying).collect();
-        self.failed_uploads.lock().extend(remaining);
+    /// Uploads an object with `send`, and reads it back.
+    fn upload(&self, name: &str, sent: Checksum, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        if let Err(error) = self.remove_corrupt_uploads()
+            && self.failed_uploads.lock().len() >= FAILED_UPLOADS_MAX
+        {
+            return Err(error);
+        }
+        let stored = send().and_then(|()| self.read_checksum(name));
+        if stored.as_ref().is_ok_and(|stored| *stored == sent) {
+            return Ok(());
+        }
+        self.failed_uploads.lock().push_front((name.to_owned(), sent));
+        stored?;
+        self.remove_corrupt_uploads()?;
+        Err(self.mismatch_error(name))
+    }
+
+    /// Deletes the failed uploads that are proved corrupt. The others stay, because an object is
+    /// visible at once, and the next leader may have continued after it.
+    fn remove_corrupt_uploads(&self) -> io::Result<()> {
+        loop {
+            let Some((name, sent)) = self.failed_uploads.lock().pop_front() else { return Ok(()) };
+            let result = self.read_checksum(&name).and_then(|stored| {
+                // One wrong read may have been corrupted in transit.
+                if stored != sent && stored == self.read_checksum(&name)? { self.remove(&name) } else { Ok(()) }
+            });
+            if result.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+                self.failed_uploads.lock().push_back((name, sent));
+                return result;
+            }
+        }
     }
 
     fn mismatch_error(&self, name: &str) -> io::Error {
@@ -212,10 +213,7 @@ impl Bucket {
 
 impl BackupStore for Bucket {
     fn list(&self) -> io::Result<Vec<ObjectInfo>> {
-        let mut items = self.block_on("", listing::list(&*self.store, &self.prefix))?;
-        let failed_uploads = self.failed_uploads.lock();
-        items.retain(|item| !failed_uploads.contains(&item.name));
-        Ok(items)
+        self.block_on("", self.prefix.list(&*self.store))
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
@@ -243,10 +241,10 @@ impl BackupStore for Bucket {
     }
 
     fn put(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.with_cleanup(name, || {
-            self.block_on(name, self.store.put(&self.location(name), Bytes::copy_from_slice(bytes).into()))?;
-            if self.get(name)? == bytes { Ok(()) } else { Err(self.mismatch_error(name)) }
-        })
+        let mut sent = Checksum::default();
+        sent.write_all(bytes)?;
+        let payload = Bytes::copy_from_slice(bytes).into();
+        self.upload(name, sent, || self.block_on(name, self.store.put(&self.location(name), payload)).map(drop))
     }
 
     fn stage(&self, _name: &str, bytes: u64) -> io::Result<LocalFile> {
@@ -254,18 +252,9 @@ impl BackupStore for Bucket {
     }
 
     fn commit(&self, name: &str, file: LocalFile) -> io::Result<()> {
-        self.with_cleanup(name, || {
-            self.upload_parts(name, &mut File::open(&file.path)?)?;
-            let mut sent = File::open(&file.path)?;
-            let (mut is_same, mut expected) = (true, Vec::new());
-            self.read(name, |bytes| {
-                expected.resize(bytes.len(), 0);
-                is_same &= try_read_exact(&mut sent, &mut expected)? && expected == bytes;
-                Ok(())
-            })?;
-            let is_complete = sent.read(&mut [0])? == 0;
-            if is_same && is_complete { Ok(()) } else { Err(self.mismatch_error(name)) }
-        })
+        let mut sent = Checksum::default();
+        io::copy(&mut File::open(&file.path)?, &mut sent)?;
+        self.upload(name, sent, || self.upload_parts(name, &mut File::open(&file.path)?))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -281,36 +270,23 @@ impl BackupStore for Bucket {
     }
 }
 
-/// Fills `buffer` from `file`. Returns false if the file ends first.
-fn try_read_exact(file: &mut File, buffer: &mut [u8]) -> io::Result<bool> {
-    match file.read_exact(buffer) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-        read => read.map(|()| true),
-    }
+/// The length and CRC-32 of the bytes written to it. Not CRC-32C, because the records of a segment
+/// contain their own.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Checksum {
+    bytes: u64,
+    crc: u32,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a bucket whose endpoint has no listener.
-    fn unreachable() -> Bucket {
-        let env = [
-            ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
-            ("AWS_PROXY_URL", "http://127.0.0.1:1"),
-            ("AWS_ACCESS_KEY_ID", "key"),
-            ("AWS_SECRET_ACCESS_KEY", "secret"),
-        ];
-        let (store, _) = store::build("s3", "s3://bucket", env.into_iter().collect()).unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        Bucket::new("s3://bucket", store, String::new(), "/".into(), DiskReserve::Usual, runtime)
+impl Write for Checksum {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        let mut hasher = crc32fast::Hasher::new_with_initial(self.crc);
+        hasher.update(chunk);
+        *self = Self { bytes: self.bytes + chunk.len() as u64, crc: hasher.finalize() };
+        Ok(chunk.len())
     }
 
-    #[test]
-    fn retried_upload_is_no_longer_pending_deletion() {
-        let bucket = unreachable();
-        bucket.failed_uploads.lock().extend(["retried", "torn"].map(str::to_owned));
-        bucket.remove_failed_uploads(Some("retried"));
-        assert_eq!(*bucket.failed_uploads.lock(), BTreeSet::from(["torn".to_owned()]));
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }

@@ -34,6 +34,7 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
     let failed = |error: object_store::Error| describe(&error);
     match scheme {
         "s3" => {
+            env.check_characters("AWS_")?;
             let identity = aws::resolve(&mut env)?;
             let connector = Connector::new(&env, "AWS_", &BucketTrust::AWS)?;
             let signer = connector.signer.clone();
@@ -48,6 +49,7 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
             Ok((Arc::new(store), identity))
         }
         "gs" => {
+            env.check_characters("GOOGLE_")?;
             let identity = google::resolve(&mut env)?;
             let connector = Connector::new(&env, "GOOGLE_", &BucketTrust::GOOGLE)?;
             let builder = env
@@ -57,6 +59,7 @@ pub fn build(scheme: &str, url: &str, mut env: Environment) -> Result<(Arc<dyn S
             Ok((Arc::new(builder.with_http_connector(connector).build().map_err(failed)?), identity))
         }
         "az" | "abfs" | "abfss" => {
+            env.check_characters("AZURE_")?;
             let identity = azure::resolve(&mut env)?;
             let connector = Connector::new(&env, "AZURE_", &BucketTrust::AZURE)?;
             let builder = env

@@ -20,6 +20,8 @@ use crate::proto::kms::{DecryptRequest, EncryptRequest, StatusRequest};
 /// Deadline for one call, including the connection.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const HEALTHY: &str = "ok";
+/// The API versions that Kubernetes accepts.
+const VERSIONS: [&str; 2] = ["v2", "v2beta1"];
 /// Limit for the ciphertext, key ID and annotations together, which every encrypted file repeats.
 const WRAPPED_BYTES_MAX: usize = 34 << 10;
 
@@ -46,6 +48,9 @@ impl Kms {
     /// Returns [`Error::Kms`] if the call fails or the plugin is unhealthy.
     pub fn key_id(&self) -> Result<String, Error> {
         let status = self.call_blocking(async |mut client| client.status(StatusRequest {}).await)?;
+        if !VERSIONS.contains(&&*status.version) {
+            return Err(self.error(format!("has API version {:?}; expected v2 or v2beta1", status.version)));
+        }
         match status.healthz == HEALTHY {
             true if status.key_id.is_empty() => Err(self.error("returned an empty key ID from Status")),
             true => Ok(status.key_id),
@@ -119,7 +124,8 @@ impl Kms {
             let response = runtime.block_on(async { tokio::time::timeout(TIMEOUT, rpc).await });
             response.unwrap_or_else(|_| Err(self.error("did not respond in time")))
         };
-        std::thread::scope(|scope| scope.spawn(run).join())
+        std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, run).map(|thread| thread.join()))
+            .map_err(|error| self.error(format!("could not be called: {error}")))?
             .unwrap_or_else(|_| Err(self.error("could not be called: the client thread panicked")))
     }
 

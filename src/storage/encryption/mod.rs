@@ -149,6 +149,15 @@ impl Cipher {
         Ok(self.current_id() != previous)
     }
 
+    /// Checks that the providers, as configured now, can unwrap the current key, as a restart or a
+    /// restore must. Blocks on KMS calls.
+    ///
+    /// # Errors
+    /// Returns the provider's error.
+    pub fn check_providers(&self) -> Result<(), Error> {
+        self.current().map_or(Ok(()), |key| KeyProviders::load(&self.0.encryption)?.unwrap(key.wrapped()).map(drop))
+    }
+
     /// Returns true if any data key other than `current` is retained.
     pub fn has_other_keys(&self, current: u64) -> bool {
         self.0.keys.read().all.iter().any(|key| key.id() != current)

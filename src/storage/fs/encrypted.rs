@@ -64,7 +64,17 @@ pub fn disk_for(encryption: &Encryption) -> Result<Arc<dyn Disk>, crate::storage
 /// # Errors
 /// Returns I/O errors, or [`io::ErrorKind::InvalidData`] if the header is corrupt.
 pub fn key_id(disk: &dyn Disk, path: &Path) -> io::Result<u64> {
-    Ok(Header::read(&*disk.open(path, OpenMode::Read)?)?.map_or(0, |header| header.key.id))
+    Ok(key_of_file(disk, path)?.map_or(0, |key| key.id))
+}
+
+/// Like [`key_id`], but returns the wrapped key.
+pub(crate) fn key_of_file(disk: &dyn Disk, path: &Path) -> io::Result<Option<WrappedKey>> {
+    Ok(Header::read(&*disk.open(path, OpenMode::Read)?)?.map(|header| header.key))
+}
+
+/// Like [`key_of_file`], for the contents of a file.
+pub(crate) fn key_of_bytes(bytes: &[u8]) -> io::Result<Option<WrappedKey>> {
+    Ok(Header::decode(bytes)?.map(|header| header.key))
 }
 
 /// Checks that the key of an encrypted file is available. A corrupt header is ignored. Blocks on

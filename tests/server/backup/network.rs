@@ -19,7 +19,7 @@ type Variables = Vec<(&'static str, String)>;
 
 const BASE: &str = "0000000000000007-20261219T010733.123Z/base-20261219T010733.123Z-r1-i1.db";
 
-fn s3(endpoint: &str, more: &[(&'static str, &str)]) -> Variables {
+pub fn s3(endpoint: &str, more: &[(&'static str, &str)]) -> Variables {
     let keys = [("AWS_ENDPOINT_URL", endpoint), ("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
     keys.iter().chain(more).map(|(name, value)| (*name, (*value).to_owned())).collect()
 }
@@ -54,9 +54,7 @@ async fn listen<F: Future<Output = std::io::Result<(u64, u64)>> + Send + 'static
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_objects_do_not_stop_backups_or_restores() {
-    for (url, root) in
-        [("s3://b", "b"), ("gs://b/a//b", "b/a/b"), ("s3://b/100% ~mine~ #1", "b/100%25 %7Emine%7E %231")]
-    {
+    for (url, root) in [("s3://b", "b"), ("gs://b/a//b", "b/a/b"), ("s3://b/100% ~mine~ #1", "b/100% ~mine~ #1")] {
         let store = BucketServer::start(1);
         let lookalikes = [BASE.replace('/', "/copy/"), BASE.replace('/', "//"), format!("{BASE}/"), format!("{BASE} ")];
         let names = ["notes//a", "./a", "../a", "/a", ".", "a\u{1}", "a\nb", "", "z"];
@@ -143,4 +141,50 @@ async fn a_private_ca_is_trusted_directly_and_through_a_tunnel() {
         assert!(text.contains(expected), "{variables:?}: {text}");
     }
     assert!(tunnels.load(Ordering::Relaxed) > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_under_a_percent_encoded_prefix_stay_readable() {
+    let store = BucketServer::start(1);
+    back_up("s3://b/a~1", &s3(&store.url, &[])).await;
+    store.rename("~", "%7E");
+    assert!(store.paths().iter().all(|path| path.starts_with("b/a%7E1/")));
+    let (code, text) = kelson_knowing(&s3(&store.url, &[]), &["backup", "drill", "--from", "s3://b/a~1"]);
+    assert_eq!(code, 0, "{text}");
+}
+
+#[test]
+fn misread_environment_files_are_refused() {
+    let store = BucketServer::start(1);
+    for (variable, expected) in [
+        (("AWS_REGION", "eu\r"), "AWS_REGION ends in a carriage return"),
+        (("\u{feff}AWS_REGION", "eu"), "AWS_REGION has a byte order mark"),
+        (("AWS_SESSION_TOKEN", "\"token\""), "AWS_SESSION_TOKEN is enclosed in quotes"),
+    ] {
+        let (code, text) = kelson_knowing(&s3(&store.url, &[variable]), &["backup", "list", "--from", "s3://b"]);
+        assert!(code == 1 && text.contains(expected), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_gets_its_token_from_the_azure_cli() {
+    let (scratch, store) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let token = r#"{"accessToken": "dummy", "expiresOn": "2099-01-01 00:00:00.000000", "tokenType": "Bearer"}"#;
+    let az = scratch.path().join("az");
+    std::fs::write(&az, format!("#!/bin/sh\necho '{token}'\n")).unwrap();
+    std::fs::set_permissions(az, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let mut member = Member::new(scratch.path(), "m").with(&["--backup-url=az://b/p".to_owned()]);
+    member.environment = vec![
+        ("PATH", scratch.path().display().to_string()),
+        ("AZURE_USE_AZURE_CLI", "true".to_owned()),
+        ("AZURE_STORAGE_ACCOUNT", "dummy".to_owned()),
+        ("AZURE_STORAGE_ENDPOINT", format!("http://{}", store.local_addr().unwrap())),
+    ];
+    member.start(&initial_cluster([&member]), "new");
+    let (mut socket, _) = tokio::time::timeout(crate::common::PATIENCE, store.accept()).await.unwrap().unwrap();
+    let mut headers = String::new();
+    while !headers.ends_with("\r\n\r\n") {
+        headers.push(socket.read_u8().await.unwrap().into());
+    }
+    assert!(headers.contains("Bearer dummy"), "{headers}");
 }

@@ -24,7 +24,7 @@ pub fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
         Ok(Parsed::Print(text)) => return print(&text),
         Err(error) => return report_config_error(&error),
     };
-    sled_workaround::disable_path_lookup();
+    sled_workaround::disable_path_lookup(&config.backup.url);
     config.resolve_initial_cluster();
     if let Err(error) = init_log(&config.log) {
         return print_error(&error.to_string());

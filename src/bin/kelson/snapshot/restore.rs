@@ -57,7 +57,7 @@ pub const FLAGS: &[Flag] = &[
     option(
         "at",
         "REVISION|TIME",
-        "With --from: the point to restore, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
+        "With --from: the point to restore, such as 1234, 2026-12-19T01:07:33Z or \"10m ago\". Default: the latest",
     ),
     option("data-dir", "DIR", "Data directory to create. Default: NAME.etcd"),
     option("wal-dir", "DIR", "WAL directory, if it should be outside the data directory."),

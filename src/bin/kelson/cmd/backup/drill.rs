@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kelson::internal::backup;
-use kelson::internal::backup::restore::compare;
+use kelson::internal::backup::restore::{ComparedBases, compare};
 use kelson::internal::storage::fs::{Disk, SimDisk};
 use kelson::{Config, Server};
 
@@ -58,8 +58,11 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     }
     let mut text =
         format!("Found {restore_point}\nThe restored member matches the backup (keys: {keys}, hash: {})\n", hash.hash);
-    if let Some(comparison) = comparison {
-        text += &format!("Replaying the log on {} reproduces {}\n", comparison.from.name, comparison.to.name);
+    if let Some(ComparedBases { from, to, obstacle }) = comparison {
+        text += &match obstacle {
+            None => format!("Replaying the log on {} reproduces {}\n", from.name, to.name),
+            Some(reason) => format!("warning: not compared with the previous snapshot: {reason}\n"),
+        };
     }
     Ok(text)
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use kelson::config::go_parse::byte_size;
 use kelson::internal::backup::catalog::{Catalog, Timeline};
 use kelson::internal::backup::store::BackupStore;
-use kelson::internal::backup::verify::{Report, verify};
+use kelson::internal::backup::verify::{Report, find_gaps, verify};
 use kelson::internal::backup::{self, timestamp};
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ const FROM: Flag = option("from", "LOCATION", "Backup location: the value of --b
 const AT: Flag = option(
     "at",
     "REVISION|TIME",
-    "Revision or time to save, such as 1234 or 2026-12-19T01:07:33Z. Default: the latest",
+    "Revision or time to save, such as 1234, 2026-12-19T01:07:33Z or \"10m ago\". Default: the latest",
 );
 
 const LIST: Command = Command {
@@ -115,7 +115,7 @@ fn timeline_json(timeline: &Timeline) -> Value {
         timeline.bases.iter().map(|base| point(base.unix_millis, base.revision, base.bytes)).collect();
     let log_bytes = timeline.segments.iter().map(|segment| segment.bytes).sum();
     let log = timeline.segments.last().map(|last| point(last.unix_millis, last.revision, log_bytes));
-    json!({ "name": timeline.name, "snapshots": snapshots, "log_until": log })
+    json!({ "name": timeline.name, "snapshots": snapshots, "log_until": log, "gaps": find_gaps(timeline) })
 }
 
 fn format_catalog(catalog: &Catalog) -> String {
@@ -138,6 +138,7 @@ fn format_timeline(timeline: &Timeline) -> String {
         let bytes = timeline.segments.iter().map(|segment| segment.bytes).sum();
         line("log until", last.unix_millis, last.revision, bytes);
     }
+    text.extend(find_gaps(timeline).iter().map(|gap| format!("  warning: {gap}\n")));
     text
 }
 

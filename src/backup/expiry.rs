@@ -1,0 +1,75 @@
+//! Deletes the backups that no retained restore point needs. The uploader calls this after each base
+//! backup. All functions block.
+//!
+//! The oldest retained restore points start from the *anchor*: the last base backup before the
+//! retention period. Older objects are their only fallback, so the anchor is read before those go.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::EncryptedStore;
+use super::catalog::{BaseBackup, Catalog, parse_timeline};
+use super::store::BackupStore;
+use crate::config::Backup;
+use crate::storage::etcd_snapshot::SnapshotReader;
+
+/// Anchors that one run reads before it gives up.
+const ANCHORS_MAX: usize = 4;
+
+/// Removes the expired objects of the cluster that writes `timeline`.
+///
+/// # Errors
+/// Fails if the store is unavailable, or no intact anchor is found.
+pub fn remove_expired(store: &EncryptedStore, timeline: &str, options: &Backup, unix_millis: u64) -> io::Result<()> {
+    let Some((cluster_id, _)) = parse_timeline(timeline) else { return Ok(()) };
+    let mut catalog = Catalog::read(store)?;
+    let [retention, interval] = [options.retention, options.interval].map(|time| time.as_millis());
+    let bases_min = usize::try_from(retention / interval.max(1)).unwrap_or(usize::MAX);
+    let now = catalog.retention_now(timeline, unix_millis);
+    let since = now.saturating_sub(u64::try_from(retention).unwrap_or(u64::MAX));
+    let since = since.min(catalog.nth_newest_base_time(cluster_id, bases_min));
+    let mut has_spare = false;
+    for _ in 0..ANCHORS_MAX {
+        let expired = catalog.expired_objects(timeline, since);
+        let Some(anchor) = catalog.anchor(timeline, since).filter(|_| !expired.is_empty()).cloned() else {
+            return Ok(());
+        };
+        match read_anchor(store, &anchor)? {
+            Anchor::Corrupt => {}
+            // Otherwise nothing would ever expire if keys are retired within the retention period.
+            Anchor::WithoutKey if !has_spare => has_spare = true,
+            Anchor::Intact | Anchor::WithoutKey => {
+                // An incomplete listing can make a live timeline look abandoned.
+                let second = Catalog::read(store)?;
+                let confirmed = BTreeSet::from_iter(second.expired_objects(timeline, since));
+                return expired.iter().filter(|name| confirmed.contains(*name)).try_for_each(|name| store.remove(name));
+            }
+        }
+        catalog.timelines.iter_mut().for_each(|timeline| timeline.bases.retain(|base| *base != anchor));
+    }
+    Err(io::Error::other("the base backups before the retention period are corrupt"))
+}
+
+enum Anchor {
+    Intact,
+    Corrupt,
+    /// It cannot be decrypted here, so the base backup before it is kept as well.
+    WithoutKey,
+}
+
+fn read_anchor(store: &EncryptedStore, base: &BaseBackup) -> io::Result<Anchor> {
+    if !store.exists(&base.name)? {
+        return Ok(Anchor::Corrupt);
+    }
+    let file = store.fetch(&base.name)?;
+    if store.lacks_key_of(&file) {
+        return Ok(Anchor::WithoutKey);
+    }
+    match SnapshotReader::open_on(&*store.disk(), &file.path).and_then(|file| file.verify_hash()) {
+        Ok(_) => Ok(Anchor::Intact),
+        Err(error) => {
+            tracing::warn!(name = base.name, %error, "backup: corrupt base backup; keeping the one before it");
+            Ok(Anchor::Corrupt)
+        }
+    }
+}
