@@ -12,7 +12,7 @@ import yaml
 CHART = Path(__file__).with_name("kelson")
 # What Kubernetes defines: any fields may be in there.
 FREE = {
-    "additionalLabels", "affinity", "annotations", "commonAnnotations", "commonLabels", "containerSecurityContext", "global", "labels",
+    "additionalLabels", "affinity", "annotations", "commonAnnotations", "commonLabels", "containerSecurityContext", "labels",
     "lifecycleHooks", "livenessProbe", "nodeSelector", "podAnnotations", "podLabels", "podSecurityContext", "readinessProbe", "resources",
     "selector", "startupProbe", "tlsConfig", "updateStrategy",
 }  # fmt: skip
@@ -21,12 +21,29 @@ CHOICES = {
     "podAntiAffinityPreset": ["", "soft", "hard"],
     "podManagementPolicy": ["Parallel", "OrderedReady"],
     "replicaCount": [1, 2, 3, 4, 5, 6, 7],
+    "autoCompactionMode": ["", "periodic", "revision"],
+    "initialClusterState": ["", "new", "existing"],
+    "signMethod": [f"{family}{bits}" for family in ("HS", "RS", "PS", "ES") for bits in (256, 384, 512)] + ["EdDSA"],
+}
+# Helm reads numbers as floats. They print in full below a million, or through kelson.text, and are exact below 2^53.
+SMALL = {"type": ["integer", "string"], "minimum": 0, "maximum": 999_999}
+LARGE = {**SMALL, "maximum": 2**53 - 1}
+POSITIVE = {**SMALL, "minimum": 1, "pattern": "^[1-9][0-9]*$"}
+SCALARS = {
+    **dict.fromkeys(["client", "peer", "metrics", "historyLimit", "initialClusterToken", "minAvailable", "maxUnavailable"], SMALL),
+    **dict.fromkeys(["autoCompactionRetention", "size", "tag", "terminationGracePeriodSeconds"], LARGE),
+    **dict.fromkeys(["activeDeadlineSeconds", "snapshotHistoryLimit"], POSITIVE),
+    "nameOverride": {"type": "string", "maxLength": 63},
+    "ttl": {"type": "string", "pattern": "^([0-9.]+(ns|us|ms|s|m|h))+$"},
 }
 
 
 def schema(name, value):
     if name in CHOICES:
         return {"enum": CHOICES[name]}
+    # A subchart also receives its parent's globals. templates/validate.yaml rejects unknown ones otherwise.
+    if name == "global":
+        return {"type": "object", "properties": {key: {"type": [schema(key, one)["type"], "null"]} for key, one in value.items()}}
     if isinstance(value, dict):
         if name in FREE or not value:
             return {"type": "object"}
@@ -37,8 +54,10 @@ def schema(name, value):
         return {"type": "array"}
     if name == "configuration":
         return {"type": ["string", "object"]}
-    # Numbers may be written as texts, and sizes and ports as either.
-    return {"type": ["integer", "string"]}
+    if (name, value) == ("type", "jwt"):
+        return {"enum": ["jwt", "simple"]}
+    # YAML reads 0123 as 83, so a password or a name must be a string.
+    return SCALARS.get(name, {"type": "string"})
 
 
 def main():

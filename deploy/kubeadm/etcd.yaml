@@ -11,6 +11,7 @@ metadata:
     kubeadm.kubernetes.io/etcd.advertise-client-urls: https://NODE_IP:2379
 spec:
   hostNetwork: true
+  enableServiceLinks: false
   priority: 2000001000
   priorityClassName: system-node-critical
   securityContext:
@@ -41,22 +42,23 @@ spec:
         - --watch-progress-notify-interval=5s
       env:
         - {name: KELSON_MIGRATE_FROM_ETCD, value: "true"}
-      # kubeadm's directories are root's.
+      # kubeadm's directories are root's. The CIS benchmark gives the data to the user etcd, which needs DAC_OVERRIDE.
       securityContext:
         runAsUser: 0
         runAsGroup: 0
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
+        capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
       resources:
         requests: {cpu: 100m, memory: 100Mi}
       ports:
         - {name: probe-port, containerPort: 2381}
+      # A start may import a large store or wait for a quorum. A restart helps with neither, so allow a month.
       startupProbe:
         httpGet: {host: 127.0.0.1, port: probe-port, path: /readyz}
         periodSeconds: 10
         timeoutSeconds: 15
-        failureThreshold: 24
+        failureThreshold: 262800
       readinessProbe:
         httpGet: {host: 127.0.0.1, port: probe-port, path: /readyz}
         periodSeconds: 1

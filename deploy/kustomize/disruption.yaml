@@ -5,3 +5,6 @@ metadata:
   name: kelson
 spec:
   maxUnavailable: 1
+  # Kustomize does not create this selector, and without one no Pod is protected.
+  selector:
+    matchLabels: {app.kubernetes.io/name: kelson}

@@ -16,6 +16,8 @@ spec:
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: kelson}
       automountServiceAccountToken: false
+      # The Service would inject KELSON_PORT and other variables that look like settings.
+      enableServiceLinks: false
       securityContext:
         fsGroup: 1001
         fsGroupChangePolicy: OnRootMismatch
@@ -31,12 +33,15 @@ spec:
             - --initial-cluster=kelson-0=http://kelson-0.kelson-members:2380,kelson-1=http://kelson-1.kelson-members:2380,kelson-2=http://kelson-2.kelson-members:2380
             - --initial-advertise-peer-urls=http://$(NAME).kelson-members:2380
             - --listen-peer-urls=http://0.0.0.0:2380
-            - --advertise-client-urls=http://$(NAME).kelson-members:2379
+            - --advertise-client-urls=http://$(NAME).kelson-members.$(NAMESPACE).svc:2379
             - --listen-client-urls=http://0.0.0.0:2379
           env:
             - name: NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -44,10 +49,12 @@ spec:
           startupProbe:
             httpGet: {path: /readyz, port: client}
             periodSeconds: 5
+            timeoutSeconds: 5
             failureThreshold: 525600
           readinessProbe:
             httpGet: {path: /readyz, port: client}
             periodSeconds: 5
+            timeoutSeconds: 5
           livenessProbe:
             httpGet: {path: /livez, port: client}
             timeoutSeconds: 15

@@ -2,8 +2,11 @@
 # name (values.schema.json), never ignored.
 
 global:
+  # Overrides image.registry.
   imageRegistry: ""
   imagePullSecrets: []
+  # For the members' volumes, the first of global.storageClass, persistence.storageClass and global.defaultStorageClass applies.
+  storageClass: ""
   defaultStorageClass: ""
 
 nameOverride: ""
@@ -33,7 +36,9 @@ auth:
     # Where create is false: everybody gets in.
     allowNoneAuthentication: true
     # Random, and kept over upgrades.
+    # To change it later, run `etcdctl user passwd root` first. Quote a password that looks like a number.
     rootPassword: ""
+    # Overrides rootPassword.
     existingSecret: ""
     existingSecretPasswordKey: ""
   token:
@@ -44,6 +49,7 @@ auth:
       filename: jwt-token.pem
       # Made by the chart, and kept over upgrades.
       existingSecret: ""
+    # ES384 and ES512 need existingSecret. Delete the generated Secret before you change to another type of key.
     signMethod: RS256
     ttl: 10m
   # Secrets with the files below.
@@ -74,6 +80,7 @@ selfHeal: true
 logLevel: info
 # An etcd.yaml, which is then read instead of every variable.
 configuration: ""
+# Overrides configuration. Both are for a single member.
 existingConfigmap: ""
 extraEnvVars: []
 extraEnvVarsCM: ""
@@ -231,6 +238,8 @@ disasterRecovery:
     schedule: "*/30 * * * *"
     historyLimit: 1
     snapshotHistoryLimit: 1
+    # A Job that takes longer fails, so that the next one can start.
+    activeDeadlineSeconds: 3600
     nodeSelector: {}
     tolerations: []
     resources: {}
@@ -248,5 +257,7 @@ serviceAccount:
 
 pdb:
   create: true
-  minAvailable: 51%
+  # By default a quorum stays available. With fewer than three replicas, one Pod can be evicted.
+  minAvailable: ""
+  # Overrides minAvailable.
   maxUnavailable: ""

@@ -12,36 +12,80 @@
 
 {{/* What a member is found by, which never changes. */}}
 {{- define "kelson.selector" -}}
-app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: member
 {{- end }}
 
 {{/* An object's name, labels and annotations: (list $ "suffix"), or (list $ "suffix" annotations). */}}
 {{- define "kelson.metadata" -}}
 {{- $top := index . 0 -}}
-name: {{ include "kelson.fullname" $top }}{{ index . 1 }}
-namespace: {{ include "kelson.namespace" $top }}
-labels:
-  app.kubernetes.io/name: {{ default $top.Chart.Name $top.Values.nameOverride }}
-  app.kubernetes.io/instance: {{ $top.Release.Name }}
-  app.kubernetes.io/managed-by: {{ $top.Release.Service }}
-  app.kubernetes.io/version: {{ $top.Chart.AppVersion | quote }}
-  helm.sh/chart: {{ $top.Chart.Name }}-{{ $top.Chart.Version }}
-  {{- with $top.Values.commonLabels }}
-  {{- include "kelson.yaml" (list $top .) | nindent 2 }}
+{{- $name := print (include "kelson.fullname" $top) (index . 1) -}}
+{{- include "kelson.customMetadata" (dict "top" $top "name" $name "annotations" (gt (len .) 2 | ternary (last .) dict)) }}
+{{- end }}
+
+{{/* The same from a dict with top and name, and optionally namespace, component, labels and annotations. */}}
+{{- define "kelson.customMetadata" -}}
+{{- $top := .top -}}
+{{- $labels := omit (include "kelson.selector" $top | fromYaml) "app.kubernetes.io/component" -}}
+{{- with .component }}{{ $_ := set $labels "app.kubernetes.io/component" . }}{{ end -}}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" $top.Release.Service -}}
+{{- $_ := set $labels "app.kubernetes.io/version" $top.Chart.AppVersion -}}
+{{- $_ := set $labels "helm.sh/chart" (printf "%s-%s" $top.Chart.Name $top.Chart.Version | replace "+" "_") -}}
+name: {{ toYaml .name }}
+namespace: {{ default (include "kelson.namespace" $top) .namespace | quote }}
+labels: {{- include "kelson.stringMap" (list $top $labels $top.Values.commonLabels .labels) | nindent 2 }}
+{{- if or $top.Values.commonAnnotations .annotations }}
+annotations: {{- include "kelson.stringMap" (list $top $top.Values.commonAnnotations .annotations) | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* Merges labels or annotations, which may be templates: (list $ map...). Later maps win. */}}
+{{- define "kelson.stringMap" -}}
+{{- $top := first . }}
+{{- $merged := dict }}
+{{- range rest . }}
+{{- range $key, $value := . }}
+{{- $_ := set $merged (tpl $key $top) (tpl (include "kelson.text" $value) $top) }}
+{{- end }}
+{{- end }}
+{{- toYaml $merged }}
+{{- end }}
+
+{{/* A scalar as text. Helm reads numbers as floats, and would print a million as 1e+06. */}}
+{{- define "kelson.text" -}}
+{{- if kindIs "string" . }}{{ . }}{{ else if not (kindIs "invalid" .) }}{{ toJson . }}{{ end }}
+{{- end }}
+
+{{/* A CronJob's name has at most 52 characters. The hash keeps shortened names distinct. */}}
+{{- define "kelson.snapshotJob" -}}
+{{- $name := include "kelson.fullname" . }}
+{{- if gt (len $name) 40 }}{{ trunc 31 $name }}-{{ sha256sum $name | trunc 8 }}{{ else }}{{ $name }}{{ end }}-snapshotter
+{{- end }}
+
+{{/* Fields of every Pod. A Service named kelson or etcd would inject variables that look like settings. */}}
+{{- define "kelson.podSpec" -}}
+serviceAccountName: {{ include "kelson.serviceAccount" . | quote }}
+enableServiceLinks: false
+{{- $names := list }}
+{{- range concat (default list .Values.global.imagePullSecrets) (default list .Values.image.pullSecrets) }}
+{{- $name := . }}
+{{- if kindIs "map" . }}{{ $name = .name }}{{ end }}
+{{- $names = append $names (tpl $name $) }}
+{{- end }}
+{{- with uniq $names }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
   {{- end }}
-{{- $own := gt (len .) 2 | ternary (last .) dict }}
-{{- with merge dict $own $top.Values.commonAnnotations }}
-annotations: {{- include "kelson.yaml" (list $top .) | nindent 2 }}
 {{- end }}
 {{- end }}
 
 {{- define "kelson.image" -}}
 {{- $image := .Values.image -}}
-{{- with default .Values.global.imageRegistry $image.registry }}{{ . }}/{{ end -}}
+{{- with default $image.registry .Values.global.imageRegistry }}{{ . }}/{{ end -}}
 {{ $image.repository }}
-{{- if $image.digest }}@{{ $image.digest }}{{ else }}:{{ default (printf "%s-bitnami" .Chart.AppVersion) $image.tag }}{{ end }}
+{{- if $image.digest }}@{{ $image.digest }}{{ else }}:{{ default (printf "%s-bitnami" .Chart.AppVersion) (include "kelson.text" $image.tag) }}{{ end }}
 {{- end }}
 
 {{/* Values that may be templates themselves, as YAML: (list $ value). */}}

@@ -2,17 +2,10 @@
 {{- if and $.Values.metrics.enabled .enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata:
-  name: {{ include "kelson.fullname" $ }}
-  namespace: {{ default (include "kelson.namespace" $) .namespace }}
-  labels:
-    {{- include "kelson.selector" $ | nindent 4 }}
-    {{- with .additionalLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "kelson.customMetadata" (dict "top" $ "name" (include "kelson.fullname" $) "namespace" .namespace "component" "member" "labels" .additionalLabels) | nindent 2 }}
 spec:
   namespaceSelector:
-    matchNames: [{{ include "kelson.namespace" $ }}]
+    matchNames: [{{ include "kelson.namespace" $ | quote }}]
   selector:
     matchLabels: {{- include "kelson.selector" $ | nindent 6 }}
   podMetricsEndpoints:
@@ -34,17 +27,10 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata:
-  name: {{ include "kelson.fullname" $ }}
-  namespace: {{ default (include "kelson.namespace" $) .namespace }}
-  labels:
-    {{- include "kelson.selector" $ | nindent 4 }}
-    {{- with .additionalLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+metadata: {{- include "kelson.customMetadata" (dict "top" $ "name" (include "kelson.fullname" $) "namespace" .namespace "component" "member" "labels" .additionalLabels) | nindent 2 }}
 spec:
   groups:
     - name: {{ include "kelson.fullname" $ }}
-      rules: {{- required "metrics.prometheusRule.rules is empty: take those of deploy/prometheus/rules.yaml" .rules | toYaml | nindent 8 }}
+      rules: {{- required "metrics.prometheusRule.rules is empty: take those of deploy/prometheus/rules.yaml" (default "" .rules) | toYaml | nindent 8 }}
 {{- end }}
 {{- end }}

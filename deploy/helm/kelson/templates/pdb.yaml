@@ -5,10 +5,15 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "kelson.metadata" (list $ "") | nindent 2 }}
 spec:
-  {{- if .maxUnavailable }}
+  {{- if include "kelson.text" .maxUnavailable }}
   maxUnavailable: {{ .maxUnavailable }}
-  {{- else }}
+  {{- else if include "kelson.text" .minAvailable }}
   minAvailable: {{ .minAvailable }}
+  {{- else if ge (int $.Values.replicaCount) 3 }}
+  minAvailable: 51%
+  {{- else }}
+  # One or two members cannot keep a quorum, so requiring it would block every drain.
+  maxUnavailable: 1
   {{- end }}
   selector:
     matchLabels: {{- include "kelson.selector" $ | nindent 6 }}

@@ -6,18 +6,21 @@ apiVersion: v1
 kind: Secret
 metadata: {{- include "kelson.metadata" (list . "") | nindent 2 }}
 data:
-  {{ include "kelson.passwordKey" . }}: {{ .Values.auth.rbac.rootPassword | default (b64dec $old) | default (randAlphaNum 20) | b64enc }}
+  {{ include "kelson.passwordKey" . | quote }}: {{ .Values.auth.rbac.rootPassword | default (b64dec $old) | default (randAlphaNum 20) | b64enc | quote }}
 {{- end }}
 {{- with .Values.auth.token }}
 {{- if and .enabled (eq .type "jwt") (not .privateKey.existingSecret) }}
 {{- $secret := include "kelson.tokenSecret" $ }}
 {{- $old := dig "data" .privateKey.filename "" (lookup "v1" "Secret" $namespace $secret) }}
-{{- $algorithm := hasPrefix "ES" .signMethod | ternary "ecdsa" "rsa" }}
+{{- if has .signMethod (list "ES384" "ES512") }}
+{{- fail (printf "auth.token.signMethod %s needs auth.token.privateKey.existingSecret, because Helm cannot generate its key" .signMethod) }}
+{{- end }}
+{{- $algorithm := get (dict "ES256" "ecdsa" "EdDSA" "ed25519") .signMethod | default "rsa" }}
 ---
 apiVersion: v1
 kind: Secret
 metadata: {{- include "kelson.metadata" (list $ "-jwt-token") | nindent 2 }}
 data:
-  {{ .privateKey.filename }}: {{ $old | default (genPrivateKey $algorithm | b64enc) }}
+  {{ .privateKey.filename | quote }}: {{ $old | default (genPrivateKey $algorithm | b64enc) }}
 {{- end }}
 {{- end }}

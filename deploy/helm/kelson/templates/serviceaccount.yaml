@@ -2,17 +2,7 @@
 {{- if .create }}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ include "kelson.serviceAccount" $ }}
-  namespace: {{ include "kelson.namespace" $ }}
-  labels:
-    {{- include "kelson.selector" $ | nindent 4 }}
-    {{- with .labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-  {{- with .annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+metadata: {{- include "kelson.customMetadata" (dict "top" $ "name" (include "kelson.serviceAccount" $) "component" "member" "labels" .labels "annotations" .annotations) | nindent 2 }}
 automountServiceAccountToken: {{ .automountServiceAccountToken }}
 {{- end }}
 {{- end }}

@@ -2,21 +2,24 @@
 {{- if .enabled }}
 apiVersion: batch/v1
 kind: CronJob
-metadata: {{- include "kelson.metadata" (list $ "-snapshotter") | nindent 2 }}
+metadata: {{- include "kelson.customMetadata" (dict "top" $ "name" (include "kelson.snapshotJob" $)) | nindent 2 }}
 spec:
   schedule: {{ .cronjob.schedule | quote }}
   concurrencyPolicy: Forbid
   successfulJobsHistoryLimit: {{ .cronjob.historyLimit }}
   jobTemplate:
     spec:
+      # A stuck Job would block all later snapshots.
+      activeDeadlineSeconds: {{ default 3600 .cronjob.activeDeadlineSeconds }}
       template:
         metadata:
           labels:
             # What the network policy asks of clients.
-            {{ include "kelson.fullname" $ }}-client: "true"
+            {{- $labels := dict (printf "%s-client" (include "kelson.fullname" $)) "true" "app.kubernetes.io/component" "snapshotter" }}
+            {{- include "kelson.stringMap" (list $ $.Values.commonLabels $labels) | nindent 12 }}
         spec:
           restartPolicy: OnFailure
-          serviceAccountName: {{ include "kelson.serviceAccount" $ }}
+          {{- include "kelson.podSpec" $ | nindent 10 }}
           automountServiceAccountToken: false
           {{- with .cronjob.nodeSelector }}
           nodeSelector: {{- toYaml . | nindent 12 }}
@@ -29,15 +32,20 @@ spec:
           {{- end }}
           containers:
             - name: snapshotter
-              image: {{ include "kelson.image" $ }}
+              image: {{ include "kelson.image" $ | quote }}
               imagePullPolicy: {{ $.Values.image.pullPolicy }}
               {{- if $.Values.containerSecurityContext.enabled }}
               securityContext: {{- include "kelson.security" $.Values.containerSecurityContext | nindent 16 }}
               {{- end }}
               command: [/opt/bitnami/scripts/etcd/snapshot.sh]
               env:
-                - name: ETCDCTL_ENDPOINTS
-                  value: {{ include "kelson.scheme" (list $ "client") }}://{{ include "kelson.fullname" $ }}-0.{{ include "kelson.domain" $ }}:{{ $.Values.containerPorts.client }}
+                {{- $urls := list }}
+                {{- range until (int $.Values.replicaCount) }}
+                {{- $host := printf "%s-%d.%s" (include "kelson.fullname" $) . (include "kelson.domain" $) }}
+                {{- $urls = append $urls (printf "%s://%s:%v" (include "kelson.scheme" (list $ "client")) $host $.Values.containerPorts.client) }}
+                {{- end }}
+                - {name: ETCDCTL_ENDPOINTS, value: {{ first $urls | quote }}}
+                - {name: SNAPSHOT_FALLBACK_ENDPOINTS, value: {{ rest $urls | join "," | quote }}}
                 - {name: ETCD_SNAPSHOT_HISTORY_LIMIT, value: {{ .cronjob.snapshotHistoryLimit | quote }}}
                 {{- include "kelson.tlsVariables" (list $ "client" "ETCD_") | indent 16 }}
                 {{- if $.Values.auth.rbac.create }}
@@ -57,16 +65,16 @@ spec:
           volumes:
             - name: snapshots
               persistentVolumeClaim:
-                claimName: {{ include "kelson.snapshotClaim" $ }}
+                claimName: {{ include "kelson.snapshotClaim" $ | quote }}
             {{- if $.Values.auth.rbac.create }}
             - name: password
               secret:
-                secretName: {{ include "kelson.passwordSecret" $ }}
+                secretName: {{ include "kelson.passwordSecret" $ | quote }}
             {{- end }}
             {{- if include "kelson.hasCertificates" (list $ "client") }}
             - name: client-certificates
               secret:
-                secretName: {{ tpl $.Values.auth.client.existingSecret $ }}
+                secretName: {{ tpl $.Values.auth.client.existingSecret $ | quote }}
             {{- end }}
 {{- if not .pvc.existingClaim }}
 ---
@@ -78,9 +86,9 @@ spec:
   accessModes: [ReadWriteMany]
   resources:
     requests:
-      storage: {{ .pvc.size }}
+      storage: {{ include "kelson.text" .pvc.size | quote }}
   {{- with .pvc.storageClassName }}
-  storageClassName: {{ . }}
+  storageClassName: {{ eq . "-" | ternary "" . | quote }}
   {{- end }}
 {{- end }}
 {{- end }}

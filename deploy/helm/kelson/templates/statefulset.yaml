@@ -20,40 +20,26 @@ spec:
   {{- end }}
   template:
     metadata:
-      labels:
-        {{- include "kelson.selector" . | nindent 8 }}
-        {{- with .Values.commonLabels }}
-        {{- include "kelson.yaml" (list $ .) | nindent 8 }}
-        {{- end }}
-        {{- with .Values.podLabels }}
-        {{- include "kelson.yaml" (list $ .) | nindent 8 }}
-        {{- end }}
+      labels: {{- include "kelson.stringMap" (list . .Values.commonLabels .Values.podLabels (include "kelson.selector" . | fromYaml)) | nindent 8 }}
       annotations:
         # Another configuration is another start.
-        checksum/configuration: {{ toJson .Values.configuration | sha256sum }}
-        {{- with .Values.podAnnotations }}
-        {{- include "kelson.yaml" (list $ .) | nindent 8 }}
-        {{- end }}
-        {{- if .Values.metrics.enabled }}
-        {{- include "kelson.yaml" (list . .Values.metrics.podAnnotations) | nindent 8 }}
-        {{- end }}
+        {{- $checksum := dict "checksum/configuration" (include "kelson.yaml" (list . .Values.configuration) | sha256sum) }}
+        {{- $scrape := .Values.metrics.enabled | ternary .Values.metrics.podAnnotations dict }}
+        {{- include "kelson.stringMap" (list . $checksum $scrape .Values.podAnnotations) | nindent 8 }}
     spec:
-      serviceAccountName: {{ include "kelson.serviceAccount" . }}
+      {{- include "kelson.podSpec" . | nindent 6 }}
       automountServiceAccountToken: {{ .Values.automountServiceAccountToken }}
-      {{- with concat .Values.global.imagePullSecrets .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ . }}
-        {{- end }}
+      {{- with include "kelson.text" .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ . }}
       {{- end }}
       {{- range $field := list "hostAliases" "nodeSelector" "tolerations" "topologySpreadConstraints" "initContainers" }}
       {{- with index $values $field }}
       {{ $field }}: {{- include "kelson.yaml" (list $ .) | nindent 8 }}
       {{- end }}
       {{- end }}
-      {{- range $field := list "terminationGracePeriodSeconds" "schedulerName" "priorityClassName" "runtimeClassName" }}
+      {{- range $field := list "schedulerName" "priorityClassName" "runtimeClassName" }}
       {{- with index $values $field }}
-      {{ $field }}: {{ . }}
+      {{ $field }}: {{ quote . }}
       {{- end }}
       {{- end }}
       {{- if .Values.affinity }}
@@ -80,7 +66,7 @@ spec:
       {{- end }}
       containers:
         - name: etcd
-          image: {{ include "kelson.image" . }}
+          image: {{ include "kelson.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           {{- with .Values.command }}
           command: {{- include "kelson.yaml" (list $ .) | nindent 12 }}
@@ -123,7 +109,7 @@ spec:
             {{- with .Values.autoCompactionMode }}
             - {name: ETCD_AUTO_COMPACTION_MODE, value: {{ . | quote }}}
             {{- end }}
-            {{- with .Values.autoCompactionRetention }}
+            {{- with include "kelson.text" .Values.autoCompactionRetention }}
             - {name: ETCD_AUTO_COMPACTION_RETENTION, value: {{ . | quote }}}
             {{- end }}
             {{- include "kelson.tlsVariables" (list . "client" "ETCD_") | trimSuffix "\n" | indent 12 }}
@@ -141,7 +127,7 @@ spec:
             {{- end }}
             {{- if .Values.startFromSnapshot.enabled }}
             - {name: ETCD_START_FROM_SNAPSHOT, value: "yes"}
-            - {name: ETCD_INIT_SNAPSHOT_FILENAME, value: {{ .Values.startFromSnapshot.snapshotFilename | quote }}}
+            - {name: ETCD_INIT_SNAPSHOT_FILENAME, value: {{ required "startFromSnapshot.snapshotFilename names no file" .Values.startFromSnapshot.snapshotFilename | quote }}}
             {{- end }}
             {{- if .Values.disasterRecovery.enabled }}
             - {name: ETCD_DISASTER_RECOVERY, value: "yes"}
@@ -152,10 +138,10 @@ spec:
           {{- if or .Values.extraEnvVarsCM .Values.extraEnvVarsSecret }}
           envFrom:
             {{- with .Values.extraEnvVarsCM }}
-            - configMapRef: {name: {{ tpl . $ }}}
+            - configMapRef: {name: {{ tpl . $ | quote }}}
             {{- end }}
             {{- with .Values.extraEnvVarsSecret }}
-            - secretRef: {name: {{ tpl . $ }}}
+            - secretRef: {name: {{ tpl . $ | quote }}}
             {{- end }}
           {{- end }}
           ports:
@@ -231,34 +217,34 @@ spec:
         {{- if or .Values.configuration .Values.existingConfigmap }}
         - name: configuration
           configMap:
-            name: {{ default (printf "%s-configuration" $name) (tpl .Values.existingConfigmap .) }}
+            name: {{ default (printf "%s-configuration" $name) (tpl .Values.existingConfigmap .) | quote }}
         {{- end }}
         {{- if .Values.auth.rbac.create }}
         - name: password
           secret:
-            secretName: {{ include "kelson.passwordSecret" . }}
+            secretName: {{ include "kelson.passwordSecret" . | quote }}
         {{- end }}
         {{- if and .Values.auth.token.enabled (eq .Values.auth.token.type "jwt") }}
         - name: token
           secret:
-            secretName: {{ include "kelson.tokenSecret" . }}
+            secretName: {{ include "kelson.tokenSecret" . | quote }}
         {{- end }}
         {{- range $side := list "client" "peer" }}
         {{- if include "kelson.hasCertificates" (list $ $side) }}
         - name: {{ $side }}-certificates
           secret:
-            secretName: {{ required (printf "auth.%s.existingSecret names no secret with certificates" $side) (tpl (index $values.auth $side).existingSecret $) }}
+            secretName: {{ required (printf "auth.%s.existingSecret names no secret with certificates" $side) (tpl (index $values.auth $side).existingSecret $) | quote }}
         {{- end }}
         {{- end }}
         {{- if .Values.startFromSnapshot.enabled }}
         - name: first-snapshot
           persistentVolumeClaim:
-            claimName: {{ required "startFromSnapshot.existingClaim names no volume" (tpl .Values.startFromSnapshot.existingClaim .) }}
+            claimName: {{ required "startFromSnapshot.existingClaim names no volume" (tpl .Values.startFromSnapshot.existingClaim .) | quote }}
         {{- end }}
         {{- if .Values.disasterRecovery.enabled }}
         - name: snapshots
           persistentVolumeClaim:
-            claimName: {{ include "kelson.snapshotClaim" . }}
+            claimName: {{ include "kelson.snapshotClaim" . | quote }}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- include "kelson.yaml" (list $ .) | nindent 8 }}
@@ -270,20 +256,20 @@ spec:
     - metadata:
         name: data
         {{- with .annotations }}
-        annotations: {{- toYaml . | nindent 10 }}
+        annotations: {{- include "kelson.stringMap" (list $ .) | nindent 10 }}
         {{- end }}
         {{- with .labels }}
-        labels: {{- toYaml . | nindent 10 }}
+        labels: {{- include "kelson.stringMap" (list $ .) | nindent 10 }}
         {{- end }}
       spec:
         accessModes: {{- toYaml .accessModes | nindent 10 }}
         resources:
           requests:
-            storage: {{ .size }}
+            storage: {{ include "kelson.text" .size | quote }}
         {{- with .selector }}
         selector: {{- toYaml . | nindent 10 }}
         {{- end }}
-        {{- with default $values.global.defaultStorageClass .storageClass }}
+        {{- with coalesce $values.global.storageClass .storageClass $values.global.defaultStorageClass }}
         storageClassName: {{ eq . "-" | ternary "" . | quote }}
         {{- end }}
     {{- end }}
