@@ -11,6 +11,9 @@ is_yes() {
   return 1
 }
 
+cr=$(printf '\r') bom=$(printf '\357\273\277')
+if env | grep -q "^$bom"; then fail "the name of a variable begins with a byte order mark; save the environment file without it"; fi
+
 # NAME_FILE names a file with the value of NAME, which keeps a password out of the container's description.
 for name in ETCD_ROOT_PASSWORD ALLOW_NONE_AUTHENTICATION ETCD_START_FROM_SNAPSHOT ETCD_DISASTER_RECOVERY ETCD_SNAPSHOTS_DIR \
   ETCD_SNAPSHOT_HISTORY_LIMIT ETCD_INIT_SNAPSHOTS_DIR ETCD_INIT_SNAPSHOT_FILENAME ETCD_EXTRA_AUTH_FLAGS ETCD_NAME ETCD_INITIAL_CLUSTER \
@@ -18,16 +21,31 @@ for name in ETCD_ROOT_PASSWORD ALLOW_NONE_AUTHENTICATION ETCD_START_FROM_SNAPSHO
   eval "file=\${${name}_FILE:-}"
   if [ -n "$file" ]; then
     [ -r "$file" ] || fail "${name}_FILE is $file, which cannot be read"
-    export "$name=$(cat "$file")"
+    [ "$(tr -cd '\000' <"$file" | wc -c)" -eq 0 ] || fail "${name}_FILE is $file, which contains NUL bytes; save it as UTF-8"
+    value=$(tr '\r' '\n' <"$file")
+    value=${value#"$bom"}
+    [ -n "$value" ] || [ "$name" != ETCD_ROOT_PASSWORD ] || fail "${name}_FILE is $file, which is empty"
+    export "$name=$value"
     unset "${name}_FILE"
   fi
+  eval "value=\${$name:-}"
+  case $value in *"$cr"*) fail "$name contains a carriage return; save the environment file with Unix line endings" ;; esac
+  case $name in
+  ETCD_ROOT_PASSWORD)
+    # A Secret often ends with a newline.
+    value=$(printf %s "$value")
+    [ "$(printf %s "$value" | wc -l)" -eq 0 ] || fail "$name has more than one line"
+    [ -z "$value" ] || ETCD_ROOT_PASSWORD=$value ;;
+  ALLOW_NONE_AUTHENTICATION | ETCD_START_FROM_SNAPSHOT | ETCD_DISASTER_RECOVERY)
+    case $value in '' | [Nn][Oo] | [Ff][Aa][Ll][Ss][Ee] | 0) ;; *) is_yes "$value" || fail "$name is $value; expected yes or no" ;; esac ;;
+  esac
 done
 # ETCD_CFG_NAME is a line of the configuration file there. Here it is the flag's own variable.
-for name in $(env | sed -n 's/^ETCD_CFG_\([A-Z_]*\)=.*/\1/p'); do
-  eval "export ETCD_$name=\$ETCD_CFG_$name"
+for name in $(env | sed -n 's/^ETCD_CFG_\([A-Z0-9_]*\)=.*/\1/p'); do
+  eval "export ETCD_$name=\"\$ETCD_CFG_$name\""
   unset "ETCD_CFG_$name"
 done
-unset name file
+unset name file value
 
 export ETCD_DATA_DIR=${ETCD_DATA_DIR:-/bitnami/etcd/data}
 export ETCD_LISTEN_CLIENT_URLS=${ETCD_LISTEN_CLIENT_URLS:-http://0.0.0.0:2379}
@@ -35,6 +53,11 @@ export ETCD_ADVERTISE_CLIENT_URLS=${ETCD_ADVERTISE_CLIENT_URLS:-http://127.0.0.1
 snapshots=${ETCD_SNAPSHOTS_DIR:-/snapshots}
 # A file that is there once root has a password.
 is_protected=/bitnami/etcd/.root-has-a-password
+
+# Prints the complete snapshots, newest first. A subdirectory may belong to another cluster.
+list_snapshots() {
+  find "$snapshots/" -maxdepth 1 -name 'db-*' ! -name '*.part' ! -type d | sort -r
+}
 
 # ctl ARGS: etcdctl for this member, or for $ETCDCTL_ENDPOINTS, with what it takes to be let in.
 ctl() {

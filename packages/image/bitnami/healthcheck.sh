@@ -3,4 +3,6 @@
 set -eu
 . /opt/bitnami/scripts/etcd/env.sh
 [ -z "${ETCD_ROOT_PASSWORD:-}" ] || [ -e "$is_protected" ]
-as_root endpoint health
+as_root endpoint health && exit
+# During a rollout, another member enables authentication before this one has the password. The status needs a quorum, but no login.
+[ -z "${ETCD_ROOT_PASSWORD:-}" ] && ctl auth status | grep -q 'Authentication Status: true'

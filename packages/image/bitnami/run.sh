@@ -3,6 +3,7 @@
 set -eu
 . /opt/bitnami/scripts/etcd/env.sh
 
+[ $# = 0 ] || fail "run.sh takes no arguments; set ETCD_ and KELSON_ variables instead"
 if [ -z "${ETCD_ROOT_PASSWORD:-}" ] && ! is_yes "${ALLOW_NONE_AUTHENTICATION:-}"; then
   fail "set ETCD_ROOT_PASSWORD, or ALLOW_NONE_AUTHENTICATION=yes to let everybody in"
 fi
@@ -40,10 +41,12 @@ if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && [ "$(ls -A "$ETCD_DATA_DIR/member" 
 fi
 # New data know no password yet.
 [ -d "$ETCD_DATA_DIR/member" ] || rm -f "$is_protected"
+# Authentication may be disabled during a run without a password.
+[ -n "${ETCD_ROOT_PASSWORD:-}" ] || rm -f "$is_protected"
 # A lone member has nobody to join.
 case ${ETCD_INITIAL_CLUSTER:-} in *,*) state=${ETCD_INITIAL_CLUSTER_STATE:-new} ;; *) state=new ;; esac
 if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
-  newest=$(find "$snapshots" -name 'db-*' ! -name '*.part' 2>/dev/null | sort | tail -n 1)
+  newest=$(list_snapshots 2>/dev/null | head -n 1)
   if is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && is_yes "${KELSON_SELF_HEAL:-}" && has_served; then
     echo "ignoring ETCD_START_FROM_SNAPSHOT, because this member's cluster is running; to restore it, stop all members first" >&2
     export ETCD_INITIAL_CLUSTER_STATE=existing
@@ -62,34 +65,63 @@ if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
   fi
 fi
 
+configuration=/opt/bitnami/etcd/conf/etcd.yaml
+[ -f "$configuration" ] || configuration=${ETCD_CONFIG_FILE:-}
+unset ETCD_CONFIG_FILE ETCDCTL_ENDPOINTS
+
 # serve: becomes the server, or is one in the background. Variables of Bitnami's alone are not for it.
 serve() {
   unset ETCD_ROOT_PASSWORD ETCD_START_FROM_SNAPSHOT ETCD_DISASTER_RECOVERY ETCD_ON_K8S ETCD_CLUSTER_DOMAIN ETCD_EXTRA_AUTH_FLAGS \
     ETCD_SNAPSHOTS_DIR ETCD_SNAPSHOT_HISTORY_LIMIT ETCD_INIT_SNAPSHOTS_DIR ETCD_INIT_SNAPSHOT_FILENAME ETCD_PREUPGRADE_START_DELAY
-  if [ -f /opt/bitnami/etcd/conf/etcd.yaml ]; then
-    set -- --config-file=/opt/bitnami/etcd/conf/etcd.yaml
+  if [ -n "$configuration" ]; then
+    set -- "--config-file=$configuration"
   fi
   exec etcd "$@"
 }
 
-# Nobody else is let in before there is a password. The first member sets it, the others wait for that.
+# Serves clients on $ETCD_LISTEN_CLIENT_URLS only. The metrics port stays closed, because a probe there would report readiness.
+serve_confined() {
+  unset ETCD_LISTEN_CLIENT_HTTP_URLS ETCD_LISTEN_METRICS_URLS
+  if [ -n "$configuration" ]; then
+    # A file makes the server ignore variables. A merge key overrides its listeners, in block style and in JSON.
+    (
+      umask 077
+      {
+        echo '<<:'
+        sed -e "1s/^$bom//" -e '/^%/d' -e 's/^---//' -e 's/^\.\.\.//' -e 's/^/  /' "$configuration"
+        printf '\n%s: "%s"' listen-client-urls "$ETCD_LISTEN_CLIENT_URLS" listen-client-http-urls '' listen-metrics-urls ''
+      } >"$confined_configuration"
+    )
+    configuration=$confined_configuration
+  fi
+  serve
+}
+
+# set_password add|passwd: answers both prompts, because --interactive=false reads only the first word.
+set_password() {
+  printf '%s\n' "$ETCD_ROOT_PASSWORD" "$ETCD_ROOT_PASSWORD" | ctl user "$1" root >/dev/null
+}
+
+# Nobody else is let in before there is a password. Any member may set it, because a rolling update starts with the last.
 if [ -n "${ETCD_ROOT_PASSWORD:-}" ] && [ ! -e "$is_protected" ]; then
   outside=$ETCD_LISTEN_CLIENT_URLS
   port=${outside%%,*}
   ETCD_LISTEN_CLIENT_URLS=${outside%%://*}://127.0.0.1:${port##*:}
-  (serve) &
+  confined_configuration=/bitnami/etcd/.first-start.yaml
+  (serve_confined) &
   server=$!
   trap 'kill $server; exit 1' TERM INT
-  until ctl auth status 2>/dev/null | grep -q 'Authentication Status: true'; do
+  while :; do
     kill -0 $server 2>/dev/null || fail "the server ended before root had a password"
-    first=${ETCD_INITIAL_CLUSTER:-}
-    if [ -z "$first" ] || [ "${first%%=*}" = "${ETCD_NAME:-default}" ]; then
-      echo "$ETCD_ROOT_PASSWORD" | ctl user add root --interactive=false || true # it is there after a start that was cut off
-      ctl user grant-role root root && ctl auth enable || sleep 1
-    else
-      sleep 1
-    fi
+    case $(ctl auth status 2>/dev/null) in
+    *'Authentication Status: true'*) break ;;
+    *'Authentication Status: false'*)
+      # The user may exist already, with another password.
+      { set_password add || set_password passwd; } && ctl user grant-role root root && ctl auth enable || sleep 1 ;;
+    *) sleep 1 ;;
+    esac
   done
+  rm -f "$confined_configuration"
   touch "$is_protected"
   trap - TERM INT
   kill $server

@@ -2,6 +2,20 @@
 # Saves a snapshot as db-TIME into $ETCD_SNAPSHOTS_DIR, and keeps the newest $ETCD_SNAPSHOT_HISTORY_LIMIT.
 set -eu
 . /opt/bitnami/scripts/etcd/env.sh
+limit=${ETCD_SNAPSHOT_HISTORY_LIMIT:-1}
+case $limit in 0* | *[!0-9]*) fail "ETCD_SNAPSHOT_HISTORY_LIMIT is $limit; expected a number from 1" ;; esac
 mkdir -p "$snapshots"
-as_root snapshot save "$snapshots/db-$(date -u +%Y-%m-%d_%H-%M-%S)"
-find "$snapshots" -name 'db-*' ! -name '*.part' | sort -r | tail -n "+$((${ETCD_SNAPSHOT_HISTORY_LIMIT:-1} + 1))" | xargs -r rm -f
+new=db-$(date -u +%Y-%m-%d_%H-%M-%S)
+
+# A member without a quorum may be far behind. Its snapshot must not replace a newer one.
+save() {
+  as_root member list --consistency=l >/dev/null && as_root snapshot save "$snapshots/$new"
+}
+
+fallbacks=${SNAPSHOT_FALLBACK_ENDPOINTS:-},
+until save; do
+  export ETCDCTL_ENDPOINTS="${fallbacks%%,*}"
+  [ -n "$ETCDCTL_ENDPOINTS" ] || fail "no snapshot was saved"
+  fallbacks=${fallbacks#*,}
+done
+list_snapshots | grep -v "/$new\$" | tail -n "+$limit" | while IFS= read -r old; do rm -f "$old"; done
