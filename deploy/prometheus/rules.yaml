@@ -4,7 +4,10 @@ groups:
   - name: kelson
     rules:
       - alert: KelsonQuorumAtRisk
-        expr: count by (job) (up{job=~".*(etcd|kelson).*"} == 0) >= floor((count by (job) (up{job=~".*(etcd|kelson).*"}) - 1) / 2) > 0
+        # A spare is scraped, but does not vote.
+        expr: >-
+          count by (job) (up{job=~".*(etcd|kelson).*"} == 0) >= floor((count by (job) (up{job=~".*(etcd|kelson).*"}) - 1) / 2) > 0
+          unless on (job) (kelson_autopilot_failure_tolerance > 0 and etcd_server_is_leader == 1)
         for: 3m
         labels: {severity: critical}
         annotations:
@@ -81,6 +84,64 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the backup falls behind"
           description: What was written since cannot be restored. The leader's log says what the backup's place answers.
+
+      # Alerts on the leader's gauges are per cluster, so that an election does not reset them. The ages suit the default intervals.
+      - alert: KelsonBackupNotRestorable
+        expr: min by (job) (kelson_backup_healthy) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: the newest state cannot be restored from the backup"
+          description: /readyz/backup?verbose and the leader's log give the cause. Take a snapshot until it is fixed.
+
+      - alert: KelsonBackupStale
+        expr: time() - max by (job) (kelson_backup_kept_timestamp_seconds > 0) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the backup is more than a minute behind"
+          description: Newer writes cannot be restored. Check the leader's log and the backup store.
+
+      - alert: KelsonBaseBackupStale
+        expr: time() - max by (job) (kelson_backup_snapshot_timestamp_seconds > 0) > 12 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the last base backup is more than 12 hours old"
+          description: A restore has more to replay. Check the leader's log and the backup store.
+
+      - alert: KelsonKMSUnavailable
+        expr: kelson_encryption_kms_available == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its KMS"
+          description: The member keeps serving, but cannot start again. Repair the KMS plugin before you restart it.
+
+      - alert: KelsonNoFailureTolerance
+        expr: >-
+          max by (job) (kelson_autopilot_failure_tolerance and kelson_autopilot_enabled == 1 and etcd_server_is_leader == 1) == 0
+          and count by (job) (etcd_server_is_leader) > 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: one more failure stops writes"
+          description: Do not restart a member. kelson explain names the voters that do not count.
+
+      - alert: KelsonRepairBlocked
+        expr: max by (job) (kelson_autopilot_waiting) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: self-healing cannot continue"
+          description: kelson explain says what the repair needs.
+
+      - alert: KelsonMemberReplaced
+        expr: sum by (job) (increase(kelson_autopilot_actions_total{action=~"replace_wiped|replace_dead"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: self-healing replaced a member"
+          description: The leader's log names it. Check its disk and host, delete its quarantines, and replace a spare that was promoted.
 
       - alert: KelsonDiskHung
         expr: kelson_disk_hung == 1

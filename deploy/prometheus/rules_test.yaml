@@ -73,3 +73,106 @@ tests:
             exp_annotations:
               summary: "b: a certificate of --cert-file has expired"
               description: Open connections continue, but new ones that need it fail. Renew it before you restart any member.
+
+  - name: an unrestorable backup alerts across an election
+    interval: 1m
+    input_series:
+      - {series: 'kelson_backup_healthy{job="etcd", instance="a"}', values: "1x9 0x2 stale"}
+      - {series: 'kelson_backup_healthy{job="etcd", instance="b"}', values: "_x13 0x10"}
+    promql_expr_test:
+      - eval_time: 9m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 16m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonBackupNotRestorable", job="etcd"}', value: 1}
+
+  - name: backup ages ignore followers and clusters without backups
+    interval: 1m
+    input_series:
+      - {series: 'kelson_backup_kept_timestamp_seconds{job="etcd", instance="a"}', values: "1+60x10 601x730"}
+      - {series: 'kelson_backup_kept_timestamp_seconds{job="etcd", instance="b"}', values: "0x740"}
+      - {series: 'kelson_backup_kept_timestamp_seconds{job="none", instance="c"}', values: "0x740"}
+      - {series: 'kelson_backup_snapshot_timestamp_seconds{job="etcd", instance="a"}', values: "1x740"}
+      - {series: 'kelson_backup_snapshot_timestamp_seconds{job="none", instance="c"}', values: "0x740"}
+    promql_expr_test:
+      - eval_time: 12m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 20m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonBackupStale", job="etcd"}', value: 1}
+      - eval_time: 730m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonBackupStale", job="etcd"}', value: 1}
+          - {labels: '{alertname="KelsonBaseBackupStale", job="etcd"}', value: 1}
+
+  - name: only a lasting KMS outage alerts
+    interval: 1m
+    input_series:
+      - {series: 'kelson_encryption_kms_available{job="etcd", instance="a"}', values: "1 0 0 1 0x10"}
+    promql_expr_test:
+      - eval_time: 7m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 10m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonKMSUnavailable", job="etcd"}', value: 1}
+
+  - name: a degraded cluster alerts, unlike a single member or a cluster without self-healing
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_is_leader{job="etcd", instance="a"}', values: "1x40"}
+      - {series: 'etcd_server_is_leader{job="etcd", instance="b"}', values: "0x40"}
+      - {series: 'kelson_autopilot_enabled{job="etcd", instance="a"}', values: "1x40"}
+      - {series: 'kelson_autopilot_failure_tolerance{job="etcd", instance="a"}', values: "1x14 0x25"}
+      - {series: 'kelson_autopilot_waiting{job="etcd", instance="a"}', values: "0x14 1x25"}
+      - {series: 'etcd_server_is_leader{job="single", instance="c"}', values: "1x40"}
+      - {series: 'kelson_autopilot_enabled{job="single", instance="c"}', values: "1x40"}
+      - {series: 'kelson_autopilot_failure_tolerance{job="single", instance="c"}', values: "0x40"}
+      - {series: 'etcd_server_is_leader{job="off", instance="d"}', values: "1x40"}
+      - {series: 'etcd_server_is_leader{job="off", instance="e"}', values: "0x40"}
+      - {series: 'kelson_autopilot_enabled{job="off", instance="d"}', values: "0x40"}
+      - {series: 'kelson_autopilot_failure_tolerance{job="off", instance="d"}', values: "0x40"}
+    promql_expr_test:
+      - eval_time: 20m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 35m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonNoFailureTolerance", job="etcd"}', value: 1}
+          - {labels: '{alertname="KelsonRepairBlocked", job="etcd"}', value: 1}
+
+  - name: a replacement alerts, unlike a leadership transfer
+    interval: 1m
+    input_series:
+      - {series: 'kelson_autopilot_actions_total{job="etcd", instance="a", action="transfer_priority"}', values: "0 1x20"}
+      - {series: 'kelson_autopilot_actions_total{job="etcd", instance="a", action="replace_dead"}', values: "0x9 1x10"}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 12m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonMemberReplaced", job="etcd"}', value: 1}
+
+  - name: a spare that is down does not endanger the quorum
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: "1x10"}
+      - {series: 'up{job="etcd", instance="b"}', values: "1x10"}
+      - {series: 'up{job="etcd", instance="c"}', values: "1x10"}
+      - {series: 'up{job="etcd", instance="spare"}', values: "0x10"}
+      - {series: 'etcd_server_is_leader{job="etcd", instance="a"}', values: "1x10"}
+      - {series: 'kelson_autopilot_failure_tolerance{job="etcd", instance="a"}', values: "1x10"}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KelsonMemberDown", job="etcd"}', value: 1}
