@@ -22,6 +22,13 @@
   </properties>
 
   <dependencies>
+    <!-- Only for cluster:// targets. jetcd depends on it. -->
+    <dependency>
+      <groupId>io.grpc</groupId>
+      <artifactId>grpc-api</artifactId>
+      <version>1.82.0</version>
+      <scope>provided</scope>
+    </dependency>
     <!-- For the extension alone; whoever uses it has JUnit. -->
     <dependency>
       <groupId>org.junit.jupiter</groupId>

@@ -17,6 +17,8 @@ public final class Etcd {
     /** What to start. Without any call it is one member, whose data lies in a temporary directory. */
     public static final class Builder {
         String clusterName = UUID.randomUUID().toString();
+        String prefix = "";
+        boolean isDebug;
         int nodes = 1;
         List<String> additionalArgs = List.of();
         boolean isMounted = true;
@@ -27,6 +29,18 @@ public final class Etcd {
 
         public Builder withClusterName(String clusterName) {
             this.clusterName = clusterName;
+            return this;
+        }
+
+        /** Prefixes the name of the temporary directory. Null means no prefix. */
+        public Builder withPrefix(String prefix) {
+            this.prefix = prefix == null ? "" : prefix;
+            return this;
+        }
+
+        /** Logs at the debug level; see {@link EtcdCluster#log}. */
+        public Builder withDebug(boolean isDebug) {
+            this.isDebug = isDebug;
             return this;
         }
 

@@ -8,6 +8,7 @@ import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Collectors;
 
@@ -15,9 +16,10 @@ import java.util.stream.Collectors;
 public final class EtcdCluster implements AutoCloseable {
     /** As many members as a cluster has at most. */
     private static final int NODES_MAX = 7;
+    private static final List<EtcdCluster> RUNNING = new CopyOnWriteArrayList<>();
 
     private final Etcd.Builder how;
-    private final List<Member> members = new ArrayList<>();
+    private final List<Member> members = new CopyOnWriteArrayList<>();
     /** Closes the cluster when the JVM ends and nobody has. One that is killed leaves the directory behind. */
     private final Thread last = new Thread(this::close, "kelson-close");
     private Server server;
@@ -49,7 +51,7 @@ public final class EtcdCluster implements AutoCloseable {
 
     private void create() throws IOException {
         String program = Program.find(how.program);
-        directory = Files.createTempDirectory("kelson-");
+        directory = Files.createTempDirectory(how.prefix + "kelson-");
         Runtime.getRuntime().addShutdownHook(last);
         List<String> command = new ArrayList<>(List.of(program, "dev", "--members=" + how.nodes));
         if (how.isMounted) {
@@ -60,12 +62,21 @@ public final class EtcdCluster implements AutoCloseable {
         if (how.chaosSeed != null) {
             command.add("--chaos=" + Long.toUnsignedString(how.chaosSeed));
         }
+        if (how.isDebug) {
+            command.add("--log-level=debug");
+        }
         command.addAll(how.additionalArgs);
         server = new Server(command, directory.resolve("log"));
         List<URI> endpoints = server.endpoints();
         for (int number = 0; number < endpoints.size(); number++) {
-            members.add(new Member(server, number, endpoints.get(number)));
+            members.add(new Member(server, number, endpoints.get(number), how.isMounted));
         }
+        RUNNING.add(0, this);
+    }
+
+    /** Returns the newest running cluster with this name, or null. */
+    static EtcdCluster named(String name) {
+        return RUNNING.stream().filter(cluster -> name.equals(cluster.clusterName())).findFirst().orElse(null);
     }
 
     /** Ends all members. Their data is there again after {@link #start}. */
@@ -159,6 +170,7 @@ public final class EtcdCluster implements AutoCloseable {
     /** Ends all members at once and removes their data. A second call does nothing. */
     @Override
     public synchronized void close() {
+        RUNNING.remove(this);
         if (server != null) {
             server.kill();
             server = null;
@@ -199,6 +211,11 @@ public final class EtcdCluster implements AutoCloseable {
     /** The members by themselves, for faults. They are there from the start to the close. */
     public List<Member> members() {
         return List.copyOf(members);
+    }
+
+    /** jetcd's name for {@link #members}. */
+    public List<Member> containers() {
+        return members();
     }
 
     /** What the members have logged: warnings, or with the flag {@code --log-level=info} everything. */

@@ -31,6 +31,11 @@ public final class EtcdClusterExtension implements BeforeAllCallback, BeforeEach
         return cluster;
     }
 
+    /** Returns the running cluster with this name, or null. */
+    public static EtcdCluster cluster(String clusterName) {
+        return EtcdCluster.named(clusterName);
+    }
+
     public String clusterName() {
         return cluster.clusterName();
     }
@@ -88,6 +93,16 @@ public final class EtcdClusterExtension implements BeforeAllCallback, BeforeEach
 
         public Builder withClusterName(String clusterName) {
             builder.withClusterName(clusterName);
+            return this;
+        }
+
+        public Builder withPrefix(String prefix) {
+            builder.withPrefix(prefix);
+            return this;
+        }
+
+        public Builder withDebug(boolean isDebug) {
+            builder.withDebug(isDebug);
             return this;
         }
 

@@ -1,5 +1,6 @@
 package kelson;
 
+import java.net.InetSocketAddress;
 import java.net.URI;
 import java.time.Duration;
 
@@ -8,8 +9,10 @@ public final class Member {
     private final Server server;
     private final int number;
     private final URI endpoint;
+    private final boolean isMounted;
 
-    Member(Server server, int number, URI endpoint) {
+    Member(Server server, int number, URI endpoint, boolean isMounted) {
+        this.isMounted = isMounted;
         this.server = server;
         this.number = number;
         this.endpoint = endpoint;
@@ -23,6 +26,30 @@ public final class Member {
     /** The URL for clients. It stays the same over a restart. */
     public URI endpoint() {
         return endpoint;
+    }
+
+    /** jetcd's name for {@link #endpoint}. */
+    public URI clientEndpoint() {
+        return endpoint;
+    }
+
+    /** The URL for other members. */
+    public URI peerEndpoint() {
+        return server.peers().get(number);
+    }
+
+    public InetSocketAddress getClientAddress() {
+        return new InetSocketAddress(endpoint.getHost(), endpoint.getPort());
+    }
+
+    public InetSocketAddress getPeerAddress() {
+        URI peer = peerEndpoint();
+        return new InetSocketAddress(peer.getHost(), peer.getPort());
+    }
+
+    /** False if the member's data is in memory. */
+    public boolean hasDataDirectoryMounted() {
+        return isMounted;
     }
 
     /** Ends it as a crash does. */

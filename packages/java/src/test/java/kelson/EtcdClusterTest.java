@@ -62,6 +62,28 @@ class EtcdClusterTest {
     }
 
     @Test
+    void jetcdsLauncherCallsWork() throws Exception {
+        String name = "named" + System.nanoTime();
+        var builder = EtcdClusterExtension.builder().withClusterName(name).withPrefix(name).withDebug(true);
+        try (EtcdCluster cluster = builder.withNodes(2).build().cluster()) {
+            cluster.start();
+            assertEquals(cluster, EtcdClusterExtension.cluster(name));
+            try (Client client = Client.builder().target("cluster://" + name).build()) {
+                client.getKVClient().put(KEY, bytes("resolved")).get(30, TimeUnit.SECONDS);
+            }
+            Member second = cluster.containers().get(1);
+            assertEquals("resolved", get(second.clientEndpoint()));
+            assertEquals(cluster.peerEndpoints().get(1).getPort(), second.getPeerAddress().getPort());
+            assertTrue(second.hasDataDirectoryMounted());
+            assertTrue(cluster.log().contains("\"level\":\"debug\""), cluster.log());
+            try (var found = Files.newDirectoryStream(Path.of(System.getProperty("java.io.tmpdir")), name + "*")) {
+                assertTrue(found.iterator().hasNext());
+            }
+        }
+        assertEquals(null, EtcdClusterExtension.cluster(name));
+    }
+
+    @Test
     void aClusterBearsFaults() throws Exception {
         try (EtcdCluster cluster = Etcd.builder().withNodes(3).build()) {
             cluster.start();
