@@ -10,7 +10,8 @@ use std::path::Path;
 
 use super::builder::ConfigBuilder;
 use super::flag::Flag;
-use super::text::excerpt;
+use super::mistakes::{characters, protections, variables};
+use super::text::{excerpt, stray_character};
 use super::{Config, file, flags, gates, help, suggest};
 use crate::base::mutants::{Mutant, planted};
 
@@ -68,7 +69,8 @@ impl Config {
         args: impl IntoIterator<Item = OsString>,
         env: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Parsed, Error> {
-        let env: Vec<_> = env.into_iter().filter_map(|(name, value)| filter_variable(&name, value)).collect();
+        let raw_env: Vec<_> = env.into_iter().collect();
+        let env: Vec<_> = raw_env.iter().filter_map(|(name, value)| filter_variable(name, value)).collect();
         let mut builder = ConfigBuilder::default();
         let mut config_file = None;
         let mut deferred = BTreeMap::new();
@@ -88,7 +90,9 @@ impl Config {
         let from_env = || env.iter().find(|(name, _)| name == CONFIG_FILE_VARIABLE).map(|(_, value)| value.clone());
         let config_file = config_file.or_else(from_env).filter(|path| !path.is_empty());
         if let Some(path) = &config_file {
-            builder = file::read(Path::new(&path)).map_err(Error::Invalid)?;
+            characters::check_path("--config-file", path).map_err(Error::Invalid)?;
+            let ignored = std::mem::replace(&mut builder, file::read(Path::new(&path)).map_err(Error::Invalid)?);
+            protections::check_ignored_flags(&mut builder, &ignored);
             builder.warn(format!("flags and environment are ignored, because the file {path} is given"));
         } else {
             for (name, value) in deferred {
@@ -96,11 +100,17 @@ impl Config {
             }
             set_from_env(&mut builder, &env)?;
         }
+        variables::check(&mut builder, &raw_env, config_file.is_some());
+        protections::check_dependents(&mut builder);
         let given = builder.given().clone();
         let origins = builder.origins().clone();
         let add_origins = |error| with_origins(error, config_file.as_deref(), &origins);
-        let (mut config, warnings) = builder.build().map_err(add_origins).map_err(Error::Invalid)?;
-        config.initial_refusal = config.initial_refusal.map(add_origins);
+        let notes = characters::check_values(&builder).map_err(add_origins).map_err(Error::Invalid)?;
+        // A stray character is a likely cause of any other error.
+        let explain = |error| notes.iter().fold(add_origins(error), |error, note| format!("{error}; {note}"));
+        let (mut config, mut warnings) = builder.build().map_err(explain).map_err(Error::Invalid)?;
+        config.initial_refusal = config.initial_refusal.map(explain);
+        warnings.extend(notes);
         Ok(Parsed::Run { config: Box::new(config), warnings, given })
     }
 }
@@ -138,7 +148,10 @@ fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, 
             // arguments.
             let positional = if arg == "--" { args.next().transpose()? } else { Some(arg) };
             match positional {
-                Some(positional) => return Err(Error::Invalid(format!("\"{positional}\" is not a valid flag"))),
+                Some(positional) => {
+                    let (shown, note) = (excerpt(&positional), stray_note(&positional));
+                    return Err(Error::Invalid(format!("\"{shown}\" is not a valid flag{note}")));
+                }
                 None => break,
             }
         };
@@ -158,6 +171,10 @@ fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, 
     Ok(raw_flags)
 }
 
+fn stray_note(text: &str) -> String {
+    stray_character(text).map(|character| format!("; it has {character}")).unwrap_or_default()
+}
+
 fn needs_value(name: &str) -> Result<bool, Error> {
     match name {
         "help" | "h" | "version" => Ok(false),
@@ -174,7 +191,8 @@ fn find_flag(name: &str) -> Result<&'static Flag, Error> {
     flags::find(name).ok_or_else(|| {
         let known = flags::GROUPS.iter().flat_map(|group| group.flags).map(|flag| flag.name);
         let known = known.filter(|name| flags::find(name).is_some());
-        Error::Usage(format!("flag provided but not defined: -{name}{}", suggest::did_you_mean(name, known)))
+        let hint = suggest::did_you_mean(name, known) + &stray_note(name);
+        Error::Usage(format!("flag provided but not defined: -{}{hint}", excerpt(name)))
     })
 }
 
@@ -218,7 +236,7 @@ fn set_from_args(builder: &mut ConfigBuilder, name: &str, value: Option<String>)
 }
 
 /// Returns the name and value of a variable that has the prefix `ETCD_` or `KELSON_`.
-fn filter_variable(name: &OsString, value: OsString) -> Option<(String, String)> {
+fn filter_variable(name: &OsString, value: &OsString) -> Option<(String, String)> {
     let name = name.to_str().filter(|name| name.starts_with("ETCD_") || name.starts_with("KELSON_"))?;
     // Accept `ETCD_KELSON_*`, because some deployment tools, such as kops, forward only `ETCD_*`.
     let name = name.strip_prefix("ETCD_").filter(|rest| rest.starts_with("KELSON_")).unwrap_or(name);
@@ -234,7 +252,9 @@ fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result
         let Some(flag) = flags::all().find(|flag| flag.env_var() == *name && flags::find(flag.name).is_some()) else {
             // Never log the value: container images pass passwords in such variables.
             let logged = if planted(Mutant::ValuesLogged) { &format!("{name}={value}") } else { name };
-            builder.warn(format!("unrecognized environment variable {logged}"));
+            if !variables::is_service_link(name, value) {
+                builder.warn(format!("unrecognized environment variable {}{}", excerpt(logged), prefix_hint(name)));
+            }
             continue;
         };
         if value.is_empty() {
@@ -253,4 +273,11 @@ fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result
         builder.record_origin(flag.name, format!("{name} is \"{shown}\""));
     }
     Ok(())
+}
+
+/// Suggests the variable that differs from `name` only in its prefix.
+fn prefix_hint(name: &str) -> String {
+    let flag = name.split_once('_').map(|(_, rest)| rest.to_ascii_lowercase().replace('_', "-")).unwrap_or_default();
+    let intended = flags::all().find(|known| known.name == flag).map(Flag::env_var).filter(|known| known != name);
+    intended.map(|intended| format!(" (did you mean {intended}?)")).unwrap_or_default()
 }

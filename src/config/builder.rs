@@ -121,6 +121,11 @@ impl ConfigBuilder {
         }
     }
 
+    /// The recorded raw values, by flag.
+    pub fn settings(&self) -> &BTreeMap<&'static str, String> {
+        &self.settings
+    }
+
     /// Records the line or variable that set a flag.
     pub fn record_origin(&mut self, name: &'static str, origin: String) {
         self.origins.insert(name, origin);
@@ -468,6 +473,10 @@ impl ConfigBuilder {
     /// Derives the remaining defaults and checks the constraints between fields. Returns the
     /// configuration and the warnings to log.
     pub fn build(mut self) -> Result<(Config, Vec<String>), String> {
+        // These come first, because a setting that was not applied can cause other errors.
+        if !self.errors.is_empty() {
+            return Err(self.errors.join("\n"));
+        }
         self.derive_defaults();
         self.config.autopilot_mut().is_replace_dead_after_given = self.is_given("replace-dead-after");
         self.check_urls()?;
@@ -529,9 +538,6 @@ impl ConfigBuilder {
                  --auto-compaction-mode=periodic",
                 self.compaction_retention
             ));
-        }
-        if !self.errors.is_empty() {
-            return Err(self.errors.join("\n"));
         }
         self.config.settings = self.settings;
         Ok((self.config, self.warnings))

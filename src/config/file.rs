@@ -9,12 +9,15 @@ use std::path::Path;
 use super::builder::ConfigBuilder;
 use super::flag::{Flag, Kind};
 use super::go_parse::parse_duration;
-use super::text::{excerpt, fold_case};
+use super::mistakes::protections;
+use super::text::{decode, excerpt, fold_case, stray_character};
 use super::yaml::{self, Node, Scalar, Value};
 use super::{flags, is_secret};
 
 /// Limit on the file, and on a list after aliases are expanded.
 const FILE_BYTES_MAX: usize = 16 << 20;
+/// Limit on the unknown keys that are checked for mistakes, and on the keys below each.
+const UNKNOWN_KEYS_MAX: usize = 256;
 
 const CLIENT_TLS: &str = "client-transport-security";
 const PEER_TLS: &str = "peer-transport-security";
@@ -72,6 +75,8 @@ struct Entries<'a> {
     /// Keys that etcd ignores. They never override a standard key, and an unreadable value only
     /// warns.
     legacy: BTreeMap<&'static str, Entry<'a>>,
+    /// Keys that set nothing, with their values.
+    unknown: Vec<(&'a str, &'a Node<'a>)>,
 }
 
 /// Reads a configuration file. Errors include its path.
@@ -83,12 +88,15 @@ pub fn read(path: &Path) -> Result<ConfigBuilder, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("{}: expected a configuration file of at most {FILE_BYTES_MAX} bytes", path.display()));
     }
-    yaml::decode(&bytes).and_then(|text| parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
+    decode(&bytes).and_then(|text| parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 fn parse(text: &str) -> Result<ConfigBuilder, String> {
     let mut builder = ConfigBuilder::for_file();
-    let Some(root) = yaml::parse(text)? else { return Ok(builder) };
+    let Some(root) = yaml::parse(text)? else {
+        builder.warn("the configuration file is empty, so every setting has its default".into());
+        return Ok(builder);
+    };
     let mut entries = Entries::default();
     entries.collect(&mut builder, "", &root)?;
     for entry in entries.standard.values() {
@@ -100,11 +108,36 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
             builder.warn(format!("ignoring {path} in the configuration file, because another key sets --{name}"));
         } else if let Err(error) = entry.apply(&mut builder) {
             builder.warn(format!("ignoring a key of the configuration file, as etcd does: {error}"));
+            check_ignored_key(&mut builder, path, entry.node);
         } else if path != name && builder.is_given(name) {
             builder.warn(format!("{path} in the configuration file sets --{name}; etcd ignores this key"));
         }
     }
+    for (key, node) in entries.unknown.into_iter().take(UNKNOWN_KEYS_MAX) {
+        check_ignored_key(&mut builder, key, node);
+    }
     Ok(builder)
+}
+
+/// Rejects a key that sets nothing if it has a stray character, or if it or a key below it was
+/// meant to turn on a protection.
+fn check_ignored_key(builder: &mut ConfigBuilder, key: &str, node: &Node<'_>) {
+    let nested = match &node.value {
+        Value::Mapping(mapping) => Some(mapping.iter().map(|(key, node)| (&**key, &**node))),
+        _ => None,
+    };
+    let mut candidates = [(key, node)].into_iter().chain(nested.into_iter().flatten().take(UNKNOWN_KEYS_MAX));
+    let intended = candidates.find_map(|(key, node)| match &node.value {
+        Value::Scalar(text, scalar) if *scalar == Scalar::Null || !protections::is_enabling(text) => None,
+        _ => protections::intended(&excerpt(key), false),
+    });
+    let subject = format!("line {}: the key {}", node.line, excerpt(key));
+    if let Some(character) = stray_character(key) {
+        builder.reject(format!("{subject} has {character}; remove it"));
+    } else if let Some((protection, switch)) = intended {
+        let fix = format!("use the top-level key {switch}, or remove it");
+        protection.require(builder, &format!("{subject} is ignored"), &fix);
+    }
 }
 
 impl<'a> Entries<'a> {
@@ -122,8 +155,9 @@ impl<'a> Entries<'a> {
             }
         };
         let block = fold_case(block_path);
-        for (key, node) in mapping.iter().filter(|(_, node)| !matches!(node.value, Value::Scalar(_, Scalar::Null))) {
-            let key = excerpt(key);
+        for (raw_key, node) in mapping.iter().filter(|(_, node)| !matches!(node.value, Value::Scalar(_, Scalar::Null)))
+        {
+            let key = excerpt(raw_key);
             let path = if block.is_empty() { key.clone() } else { format!("{block_path}.{key}") };
             let key = fold_case(&key);
             if let Some(flag) = standard_flag(&block, &key) {
@@ -136,6 +170,7 @@ impl<'a> Entries<'a> {
                 self.legacy.insert(flag.name, Entry { flag, path, node });
             } else {
                 builder.warn(format!("unrecognized key {path} in the configuration file"));
+                self.unknown.push((&**raw_key, &**node));
             }
         }
         Ok(())

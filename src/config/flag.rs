@@ -10,6 +10,7 @@ use super::go_parse::{
     parse_uint_up_to, without_leading_zeros,
 };
 use super::list::{parse_urls, split_list};
+use super::text::stray_character;
 use super::url::Url;
 
 /// A server flag. One definition drives the command line, the environment, the configuration file
@@ -120,6 +121,13 @@ impl Flag {
     /// Parses `text` and stores the value in the builder. The error does not include the flag's
     /// name.
     pub fn set(&self, builder: &mut ConfigBuilder, text: &str) -> Result<(), String> {
+        self.store(builder, text).map_err(|error| match stray_character(text) {
+            Some(character) => format!("{error}; the value has {character}"),
+            None => error,
+        })
+    }
+
+    fn store(&self, builder: &mut ConfigBuilder, text: &str) -> Result<(), String> {
         // Only etcd's flags have octal numbers.
         let text = if self.is_extension && self.is_integer() { without_leading_zeros(text) } else { text };
         match &self.kind {

@@ -9,6 +9,8 @@ mod autopilot;
 mod builder;
 mod cluster;
 #[doc(hidden)]
+pub mod effective;
+#[doc(hidden)]
 pub mod endpoint;
 mod file;
 pub(crate) mod flag;
@@ -24,8 +26,11 @@ pub mod ids;
 mod list;
 mod log;
 #[doc(hidden)]
+pub mod mistakes;
+#[doc(hidden)]
 pub mod suggest;
-pub(crate) mod text;
+#[doc(hidden)]
+pub mod text;
 pub mod tls;
 pub mod url;
 mod yaml;

@@ -25,7 +25,7 @@ const CONFIG_FILE_SECTION: &str = "
 `--config-file FILE` reads all settings from a YAML or JSON file. Other flags and the environment are
 then ignored. Keys are flag names, and durations are integer nanoseconds. As in etcd, TLS settings go
 in the blocks `client-transport-security` and `peer-transport-security`. See
-[Input formats](input.md) for the syntax. The `backup-*` durations also take strings such as `7d`.
+[Input formats](input.md) for the syntax. kelson's own durations also take strings such as `7d`.
 ";
 
 /// Asserts that a page in `docs/src/reference` equals `text`. Writes the page first if

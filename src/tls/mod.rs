@@ -148,6 +148,9 @@ fn describe(error: &io::Error) -> String {
     match tls_error {
         rustls::Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_name(*alert)),
         rustls::Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
+        rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
+            "tls: first record does not look like a TLS handshake; use http:// for a port without TLS".to_owned()
+        }
         other => other.to_string(),
     }
 }

@@ -6,6 +6,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
+use crate::config::text::{decode, is_quote, normalize_lines};
+
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
@@ -19,9 +21,14 @@ pub struct Block {
     pub der: Vec<u8>,
 }
 
+/// Decodes a file as any editor saves it. Go would silently skip the block after a byte order mark.
+pub fn to_text(file: &[u8]) -> String {
+    normalize_lines(&decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned()))
+}
+
 /// Returns the well-formed blocks of a file, in order.
 pub fn blocks(file: &[u8]) -> Vec<Block> {
-    let text = String::from_utf8_lossy(file);
+    let text = to_text(file);
     let (mut blocks, mut open, mut body) = (Vec::new(), None, String::new());
     let mut in_headers = false;
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
@@ -36,7 +43,7 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
             }
         } else if open.is_some() && !(in_headers && line.contains(':')) {
             in_headers = false;
-            body.extend(line.split([' ', '\t', '\r']));
+            body.extend(line.split([' ', '\t']));
         }
     }
     blocks
@@ -44,11 +51,11 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
 
 /// Describes a file that lacks the expected block. The result contains no key material.
 pub fn describe(file: &[u8]) -> String {
-    let text = String::from_utf8_lossy(file);
+    let text = to_text(file);
     let blocks = blocks(file);
     match blocks.first() {
         _ if text.trim().is_empty() => "the file is empty".into(),
-        _ if text.starts_with('\u{feff}') => "the file starts with a byte order mark".into(),
+        _ if text.starts_with(is_quote) => "the file starts with a quote".into(),
         _ if text.matches("-----BEGIN").count() > blocks.len() => {
             "a PEM block is truncated, indented or malformed".into()
         }

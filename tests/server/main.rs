@@ -73,6 +73,7 @@ mod runbooks;
 #[cfg(target_os = "linux")]
 mod seccomp;
 mod self_heal;
+mod settings;
 mod snapshot;
 mod state;
 mod tls;

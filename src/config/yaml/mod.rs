@@ -19,6 +19,10 @@ const DEPTH_MAX: usize = 128;
 const ALIASED_NODES_MAX: usize = 1 << 20;
 const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
+/// Characters that pasted or concatenated text brings along, with their names.
+const INVISIBLE: [(char, &str); 2] =
+    [('\u{a0}', "a no-break space (U+00A0)"), ('\u{feff}', "a byte order mark (U+FEFF)")];
+
 /// A value and its position in the file.
 pub struct Node<'a> {
     pub value: Value<'a>,
@@ -54,37 +58,19 @@ pub enum Scalar {
     Merge,
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, and removes the mark.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let invalid = |before: &str| {
-        let line = before.matches('\n').count() + 1;
-        format!("line {line}: invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")
-    };
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            let text = str::from_utf8(bytes);
-            let text = text.map_err(|error| invalid(&String::from_utf8_lossy(&bytes[..error.valid_up_to()])))?;
-            return Ok(text.trim_start_matches('\u{feff}').to_owned());
-        }
-    };
-    let (pairs, rest) = bytes[2..].as_chunks();
-    let mut text = String::new();
-    for decoded in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        text.push(decoded.map_err(|_| invalid(&text))?);
-    }
-    if rest.is_empty() { Ok(text) } else { Err(invalid(&text)) }
-}
-
 /// Parses the first document; `None` if there is none. An error quotes the offending line.
 pub fn parse(source: &str) -> Result<Option<Rc<Node<'_>>>, String> {
     let root = events::first_document(source, DEPTH_MAX).and_then(|events| {
         Composer { source, events: events.into_iter(), anchors: HashMap::new(), aliased_nodes: 0, end: 0 }.node()
     });
-    root.map_err(|Error { line, problem }| match source.lines().nth(line - 1) {
-        Some(text) => format!("line {line}: invalid YAML in {}: {problem}", quote(text)),
-        None => format!("line {line}: invalid YAML: {problem}"),
+    root.map_err(|Error { line, problem }| {
+        // The parser often notices an invisible character only on a later line.
+        let invisible = source.lines().take(line).zip(1..).find_map(|(text, number)| {
+            let (_, name) = INVISIBLE.iter().find(|(character, _)| text.contains(*character))?;
+            Some(format!("; line {number} has {name}"))
+        });
+        let place = source.lines().nth(line - 1).map(|text| format!(" in {}", quote(text))).unwrap_or_default();
+        format!("line {line}: invalid YAML{place}: {problem}{}", invisible.unwrap_or_default())
     })
 }
 

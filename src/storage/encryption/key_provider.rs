@@ -12,8 +12,8 @@
 //! ```
 
 use std::fmt::Write;
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,7 +23,7 @@ use ring::digest::{SHA256, digest};
 use super::data_key::KEY_BYTES;
 use super::error::Error;
 use super::kms::Kms;
-use crate::config::Encryption;
+use crate::config::{Encryption, text};
 use crate::proto::keys::{Keeper as Kind, WrappedKey};
 
 const NONE: &str = "none";
@@ -81,6 +81,15 @@ impl KeyProviders {
             Some(KeyProvider::Key { id, .. }) => Some((Kind::File, id.clone())),
             Some(KeyProvider::Kms(kms)) => Some((Kind::Kms, kms.key_id()?)),
         })
+    }
+
+    /// Names the primary provider without calling it. Returns `None` if new data is unencrypted.
+    pub fn describe_primary(&self) -> Option<String> {
+        match self.0.first()? {
+            KeyProvider::Plaintext => None,
+            KeyProvider::Key { id, .. } => Some(format!("key {id}")),
+            KeyProvider::Kms(kms) => Some(format!("the KMS at {}", kms.address())),
+        }
     }
 
     /// Wraps a data key with the primary provider. Returns `None` if new data is unencrypted.
@@ -175,10 +184,11 @@ fn parse_kms(address: &str) -> Option<KeyProvider> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<KeyProvider>, Error> {
-    let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })?;
-    let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
+    let content = fs::read(path).and_then(|bytes| text::decode(&bytes).map_err(io::Error::other));
+    let content = text::normalize_lines(&content.map_err(|source| Error::File { path: path.to_owned(), source })?);
+    let lines = content.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
     let providers = lines.map(|(line, number)| {
-        let provider = match line {
+        let provider = match line.trim_matches(text::is_quote) {
             NONE => Some(KeyProvider::Plaintext),
             line if line.starts_with(UNIX) => parse_kms(line),
             line => parse_key(line),

@@ -74,7 +74,7 @@ fn errors_name_the_file_its_contents_and_the_expected_form() {
         ("peer.key", block("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\n\nAAAA"), "is encrypted; expected"),
         ("peer.key", block("PRIVATE KEY", "AAAA"), "has a malformed or unsupported private key; expected"),
         ("peer.crt", fixture("p521.crt")[..99].into(), "has no certificate (a PEM block is truncated"),
-        ("ca.crt", format!("\u{feff}{}", fixture("p521.crt")), "has no certificate (the file starts with a byte order"),
+        ("ca.crt", format!("'{}'", fixture("p521.crt")), "has no certificate (the file starts with a quote"),
         ("ca.crt", fixture("p521.crt") + &block("CERTIFICATE", "AAAA"), "has an invalid certificate in PEM block 2"),
     ] {
         let files = Files::new();

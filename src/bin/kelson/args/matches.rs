@@ -11,6 +11,8 @@ use std::vec;
 use bytes::Bytes;
 use kelson::config::endpoint;
 use kelson::config::go_parse::{parse_bool, parse_duration_with_days};
+use kelson::config::mistakes::characters;
+use kelson::config::text::stray_character;
 
 use super::quote::quote;
 use super::{Command, ExitError, Flag, Kind, native, number, resolve};
@@ -58,6 +60,11 @@ impl Matches {
     pub fn from_values(values: impl IntoIterator<Item = (&'static str, String)>) -> Self {
         let values = values.into_iter().map(|(name, value)| (name, vec![value])).collect();
         Self { args: Vec::new(), args_before_dashes: None, path: Vec::new(), values }
+    }
+
+    /// Sets a text flag from another source than the command line.
+    pub(super) fn insert(&mut self, name: &'static str, value: String) {
+        self.values.insert(name, vec![value]);
     }
 
     fn is_native(&self) -> bool {
@@ -153,7 +160,11 @@ impl Matches {
     pub fn single_arg(&self, name: &str) -> Result<&str, String> {
         self.reject_args_after(1)?;
         let arg = self.args.first().ok_or_else(|| format!("missing required argument {name}"))?;
-        str::from_utf8(arg).map_err(|_| format!("argument {name} is not valid UTF-8"))
+        let arg = str::from_utf8(arg).map_err(|_| format!("argument {name} is not valid UTF-8"))?;
+        if name.contains("FILE") || name.contains("DIR") {
+            characters::check_path(name, arg)?;
+        }
+        Ok(arg)
     }
 
     /// Fails if there are more than `count` positional arguments.
@@ -255,6 +266,7 @@ impl Matches {
             let Some(name) = name.to_str().filter(|name| name.starts_with(prefix)) else { continue };
             let has_name = |flag: &&&Flag| name[prefix.len()..] == env_var_suffix(flag.name);
             let value = value.to_string_lossy().into_owned();
+            warn_about_stray_character(name, &value);
             match globals.iter().find(has_name) {
                 None => unknown.push(name.to_owned()),
                 Some(flag) if self.is_given(flag.name) => return Err(name.to_owned()),
@@ -287,9 +299,22 @@ impl Matches {
                 return Err(format!("conflicting environment variable {name}: unset it or omit --{}", flag.name));
             }
             let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
+            warn_about_stray_character(&name, &value);
             matches.values.insert(flag.name, vec![value]);
         }
         Ok(matches)
+    }
+}
+
+/// Names the likely cause of the connection or login error that follows.
+fn warn_about_stray_character(variable: &str, value: &str) {
+    // A quote or a space may be part of a password.
+    let is_secret = variable.ends_with("_USER") || variable.ends_with("_PASSWORD");
+    if let Some(character) = stray_character(value)
+        && (!is_secret || value.contains('\r'))
+        && super::are_hints_allowed()
+    {
+        super::print_stderr(&format!("Warning: the value of {variable} has {character}"));
     }
 }
 

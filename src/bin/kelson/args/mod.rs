@@ -193,7 +193,7 @@ async fn dispatch(root: &'static Command, args: Vec<OsString>) -> Result<(), Exi
 /// Returns true if errors may include hints that etcd's tools do not print. When the binary is
 /// invoked as one of those tools, hints go only to a terminal, because scripts may compare the
 /// exact output.
-fn are_hints_allowed() -> bool {
+pub fn are_hints_allowed() -> bool {
     io::stderr().is_terminal() || !["etcdctl", "etcdutl"].into_iter().any(is_invoked_as)
 }
 

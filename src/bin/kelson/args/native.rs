@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use kelson::config::mistakes::{characters, variables};
 use kelson::config::suggest::did_you_mean;
 
 use super::help::full_name;
@@ -14,6 +15,9 @@ use crate::console::{print, print_error};
 pub const ROOT: Command = Command { name: "kelson", usage_exit_code: exit::USAGE, ..Command::EMPTY };
 
 const HELP_COLUMNS: usize = 100;
+const KEY_FLAGS: [&str; 2] = ["encryption-key-file", "encryption-kms"];
+/// The flags that name a location, besides [`KEY_FLAGS`].
+const PATH_FLAGS: [&str; 5] = ["data-dir", "wal-dir", "from", "from-wal-dir", "bundle"];
 
 /// The failure of a blocking command.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +62,11 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
         Ok(matches) => matches,
         Err(reason) => return usage_error(path, &reason),
     };
+    let matches = match with_key_variables(command, matches).and_then(|matches| check_paths(&matches).map(|()| matches))
+    {
+        Ok(matches) => matches,
+        Err(reason) => return usage_error(path, &reason),
+    };
     if let Some(run) = command.run {
         return super::report(super::block_on(run(matches)), "error");
     }
@@ -70,6 +79,27 @@ pub fn run(path: &[&'static Command], args: Vec<OsString>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Takes the keys from the server's variables if no key flag is given. A restore in a member's
+/// environment would otherwise write unencrypted data.
+fn with_key_variables(command: &Command, mut matches: Matches) -> Result<Matches, String> {
+    let accepts = |name: &str| command.flags.iter().any(|flag| flag.name == name);
+    // Such a command neither reads nor writes an encrypted file.
+    let is_plain_download = matches.try_is_on("in-clear") == Ok(true) && !accepts("from");
+    if KEY_FLAGS.iter().all(|name| accepts(name) && !matches.is_given(name)) && !is_plain_download {
+        for (name, value) in variables::encryption_flags(std::env::vars_os())? {
+            matches.insert(name, value);
+        }
+    }
+    Ok(matches)
+}
+
+fn check_paths(matches: &Matches) -> Result<(), String> {
+    for name in PATH_FLAGS.iter().chain(&KEY_FLAGS) {
+        characters::check_path(&format!("--{name}"), matches.value(name).unwrap_or_default())?;
+    }
+    Ok(())
 }
 
 fn run_group(path: &[&'static Command], mut args: Vec<OsString>) -> ExitCode {

@@ -1,0 +1,102 @@
+//! Rejects configurations that ask for encryption, backups, auditing or self-healing and would run
+//! without it. Nothing else would reveal such a mistake before the protection is needed.
+
+use strsim::osa_distance;
+
+use crate::config::builder::ConfigBuilder;
+use crate::config::{AuditLog, Backup};
+
+/// A feature that is off by default.
+pub(in crate::config) struct Protection {
+    /// The feature's name in messages.
+    title: &'static str,
+    /// The flags that turn it on. One is enough.
+    pub switches: &'static [&'static str],
+    /// The start of other names that an operator may guess, in the form of [`letters`].
+    stem: &'static str,
+}
+
+pub(super) const ENCRYPTION: Protection =
+    Protection { title: "encryption", switches: &["encryption-key-file", "encryption-kms"], stem: "encrypt" };
+const BACKUPS: Protection = Protection { title: "backups", switches: &["backup-dir", "backup-url"], stem: "backup" };
+const AUDIT: Protection = Protection { title: "the audit log", switches: &["audit-log"], stem: "audit" };
+
+static PROTECTIONS: [Protection; 6] = [
+    ENCRYPTION,
+    BACKUPS,
+    AUDIT,
+    Protection { title: "self-healing", switches: &["self-heal"], stem: "selfheal" },
+    Protection { title: "resyncing", switches: &["resync-from-peers"], stem: "resync" },
+    Protection { title: "the spare role", switches: &["spare"], stem: "spare" },
+];
+
+/// A name may differ from a switch by one edit for this many letters.
+const LETTERS_PER_TYPO: usize = 4;
+
+/// Reduces a name to its lowercase letters and digits.
+pub(super) fn letters(name: &str) -> String {
+    name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
+}
+
+/// Returns false for a value that would leave a protection off under the right name too.
+pub(in crate::config) fn is_enabling(value: &str) -> bool {
+    !["", "0", "false", "no", "off"].contains(&value.trim().to_ascii_lowercase().as_str())
+}
+
+/// Returns the protection and the switch that `name` probably means. If `is_shared`, other programs
+/// use such names too, as in `ETCD_BACKUP_SCHEDULE`, so only a close match counts.
+pub(in crate::config) fn intended(name: &str, is_shared: bool) -> Option<(&'static Protection, &'static str)> {
+    let name = letters(name);
+    let prefixes = ["etcd", "kelson", "experimental", "enable"];
+    let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
+    PROTECTIONS.iter().find_map(|protection| {
+        let distances = protection.switches.iter().map(|switch| (osa_distance(name, &letters(switch)), *switch));
+        let (edits, switch) = distances.min()?;
+        let expected = letters(switch);
+        let edits_max = expected.len() / LETTERS_PER_TYPO - usize::from(is_shared);
+        let is_match =
+            edits <= edits_max || name.starts_with(if is_shared { expected.as_str() } else { protection.stem });
+        let completed = protection.switches.iter().copied().find(|switch| letters(switch).starts_with(name));
+        is_match.then_some((protection, completed.unwrap_or(switch)))
+    })
+}
+
+impl Protection {
+    fn is_set(&self, builder: &ConfigBuilder) -> bool {
+        self.switches.iter().any(|switch| builder.settings().get(switch).is_some_and(|value| !value.is_empty()))
+    }
+
+    /// Rejects the configuration for `mistake`, unless a valid setting decides on this protection.
+    /// All settings must have been applied.
+    pub fn require(&self, builder: &mut ConfigBuilder, mistake: &str, fix: &str) {
+        if !self.is_set(builder) {
+            builder.reject(format!("{mistake}, so {} would be off: {fix}", self.title));
+        }
+    }
+}
+
+/// Checks the command line, in `ignored`, which a configuration file has replaced.
+pub(in crate::config) fn check_ignored_flags(builder: &mut ConfigBuilder, ignored: &ConfigBuilder) {
+    for (name, _) in ignored.settings().iter().filter(|(_, value)| is_enabling(value)) {
+        if let Some(protection) = PROTECTIONS.iter().find(|protection| protection.switches.contains(name)) {
+            let mistake = format!("--{name} is ignored with a configuration file");
+            protection.require(builder, &mistake, &format!("set {name} in the file"));
+        }
+    }
+}
+
+/// Checks for settings that tune a protection that is off. Defaults pass, because templates list
+/// them.
+pub(in crate::config) fn check_dependents(builder: &mut ConfigBuilder) {
+    let is_backup_tuned = builder.config.backup != Backup::default();
+    let is_audit_tuned = builder.config.audit_log != AuditLog::default();
+    for (protection, is_tuned) in [(BACKUPS, is_backup_tuned), (AUDIT, is_audit_tuned)] {
+        let is_dependent = |name: &&str| name.starts_with(protection.stem) && !protection.switches.contains(name);
+        let dependents: Vec<_> = builder.settings().keys().copied().filter(is_dependent).collect();
+        if is_tuned {
+            let (dependents, switches) = (dependents.join(" and --"), protection.switches.join(" or --"));
+            let mistake = format!("--{switches} is not set");
+            protection.require(builder, &mistake, &format!("set it, or remove --{dependents}"));
+        }
+    }
+}
