@@ -11,8 +11,8 @@
 //! A crash during rotation therefore needs no special recovery, and the next start resumes the
 //! work. Old keys are durably deleted once no file needs them.
 //!
-//! Quarantines are never rewritten or deleted, so they count as stale until an operator removes
-//! them.
+//! Leftovers, such as quarantines and etcd's files, are never rewritten or deleted, so they count
+//! as stale until an operator removes them.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,9 +21,8 @@ use std::time::Duration;
 
 use crate::base::task::Task;
 use crate::persist::{Storage, snapshot};
+use crate::storage::disk_usage;
 use crate::storage::encryption::{self, Cipher};
-use crate::storage::fs::RealDisk;
-use crate::storage::{data_dir, disk_usage};
 
 /// Interval for polling the key provider. Matches how often the Kubernetes API server polls an
 /// unhealthy KMS.
@@ -38,12 +37,14 @@ pub(super) struct KeyRotation {
     poll_task: Option<Task<Result<bool, encryption::Error>>>,
     /// The stale data at the last check. `None` before the first check.
     stale: Option<StaleData>,
-    /// The quarantine directories at the last check.
-    quarantines: Vec<PathBuf>,
+    /// The leftovers at the last check.
+    leftovers: Vec<PathBuf>,
     /// True if a rotation has started and its completion has not been logged yet.
     in_progress: bool,
     /// The error of the last key provider poll, if it failed.
     last_error: Option<String>,
+    /// The labels of `kelson_encryption_info`.
+    published_key: Option<(&'static str, String)>,
 }
 
 /// The amount of data that does not use the current key.
@@ -63,24 +64,39 @@ impl StaleData {
     }
 }
 
-/// Returns the member's quarantine directories and their total size. Blocks.
-fn find_quarantines(storage: &Storage) -> io::Result<(Vec<PathBuf>, u64)> {
-    let [state_dir, wal_dir] = storage.disk_space.dirs() else { return Ok((Vec::new(), 0)) };
-    let dirs = data_dir::list_quarantines(&RealDisk, state_dir, wal_dir).map_err(io::Error::other)?;
-    let bytes = disk_usage::total_bytes(&dirs)?;
-    Ok((dirs, bytes))
+/// Returns the leftovers of an encrypted member and their total size. Blocks.
+fn find_leftovers(storage: &Storage) -> io::Result<(Vec<PathBuf>, u64)> {
+    let paths = storage.leftovers()?;
+    let bytes = disk_usage::total_bytes(&paths)?;
+    Ok((paths, bytes))
 }
 
 impl KeyRotation {
     pub(super) fn new(storage: Arc<Storage>) -> Self {
-        Self {
+        let mut rotation = Self {
             storage,
             next_poll: Duration::ZERO,
             poll_task: None,
             stale: None,
-            quarantines: Vec::new(),
+            leftovers: Vec::new(),
             in_progress: false,
             last_error: None,
+            published_key: None,
+        };
+        if rotation.storage.wal.cipher().is_none() {
+            rotation.publish_key(encryption::active_key(None));
+        }
+        rotation
+    }
+
+    /// Publishes a key. Its stale data must be measured first, so that a scrape never sees a new key
+    /// with nothing left to rewrite.
+    fn publish_key(&mut self, key: (&'static str, String)) {
+        if self.published_key.as_ref() != Some(&key) {
+            let info = &self.storage.state.metrics.disk.encryption_info;
+            info.reset();
+            info.with_label_values(&[key.0, key.1.as_str()]).set(1);
+            self.published_key = Some(key);
         }
     }
 
@@ -110,10 +126,11 @@ impl KeyRotation {
     pub(super) async fn advance(&mut self) -> bool {
         let Some(cipher) = self.storage.wal.cipher().cloned() else { return false };
         self.poll_key_provider(&cipher, self.storage.state.clock.now()).await;
+        let (provider, key_id) = encryption::active_key(Some(&cipher));
         let (storage, key) = (self.storage.clone(), cipher.current_id());
-        let inspect = move || Ok((storage.snapshots.stale_files(key)?, find_quarantines(&storage)?));
+        let inspect = move || Ok((storage.snapshots.stale_files(key)?, find_leftovers(&storage)?));
         let result = crate::base::blocking::spawn(inspect).await.map_err(io::Error::other);
-        let (snapshot, (quarantines, quarantined_bytes)) = match result.and_then(|result| result) {
+        let (snapshot, (leftovers, leftover_bytes)) = match result.and_then(|result| result) {
             Ok(found) => found,
             Err(error) => {
                 tracing::debug!(%error, "encryption: cannot check the keys of the snapshots");
@@ -127,17 +144,28 @@ impl KeyRotation {
             .metrics
             .disk
             .outdated_bytes
-            .set(i64::try_from(stale.bytes() + quarantined_bytes).unwrap_or(i64::MAX));
-        if self.stale == Some(stale) && self.quarantines == quarantines {
+            .set(i64::try_from(stale.bytes() + leftover_bytes).unwrap_or(i64::MAX));
+        self.storage.state.metrics.disk.leftover_files.set(leftovers.len() as i64);
+        self.publish_key((provider, key_id.clone()));
+        if !leftovers.is_empty() && (self.leftovers != leftovers || is_done && self.stale != Some(stale)) {
+            tracing::warn!(
+                count = leftovers.len(),
+                bytes = leftover_bytes,
+                paths = ?leftovers,
+                "encryption: unencrypted files or files with an old key may remain; move or delete these paths"
+            );
+        }
+        if self.stale == Some(stale) && self.leftovers == leftovers {
             return wants_snapshot;
         }
-        (self.stale, self.quarantines) = (Some(stale), quarantines);
+        (self.stale, self.leftovers) = (Some(stale), leftovers);
         // A resync rewrites every file before the first poll, and leaves only the old key to drop.
         self.in_progress |= stale.bytes() > 0 || cipher.has_other_keys(key);
         let name = if key == 0 { "none".to_owned() } else { format!("{key:016x}") };
         if stale.bytes() > 0 {
             tracing::info!(
                 key = name,
+                key_id,
                 wal_bytes,
                 snapshot_bytes,
                 checkpoint_bytes,
@@ -150,16 +178,11 @@ impl KeyRotation {
         if let Ok(Err(error)) = crate::base::blocking::spawn(move || cipher.retain_only(key)).await {
             tracing::warn!(%error, "encryption: cannot delete the old keys; will retry");
             self.stale = None;
-        } else if !self.quarantines.is_empty() {
+        } else if !self.leftovers.is_empty() {
             self.in_progress = true;
-            tracing::warn!(
-                key = name,
-                dirs = ?self.quarantines,
-                "encryption: quarantined files may be unencrypted or have an old key; delete these directories"
-            );
         } else if std::mem::take(&mut self.in_progress) {
             // Operators may revoke the old keys as soon as they see this line.
-            tracing::info!(key = name, "encryption: everything on the disk has the current key");
+            tracing::info!(key = name, key_id, "encryption: everything on the disk has the current key");
         }
         wants_snapshot
     }

@@ -175,6 +175,8 @@ pub struct Disk {
     pub scrub_corruptions: IntCounter,
     pub checkpoint_failures: IntGauge,
     pub hung: IntGauge,
+    pub encryption_info: IntGaugeVec,
+    pub leftover_files: IntGauge,
     pub outdated_bytes: IntGauge,
     pub wal_bytes: IntGauge,
     pub snapshot_bytes: IntGauge,
@@ -559,6 +561,15 @@ impl Disk {
             state_bytes: registrar
                 .gauge("kelson_disk_state_bytes", "Disk space used by the checkpoint and the blob files."),
             checkpoint_bytes: registrar.gauge("kelson_disk_checkpoint_bytes", "Disk space used by the checkpoint."),
+            encryption_info: registrar.gauge_vec(
+                "kelson_encryption_info",
+                "1 for the key that encrypts new data. The provider is file, kms, or none without encryption.",
+                &["provider", "key_id"],
+            ),
+            leftover_files: registrar.gauge(
+                "kelson_encryption_leftovers",
+                "Quarantines, etcd's files and other copies that are never encrypted with the current key.",
+            ),
             outdated_bytes: registrar.gauge(
                 "kelson_encryption_outdated_bytes",
                 "Bytes on disk that are unencrypted or encrypted with an old key, and have yet to be rewritten.",

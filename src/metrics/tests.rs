@@ -221,6 +221,7 @@ fn metrics_reference_is_up_to_date() {
     }
     metrics.health.check.with_label_values(&["livez", "x"]).set(1.0);
     metrics.health.checks.with_label_values(&["livez", "x", "success"]).inc();
+    metrics.disk.encryption_info.with_label_values(&["x"; 2]).set(1);
     metrics.certificate_expiry.with_label_values(&["x"; 3]).set(1);
     metrics.peers.peer(1, 2);
     metrics.prefixes.set([("/a", [1; 4])]);

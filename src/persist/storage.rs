@@ -53,6 +53,17 @@ impl Storage {
         self.wal.cipher().and_then(Cipher::current).is_some()
     }
 
+    /// Returns the copies of the data that encryption does not cover, if it is on. Blocks.
+    ///
+    /// # Errors
+    /// Fails if a directory cannot be listed.
+    pub fn leftovers(&self) -> std::io::Result<Vec<std::path::PathBuf>> {
+        match self.disk_space.dirs() {
+            [state_dir, wal_dir] if self.is_encrypted() => crate::storage::data_dir::list_leftovers(state_dir, wal_dir),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     /// Returns the last index of the newest finished snapshot, or 0 if there is none.
     pub fn snapshot_index(&self) -> u64 {
         self.snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id).map_or(0, |id| id.index)

@@ -49,6 +49,7 @@ use crate::storage::backend::{self, Backend, open};
 use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk_space::DiskSpace;
+use crate::storage::encryption;
 use crate::storage::fs::{Disk, RealDisk, SimDisk, is_transient};
 use crate::storage::wal::{self, Wal, WalOptions, WalState};
 
@@ -162,9 +163,7 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?;
     let mut data_dir = data_dir.unlock(&config.encryption)?;
     etcd_lineage::check(&data_dir)?;
-    if data_dir.cipher().is_some_and(|cipher| cipher.current().is_some()) {
-        warn_about_plaintext_etcd_files(dir);
-    }
+    log_encryption(&data_dir);
     let unthrottled = backend_options(&data_dir);
     let throttled = open::Options { bytes_per_second: Some(VERIFY_BYTES_PER_SECOND), ..unthrottled.clone() };
     let reopen = Box::new(move |may_recreate| open::reopen(&throttled, may_recreate));
@@ -191,14 +190,11 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     Ok(MemberStorage { data_dir: Some(data_dir), disk_space, ..opened })
 }
 
-/// Warns if an import left etcd's unencrypted files in `dir`. kelson never modifies them.
-fn warn_about_plaintext_etcd_files(dir: &Path) {
-    let snap_dir = dir.join("member/snap");
-    if snap_dir.read_dir().is_ok_and(|mut files| files.next().is_some()) {
-        tracing::warn!(
-            file = %snap_dir.display(),
-            "etcd's unencrypted files are still present; remove the files in member/snap and the .wal files"
-        );
+/// Logs the key for new data. Key rotation reports on the existing files.
+fn log_encryption(data_dir: &DataDir) {
+    match encryption::active_key(data_dir.cipher()) {
+        ("none", _) => tracing::info!("encryption at rest is off"),
+        (provider, key_id) => tracing::info!(provider, key_id, "encryption at rest is on"),
     }
 }
 

@@ -40,6 +40,7 @@ mod etcd_files;
 mod filling;
 mod identity;
 mod keys;
+mod leftovers;
 mod lifecycle;
 mod locks;
 mod pairing;
@@ -65,8 +66,8 @@ use crate::storage::encryption::Cipher;
 pub use self::error::Error;
 pub use self::etcd_files::{EtcdFiles, frozen_database_note};
 pub use self::filling::{TEMP_DIR_PREFIX, abort_restore, begin_restore, is_vacant, is_vacant_for_wal};
+pub use self::leftovers::list_leftovers;
 pub use self::lifecycle::{Lifecycle, Stage};
-pub use self::quarantine::list_quarantines;
 pub use self::survey::{Contents, classify, is_restoring};
 pub use self::volumes::Volumes;
 

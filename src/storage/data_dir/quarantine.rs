@@ -2,28 +2,16 @@
 //! subdirectories, and data from the other members replaces them.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::error::io_error;
-use super::{DataDir, Error, LOCK, LOST_AND_FOUND, RESYNCING, ensure_dir, kind, list, pairing, remove_all};
+use super::{DataDir, Error, LOCK, LOST_AND_FOUND, RESYNCING, ensure_dir, kind, pairing, remove_all};
 use crate::storage::fs::{self, Disk};
 
 /// Prefix of the quarantine directories.
 pub(super) const QUARANTINE_PREFIX: &str = "damaged-";
 /// Maximum number of quarantine directories.
 pub(super) const QUARANTINES_MAX: u32 = 16;
-
-/// Returns the quarantines of `--resync-from-peers` and `--self-heal` around a member's state
-/// directory and WAL directory.
-pub fn list_quarantines(disk: &dyn Disk, state_dir: &Path, wal_dir: &Path) -> Result<Vec<PathBuf>, Error> {
-    let mut found = Vec::new();
-    for dir in [fs::parent_of(state_dir), state_dir, wal_dir] {
-        found.extend(
-            list(disk, dir)?.iter().filter(|name| name.starts_with(QUARANTINE_PREFIX)).map(|name| dir.join(name)),
-        );
-    }
-    Ok(found)
-}
 
 impl DataDir {
     /// Quarantines the WAL and state, which must be closed, and returns the name of the quarantine

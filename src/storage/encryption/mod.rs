@@ -22,7 +22,7 @@ use prost::Message;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::config::Encryption;
-use crate::proto::keys::{WrappedKey, WrappedKeys};
+use crate::proto::keys::{Keeper, WrappedKey, WrappedKeys};
 use data_key::KEY_BYTES;
 use key_provider::KeyProviders;
 
@@ -202,6 +202,14 @@ impl Cipher {
         (keys.all, keys.current) = (all, Some(key));
         Ok(())
     }
+}
+
+/// Returns the provider (`file`, `kms` or `none`) and the printable ID of the operator's key that
+/// protects new data.
+pub fn active_key(cipher: Option<&Cipher>) -> (&'static str, String) {
+    let Some(key) = cipher.and_then(Cipher::current) else { return ("none", String::new()) };
+    let provider = if key.wrapped().keeper() == Keeper::File { "file" } else { "kms" };
+    (provider, crate::base::escape::name(&key.wrapped().wrapped_by))
 }
 
 fn id_of(key: Option<&DataKey>) -> u64 {
