@@ -3,20 +3,23 @@
 //! permit.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
 use tonic::body::Body;
 
 use super::middleware::slow_log::SlowLog;
 use super::router::ResponseFuture;
 use crate::api::grpc::authn::{Authenticator, Credentials};
+use crate::api::grpc::peer::HealthSource;
 use crate::api::middleware::conn_stats::ConnStats;
 use crate::api::router::format_remote_addr;
-use crate::api::{gateway, http};
+use crate::api::{gateway, http, member_health};
 use crate::base::blocking::Pool;
 use crate::base::escape;
 use crate::config::Config;
@@ -30,7 +33,13 @@ const REPORT_PATH: &str = "/debug/report";
 const PREFIXES_PATH: &str = "/debug/prefixes";
 /// The busiest clients and slowest calls. Requires `--enable-ui`.
 const LOAD_PATH: &str = "/debug/load";
+/// The health of the member `?id=HEX`. Requires `--enable-ui`.
+const MEMBER_PATH: &str = "/debug/member";
 
+/// Maximum health checks in flight.
+const HEALTH_CHECKS_MAX: usize = 64;
+/// Time for listing files. The report must also work while the disk hangs.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum requests queued for a scan of the keys or connections.
 const QUEUED_SCANS_MAX: usize = 8;
 
@@ -45,6 +54,8 @@ pub struct AdminEndpoints {
     /// Records the slowest calls.
     pub slow_log: Arc<SlowLog>,
     scan_pool: Pool,
+    local_health: HealthSource,
+    health_slots: Semaphore,
 }
 
 /// The status and body of an error response.
@@ -59,6 +70,7 @@ const WEAK_LISTENER: HttpError = HttpError(
     "this endpoint shows key names: give --listen-client-http-urls the scheme and host of --listen-client-urls\n",
 );
 const LOGIN_REQUIRED: HttpError = HttpError(StatusCode::FORBIDDEN, "this endpoint requires a user's token\n");
+const NO_MEMBER: HttpError = HttpError(StatusCode::NOT_FOUND, "expected ?id= with a member's ID in hexadecimal\n");
 const BUSY: HttpError =
     HttpError(StatusCode::SERVICE_UNAVAILABLE, "too many concurrent requests for this endpoint: try again\n");
 
@@ -69,15 +81,24 @@ impl AdminEndpoints {
         config: Arc<Config>,
         conn_stats: Option<Arc<ConnStats>>,
         slow_log: Arc<SlowLog>,
+        local_health: HealthSource,
     ) -> Self {
-        Self { authn, config, conn_stats, slow_log, scan_pool: Pool::new(1, QUEUED_SCANS_MAX) }
+        Self {
+            authn,
+            config,
+            conn_stats,
+            slow_log,
+            scan_pool: Pool::new(1, QUEUED_SCANS_MAX),
+            local_health,
+            health_slots: Semaphore::new(HEALTH_CHECKS_MAX),
+        }
     }
 
     /// Returns true if `request` is for one of these endpoints.
     pub fn matches(&self, request: &Request<Incoming>) -> bool {
         let path = request.uri().path();
         let is_known_path = [REPORT_PATH, PREFIXES_PATH, http::autopilot::PATH].contains(&path)
-            || path == LOAD_PATH && self.conn_stats.is_some();
+            || [LOAD_PATH, MEMBER_PATH].contains(&path) && self.conn_stats.is_some();
         is_known_path && request.method() == Method::GET
     }
 
@@ -94,6 +115,7 @@ impl AdminEndpoints {
                 _ if parts.extensions.get::<http::key_names::Visible>().is_none() => Err(WEAK_LISTENER),
                 REPORT_PATH => this.report(&credentials).await,
                 http::autopilot::PATH => this.autopilot(&credentials).await,
+                MEMBER_PATH => this.member(&credentials, parts.uri.query().unwrap_or_default()).await,
                 LOAD_PATH => this.client_load(&credentials).await,
                 _ => this.prefixes(&credentials).await,
             };
@@ -111,6 +133,7 @@ impl AdminEndpoints {
     /// Returns the settings, disk space and recent warnings.
     async fn report(&self, credentials: &Credentials) -> Result<String, HttpError> {
         self.require_root(credentials).await?;
+        let leftovers = self.leftovers().await;
         let spaces = self.authn.node().storage().disk_space.spaces();
         let disks = spaces.iter().map(|(dir, space)| {
             json!({ "directory": dir, "free_bytes": space.free_bytes, "total_bytes": space.total_bytes })
@@ -119,6 +142,7 @@ impl AdminEndpoints {
             "version": env!("CARGO_PKG_VERSION"),
             "settings": self.config.settings,
             "disks": disks.collect::<Vec<_>>(),
+            "encryption_leftovers": leftovers,
             "warnings": self.config.log.recent.lines(),
         });
         Ok(format!("{report:#}\n"))
@@ -129,6 +153,23 @@ impl AdminEndpoints {
         self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
         let report = http::autopilot::Report::from(crate::autopilot::status(self.authn.node()));
         Ok(format!("{:#}\n", json!(report)))
+    }
+
+    /// Returns a member's health to any user, as the Status RPC does.
+    async fn member(&self, credentials: &Credentials, query: &str) -> Result<String, HttpError> {
+        self.authn.require_user(credentials).await.map_err(|_| LOGIN_REQUIRED)?;
+        let id = query.strip_prefix("id=").and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or(NO_MEMBER)?;
+        let _slot = self.health_slots.try_acquire().map_err(|_| BUSY)?;
+        let health = member_health::describe(self.authn.node(), &self.local_health, id).await.ok_or(NO_MEMBER)?;
+        Ok(format!("{health:#}\n"))
+    }
+
+    /// Returns the paths that encryption does not cover, or `None` if they cannot be listed now.
+    async fn leftovers(&self) -> Option<Vec<String>> {
+        let node = self.authn.node().clone();
+        let listing = self.scan_pool.run(move || node.storage().leftovers());
+        let Ok(Ok(Ok(paths))) = tokio::time::timeout(LISTING_TIMEOUT, listing).await else { return None };
+        Some(paths.iter().map(|path| path.display().to_string()).collect())
     }
 
     /// Returns the busiest clients and the slowest calls.

@@ -8,6 +8,7 @@ pub mod faults;
 pub mod gateway;
 pub mod grpc;
 pub mod http;
+mod member_health;
 pub mod middleware;
 pub mod probe;
 pub mod router;

@@ -9,7 +9,7 @@ use super::client::is_unimplemented;
 use super::local::{self, Local, Settings};
 use super::policy::{self, Action, Cause};
 use super::reservation;
-use super::summary::{Status, summarize};
+use super::summary::{Status, is_same_condition, summarize};
 use super::tracker::{FsyncLatency, Sample, Tracker};
 use super::transfer_limit::TransferLimit;
 use super::view::{Member, Role, View};
@@ -112,7 +112,8 @@ async fn poll(node: &Node, id: u64) -> Sample {
 
 /// Sets the gauges, and logs the conditions that are not in `published` yet.
 fn publish_status(node: &Node, published: &mut Status, status: Status) {
-    for reason in status.waiting_for.iter().filter(|reason| !published.waiting_for.contains(reason)) {
+    let is_new = |reason: &&String| !published.waiting_for.iter().any(|old| is_same_condition(old, reason));
+    for reason in status.waiting_for.iter().filter(is_new) {
         tracing::warn!(%reason, "autopilot is waiting");
     }
     for reason in status.awaiting_upgrade.iter().filter(|reason| !published.awaiting_upgrade.contains(reason)) {

@@ -1,7 +1,18 @@
 //! Describes a view for operators: the status page, `top`, `explain`, the log and the gauges.
 
+use std::time::Duration;
+
 use super::policy;
 use super::view::{Member, Role, View};
+use crate::config::go_parse::go_duration;
+
+/// Precedes the only part of a sentence that changes with time.
+const COUNTDOWN: &str = " replaces it in ";
+
+/// Returns true if two sentences of [`Status::waiting_for`] differ at most in the time left.
+pub(super) fn is_same_condition(one: &str, other: &str) -> bool {
+    one.split(COUNTDOWN).next() == other.split(COUNTDOWN).next()
+}
 
 /// The cluster's condition, as one member sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -127,7 +138,10 @@ fn pending_repair(view: &View, member: &Member) -> Option<String> {
     let next_step = match (view.grace_period(), policy::ready_spare(view)) {
         (None, _) => "restart it, because --replace-dead-after is 0".to_owned(),
         (Some(_), None) => "restart it, because no spare is ready".to_owned(),
-        (Some(grace_period), Some(spare)) => format!("spare {spare} replaces it after {grace_period:?}"),
+        (Some(grace_period), Some(spare)) => {
+            let left = Duration::from_secs(grace_period.saturating_sub(member.health.down_for).as_secs());
+            format!("spare {spare}{COUNTDOWN}{}", go_duration(left))
+        }
     };
     Some(format!("member {member} is unreachable; {next_step}"))
 }

@@ -68,7 +68,7 @@ async fn status_page_is_self_contained_on_client_and_metrics_ports() {
 #[tokio::test]
 async fn status_page_requires_enable_ui() {
     let member = Member::start_with(Config::for_test()).await;
-    for path in ["/ui", "/ui/ui.js", "/ui/history", "/debug/load"] {
+    for path in ["/ui", "/ui/ui.js", "/ui/history", "/debug/load", "/debug/member?id=1"] {
         assert_eq!(status(&member.endpoint, path).await, 404, "{path}");
     }
 }
@@ -141,6 +141,7 @@ async fn endpoints_with_key_names_enforce_permissions() {
     assert!(!body.contains("secret"));
     assert_eq!(status(&member.endpoint, "/metrics").await, 200, "the history is no more open than this");
 
+    assert_eq!(status(&member.endpoint, "/debug/member?id=1").await, 403);
     let (head, body) = page(&member.endpoint, "/debug/prefixes").await;
     assert!(head.starts_with("http/1.1 403") && body.contains("send the token"), "{head}{body}");
     assert_eq!(prefixes(&page_for(&member.endpoint, "/debug/prefixes", &alice).await.1), ["shop/prices"]);

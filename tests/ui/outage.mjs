@@ -33,6 +33,7 @@ function readPage() {
   return {
     banner: document.getElementById('state')?.textContent ?? '',
     problems: pairs('.member', '.name', '.reason'),
+    encryption: pairs('.member', '.name', '.encryption'),
     roles: pairs('.member', '.name', '.role'),
     tiles: pairs('#facts > div', 'dt', 'dd'),
   };
@@ -45,7 +46,10 @@ const page = () => browser.evaluate(`(${readPage})()`);
 const refresh = () => browser.evaluate("import('/ui/ask.js').then(({ again }) => again())");
 
 const directory = mkdtempSync(join(tmpdir(), 'kelson-ui-'));
-const { members, urls } = await startMembers(kelson, directory, ['a', 'b', 'c'], ['--peer-auto-tls']);
+// With --cors, the browser can query only the member that serves the page.
+const hardened = ['--cors', 'https://admin.example.com', '--host-whitelist', '127.0.0.1', '--encryption-key-file', join(directory, 'keys')];
+writeFileSync(join(directory, 'keys'), Buffer.alloc(32).toString('base64'));
+const { members, urls } = await startMembers(kelson, directory, ['a', 'b', 'c'], ['--peer-auto-tls', ...hardened]);
 const exits = members.map((member) => once(member, 'exit'));
 const succeeds = (url, options) => until(() => fetch(url, options).then(({ ok }) => ok, () => false), Boolean);
 
@@ -54,6 +58,7 @@ try {
   await browser.resize([1280, 860]);
   await browser.tell('Page.navigate', { url: `${urls[0]}/ui` });
   await until(page, ({ banner }) => banner.startsWith('3 of 3'));
+  await until(page, ({ encryption }) => ['a', 'b', 'c'].every((name) => /^encrypted with key \w{16}$/.test(encryption[name])));
 
   // The generated certificates last 365 days.
   for (const [days, expected] of [[340, /--peer-auto-tls expires in 24 d/], [366, /has expired/], [0, /^$/]]) {
@@ -68,7 +73,7 @@ try {
   const outage = await until(page, ({ banner }) => banner.startsWith('no leader'));
   if (screenshot) writeFileSync(screenshot, await browser.picture());
   assert.equal(outage.problems.a, 'running, no leader');
-  assert.match(outage.problems.b, /cannot reach/);
+  assert.match(outage.problems.b, /no response on its peer port/);
   assert.match(outage.problems.c, /no response/);
   assert.deepEqual(outage.roles, { a: '', b: '', c: '' });
   assert.match(outage.tiles.Leader, /^none/);

@@ -115,6 +115,22 @@ impl HealthCheck {
     }
 }
 
+/// Returns the first failure among the checks of `/readyz`. Being a learner is none.
+pub async fn readiness_problem(probe: &dyn Probe) -> Option<String> {
+    // Without a leader, the linearizable read would wait for its timeout.
+    if !probe.has_leader() {
+        return Some("running, no leader".to_owned());
+    }
+    for &check in READYZ {
+        if check != HealthCheck::NonLearner
+            && let Err(error) = check.run(probe).await
+        {
+            return Some(format!("{} failed: {error}", check.name()));
+        }
+    }
+    None
+}
+
 /// Handles `/health`, which requires no alarms, a leader and a successful read.
 /// `?serializable=true` checks only this member, and `?exclude=` ignores the named alarms.
 pub async fn health(endpoints: &HttpEndpoints, query: &Query) -> HttpResponse {

@@ -32,6 +32,7 @@ use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 use origin_check::OriginPolicy;
 
+pub use health::readiness_problem;
 pub use ui::Ui;
 
 /// A running health check. The error is the reason for the failure.
@@ -124,8 +125,8 @@ impl HttpEndpoints {
     }
 
     /// Creates the metrics and health endpoints, for `--listen-metrics-urls`.
-    pub fn for_metrics(probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
-        let ui = metrics.history.as_ref().map(|_| Ui::new(None));
+    pub fn for_metrics(config: &Config, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> Self {
+        let ui = metrics.history.as_ref().map(|_| Ui::new(None).with_client_port(config));
         Self { probe, metrics, listener: ListenerKind::Metrics, has_pprof: false, ui }
     }
 

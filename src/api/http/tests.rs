@@ -278,7 +278,7 @@ async fn client_listener_checks_origin_and_host() {
     }
     let options = round_trip(&endpoints, request_from("OPTIONS", "foo.com", "http://good:80")).await;
     assert!(options.starts_with("200\naccess-control-allow-headers") && options.ends_with("\n\n"));
-    let open = HttpEndpoints::for_metrics(Arc::new(FakeMember::default()), metrics);
+    let open = HttpEndpoints::for_metrics(&Config::default(), Arc::new(FakeMember::default()), metrics);
     assert!(
         round_trip(&open, request_from("GET", "bar.com", "http://bad")).await.starts_with("404\n"),
         "metrics listeners do not serve /version"

@@ -30,7 +30,7 @@ use crate::api::middleware::slow_log::SlowLog;
 use crate::api::middleware::slowest::SlowestCalls;
 use crate::api::middleware::traces::Tracer;
 use crate::api::router::{GrpcHandler, HttpHandler, ResponseFuture};
-use crate::api::{http, probe};
+use crate::api::{http, member_health, probe};
 use crate::backup;
 use crate::base::memory_budget;
 use crate::base::task::{self, Task};
@@ -99,7 +99,7 @@ impl Services {
         };
         let sessions = grpc::concurrency::Sessions::new(kv.clone(), lease.clone(), hub.clone());
         let maintenance =
-            grpc::maintenance::Maintenance::new(access.clone(), limits, snapshot_source(node), disk_usage);
+            Arc::new(grpc::maintenance::Maintenance::new(access.clone(), limits, snapshot_source(node), disk_usage));
         let auth = grpc::auth::Auth::new(access.clone(), config.bcrypt_cost, limits);
         let health = grpc::health::Health::new(serving_rx);
         macro_rules! sized {
@@ -130,7 +130,7 @@ impl Services {
             watch_encoder: Arc::default(),
             lease: sized!(pb::lease_server::LeaseServer::new(lease)),
             cluster: sized!(pb::cluster_server::ClusterServer::new(grpc::cluster::Cluster::new(access.clone()))),
-            maintenance: sized!(pb::maintenance_server::MaintenanceServer::new(maintenance)),
+            maintenance: sized!(pb::maintenance_server::MaintenanceServer::from_arc(maintenance.clone())),
             auth: sized!(pb::auth_server::AuthServer::new(auth)),
             access: access.clone(),
             audit: Audit::open(&config.audit_log, message_bytes_max, access.clone(), clock)?,
@@ -156,6 +156,8 @@ impl Services {
         }
         probe::register_gauges(metrics, node, hub);
         let probe = Arc::new(probe::NodeProbe::new(node.clone(), backups));
+        let local_health = member_health::source(maintenance, probe.clone(), metrics.clone());
+        let peer = grpc::peer::PeerService::new(node.clone(), lessor.clone()).with_health(local_health.clone());
         // Halved because peers are charged only for partial messages, which also get the unused
         // share of complete ones.
         let peer_budget =
@@ -165,14 +167,14 @@ impl Services {
         let gateway = config.enable_grpc_gateway.then(gateway);
         let client_http = Arc::new(http::HttpEndpoints::for_clients(config, probe.clone(), metrics.clone()));
         Ok(Self {
-            peer: Arc::new(PeerServices::new(grpc::peer::PeerService::new(node.clone(), lessor.clone()), peer_budget)),
+            peer: Arc::new(PeerServices::new(peer, peer_budget)),
             grpc,
             client_http: probe::ClientHandler {
                 endpoints: client_http,
                 gateway,
-                admin: Arc::new(AdminEndpoints::new(shared_access, config.clone(), conn_stats, slow_log)),
+                admin: Arc::new(AdminEndpoints::new(shared_access, config.clone(), conn_stats, slow_log, local_health)),
             },
-            metrics_http: Arc::new(http::HttpEndpoints::for_metrics(probe.clone(), metrics.clone())),
+            metrics_http: Arc::new(http::HttpEndpoints::for_metrics(config, probe.clone(), metrics.clone())),
             probe: probe.clone(),
             peer_http: Arc::new(http::HttpEndpoints::for_peers(probe, metrics.clone())),
             serving,

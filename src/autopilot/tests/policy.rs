@@ -145,7 +145,7 @@ fn status_says_what_a_repair_needs() {
     let healthy = status(&[Role::Spare], &[]);
     assert_eq!((healthy.failure_tolerance, healthy.waiting_for.len()), (1, 0));
     assert_eq!(status(&[], &[2]).waiting_for, ["member m2 (2) is unreachable; restart it, because no spare is ready"]);
-    assert!(status(&[Role::Spare], &[2]).waiting_for[0].contains("spare m3 (3) replaces it"));
+    assert!(status(&[Role::Spare], &[2]).waiting_for[0].contains("spare m3 (3) replaces it in 0s"));
     let minority = status(&[Role::Spare], &[1, 2]);
     assert!(!minority.has_quorum && minority.waiting_for[0].contains("Missing: m1 (1), m2 (2)"));
 }

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -68,7 +69,11 @@ pub struct PeerService {
     hash_pool: Pool,
     /// Allows one snapshot at a time to be hashed for `Fetch`.
     fetch_slot: Arc<Semaphore>,
+    health: Option<HealthSource>,
 }
+
+/// Checks the local member for `Health`.
+pub type HealthSource = Arc<dyn Fn() -> BoxFuture<'static, peer::HealthResponse> + Send + Sync>;
 
 /// Response stream of `Fetch`.
 pub type SnapshotStream = Pin<Box<dyn Stream<Item = Result<peer::SnapshotRequest, Status>> + Send>>;
@@ -83,7 +88,13 @@ impl PeerService {
     /// Creates the service.
     pub fn new(node: Arc<Node>, lessor: Arc<Lessor>) -> Self {
         let (hash_pool, fetch_slot) = (Pool::new(1, QUEUED_HASHES_MAX), Arc::new(Semaphore::new(1)));
-        Self { node, lessor, auth_flag: None, hash_pool, fetch_slot }
+        Self { node, lessor, auth_flag: None, hash_pool, fetch_slot, health: None }
+    }
+
+    /// Enables `Health`, which needs the client services.
+    #[must_use]
+    pub fn with_health(self, health: HealthSource) -> Self {
+        Self { health: Some(health), ..self }
     }
 
     /// Returns a handle that sets `auth_flag` when it authenticates a message.
@@ -454,6 +465,15 @@ service_impl!(
         ) -> Result<Response<peer::ReportResponse>, Status> {
             self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
             Ok(Response::new(autopilot::handle_report(&self.node, request.get_ref())))
+        }
+
+        async fn health(
+            &self,
+            request: Request<peer::HealthRequest>,
+        ) -> Result<Response<peer::HealthResponse>, Status> {
+            self.admit(request.get_ref().envelope.as_ref(), request.get_ref()).await?;
+            let check = self.health.as_ref().ok_or_else(|| Status::unimplemented("Health"))?;
+            Ok(Response::new(check().await))
         }
 
         async fn hash_kv(&self, request: Request<peer::HashKvRequest>) -> Result<Response<pb::HashKvResponse>, Status> {

@@ -8,6 +8,7 @@ use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER
 use ring::digest::{SHA256, digest};
 
 use super::response::{self, HttpResponse, Query};
+use crate::config::Config;
 use crate::metrics::History;
 
 const STYLE: &str = include_str!("ui.css");
@@ -48,6 +49,15 @@ impl Ui {
             &format!("name=\"control\" content=\"{}\"", control_url.unwrap_or_default()),
         );
         Self { index, policy: HeaderValue::try_from(policy).expect("the policy is ASCII") }
+    }
+
+    /// Tells a page on a metrics port the scheme and port of the client listener, which it proposes.
+    pub(super) fn with_client_port(mut self, config: &Config) -> Self {
+        let mut urls = config.listen_client_http_urls.iter().chain(&config.listen_client_urls);
+        if let Some((scheme, port)) = urls.find_map(|url| Some((url.scheme().name(), url.port()?))) {
+            self.index = self.index.replace("content=\"http 2379\"", &format!("content=\"{scheme} {port}\""));
+        }
+        self
     }
 
     /// Returns the asset at `path`, if there is one.

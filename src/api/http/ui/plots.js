@@ -72,7 +72,7 @@ const PLOTS = [
   ['Apply latency', seconds, { p50: 'apply_p50_seconds', p99: 'apply_p99_seconds' }],
   ['Traffic', bytesPerSecond, { 'from clients': 'received_bytes_per_second', 'to clients': 'sent_bytes_per_second', 'to WAL': 'log_bytes_per_second' }],
   ['CPU (% of one core)', percent, { used: 'cpu_cores' }],
-  ['Memory and disk', bytes, { memory: 'memory_bytes', database: 'db_bytes' }],
+  ['Memory and disk', bytes, { memory: 'memory_bytes', 'files on disk': 'db_bytes' }],
   ['Watchers and leases', count, { watchers: 'watchers', 'slow watchers': 'slow_watchers', leases: 'leases' }],
 ];
 

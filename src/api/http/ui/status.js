@@ -8,11 +8,10 @@ const SAMPLES_MAX = 360;
 /** A member that is asked may be the one that hangs. */
 const FIRST_PATIENCE = 1500;
 const NO_LEADER = 'running, no leader';
-const CERTIFICATES_INTERVAL_MS = 30000;
 const EXPIRY_NOTICE_SECONDS = 30 * 86400;
 
 /** What the parts of the page found out last. */
-const known = { members: [], leader: null, autopilot: null, history: null, metrics: {}, metricsFrom: null };
+const known = { members: [], leader: null, autopilot: null, history: null };
 
 // ---- Members. ----
 
@@ -56,7 +55,7 @@ const leaderOf = (status) => (status?.leader && status.leader !== '0' ? status.l
 function findLeader(members) {
   const hasSteppedDown = (id) => members.some(({ ID, status }) => ID === id && status && leaderOf(status) !== id);
   const statuses = members.map(({ status }) => status).filter((status) => leaderOf(status) && !hasSteppedDown(status.leader));
-  return leaderOf(statuses.toSorted((a, b) => Number(b.raftTerm) - Number(a.raftTerm))[0]);
+  return leaderOf(statuses.toSorted((a, b) => Number(b.raftTerm ?? 0) - Number(a.raftTerm ?? 0))[0]);
 }
 
 /** Active alarms as [alarm, member name]. They come from Status, because the Alarm call needs a quorum. */
@@ -94,7 +93,6 @@ export async function lookAtMembers() {
   known.leader = findLeader(members);
   known.autopilot = findAutopilot();
   if (!known.leader) for (const member of members) member.trouble ??= NO_LEADER;
-  if (known.metricsFrom !== (reachableLeader()?.ID ?? null)) lookAtMetrics();
   showMembers();
   showFacts();
   const well = known.members.filter(({ trouble }) => !trouble).length;
@@ -118,45 +116,71 @@ async function look(member, isHere) {
   const fault = faultOf(member);
   // One that is cut off from the others still answers.
   if (fault && states.get(member.name).state !== 'running') return { ...found, trouble: fault };
-  try {
-    const status = () => ask('maintenance/status', {}, { member: found.url });
-    found.status = await status();
-    // Without a leader, /readyz blocks until its linearizable read times out.
-    if (leaderOf(found.status)) found.trouble = await readinessProblem(found.url);
-    // The member may have lost its leader during that check.
-    if (found.trouble) found.status = await status();
-    if (!leaderOf(found.status)) found.trouble = NO_LEADER;
-    if (fault) found.trouble = fault;
-    lookAtCertificates(found);
-    found.autopilot = await fetchAutopilot(found.url);
-  } catch (error) {
-    found.status = null;
-    found.trouble = error.message;
-  }
+  let health = await relayedHealth(member);
+  // The browser may get further: the serving member can be cut off, and earlier releases relay less.
+  if (!health?.metrics) health = await directHealth(found).catch((error) => health ?? { status: null, problem: error.message });
+  found.status = health.status;
+  found.trouble = health.status ? fault ?? (leaderOf(health.status) ? health.problem : NO_LEADER) : health.problem;
+  found.metrics = health.metrics;
+  // Without metrics the last known dates stay, because an expired certificate may be the cause.
+  if (health.metrics) certificates.set(member.ID, certificatesIn(health.metrics));
+  if (health.status && (isHere || health.isDirect)) found.autopilot = await fetchAutopilot(found.url);
   return found;
 }
 
-/** The certificates of each member by its ID, and the time of the last request for them. */
+/** A member's health according to the serving member, or null if that does not relay it. */
+function relayedHealth({ ID }) {
+  return fetched(`${here()}/debug/member?id=${BigInt(ID).toString(16)}`).then((response) => (response.ok ? response.json() : null)).catch(() => null);
+}
+
+/** A member's status from its client URL. Behind a tunnel, that URL can lead to another member. */
+async function directStatus({ ID, url, isHere }) {
+  const status = await ask('maintenance/status', {}, { member: url, patience: isHere ? undefined : FIRST_PATIENCE });
+  if (status.header.member_id !== ID) throw new Error(`another member responds at ${url}`);
+  return status;
+}
+
+/** Like `relayedHealth`, but from the member's client URL. */
+async function directHealth(member) {
+  let status = await directStatus(member);
+  // Without a leader, /readyz blocks until its linearizable read times out.
+  const problem = leaderOf(status) ? await readinessProblem(member.url) : null;
+  // The member may have lost its leader during that check.
+  if (problem) status = await directStatus(member);
+  const metrics = await fetched(`${member.url}/metrics`).then((response) => (response.ok ? response.text() : null)).catch(() => null);
+  return { status, problem, metrics, isDirect: true };
+}
+
+/** The value of a member's metric without labels, or null. */
+function metricOf(member, name) {
+  const found = new RegExp(`^${name} (.+)$`, 'm').exec(member?.metrics ?? '');
+  return found && Number(found[1]);
+}
+
+/** A member's encryption state, followed by its warnings. */
+function encryptionOf(member) {
+  if (!member.status) return [''];
+  const [, key, provider] = /^kelson_encryption_info\{key_id="(.*)",provider="(\w+)"\}/m.exec(member.metrics ?? '') ?? [];
+  if (!provider) return ['encryption unknown'];
+  if (provider === 'none') return ['not encrypted'];
+  const [outdated, leftovers] = ['outdated_bytes', 'leftovers'].map((name) => metricOf(member, `kelson_encryption_${name}`));
+  return [
+    `encrypted with ${provider === 'kms' ? 'KMS key' : 'key'} ${key}`,
+    outdated > 0 && `${bytes(outdated)} may be unencrypted or have an old key.`,
+    leftovers > 0 && `Leftover files to remove: ${leftovers}. kelson explain lists them.`,
+  ].filter(Boolean);
+}
+
+/** The certificates of each member by its ID. */
 const certificates = new Map();
 
-async function lookAtCertificates({ ID, url }) {
-  const last = certificates.get(ID) ?? { requested: 0, all: [] };
-  if (Date.now() - last.requested < CERTIFICATES_INTERVAL_MS) return;
-  last.requested = Date.now();
-  certificates.set(ID, last);
-  try {
-    const response = await fetched(`${url}/metrics`);
-    if (!response.ok) return;
-    const series = (await response.text()).matchAll(/^kelson_certificate_expiry_timestamp_seconds\{common_name="(.*)",serial=".*",source="(.*)"\} (.+)$/gm);
-    last.all = [...series].map(([, name, source, notAfter]) => ({ name, source, notAfter: Number(notAfter) }));
-    if (known.members.length) showMembers();
-  } catch {
-    // The last known dates stay, because an expired certificate may be the cause.
-  }
+function certificatesIn(metrics) {
+  const series = metrics.matchAll(/^kelson_certificate_expiry_timestamp_seconds\{common_name="(.*)",serial=".*",source="(.*)"\} (.+)$/gm);
+  return [...series].map(([, name, source, notAfter]) => ({ name, source, notAfter: Number(notAfter) }));
 }
 
 function expiryWarnings({ ID }) {
-  return (certificates.get(ID)?.all ?? []).flatMap(({ name, source, notAfter }) => {
+  return (certificates.get(ID) ?? []).flatMap(({ name, source, notAfter }) => {
     const left = notAfter - Date.now() / 1000;
     if (left > EXPIRY_NOTICE_SECONDS) return [];
     return `Certificate ${name && `"${name}" `}of ${source} ${left > 0 ? `expires in ${age(left)}` : 'has expired'}.`;
@@ -198,6 +222,7 @@ function showAutopilot() {
   const report = known.autopilot;
   at('autopilot').hidden = !report;
   if (!report) return;
+  at('autopilot').classList.toggle('bad', !report.has_quorum);
   const failures = report.failure_tolerance;
   at('tolerance').textContent = report.has_quorum ? `Tolerates ${failures} more ${failures === 1 ? 'failure' : 'failures'}` : 'No quorum';
   const spares = report.members.filter(({ role }) => role === 'spare').map(({ id, name, reachable }) => `${name || id}${reachable ? '' : ' (unreachable)'}`);
@@ -216,16 +241,21 @@ function roleOf({ ID, isLearner }) {
 /** Cards stay what they are, so that their buttons can be pressed and keep the focus. */
 const cards = new Map();
 
+/** Shows another member's figures, which the browser must fetch from that member. */
+function select(member) {
+  directStatus(member).then(() => lookAt(member.url), () => complain(new Error(`This browser cannot query ${member.url} from this page. Open /ui on that member to see its metrics.`)));
+}
+
 function cardOf(member) {
   const found = cards.get(member.ID);
   if (found) return found;
   const card = {
-    name: make('button', { type: 'button', className: 'name', title: 'Show metrics for this member', onclick: () => lookAt(card.url) }),
+    name: make('button', { type: 'button', className: 'name', title: 'Show metrics for this member', onclick: () => select(card.member) }),
     role: make('span'), where: make('p', { className: 'quiet' }), facts: make('p'), reason: make('p', { className: 'reason' }),
-    buttons: make('div', { className: 'buttons' }), offered: '',
+    encryption: make('p', { className: 'quiet encryption' }), buttons: make('div', { className: 'buttons' }), offered: '',
   };
   const line = make('div', { className: 'line' }, make('span', { className: 'dot', 'aria-hidden': 'true' }), card.name, card.role);
-  card.place = make('article', {}, line, card.where, card.facts, card.reason, card.buttons);
+  card.place = make('article', {}, line, card.where, card.facts, card.encryption, card.reason, card.buttons);
   cards.set(member.ID, card);
   return card;
 }
@@ -238,14 +268,17 @@ function showMembers() {
     const { status, isHere } = member;
     const trouble = faultOf(member) ?? member.trouble;
     const card = cardOf(member);
-    const lag = newest - Number(status?.raftAppliedIndex ?? 0);
+    const lag = newest - Number(status?.raftAppliedIndex ?? newest);
     // The members are asked one after the other, and the others go on meanwhile.
-    const facts = status && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
+    const facts = status?.header && !trouble ? [lag > 1000 ? `${count(lag)} entries behind` : 'up to date', `${bytes(Number(status.dbSizeInUse ?? 0))} of data`] : [];
+    if (status && !status.header) facts.push('earlier release, no details');
     const priority = autopilotEntry(member.ID)?.leader_priority ?? null;
     if (priority !== null) facts.push(`priority ${priority}`);
-    const expiring = expiryWarnings(member);
-    card.url = member.url;
-    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length || expiring.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
+    const [encryption, ...uncovered] = encryptionOf(member);
+    const warnings = [...expiryWarnings(member), ...uncovered];
+    card.encryption.textContent = encryption;
+    card.member = member;
+    card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length || warnings.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';
     card.name.disabled = !status || isHere;
     card.role.textContent = trouble && member.ID !== known.leader ? '' : roleOf(member);
@@ -253,7 +286,7 @@ function showMembers() {
     card.role.hidden = !card.role.textContent;
     card.where.textContent = (member.clientURLs ?? []).join(' ');
     card.facts.textContent = facts.join(' · ');
-    card.reason.textContent = [...(trouble ? [trouble] : status?.errors ?? []), ...expiring].join('\n');
+    card.reason.textContent = [...(trouble ? [trouble] : status?.errors ?? []), ...warnings].join('\n');
     const buttons = buttonsFor(member.name);
     const offered = buttons.map(({ textContent }) => textContent).join();
     if (offered !== card.offered) card.buttons.replaceChildren(...buttons);
@@ -274,29 +307,13 @@ function askForPlace() {
   tellState('metrics only', false);
   if (!at('place').hidden) return;
   at('place').hidden = false;
-  at('url').value = here() || `${location.protocol}//${location.hostname}:2379`;
+  const [scheme, port] = document.querySelector('meta[name=client]').content.split(' ');
+  at('url').value = here() || `${scheme}://${location.hostname}:${port}`;
 }
 
 // ---- Figures. ----
 
 const reachableLeader = () => known.members.find(({ ID, status }) => ID === known.leader && status);
-
-/** Those of `/metrics` that are told by nobody else; backups are the leader's. */
-export async function lookAtMetrics() {
-  const leader = reachableLeader();
-  try {
-    const text = await (await fetched(`${leader?.url ?? here()}/metrics`)).text();
-    if (leader?.ID !== reachableLeader()?.ID) return;
-    known.metrics = Object.fromEntries(text.split('\n').filter((line) => /^(kelson_backup|etcd_debugging_mvcc_(compact|db_compaction_last))/.test(line)).map((line) => {
-      const end = line.lastIndexOf(' ');
-      return [line.slice(0, end), Number(line.slice(end + 1))];
-    }));
-    known.metricsFrom = leader?.ID ?? null;
-    showFacts();
-  } catch {
-    // The members' part of the page says what is wrong.
-  }
-}
 
 const ADVICE = {
   NOSPACE: 'writes are rejected; delete keys and compact, or add quota or disk space',
@@ -310,21 +327,22 @@ function showFacts() {
   const now = Date.now() / 1000;
   const newest = (name) => known.history?.figures[name]?.at(-1) ?? null;
   const figure = (name) => (newest(name) === null ? '–' : count(newest(name)));
-  const { metrics, leader } = known;
-  const since = (name) => (metrics[name] > 0 ? now - metrics[name] : null);
+  const { leader } = known;
+  const source = reachableLeader()?.metrics ? reachableLeader() : known.members.find(({ isHere }) => isHere);
+  const since = (name) => (metricOf(source, name) > 0 ? now - metricOf(source, name) : null);
   const revision = Number(status.header.revision ?? 0);
-  const compacted = metrics.etcd_debugging_mvcc_compact_revision ?? 0;
+  const compacted = metricOf(source, 'etcd_debugging_mvcc_compact_revision') ?? 0;
   const compaction = since('etcd_debugging_mvcc_db_compaction_last');
   const [size, quota] = [Number(status.dbSizeInUse ?? 0), Number(status.dbSizeQuota ?? 0)];
   const [snapshot, kept] = [since('kelson_backup_snapshot_timestamp_seconds'), since('kelson_backup_kept_timestamp_seconds')];
   const named = activeAlarms();
   const advice = named.map(([alarm, name]) => `${name}: ${ADVICE[alarm] ?? ''}`).join('; ');
-  const backup = leader && known.metricsFrom === leader
+  const backup = reachableLeader()?.metrics
     ? [snapshot === null ? 'none' : `${age(snapshot)} ago`, kept === null ? 'requires --backup-dir or --backup-url' : `latest recovery point ${age(kept)} ago`]
     : ['unknown', 'only the leader reports backups'];
   const facts = [
     ['Keys', figure('keys'), `revision ${revision.toLocaleString('en')}`],
-    ['Database', bytes(size), quota ? `${((size / quota) * 100).toFixed(size * 10 < quota ? 1 : 0)}% of the ${bytes(quota)} quota` : 'no quota', quota && size > quota * 0.9],
+    ['Data in use', bytes(size), quota > 0 ? `${((size / quota) * 100).toFixed(size * 10 < quota ? 1 : 0)}% of the ${bytes(quota)} quota` : 'no quota', quota > 0 && size > quota * 0.9],
     ['Watchers', figure('watchers'), `${figure('slow_watchers')} slow`],
     ['Leases', figure('leases'), 'active'],
     ['Last compaction', compaction === null ? 'none' : `${age(compaction)} ago`, `revisions retained: ${count(revision - compacted)}`],

@@ -3,7 +3,7 @@
 import { again, at, every, here, isElsewhere, showUser, turn } from './ask.js';
 import { lookAtFaults } from './faults.js';
 import { endWatch, list, lookAtLeases, lookAtPrefixes } from './keys.js';
-import { lookAtHistory, lookAtLoad, lookAtMembers, lookAtMemory, lookAtMetrics } from './status.js';
+import { lookAtHistory, lookAtLoad, lookAtMembers, lookAtMemory } from './status.js';
 
 const VIEWS = ['status', 'keys', 'leases'];
 
@@ -55,7 +55,6 @@ every(500, null, lookAtFaults);
 every(5000, null, lookAtMembers);
 every(10000, 'status', lookAtHistory);
 every(5000, 'status', lookAtLoad);
-every(30000, 'status', lookAtMetrics);
 every(30000, 'status', lookAtMemory);
 every(10000, 'keys', lookAtPrefixes);
 every(10000, 'leases', lookAtLeases);

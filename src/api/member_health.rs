@@ -1,0 +1,101 @@
+//! The body of `/debug/member`: the health of any member, fetched over the peer connections. The
+//! status page reads it, because a browser often can reach only the member that serves the page.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::grpc::maintenance::Maintenance;
+use super::grpc::peer::HealthSource;
+use super::http::{self, Probe};
+use crate::metrics::Metrics;
+use crate::proto::peer::{HealthRequest, HealthResponse};
+use crate::raft::Node;
+use crate::raft::transport::{CallError, Peer};
+
+/// Time for a member's readiness checks.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for a peer's response. The page waits four seconds.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Prefixes of the series that the page shows.
+const SERIES: [&str; 5] = [
+    "kelson_backup_",
+    "kelson_encryption_",
+    "etcd_debugging_mvcc_compact_revision",
+    "etcd_debugging_mvcc_db_compaction_last",
+    "kelson_certificate_expiry_",
+];
+/// Limit on the series per prefix. A CA bundle can have any number of certificates.
+const SERIES_MAX: usize = 256;
+
+/// Returns the check of the local member.
+pub fn source(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> HealthSource {
+    Arc::new(move || Box::pin(check(maintenance.clone(), probe.clone(), metrics.clone())))
+}
+
+async fn check(maintenance: Arc<Maintenance>, probe: Arc<dyn Probe>, metrics: Arc<Metrics>) -> HealthResponse {
+    let (problem, scrape) = tokio::join!(
+        tokio::time::timeout(CHECK_TIMEOUT, http::readiness_problem(&*probe)),
+        tokio::time::timeout(CHECK_TIMEOUT, metrics.scrape(false)),
+    );
+    // Without the series, the page shows these facts as unknown.
+    let scrape = scrape.unwrap_or_default();
+    let scrape = String::from_utf8_lossy(&scrape);
+    let series =
+        SERIES.iter().flat_map(|prefix| scrape.lines().filter(move |line| line.starts_with(*prefix)).take(SERIES_MAX));
+    let mut status = maintenance.status();
+    let warnings: Vec<_> = probe.warnings().into_iter().filter(|warning| !status.errors.contains(warning)).collect();
+    status.errors.extend(warnings);
+    HealthResponse {
+        status: Some(status),
+        problem: problem
+            .unwrap_or_else(|_| Some("running, but its readiness check timed out".into()))
+            .unwrap_or_default(),
+        metrics: series.collect::<Vec<_>>().join("\n"),
+    }
+}
+
+/// Describes the member `id`, or returns `None` if there is none. `status` is null if the member
+/// does not respond, and `metrics` also if its release has no `Health` call.
+pub async fn describe(node: &Node, local: &HealthSource, id: u64) -> Option<Value> {
+    if id == node.status().member_id {
+        return Some(to_json(local().await));
+    }
+    let peer = node.peers().get(id)?;
+    Some(fetch(&peer).await.unwrap_or_else(
+        |error| json!({ "status": null, "problem": format!("no response on its peer port: {error}"), "metrics": null }),
+    ))
+}
+
+async fn fetch(peer: &Peer) -> Result<Value, CallError> {
+    match peer.call_control(PEER_TIMEOUT, &HealthRequest { envelope: peer.envelope() }).await {
+        // In every release, a confirmed member list proves that the peer serves linearizable reads.
+        Err(CallError::Unknown(status)) if status.code() == Code::Unimplemented => {
+            let list = peer.members(true, PEER_TIMEOUT).await?;
+            let problem = (!list.confirmed).then_some("linearizable_read failed");
+            Ok(json!({ "status": { "leader": list.leader.to_string() }, "problem": problem, "metrics": null }))
+        }
+        response => response.map(to_json),
+    }
+}
+
+/// Uses the JSON gateway's field names. IDs are strings, because JavaScript would round them.
+fn to_json(health: HealthResponse) -> Value {
+    let status = health.status.map(|status| {
+        json!({
+            "header": { "revision": status.header.unwrap_or_default().revision },
+            "version": status.version,
+            "leader": status.leader.to_string(),
+            "raftTerm": status.raft_term,
+            "raftIndex": status.raft_index,
+            "raftAppliedIndex": status.raft_applied_index,
+            "dbSizeInUse": status.db_size_in_use,
+            "dbSizeQuota": status.db_size_quota,
+            "errors": status.errors,
+        })
+    });
+    let problem = Some(health.problem).filter(|problem| !problem.is_empty());
+    json!({ "status": status, "problem": problem, "metrics": health.metrics })
+}
