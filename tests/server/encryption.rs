@@ -3,6 +3,7 @@
 
 mod kms;
 mod repair;
+mod state;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -284,3 +284,30 @@ async fn explain_and_top_work_against_etcd() {
     let (text, code) = ask("top", &member.endpoint, &["--interval", "100ms"]);
     assert!(text.contains("leader default") && code == Some(0), "{text}");
 }
+
+#[tokio::test]
+async fn uneven_protections_are_problems_and_a_quorum_loss_is_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    std::fs::write(root.join("keys"), "A".repeat(43) + "=").unwrap();
+    let flags = [("encryption-key-file", "keys"), ("backup-dir", "backups")]
+        .map(|(flag, name)| format!("--{flag}={}", root.join(name).display()));
+    let member = |name| Member::new(root, name).with(&["--self-heal".to_owned()]);
+    let mut members = [member("a").with(&flags), member("b"), member("c")];
+    start_all(&mut members).await;
+    let endpoint = members[0].client_url.clone();
+    let explain = || ask("explain", &endpoint, &["--time=10ms"]).0;
+    for part in ["is on for some members, but not for b, c", "are configured on some members, but not on b, c"] {
+        common::until(part, async || explain().contains(part)).await;
+    }
+    let top: Value = ask("top", &endpoint, &["-w", "json", "--interval=100ms"]).0.parse().unwrap();
+    assert_eq!([0, 1, 2].map(|index| top["clusters"][0]["members"][index]["name"].as_str().unwrap()), ["a", "b", "c"]);
+
+    members[1..].iter_mut().for_each(Member::kill);
+    common::until("the outage", async || explain().contains("writes are unavailable")).await;
+    let report = explain_json(&endpoint, &[]).0;
+    let findings = report["clusters"][0]["findings"].as_array().unwrap().iter();
+    let problems = findings.filter(|finding| finding["severity"] == "problem").map(Value::to_string);
+    let is_outage = |text: &String| ["quorum", "no leader", "not responding"].iter().any(|part| text.contains(part));
+    assert_eq!(problems.filter(is_outage).count(), 1, "{report}");
+}

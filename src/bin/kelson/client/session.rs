@@ -22,7 +22,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::args::{Flag, Matches, option, switch};
+use crate::args::{Flag, Matches, are_hints_allowed, option, switch};
 use crate::client::dial::Remote;
 
 /// The connection flags. `--endpoints` must stay first.
@@ -57,6 +57,8 @@ const BAR_COLUMNS: usize = 30;
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// The interval between redraws of the progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between progress lines in a pipe or file.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A member to read from, with its connection settings.
 #[derive(Clone)]
@@ -367,45 +369,50 @@ impl TrailerVerifier {
     }
 }
 
-/// A progress indicator on stderr. Prints nothing unless stderr is a terminal.
+/// A progress indicator on stderr. Redraws one line on a terminal, and otherwise appends lines.
 pub struct Progress {
     clock: Clock,
     is_enabled: bool,
+    is_terminal: bool,
+    interval: Duration,
     next_update: Duration,
 }
 
 impl Progress {
     /// Starts tracking an operation.
     pub fn new() -> Self {
-        Self { clock: Clock::system(), is_enabled: io::stderr().is_terminal(), next_update: PROGRESS_INTERVAL }
+        let is_terminal = io::stderr().is_terminal();
+        let interval = if is_terminal { PROGRESS_INTERVAL } else { PROGRESS_LINE_INTERVAL };
+        Self { clock: Clock::system(), is_enabled: are_hints_allowed(), is_terminal, interval, next_update: interval }
     }
 
     /// Reports that `bytes` of `total` are done. Redraws are rate-limited, so this is cheap enough
     /// to call for every record.
     pub fn update(&mut self, bytes: u64, total: u64) {
         if self.is_enabled && self.clock.now() >= self.next_update {
-            self.next_update = self.clock.now() + PROGRESS_INTERVAL;
+            self.next_update = self.clock.now() + self.interval;
             self.draw(&render_bar(bytes, total));
         }
     }
 
     /// Shows a message immediately, for a phase of unknown length.
     pub fn set_message(&mut self, text: &str) {
-        if self.is_enabled {
+        if self.is_enabled && (self.is_terminal || self.clock.now() >= self.interval) {
             self.next_update += PROGRESS_INTERVAL;
             self.draw(text);
         }
     }
 
-    /// Overwrites the current line. A write error disables further output.
+    /// Shows one line. A write error disables further output.
     fn draw(&mut self, text: &str) {
-        self.is_enabled = write!(io::stderr(), "\r{text}\x1b[K").is_ok();
+        let (start, end) = if self.is_terminal { ("\r", "\x1b[K") } else { ("", "\n") };
+        self.is_enabled = write!(io::stderr(), "{start}{text}{end}").is_ok();
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.is_enabled && self.next_update > PROGRESS_INTERVAL {
+        if self.is_enabled && self.is_terminal && self.next_update > PROGRESS_INTERVAL {
             self.draw("");
         }
     }

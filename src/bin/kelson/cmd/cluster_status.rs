@@ -280,6 +280,7 @@ impl Poller {
         let is_seed = |endpoint: &str| self.clients.get(endpoint).is_some_and(|target| target.is_seed);
         let mut clusters = group_by_cluster(responses, lists, is_seed);
         for cluster in &mut clusters {
+            cluster.members.sort_by_cached_key(MemberStatus::name);
             cluster.autopilot = self.fetch_autopilot(cluster).await;
         }
         clusters

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use kelson::config::go_parse::byte_size;
 use kelson::internal::api::http::autopilot::Report;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
 use crate::cmd::cluster_status::{Cluster, MemberStatus, Poller, Sample, require_status};
+use crate::common::json_line;
 use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable, shorten};
 use crate::table::{compact_table, table};
 use crate::terminal::{self, Screen};
@@ -25,7 +27,8 @@ and reads per second, watchers, p99 fsync and apply latency, CPU and memory. For
 also shows the most written key prefixes.
 
 One endpoint per cluster is enough, and each cluster gets its own table. Press q to quit. If the
-output is not a terminal, a single frame is printed.",
+output is not a terminal, a single frame is printed. With --write-out json (-w json), one sample of
+the members is printed as JSON.",
     example: "  kelson top
   kelson top 10.0.0.1:2379 10.1.0.1:2379 --interval 5s
   kelson top --once --endpoints https://10.0.0.1:2379 --cacert ca.pem --cert me.pem --key me.key",
@@ -68,10 +71,16 @@ async fn top(matches: Matches) -> Result<(), ExitError> {
     let interval = matches.duration("interval").max(INTERVAL_MIN);
     let mut poller = Poller::new(&matches, MEMBER_TIMEOUT).await?;
     let mut previous = poller.poll().await;
-    if matches.is_on("once") || !io::stdout().is_terminal() {
+    let is_json = matches.text("write-out") == "json";
+    if is_json || matches.is_on("once") || !io::stdout().is_terminal() {
         sleep(interval).await;
         let current = poller.poll().await;
-        print(render_frame(&current, &previous, terminal::output_width()))?;
+        if is_json {
+            let clusters: Vec<_> = current.iter().map(|cluster| cluster_json(cluster, &previous)).collect();
+            print(json_line(&json!({ "clusters": clusters })))?;
+        } else {
+            print(render_frame(&current, &previous, terminal::output_width()))?;
+        }
         return require_status(&current);
     }
     let _screen = Screen::open()?;
@@ -87,6 +96,44 @@ async fn top(matches: Matches) -> Result<(), ExitError> {
         output = render_frame(&current, &previous, terminal::output_width());
         previous = current;
     }
+}
+
+/// Describes a cluster for `--write-out json`. IDs are hexadecimal, and unknown values are null.
+fn cluster_json(cluster: &Cluster, previous: &[Cluster]) -> Value {
+    let hex = |id: u64| (id != 0).then(|| format!("{id:x}"));
+    let members = cluster.members.iter().map(|entry| {
+        let sample = entry.sample.as_ref().ok();
+        let earlier = sample.and_then(|sample| previous_sample(previous, sample));
+        let rate = |name: &str| sample?.rate_since(earlier?, name);
+        let p99 = |name: &str| sample?.p99_since(earlier, name);
+        let gauge = |name: &str| sample?.try_metric(name).map(|value| value as u64);
+        let lag = sample.map(|sample| cluster.max_raft_index().saturating_sub(sample.status.raft_applied_index));
+        json!({
+            "id": hex(entry.member.id),
+            "name": entry.name(),
+            "endpoint": entry.endpoint,
+            "error": entry.sample.as_ref().err(),
+            "role": sample.map(|sample| cluster.managed_role(sample.member_id()).unwrap_or(sample.role())),
+            "version": sample.map(Sample::version),
+            "revision": sample.map(|sample| sample.status.header.unwrap_or_default().revision),
+            "db_bytes": sample.map(|sample| sample.status.db_size),
+            "lag_entries": lag,
+            "puts_per_second": rate("etcd_mvcc_put_total"),
+            "reads_per_second": rate("etcd_mvcc_range_total"),
+            "watchers": gauge("etcd_debugging_mvcc_watcher_total"),
+            "fsync_p99_seconds": p99("etcd_disk_wal_fsync_duration_seconds"),
+            "apply_p99_seconds": p99("etcd_server_apply_duration_seconds"),
+            "cpu_cores": rate("process_cpu_seconds_total"),
+            "memory_bytes": gauge("process_resident_memory_bytes"),
+        })
+    });
+    json!({
+        "id": hex(cluster.id),
+        "leader": cluster.leader().and_then(hex),
+        "alarms": cluster.alarms(),
+        "autopilot": cluster.autopilot,
+        "members": members.collect::<Vec<_>>(),
+    })
 }
 
 /// Renders all clusters in `width` columns. Rates are computed against the `previous` poll.

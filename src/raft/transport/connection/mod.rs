@@ -121,6 +121,7 @@ unary_requests! {
     ProbeRequest "Probe" peer::ProbeResponse;
     JoinRequest "Join" peer::JoinResponse;
     ReportRequest "Report" peer::ReportResponse;
+    HealthRequest "Health" peer::HealthResponse;
     HashKvRequest "HashKv" crate::proto::etcdserverpb::HashKvResponse;
 }
 

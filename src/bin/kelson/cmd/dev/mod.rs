@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kelson::Config;
-use kelson::config::{self, LogLevel, Parsed, go_parse, suggest};
+use kelson::config::{self, LogFormat, LogLevel, Parsed, go_parse, suggest};
 use kelson::testing::{self, Cluster};
 use tokio::task::JoinSet;
 
@@ -106,10 +106,14 @@ pub fn run(mut args: Vec<OsString>) -> ExitCode {
     if is_inserted {
         given.remove("advertise-client-urls");
     }
-    let config = match apply_dev_defaults(*config, &given, size) {
+    let mut config = match apply_dev_defaults(*config, &given, size) {
         Ok(config) => config,
         Err(error) => return report_error(&error),
     };
+    // The chaos steps are plain text on the same stream.
+    if chaos.is_some() && !given.contains("log-outputs") {
+        config.log.format.get_or_insert(LogFormat::Console);
+    }
     if let Err(error) = init_log(&config.log) {
         return native::failure(&error.to_string());
     }

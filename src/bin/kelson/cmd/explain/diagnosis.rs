@@ -10,8 +10,10 @@ use kelson::internal::base::clock::Clock;
 use kelson::internal::tls::expiry::Expiry;
 use serde_json::{Value, json};
 
+use super::encryption;
 use crate::cmd::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER};
 use crate::cmd::top::{format_millis, previous_sample};
+use crate::common::plural;
 use crate::printable::{MESSAGE_CHARS_MAX, printable, shell_quote};
 
 /// A problem or suggestion, with advice for the operator.
@@ -90,17 +92,19 @@ impl Findings {
 /// Runs all rules on a cluster. `previous` is an earlier poll, and `reports` is keyed by endpoint.
 pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
     let mut findings = Findings::default();
-    check_availability(cluster, &mut findings);
-    check_repairs(cluster, &mut findings);
+    let is_quorum_lost = check_availability(cluster, &mut findings);
+    check_repairs(cluster, is_quorum_lost, &mut findings);
     check_alarms(cluster, reports, &mut findings);
     check_versions(cluster, &mut findings);
     check_clock_skew(cluster, &mut findings);
     check_leader_changes(cluster, &mut findings);
     check_backups(cluster, reports, &mut findings);
+    check_backup_settings(cluster, reports, &mut findings);
+    check_encryption(cluster, reports, &mut findings);
     for entry in &cluster.members {
         let Ok(sample) = &entry.sample else { continue };
         let (name, previous) = (entry.name(), previous_sample(previous, sample));
-        check_status(&name, sample, &mut findings);
+        check_status(&name, sample, is_quorum_lost, &mut findings);
         check_certificates(&name, sample, &mut findings);
         check_db_size(&name, sample, &mut findings);
         check_lag(&name, cluster, sample, previous, &mut findings);
@@ -113,8 +117,9 @@ pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<Stri
     findings.0
 }
 
-/// Reports unreachable members and their effect on the quorum.
-fn check_availability(cluster: &Cluster, findings: &mut Findings) {
+/// Reports unreachable members and their effect on the quorum. Returns true if it is lost.
+fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
+    let first_finding = findings.0.len();
     let voters: Vec<_> =
         cluster.members.iter().filter(|entry| !entry.member.is_learner && entry.member.id != 0).collect();
     let reachable =
@@ -204,6 +209,8 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
             "Run this command from a host that can reach the advertised client URLs of all members",
         );
     } else if !voters.is_empty() && reachable < quorum {
+        // The outage is one problem. The findings on its members are the steps to end it.
+        findings.0[first_finding..].iter_mut().for_each(|finding| finding.is_problem = false);
         findings.problem(
             format!(
                 "only {reachable} of {} voters responded, and the quorum is {quorum}: writes are unavailable",
@@ -219,6 +226,7 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) {
             "Use an odd number of voters: kelson ctl member add, or kelson ctl member remove",
         );
     }
+    !voters.is_empty() && !can_reconfigure
 }
 
 /// Returns the way back to a quorum. Starting members does not help once too many are wiped.
@@ -232,10 +240,14 @@ fn quorum_advice(voters: &[&MemberStatus], quorum: usize) -> &'static str {
 }
 
 /// Reports the repairs and features that are waiting.
-fn check_repairs(cluster: &Cluster, findings: &mut Findings) {
+fn check_repairs(cluster: &Cluster, is_quorum_lost: bool, findings: &mut Findings) {
     let Some(report) = &cluster.autopilot else { return };
     for need in &report.waiting_for {
-        findings.problem(need, "The repair continues by itself once that is resolved");
+        if !need.starts_with("no quorum") {
+            findings.problem(need, "The repair continues by itself once that is resolved");
+        } else if !is_quorum_lost {
+            findings.problem(need, "First check that the members can reach each other's peer URLs");
+        }
     }
     for feature in &report.awaiting_upgrade {
         findings.hint(feature, "Finish the upgrade, one member at a time");
@@ -400,18 +412,82 @@ fn check_backups(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, fi
             format!("backups: {}", reason.trim()),
             "Check the leader's log, and that it can write to --backup-dir or --backup-url",
         );
+    } else if leader_report.backup.is_none() && has_disks() {
+        findings.problem("backups: the leader did not report their state", "Check its /readyz/backup and its log");
+    }
+}
+
+/// Reports the members under whose leadership backups stop.
+fn check_backup_settings(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, findings: &mut Findings) {
+    let known = cluster.members.iter().filter_map(|entry| {
+        let report = &reports.get(&entry.endpoint)?.report;
+        report["settings"].is_object().then(|| (entry.name(), may_have_backups(report)))
+    });
+    if let Some(names) = members_without(known) {
+        findings.problem(
+            format!("backups are configured on some members, but not on {names}"),
+            "Only the leader makes backups. Set the same --backup-dir or --backup-url on all members",
+        );
+    }
+}
+
+/// Lists the members that lack a feature, provided that another member has it.
+fn members_without(members: impl Iterator<Item = (String, bool)>) -> Option<String> {
+    let (with, without): (Vec<_>, Vec<_>) = members.partition(|(_, has_feature)| *has_feature);
+    let names: Vec<_> = without.into_iter().map(|(name, _)| name).collect();
+    (!with.is_empty() && !names.is_empty()).then(|| names.join(", "))
+}
+
+/// Reports the data of an encrypted cluster that the current keys do not protect.
+fn check_encryption(cluster: &Cluster, reports: &BTreeMap<String, MemberReport>, findings: &mut Findings) {
+    let states = cluster.members.iter().filter_map(|entry| {
+        let sample = entry.sample.as_ref().ok()?;
+        Some((entry, sample, encryption::State::of(sample)?))
+    });
+    if let Some(names) = members_without(states.clone().map(|(entry, _, state)| (entry.name(), state.is_on()))) {
+        findings.problem(
+            format!("encryption at rest is on for some members, but not for {names}"),
+            "Every member stores all data. Set --encryption-key-file or --encryption-kms on all of them",
+        );
+    }
+    for (entry, sample, state) in states {
+        let (name, outdated) = (entry.name(), byte_size(state.outdated_bytes));
+        if state.leftovers > 0 {
+            let paths =
+                reports.get(&entry.endpoint).and_then(|member| member.report["encryption_leftovers"].as_array());
+            let paths: Vec<_> = paths.into_iter().flatten().filter_map(Value::as_str).map(shell_quote).collect();
+            let paths = if paths.is_empty() { "see the member's log".to_owned() } else { paths.join(" ") };
+            findings.problem(
+                format!(
+                    "{name}: {outdated} may be unencrypted or have an old key, with {}",
+                    plural(state.leftovers, "leftover")
+                ),
+                format!("Leftovers are never rewritten. Move them to safe storage or delete them: {paths}"),
+            );
+        } else if state.outdated_bytes > 0 {
+            findings.hint(
+                format!("{name} has {outdated} left to rewrite after a change of its encryption"),
+                "Keep the old keys until it has finished",
+            );
+        }
+        if state.provider == "kms" && sample.try_metric("kelson_encryption_kms_available").is_some_and(|up| up < 1.0) {
+            findings.problem(format!("{name} cannot use its KMS"), "Repair the plugin before you restart the member");
+        }
     }
 }
 
 /// Returns true if backups are configured, or if the member's settings are unknown.
 pub fn may_have_backups(report: &Value) -> bool {
     let settings = &report["settings"];
-    settings.is_null() || ["backup-dir", "backup-url"].iter().any(|name| !settings[*name].is_null())
+    settings.is_null()
+        || ["backup-dir", "backup-url"]
+            .iter()
+            .any(|name| settings[*name].as_str().is_some_and(|value| !value.is_empty()))
 }
 
 /// Reports a missing leader, missing metrics, and errors other than alarms in the member's status.
-fn check_status(name: &str, sample: &Sample, findings: &mut Findings) {
-    if sample.status.leader == 0 {
+fn check_status(name: &str, sample: &Sample, is_quorum_lost: bool, findings: &mut Findings) {
+    if sample.status.leader == 0 && !is_quorum_lost {
         findings.problem(
             format!("{name} has no leader"),
             "Check that a majority of the members are running and can reach each other's \

@@ -4,6 +4,7 @@
 //! This module collects the data and prints the result. The rules are in `diagnosis`.
 
 mod diagnosis;
+mod encryption;
 
 use std::collections::BTreeMap;
 use std::fs::{OpenOptions, Permissions};
@@ -85,7 +86,8 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
     } else {
         let sections = diagnoses.map(|(cluster, findings)| {
             let members = top::render_cluster(cluster, &previous, terminal::output_width());
-            [members, format_findings(findings), format_warnings(cluster, &reports)].join("\n")
+            [members + &encryption::summary(cluster), format_findings(findings), format_warnings(cluster, &reports)]
+                .join("\n")
         });
         print(sections.collect::<String>().trim_end().to_owned() + "\n")?;
     }
@@ -137,6 +139,7 @@ fn cluster_json(cluster: &Cluster, findings: &[Finding], reports: &BTreeMap<Stri
             "name": entry.name(),
             "endpoint": entry.endpoint,
             "role": sample.map(Sample::role),
+            "encryption": sample.and_then(encryption::State::of),
             "version": sample.map(Sample::version),
             "error": entry.sample.as_ref().err().map(|reason| printable(reason, MESSAGE_CHARS_MAX)),
             "warnings": reports.get(&entry.endpoint).map(|member| &member.report["warnings"]),
