@@ -94,6 +94,14 @@ groups:
           summary: "{{ $labels.job }}: the newest state cannot be restored from the backup"
           description: /readyz/backup?verbose and the leader's log give the cause. Take a snapshot until it is fixed.
 
+      - alert: KelsonBackupsStopped
+        expr: count by (job) (last_over_time(kelson_backup_healthy[7d])) unless on (job) kelson_backup_healthy
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: no member makes backups any more"
+          description: Only the leader makes backups. Give every member the same --backup-dir or --backup-url.
+
       - alert: KelsonBackupStale
         expr: time() - max by (job) (kelson_backup_kept_timestamp_seconds > 0) > 60
         for: 5m

@@ -176,3 +176,17 @@ tests:
         expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         exp_samples:
           - {labels: '{alertname="KelsonMemberDown", job="etcd"}', value: 1}
+
+  - name: the new leader has no backup location
+    interval: 1m
+    input_series:
+      - {series: 'kelson_backup_healthy{job="kelson",instance="a"}', values: 1x20 stale}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: KelsonBackupsStopped}
+      - eval_time: 40m
+        alertname: KelsonBackupsStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kelson}
+            exp_annotations:
+              summary: "kelson: no member makes backups any more"
+              description: Only the leader makes backups. Give every member the same --backup-dir or --backup-url.

@@ -49,7 +49,8 @@ impl ChainChecker {
     /// listing may be incomplete.
     ///
     /// # Errors
-    /// Fails if the store is unavailable.
+    /// Fails if the store is unavailable, or omits an object that was already checked. A restore
+    /// would not find that object.
     pub fn list(&self, store: &dyn BackupStore, chain: &Chain) -> io::Result<Catalog> {
         let mut sizes: BTreeMap<_, _> = store.list()?.into_iter().map(|item| (item.name, item.bytes)).collect();
         for name in self.intact.keys().chain(&chain.uploaded) {
@@ -60,7 +61,10 @@ impl ChainChecker {
             if !store.exists(name)? {
                 break;
             }
-            sizes.insert(name.clone(), self.intact.get(name).copied().unwrap_or(0));
+            if self.intact.contains_key(name) {
+                return Err(io::Error::other(format!("{name} exists, but the store does not list it")));
+            }
+            sizes.insert(name.clone(), 0);
         }
         let items: Vec<_> = sizes.into_iter().map(|(name, bytes)| ObjectInfo { name, bytes }).collect();
         Ok(Catalog::from_objects(&items))

@@ -15,19 +15,27 @@ use crate::storage::etcd_snapshot::SnapshotReader;
 
 /// Anchors that one run reads before it gives up.
 const ANCHORS_MAX: usize = 4;
+/// Failed deletions after which one run gives up.
+const FAILURES_MAX: usize = 100;
+/// Age that a timeline must have before earlier ones expire. The source of a test restore may be
+/// idle, and shows that it is alive only with its next base backup.
+const SUPERSEDING_AGE_MILLIS: u64 = 24 * 3600 * 1000;
 
 /// Removes the expired objects of the cluster that writes `timeline`.
 ///
 /// # Errors
 /// Fails if the store is unavailable, or no intact anchor is found.
 pub fn remove_expired(store: &EncryptedStore, timeline: &str, options: &Backup, unix_millis: u64) -> io::Result<()> {
-    let Some((cluster_id, _)) = parse_timeline(timeline) else { return Ok(()) };
+    let Some((cluster_id, start_millis)) = parse_timeline(timeline) else { return Ok(()) };
     let mut catalog = Catalog::read(store)?;
     let [retention, interval] = [options.retention, options.interval].map(|time| time.as_millis());
     let bases_min = usize::try_from(retention / interval.max(1)).unwrap_or(usize::MAX);
     let now = catalog.retention_now(timeline, unix_millis);
     let since = now.saturating_sub(u64::try_from(retention).unwrap_or(u64::MAX));
     let since = since.min(catalog.nth_newest_base_time(cluster_id, bases_min));
+    if now < start_millis + SUPERSEDING_AGE_MILLIS {
+        catalog = catalog.restrict_to(timeline);
+    }
     let mut has_spare = false;
     for _ in 0..ANCHORS_MAX {
         let expired = catalog.expired_objects(timeline, since);
@@ -42,7 +50,8 @@ pub fn remove_expired(store: &EncryptedStore, timeline: &str, options: &Backup, 
                 // An incomplete listing can make a live timeline look abandoned.
                 let second = Catalog::read(store)?;
                 let confirmed = BTreeSet::from_iter(second.expired_objects(timeline, since));
-                return expired.iter().filter(|name| confirmed.contains(*name)).try_for_each(|name| store.remove(name));
+                let results = expired.iter().filter(|name| confirmed.contains(*name)).map(|name| store.remove(name));
+                return results.filter_map(Result::err).take(FAILURES_MAX).last().map_or(Ok(()), Err);
             }
         }
         catalog.timelines.iter_mut().for_each(|timeline| timeline.bases.retain(|base| *base != anchor));

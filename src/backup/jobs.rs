@@ -222,6 +222,7 @@ impl UploadContext {
         if let Err(error) = remove_expired(&self.store, timeline, &self.options, self.node.meter().clock.unix_millis())
         {
             tracing::warn!(%error, "backup: failed to remove expired objects; retrying after the next base backup");
+            self.node.meter().metrics.backup.failures.inc();
         }
         Ok(BaseBackup { name, bytes, index, revision, unix_millis })
     }

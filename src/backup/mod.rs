@@ -18,6 +18,7 @@ mod chain;
 mod encrypted;
 mod expiry;
 mod jobs;
+mod marks;
 pub mod restore;
 mod restore_point;
 pub mod segment;

@@ -1,6 +1,7 @@
 //! Point-in-time restore: loads the best base backup before the target and replays log entries on
 //! top of it. Called by the `kelson backup` commands. All functions block.
 
+use std::cmp::Ordering;
 use std::io;
 
 use super::catalog::{BaseBackup, Catalog, RestorePlan, RestorePoint, Segment, Timeline};
@@ -43,13 +44,15 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
         match open_base(store, &base) {
             Ok(state) => {
                 let unix_millis = base.unix_millis;
-                let (warnings, timeline) = (find_warnings(catalog, &timeline, target), timeline.clone());
+                let (warnings, timeline) = (Vec::new(), timeline.clone());
                 let mut restored = RestoredState { state, timeline, base, unix_millis, corruptions, warnings };
                 match restored.replay(store, &segments, target) {
                     Ok(()) if restored.state.store().revision() < revision_min => {
                         return Err(restored.describe_early_end("a later base backup is unreadable"));
                     }
-                    Ok(()) => return Ok(restored),
+                    Ok(()) => {
+                        return Ok(RestoredState { warnings: find_warnings(catalog, &restored, target), ..restored });
+                    }
                     Err(reason) => {
                         reached_index = reached_index.max(restored.state.index());
                         corruptions = restored.corruptions;
@@ -63,21 +66,30 @@ pub fn restore_to(store: &dyn BackupStore, catalog: &Catalog, target: RestorePoi
     Err(replay_error.unwrap_or_else(|| format!("no intact base backup to restore from: {}", corruptions.join("; "))))
 }
 
-/// Returns the reasons why `timeline` may lack writes from before `target`.
-fn find_warnings(catalog: &Catalog, timeline: &str, target: RestorePoint) -> Vec<String> {
-    let mut from_used = catalog.timelines.iter().skip_while(|other| other.name != timeline);
-    let end = from_used.next().map_or(0, Timeline::end_unix_millis);
-    match target {
-        RestorePoint::Time(millis) if end < millis => vec![format!(
-            "the backup ends at {}, before the requested time {}; any writes in between are missing",
-            timestamp::format(end),
-            timestamp::format(millis)
-        )],
-        RestorePoint::Newest => from_used
-            .map(|newer| format!("skipped the newer timeline {}, which has no base backup", newer.name))
-            .collect(),
-        RestorePoint::Time(_) | RestorePoint::Revision(_) | RestorePoint::Entry(_) => Vec::new(),
-    }
+/// Returns the reasons why `restored` may lack writes from before `target`.
+fn find_warnings(catalog: &Catalog, restored: &RestoredState, target: RestorePoint) -> Vec<String> {
+    let (index, revision) = (restored.state.index(), restored.state.store().revision());
+    let warning = |timeline: &Timeline| match (target, timeline.name.cmp(&restored.timeline)) {
+        (RestorePoint::Time(millis), Ordering::Equal) => {
+            let has_next_entry = timeline.segments.iter().any(|segment| segment.last > index);
+            let is_unchanged = |base: &BaseBackup| base.unix_millis >= millis && base.revision == revision;
+            (restored.unix_millis < millis && !has_next_entry && !timeline.bases.iter().any(is_unchanged)).then(|| {
+                let [end, time] = [restored.unix_millis, millis].map(timestamp::format);
+                let what = if timeline.end_unix_millis() < millis { "the backup" } else { "the backup's log" };
+                format!("{what} ends at {end}, before the requested time {time}; any writes in between are missing")
+            })
+        }
+        (RestorePoint::Newest, Ordering::Greater) => {
+            Some(format!("skipped the newer timeline {}, which has no base backup", timeline.name))
+        }
+        (RestorePoint::Newest, Ordering::Less) if timeline.revision() > revision => Some(format!(
+            "the earlier timeline {} reaches revision {}; to restore that one, append its name to --from",
+            timeline.name,
+            timeline.revision()
+        )),
+        _ => None,
+    };
+    catalog.timelines.iter().filter_map(warning).collect()
 }
 
 /// The two base backups that [`compare`] examined.

@@ -182,7 +182,7 @@ impl DirectoryStore {
         for entry in entries {
             let entry = entry.map_err(with_path(&self.path))?;
             let (name, path) = (entry.file_name().display().to_string(), entry.path());
-            if entry.file_type().is_ok_and(|kind| !kind.is_dir()) || name == LOST_AND_FOUND {
+            if path.metadata().is_ok_and(|target| !target.is_dir()) || name == LOST_AND_FOUND {
                 continue;
             }
             match read_group(&path, &name) {
@@ -199,7 +199,7 @@ fn read_group(path: &Path, group: &str) -> io::Result<Vec<ObjectInfo>> {
     let mut items = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
-        let bytes = match entry.metadata() {
+        let bytes = match entry.path().metadata() {
             Ok(metadata) if metadata.is_file() => metadata.len(),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             // The entry is not a regular file, or was removed concurrently.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::catalog::BaseBackup;
 use super::chain::{Chain, ChainChecker};
 use super::jobs::{Progress, UploadContext};
+use super::marks::TimeMarks;
 use super::source::{BackupSource, TimeMark};
 use super::store::BackupStore;
 use super::{BackupStatus, EncryptedStore, timestamp};
@@ -23,8 +24,6 @@ use crate::raft::Node;
 
 /// Interval between time marks, which is the resolution of a restore by time.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of time marks waiting for upload. At the limit, every second mark is dropped.
-const TIME_MARKS_MAX: usize = 4096;
 /// Initial retry delay. Doubles with each failure, up to `RETRY_INTERVAL_MAX`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
@@ -54,14 +53,18 @@ pub async fn run(
 ) -> Infallible {
     let store = EncryptedStore::new(store, node.storage().wal.cipher().cloned());
     let context = Arc::new(UploadContext { source: BackupSource::new(node.storage().clone()), node, store, options });
-    let mut leading = None;
+    let (mut uploader, mut was_leader) = (Uploader::new(context.clone(), status.clone()), false);
     loop {
         context.sleep_until_tick().await;
-        if context.node.is_leader() {
-            leading.get_or_insert_with(|| Uploader::new(context.clone(), status.clone())).tick().await;
-        } else if leading.take().is_some() {
+        uploader.marks.record(&context.source).await;
+        let is_leader = context.node.is_leader();
+        if std::mem::replace(&mut was_leader, is_leader) != is_leader {
+            uploader.reset();
             status.reset();
             context.node.meter().metrics.backup.reset();
+        }
+        if is_leader {
+            uploader.tick().await;
         }
     }
 }
@@ -70,8 +73,7 @@ struct Uploader {
     context: Arc<UploadContext>,
     status: Arc<BackupStatus>,
     progress: Option<Progress>,
-    /// Time marks since the last segment, oldest first.
-    marks: Vec<TimeMark>,
+    marks: TimeMarks,
     /// Time of the next segment upload.
     next_upload_at: Duration,
     segment_backoff: Backoff,
@@ -99,9 +101,11 @@ struct Checks {
     pause: Duration,
     /// False while the chain is a previous leader's, and has not been read yet.
     is_verified: bool,
+    /// True if the last check was the first to find the chain broken.
+    is_suspect: bool,
     /// The reason for which a new base backup is needed.
     breakage: Option<String>,
-    /// A problem that a new base backup does not solve.
+    /// A problem that is no reason for a new base backup.
     obstacle: Option<String>,
 }
 
@@ -127,7 +131,7 @@ impl Uploader {
             context,
             status,
             progress: None,
-            marks: Vec::new(),
+            marks: TimeMarks::default(),
             next_upload_at: Duration::ZERO,
             segment_backoff: Backoff::default(),
             base_backoff: Backoff::default(),
@@ -147,18 +151,16 @@ impl Uploader {
         self.publish_status();
         if self.progress.is_none() && now >= self.segment_backoff.not_before {
             let context = self.context.clone();
-            let opened = blocking::spawn(move || context.open_timeline())
-                .await
-                .unwrap_or_else(|error| Err(io::Error::other(error)));
+            let opened = self.wait_for(blocking::spawn(move || context.open_timeline())).await.flatten();
             match opened {
                 Ok(progress) => {
                     self.progress = progress;
+                    self.marks.record(&self.context.source).await;
                     self.on_segment_success();
                 }
                 Err(error) => self.on_segment_failure(&error),
             }
         }
-        self.record_time_mark().await;
         if now >= self.next_upload_at.max(self.segment_backoff.not_before) {
             self.upload_segments().await;
         }
@@ -168,50 +170,41 @@ impl Uploader {
         self.publish_status();
     }
 
-    async fn record_time_mark(&mut self) {
-        let Some(progress) = &self.progress else { return };
-        let marked_index = self.marks.last().map_or(progress.next_index.saturating_sub(1), |mark| mark.index);
-        if self.context.source.applied_index() <= marked_index {
-            return;
+    /// Returns the time marks of the entries that await their upload, oldest first.
+    fn pending_marks(&self) -> &[TimeMark] {
+        self.marks.since(self.progress.as_ref().map_or(u64::MAX, |progress| progress.next_index))
+    }
+
+    /// Waits for a job, which can take minutes, and meanwhile keeps the marks and the status current.
+    async fn wait_for<T>(&mut self, mut job: Task<T>) -> io::Result<T> {
+        loop {
+            tokio::select! {
+                result = &mut job => return result.map_err(io::Error::other),
+                () = self.context.sleep_until_tick() => {
+                    self.marks.record(&self.context.source).await;
+                    self.publish_status();
+                }
+            }
         }
-        let source = self.context.source.clone();
-        let Ok(mark) = blocking::spawn(move || source.time_mark()).await else { return };
-        if mark.index <= marked_index {
-            return;
-        }
-        if self.marks.len() >= TIME_MARKS_MAX {
-            let mut is_kept = true;
-            self.marks.retain(|_| {
-                is_kept = !is_kept;
-                is_kept
-            });
-        }
-        self.marks.push(mark);
+    }
+
+    /// Drops everything that was learned about the store.
+    fn reset(&mut self) {
+        *self = Self { marks: std::mem::take(&mut self.marks), ..Self::new(self.context.clone(), self.status.clone()) };
     }
 
     async fn upload_segments(&mut self) {
         let Some(mut progress) = self.progress.clone() else { return };
         self.next_upload_at = self.now() + self.context.options.log_interval;
-        if self.marks.is_empty() {
+        if self.pending_marks().is_empty() {
             return;
         }
-        let (context, marks) = (self.context.clone(), self.marks.clone());
-        let mut upload = blocking::spawn(move || {
+        let (context, marks) = (self.context.clone(), self.pending_marks().to_vec());
+        let upload = blocking::spawn(move || {
             let result = context.upload_segments(&mut progress, &marks);
             (progress, result)
         });
-        // An upload can take minutes. Keep recording time marks for the writes in that period.
-        let result = loop {
-            tokio::select! {
-                result = &mut upload => break result,
-                () = self.context.sleep_until_tick() => {
-                    self.record_time_mark().await;
-                    self.publish_status();
-                }
-            }
-        };
-        let Ok((progress, result)) = result else { return };
-        self.marks.retain(|mark| mark.index >= progress.next_index);
+        let Ok((progress, result)) = self.wait_for(upload).await else { return };
         if self.base().is_some() && progress.base.is_none() {
             self.checks.breakage = Some("waiting for a new base backup, because log entries were purged".to_owned());
         }
@@ -292,12 +285,17 @@ impl Uploader {
         if is_current {
             self.checks.checker = checker;
         }
+        let was_suspect = std::mem::take(&mut self.checks.is_suspect);
         match verdict {
-            Ok(Verdict::Superseded) => *self = Self::new(self.context.clone(), self.status.clone()),
+            Ok(Verdict::Superseded) => self.reset(),
             Ok(Verdict::Intact(objects)) => {
                 self.checks.pause += CHECK_PAUSE_PER_OBJECT * u32::try_from(objects).unwrap_or(u32::MAX);
                 self.checks.is_verified = true;
                 self.repair_backoff.record_success();
+            }
+            // A brief outage of the store is not worth a base backup.
+            Ok(Verdict::Broken(reason)) if is_current && self.checks.is_verified && !was_suspect => {
+                (self.checks.is_suspect, self.checks.obstacle) = (true, Some(reason));
             }
             Ok(Verdict::Broken(reason)) if is_current => {
                 tracing::warn!(reason, "backup: the newest state cannot be restored; writing a new base backup");
@@ -347,7 +345,7 @@ impl Uploader {
         // `last` may be in the future if the clock was set back.
         let is_due = |last: &BaseBackup| clock.unix_millis().abs_diff(last.unix_millis) >= interval_millis;
         // The next leader could not recognize a timeline that has a base backup but no segment.
-        let is_ready = self.context.node.is_leader() && (progress.has_segments || self.marks.is_empty());
+        let is_ready = self.context.node.is_leader() && (progress.has_segments || self.pending_marks().is_empty());
         if is_ready && progress.base.as_ref().is_none_or(is_due) && clock.now() >= self.base_backoff.not_before {
             let (context, timeline) = (self.context.clone(), progress.timeline.clone());
             self.base_task = Some((self.key_id, blocking::spawn(move || context.upload_base(&timeline))));
@@ -363,7 +361,7 @@ impl Uploader {
         if let Some(problem) = breakage.as_ref().or(obstacle.as_ref()) {
             return Some(problem.clone());
         }
-        let pending_since = self.marks.first().map_or(unix_millis, |mark| mark.unix_millis);
+        let pending_since = self.pending_marks().first().map_or(unix_millis, |mark| mark.unix_millis);
         let delay = Duration::from_millis(unix_millis.saturating_sub(pending_since));
         if delay.saturating_sub(self.context.options.log_interval) > DELAY_MAX {
             return Some(format!("the writes since {} have not been uploaded", timestamp::format(pending_since)));
@@ -383,7 +381,7 @@ impl Uploader {
         if let Some((base, progress)) = base.zip(self.progress.as_ref()) {
             metrics.snapshot_time.set(seconds(base.unix_millis));
             metrics.backed_up_revision.set(progress.revision);
-            metrics.backed_up_time.set(seconds(self.marks.first().map_or(now, |mark| mark.unix_millis)));
+            metrics.backed_up_time.set(seconds(self.pending_marks().first().map_or(now, |mark| mark.unix_millis)));
         }
     }
 }

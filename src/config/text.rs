@@ -49,6 +49,11 @@ pub fn normalize_lines(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n").replace('\u{feff}', "")
 }
 
+/// Decodes a file as any editor saves it, with [`normalize_lines`]. Invalid bytes are replaced.
+pub fn decode_lines(file: &[u8]) -> String {
+    normalize_lines(&decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned()))
+}
+
 /// Returns true for a straight or typographic quotation mark.
 pub fn is_quote(c: char) -> bool {
     matches!(c, '"' | '\'' | '“' | '”' | '‘' | '’')

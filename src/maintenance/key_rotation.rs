@@ -34,7 +34,7 @@ pub(super) struct KeyRotation {
     /// Time of the next key provider poll.
     next_poll: Duration,
     /// The poll in flight. It is not awaited until it has finished, because a KMS can be slow.
-    poll_task: Option<Task<Result<bool, encryption::Error>>>,
+    poll_task: Option<Task<Result<(), encryption::Error>>>,
     /// The stale data at the last check. `None` before the first check.
     stale: Option<StaleData>,
     /// The leftovers at the last check.
@@ -113,12 +113,18 @@ impl KeyRotation {
             if last_error.is_none() && self.last_error.is_some() {
                 tracing::info!("encryption: the key provider is available again");
             }
+            let gauge = &self.storage.state.metrics.disk.kms_available;
+            match encryption::active_key(Some(cipher)) {
+                ("kms", _) => gauge.with_label_values::<&str>(&[]).set(last_error.is_none().into()),
+                _ => gauge.reset(),
+            }
             self.last_error = last_error;
         }
         if self.poll_task.is_none() && now >= self.next_poll {
             self.next_poll = now + KEY_POLL_INTERVAL;
             let cipher = cipher.clone();
-            self.poll_task = Some(crate::base::blocking::spawn(move || cipher.refresh()));
+            self.poll_task =
+                Some(crate::base::blocking::spawn(move || cipher.refresh().and_then(|_| cipher.check_providers())));
         }
     }
 

@@ -176,6 +176,7 @@ pub struct Disk {
     pub checkpoint_failures: IntGauge,
     pub hung: IntGauge,
     pub encryption_info: IntGaugeVec,
+    pub kms_available: IntGaugeVec,
     pub leftover_files: IntGauge,
     pub outdated_bytes: IntGauge,
     pub wal_bytes: IntGauge,
@@ -567,6 +568,11 @@ impl Disk {
                 "kelson_encryption_info",
                 "1 for the key that encrypts new data. The provider is file, kms, or none without encryption.",
                 &["provider", "key_id"],
+            ),
+            kms_available: registrar.gauge_vec(
+                "kelson_encryption_kms_available",
+                "1 if the KMS is healthy and decrypts this member's key, as a restart requires. Absent without a KMS.",
+                &[],
             ),
             leftover_files: registrar.gauge(
                 "kelson_encryption_leftovers",

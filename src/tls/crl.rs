@@ -6,7 +6,6 @@ use std::collections::HashSet;
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::pem;
 use super::x509::Certificate;
 use super::x509::der::{GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME, constructed};
 
@@ -25,7 +24,7 @@ impl RevocationList {
         let lists: Vec<CertificateRevocationListDer<'_>> = match Reader(bytes).is_at(SEQUENCE) {
             true => vec![bytes.into()],
             false => {
-                let text = pem::to_text(bytes);
+                let text = crate::config::text::decode_lines(bytes);
                 CertificateRevocationListDer::pem_slice_iter(text.as_bytes())
                     .collect::<Result<_, _>>()
                     .map_err(|_| invalid())?

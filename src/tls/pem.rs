@@ -6,7 +6,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
-use crate::config::text::{decode, is_quote, normalize_lines};
+use crate::config::text::{decode_lines, is_quote};
 
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
@@ -21,14 +21,9 @@ pub struct Block {
     pub der: Vec<u8>,
 }
 
-/// Decodes a file as any editor saves it. Go would silently skip the block after a byte order mark.
-pub fn to_text(file: &[u8]) -> String {
-    normalize_lines(&decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned()))
-}
-
 /// Returns the well-formed blocks of a file, in order.
 pub fn blocks(file: &[u8]) -> Vec<Block> {
-    let text = to_text(file);
+    let text = decode_lines(file);
     let (mut blocks, mut open, mut body) = (Vec::new(), None, String::new());
     let mut in_headers = false;
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
@@ -51,7 +46,7 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
 
 /// Describes a file that lacks the expected block. The result contains no key material.
 pub fn describe(file: &[u8]) -> String {
-    let text = to_text(file);
+    let text = decode_lines(file);
     let blocks = blocks(file);
     match blocks.first() {
         _ if text.trim().is_empty() => "the file is empty".into(),

@@ -55,8 +55,6 @@ fn mistaken_variables_are_rejected_with_the_cause() {
         ("ETCD_SELF_HEAL=true", "use KELSON_SELF_HEAL"),
         ("KELSON_CLIENT_CERT_AUTH=true", "use ETCD_CLIENT_CERT_AUTH"),
         ("KELSON_CONFIG_FILE=f", "use ETCD_CONFIG_FILE"),
-        ("KELSON_BACKUP_INTERVAL=1h", "--backup-dir or --backup-url is not set"),
-        ("KELSON_AUDIT_LOG_FILTER=writes", "--audit-log is not set"),
         ("\u{feff}KELSON_ENCRYPTION_KEY_FILE=keys", "byte order mark"),
         ("\u{feff}ETCD_DATA_DIR=d", "byte order mark"),
         ("ETCD_DATA_DIR=d\r", "carriage return"),
@@ -82,6 +80,8 @@ fn harmless_variables_and_existing_directories_are_accepted() {
     for (variables, warning) in [
         ("ETCD_VERSION=3 ETCD_BACKUP_SCHEDULE=daily ETCD_BACKUP_ID=1 ETCD_SHARE=1 BACKUP_DIR=b", "unrecognized"),
         ("ETCD_SELF_HEAL=false KELSON_BACKUP_RETENTION=7d", "did you mean KELSON_SELF_HEAL?"),
+        ("KELSON_BACKUP_INTERVAL=1h", "--backup-dir or --backup-url is not set"),
+        ("KELSON_AUDIT_LOG_FILTER=writes", "--audit-log is not set"),
         ("ETCD_BACKUP_DIR=a ETCD_KELSON_BACKUP_DIR=b", "unrecognized"),
         ("ETCD_DATA_DIR=d\r", "carriage return"),
     ] {

@@ -124,7 +124,7 @@ fn roots(env: &Environment, trust: &BucketTrust) -> Result<RootCertStore, String
     };
     if let Some(path) = env.get(ca_variable) {
         let pem = std::fs::read(path).map_err(|error| format!("{ca_variable}: cannot read {path}: {error}"))?;
-        add(&format!("{ca_variable}: {path}"), &pem)?;
+        add(&format!("{ca_variable}: {path}"), crate::config::text::decode_lines(&pem).as_bytes())?;
     }
     if let Some(pem) = env.get(proxy_variable) {
         add(proxy_variable, pem.as_bytes())?;

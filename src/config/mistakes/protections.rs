@@ -85,18 +85,17 @@ pub(in crate::config) fn check_ignored_flags(builder: &mut ConfigBuilder, ignore
     }
 }
 
-/// Checks for settings that tune a protection that is off. Defaults pass, because templates list
-/// them.
+/// Warns about settings that tune a protection that is off. They would not have turned it on, and
+/// templates set them regardless, so they are no error.
 pub(in crate::config) fn check_dependents(builder: &mut ConfigBuilder) {
     let is_backup_tuned = builder.config.backup != Backup::default();
     let is_audit_tuned = builder.config.audit_log != AuditLog::default();
     for (protection, is_tuned) in [(BACKUPS, is_backup_tuned), (AUDIT, is_audit_tuned)] {
         let is_dependent = |name: &&str| name.starts_with(protection.stem) && !protection.switches.contains(name);
         let dependents: Vec<_> = builder.settings().keys().copied().filter(is_dependent).collect();
-        if is_tuned {
+        if is_tuned && !protection.is_set(builder) {
             let (dependents, switches) = (dependents.join(" and --"), protection.switches.join(" or --"));
-            let mistake = format!("--{switches} is not set");
-            protection.require(builder, &mistake, &format!("set it, or remove --{dependents}"));
+            builder.warn(format!("ignoring --{dependents}, because --{switches} is not set"));
         }
     }
 }

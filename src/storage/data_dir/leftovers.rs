@@ -19,7 +19,7 @@ pub fn list_leftovers(state_dir: &Path, wal_dir: &Path) -> io::Result<Vec<PathBu
     let member = parent_of(state_dir);
     let root = parent_of(member);
     let mut found = Vec::new();
-    let mut search = |dir: &Path, is_leftover: fn(&str) -> bool| {
+    let mut search = |dir: &Path, is_leftover: &dyn Fn(&str) -> bool| {
         match RealDisk.read_dir(dir) {
             Ok(names) => found.extend(names.iter().filter(|name| is_leftover(name)).map(|name| dir.join(name))),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -32,13 +32,15 @@ pub fn list_leftovers(state_dir: &Path, wal_dir: &Path) -> io::Result<Vec<PathBu
         Ok(())
     };
     for dir in [member, state_dir, wal_dir] {
-        search(dir, |name| name.starts_with(QUARANTINE_PREFIX))?;
+        search(dir, &|name| name.starts_with(QUARANTINE_PREFIX))?;
     }
     for dir in [wal_dir, &root.join(ETCD_WAL)] {
-        search(dir, |name| etcd_wal::is_segment(name.trim_end_matches(".broken")))?;
+        search(dir, &|name| etcd_wal::is_segment(name.trim_end_matches(".broken")))?;
     }
-    search(&root.join(ETCD_SNAP), |_| true)?;
-    search(root, |name| name.starts_with(TEMP_DIR_PREFIX) || name.starts_with("member."))?;
+    search(&root.join(ETCD_SNAP), &|_| true)?;
+    // A name alone could also match `member.key`, or another member's `member.etcd`.
+    let has_data = |name: &str| ["state", "snap", "wal"].iter().any(|part| root.join(name).join(part).is_dir());
+    search(root, &|name| name.starts_with(TEMP_DIR_PREFIX) || name.starts_with("member.") && has_data(name))?;
     if found.is_empty() {
         return Ok(found);
     }

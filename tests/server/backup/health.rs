@@ -70,6 +70,49 @@ async fn a_new_leader_reads_the_chain_before_it_reports_health() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_times_survive_a_leader_change_during_an_outage() {
+    let scratch = tempfile::tempdir().unwrap();
+    let (backups, away) = (scratch.path().join("backups"), scratch.path().join("away"));
+    let mut cluster = start(3, quick(&backups, NEVER_AGAIN)).await;
+    let mut last = cluster.client().put("key", "").await.unwrap();
+    kept_by_any(&cluster, last).await;
+    fs::rename(&backups, &away).unwrap();
+    fs::write(&backups, "").unwrap();
+    let mut times = Vec::new();
+    for _ in 0..20 {
+        last = cluster.client().put("key", "").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        times.push(cluster.member(0).server().node().meter().clock.unix_millis());
+    }
+    cluster.kill(cluster.leader().await).await;
+    fs::remove_file(&backups).unwrap();
+    fs::rename(&away, &backups).unwrap();
+    kept_by_any(&cluster, last).await;
+    let revisions: BTreeSet<_> =
+        times.iter().map(|time| made_again(&backups, RestorePoint::Time(*time)).unwrap().0.revision).collect();
+    // Ideally all 20 differ, but a busy machine merges some.
+    assert!(revisions.len() > 2, "{revisions:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_history_neither_deletes_nor_silently_hides_an_idle_one() {
+    let (backups, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let config = |backup| kelson::Config { backup, ..kelson::Config::for_test() };
+    let source = Server::start(config(quick(backups.path(), NEVER_AGAIN))).await.unwrap();
+    kept(&source, source.client().put("key", "").await.unwrap()).await;
+    end(source).await;
+    let before = objects(backups.path());
+    let hasty = Backup { retention: Duration::ZERO, ..quick(backups.path(), NEVER_AGAIN) };
+    let empty = Server::start(config(hasty)).await.unwrap();
+    kept(&empty, 1).await;
+    end(empty).await;
+    assert!(before.iter().all(|path| path.exists()));
+    let file = scratch.path().join("s.db");
+    let (code, text) = kelson(&["backup", "save", file.to_str().unwrap(), "--from", backups.path().to_str().unwrap()]);
+    assert!(code == 0 && text.contains("reaches revision 2"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newer_timeline_of_another_cluster_fails_the_health_check() {
     let backups = tempfile::tempdir().unwrap();
     let cluster = with_three_segments(quick(backups.path(), NEVER_AGAIN)).await;
@@ -111,7 +154,7 @@ async fn expiry_keeps_the_fallback_of_a_corrupt_base_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_whose_read_back_fails_is_not_deleted() {
+async fn unconfirmed_uploads_stay_and_unlisted_ones_are_reported() {
     let (scratch, store) = (tempfile::tempdir().unwrap(), BucketServer::start(1));
     let flags = ["--backup-url=s3://b", "--backup-log-interval=20ms"].map(str::to_owned);
     let mut member = Member::new(scratch.path(), "m").with(&flags);
@@ -123,4 +166,7 @@ async fn an_upload_whose_read_back_fails_is_not_deleted() {
     store.set_quirks(Quirks::default());
     until("a base backup", async || member.log().contains("backup written")).await;
     assert!(!unconfirmed.is_empty() && unconfirmed.iter().all(|path| store.paths().contains(path)));
+
+    store.set_quirks(Quirks { has_partial_listings: true, ..Quirks::default() });
+    until("an incomplete listing", async || member.log().contains("the store does not list it")).await;
 }

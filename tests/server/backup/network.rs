@@ -166,6 +166,20 @@ fn misread_environment_files_are_refused() {
     }
 }
 
+#[test]
+fn a_byte_order_mark_does_not_hide_a_credentials_file() {
+    let (store, file) = (BucketServer::start(1), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&file, "\u{feff}[default]\r\naws_access_key_id = key\r\n").unwrap();
+    let path = file.path().display().to_string();
+    let urls = ["AWS_ENDPOINT_URL", "AWS_EC2_METADATA_SERVICE_ENDPOINT", "GOOGLE_BASE_URL"]
+        .map(|name| (name, store.url.clone()));
+    let files = ["AWS_SHARED_CREDENTIALS_FILE", "GOOGLE_APPLICATION_CREDENTIALS"].map(|name| (name, path.clone()));
+    for (url, expected) in [("s3://b", "profile"), ("gs://b", "byte order mark")] {
+        let (code, text) = kelson_knowing(&[&urls[..], &files].concat(), &["backup", "list", "--from", url]);
+        assert!(code == 1 && text.contains(expected), "{text}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_gets_its_token_from_the_azure_cli() {
     let (scratch, store) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());

@@ -190,6 +190,9 @@ async fn health_follows_rotations_and_outages_of_the_kms() {
     assert!(code == 0 && text.contains("matches the backup") && text.contains("not compared"), "{text}");
 
     until("healthy backups", async || good_revision(&member).await.is_some()).await;
+    let kms_available = async || metric(&member, "kelson_encryption_kms_available").await;
+    until("an available KMS", async || kms_available().await == Some(1.0)).await;
     keys.is_down.store(true, Ordering::SeqCst);
+    until("an unavailable KMS", async || kms_available().await == Some(0.0)).await;
     until("failing backups", async || metric(&member, "kelson_backup_healthy").await == Some(0.0)).await;
 }

@@ -27,9 +27,11 @@ async fn encryption_is_complete_only_without_leftovers() {
     ];
     let leftovers = leftovers.map(|name| member.data.join(name));
     for path in &leftovers {
+        let path = &if path.ends_with("member.old") { path.join("snap/db") } else { path.clone() };
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "value").unwrap();
     }
+    fs::write(member.data.join("member.key"), "not a leftover").unwrap();
     let file = KeyFile::new(directory.path(), &KEYS[..1]);
     let mut member = member.with(&[file.flag()]);
     member.restart();
@@ -42,7 +44,7 @@ async fn encryption_is_complete_only_without_leftovers() {
     assert!(log.lines().any(|line| line.contains("encryption at rest is on") && line.contains(&key_id)), "{log}");
     assert!(!log.contains(COMPLETE), "{log}");
 
-    leftovers.iter().for_each(|path| fs::remove_file(path).unwrap());
+    leftovers.iter().for_each(|path| fs::remove_file(path).or_else(|_| fs::remove_dir_all(path)).unwrap());
     until("the rotation is complete", async || member.log().contains(COMPLETE)).await;
     assert!(!explain().contains("leftovers"));
 }

@@ -96,7 +96,8 @@ spec:
                 {{ $name }}-{{ $number }}={{ $peerScheme }}://{{ $name }}-{{ $number }}.{{ $domain }}:{{ $values.containerPorts.peer }}
                 {{- end }}
             - {name: ETCD_INITIAL_CLUSTER_TOKEN, value: {{ .Values.initialClusterToken | quote }}}
-            {{- if .Values.selfHeal }}
+            {{- /* kelson refuses this variable beside a file that lacks the setting, and one member has no peers to heal from. */}}
+            {{- if and .Values.selfHeal (or (gt (int .Values.replicaCount) 1) (not (or .Values.configuration .Values.existingConfigmap))) }}
             # A variable, because an older image ignores it but would reject the flag.
             - {name: KELSON_SELF_HEAL, value: "true"}
             {{- end }}

@@ -70,7 +70,7 @@ fn reject_default_profile(env: &Environment, variable: &str, below_home: &str) -
         Err(error) => return Err(format!("{variable}: cannot read {}: {error}", path.display())),
     };
     let mut is_default = false;
-    for line in String::from_utf8_lossy(&bytes).to_ascii_lowercase().lines().map(str::trim) {
+    for line in crate::config::text::decode_lines(&bytes).to_ascii_lowercase().lines().map(str::trim) {
         let setting = line.split(['=', ':']).next().unwrap_or_default().trim();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             is_default = section.trim().trim_start_matches("profile ").trim() == "default";

@@ -60,6 +60,9 @@ pub fn resolve(env: &mut Environment) -> Result<Identity, String> {
 fn check_file(path: &Path) -> Result<(), String> {
     let name = path.display();
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read {name}: {error}"))?;
+    if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| bytes.starts_with(mark)) {
+        return Err(format!("{name} starts with a byte order mark: save it as UTF-8 without one"));
+    }
     let file: serde_json::Value =
         serde_json::from_slice(&bytes).map_err(|error| format!("{name} is not JSON: {error}"))?;
     match file["type"].as_str().unwrap_or_default() {

@@ -35,8 +35,8 @@ tokens (users log in again) and remaining lease times (TTLs restart) are not. Th
 unencrypted even if the source is encrypted, because etcd cannot read encrypted files.
 
 The directory belongs to a new cluster with one member, or with the members of --initial-cluster.
-Export once per member, with that member's --name. Start etcd with the same --name and --initial-*
-flags as given here.",
+Export the same SOURCE once per member, with that member's --name. Start etcd with the same --name
+and --initial-* flags as given here.",
     example: "  kelson export etcd-data-dir /var/lib/kelson --data-dir /var/lib/etcd
   etcd --data-dir /var/lib/etcd",
     flags: FLAGS,
@@ -81,5 +81,9 @@ pub fn run(matches: &Matches) -> Result<String, CommandError> {
     let ExportSummary { data_dir, revision, keys, leases, users } = exported;
     let counts = [plural(keys, "key"), plural(leases, "lease"), plural(users, "user")].join(", ");
     let dir = data_dir.display();
-    Ok(format!("Exported into {dir} for etcd: revision {revision}, {counts}\n"))
+    let warning = match from.file.is_dir() && config.initial_cluster.len() > 1 {
+        true => "warning: export every member from this same directory; another member's may hold another state\n",
+        false => "",
+    };
+    Ok(format!("Exported into {dir} for etcd: revision {revision}, {counts}\n{warning}"))
 }
