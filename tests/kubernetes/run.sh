@@ -23,6 +23,9 @@
 #        tests/kubernetes/run.sh heal [--keep DIR]
 # wipes and restarts each of three --self-heal members in turn, under API writes.
 #
+#        tests/kubernetes/run.sh undo [--only-etcd] [--keep DIR]
+# deletes a namespace and restores it with `kelson undo`.
+#
 # environment:
 #   KELSON     the binary (default target/release/kelson)
 #   KUBE_BIN   folder of the control plane's binaries (default ~/.cache/kelson-kube/bin, filled by build.sh)
@@ -50,7 +53,7 @@ for program in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 scenario=scenario
-if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ]; then
+if [ "${1:-}" = move ] || [ "${1:-}" = memory ] || [ "${1:-}" = soak ] || [ "${1:-}" = heal ] || [ "${1:-}" = undo ]; then
   scenario=$1
   shift
 fi

@@ -54,7 +54,7 @@ fn short_help_fits_a_screen_except_as_etcd() {
 #[test]
 fn commands_share_help_layout_and_error_form() {
     for (expected_code, commands) in [
-        (1, &["top", "explain", "inspect", "verify", "recover", "migrate"][..]),
+        (1, &["top", "explain", "inspect", "verify", "recover", "migrate", "history", "diff", "undo"][..]),
         (2, &["dev", "check-config", "restore", "snapshot", "snapshot save", "backup list", "export etcd-data-dir"]),
     ] {
         for command in commands {

@@ -78,6 +78,7 @@ mod state;
 mod tls;
 mod tools;
 mod ui;
+mod undo;
 mod watch;
 
 use common::port;

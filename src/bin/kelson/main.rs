@@ -23,6 +23,7 @@ use kelson::internal::base::{log_backlog, member_scope, os};
 use kelson::internal::metrics;
 
 use args::native::{self, ROOT};
+use cmd::revisions::{diff, history, undo};
 use cmd::{
     CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, proxy, recover, server, tcp_proxy,
     top, verify,
@@ -44,6 +45,9 @@ const COMMANDS: &[Subcommand] = &[
     ("utl", "Work on snapshot files and data directories, like etcdutl", etcdutl::run),
     ("top", "Show live cluster status", |args| native::run(&[&CLIENT_ROOT, &top::TOP], args)),
     ("explain", "Diagnose cluster problems", |args| native::run(&[&CLIENT_ROOT, &explain::EXPLAIN], args)),
+    ("history", "List the versions of a key", |args| native::run(&[&CLIENT_ROOT, &history::COMMAND], args)),
+    ("diff", "Compare a prefix at two revisions", |args| native::run(&[&CLIENT_ROOT, &diff::COMMAND], args)),
+    ("undo", "Write back an earlier state of a prefix", |args| native::run(&[&CLIENT_ROOT, &undo::COMMAND], args)),
     ("snapshot", "Save, inspect and restore snapshots", |args| native::run(&[&ROOT, &snapshot::GROUP], args)),
     ("backup", "List, verify and test backups", |args| native::run(&[&ROOT, &backup::GROUP], args)),
     ("restore", "Restore a backup or a snapshot", |args| native::run(&[&ROOT, &snapshot::restore::COMMAND], args)),
@@ -121,9 +125,9 @@ fn unknown_command_message(word: &str) -> String {
 
 /// Renders `kelson -h`, which must fit in 24 lines of 80 columns.
 fn overview() -> String {
-    let mut text = "Usage: kelson [COMMAND] [flags]\n\nAvailable commands:\n".to_owned();
+    let mut text = "Usage: kelson [COMMAND] [flags]\n\n".to_owned();
     text.extend(COMMANDS.iter().map(|(name, summary, _)| format!("  {name:<14}{summary}\n")));
-    text + "\nRun kelson --help for all server flags, or kelson COMMAND --help for a command.\n"
+    text + "Run kelson --help for all server flags, or kelson COMMAND --help for a command.\n"
 }
 
 #[cfg(test)]

@@ -177,6 +177,13 @@ SUITES = (
         quick=kubernetes("heal"),
     ),
     Suite(
+        "kubernetes-undo", "compatibility",
+        "`kelson undo` restores a deleted namespace, and the API server's watch caches see it without a restart.",
+        formats.CHECKS, CONTROL_PLANE,
+        full=kubernetes("undo"),
+        quick=kubernetes("undo"),
+    ),
+    Suite(
         "deploy", "deployment",
         "The chart, units, alerts and dashboard are valid, and the [deployment guides](../../deploy/guides/README.md) "
         "work.",

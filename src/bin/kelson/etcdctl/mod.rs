@@ -20,7 +20,7 @@ mod mirror;
 mod print;
 mod refresh;
 mod requests;
-mod resumable_watch;
+pub mod resumable_watch;
 mod split;
 mod txn;
 mod watch;

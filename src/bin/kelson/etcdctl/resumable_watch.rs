@@ -1,5 +1,5 @@
 //! A watch that survives connection failures by resuming on the next member after the last revision
-//! seen. Used by `watch` and `make-mirror`.
+//! seen. Used by `watch`, `make-mirror`, `history` and `undo`.
 
 use std::time::Duration;
 
@@ -63,6 +63,8 @@ impl ResumableWatch {
     /// Moves the resume revision past `response`.
     fn advance(&mut self, response: &WatchResponse) {
         let last_revision = match response.events.last().and_then(|event| event.kv.as_ref()) {
+            // The next fragment may continue the same revision.
+            Some(last) if response.fragment => last.mod_revision() - 1,
             Some(last) => last.mod_revision(),
             // Either the watch started at the current revision, or this is a progress notification.
             None if self.create.start_revision == 0 || !response.created => {

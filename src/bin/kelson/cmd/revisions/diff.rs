@@ -1,0 +1,67 @@
+//! `kelson diff`: shows the keys of a prefix that differ between two revisions.
+
+use kelson::internal::backup::catalog::RestorePoint;
+use serde_json::json;
+
+use super::scan::{Difference, Differences, Source};
+use super::{FROM, Keys, Output, PREFIX, archive, base64, failure, live, point_arg, record_json};
+use crate::args::{Command, ExitError, Matches};
+use crate::common::{KEY_FILE, KMS};
+use crate::etcdctl::client::Settings;
+
+/// The `diff` command.
+pub const COMMAND: Command = Command {
+    name: "diff",
+    usage: "--prefix PREFIX FROM [TO]",
+    long: "Shows the keys that were added, changed or deleted between two revisions of a kelson or etcd
+cluster. TO defaults to the latest revision. With --from, no cluster is contacted, and continuous
+backups also accept times.
+
+With --write-out json (-w json), prints one JSON object per line.",
+    example: "  kelson diff --prefix /app/ 1200
+  kelson diff --prefix /app/ --from /backup/kelson 2026-12-19T01:00:00Z 2026-12-19T02:00:00Z",
+    flags: &[PREFIX, FROM, KEY_FILE, KMS],
+    run: Some(|matches| Box::pin(run(matches))),
+    ..Command::EMPTY
+};
+
+async fn run(matches: Matches) -> Result<(), ExitError> {
+    matches.reject_args_after(2).map_err(failure)?;
+    let from = point_arg(&matches, 0, "FROM")?.ok_or_else(|| failure("missing required argument FROM"))?;
+    let to = point_arg(&matches, 1, "TO")?.unwrap_or(RestorePoint::Newest);
+    let settings = Settings::new(&matches).await?;
+    let (keys, output) = (Keys::prefix(&matches), Output::new(&settings)?);
+    if matches.is_given(FROM.name) {
+        let states = archive::read(&matches, &keys, move |archive| Ok([archive.state(from)?, archive.state(to)?]));
+        return compare(&keys, states.await?.map(Source::Archive), output).await;
+    }
+    let client = settings.client(&settings.endpoints).await?;
+    let revisions = [live::resolve(&client, &keys, from).await?, live::resolve(&client, &keys, to).await?];
+    compare(&keys, revisions.map(|revision| Source::Cluster(&client, revision)), output).await
+}
+
+async fn compare(keys: &Keys, [old, new]: [Source<'_>; 2], output: Output) -> Result<(), ExitError> {
+    let (from, to) = (old.revision(), new.revision());
+    let mut differences = Differences::new(keys, old, new);
+    let [mut added, mut changed, mut deleted] = [0_u64; 3];
+    while let Some(difference) = differences.next().await? {
+        let (kind, count) = match difference {
+            Difference { old: None, .. } => ("added", &mut added),
+            Difference { new: None, .. } => ("deleted", &mut deleted),
+            _ => ("changed", &mut changed),
+        };
+        *count += 1;
+        let (key, old, new) = (difference.key(), difference.old.as_ref(), difference.new.as_ref());
+        let side = |sign, record: Option<_>| {
+            record.map(|record| format!("\n  {sign} {}", output.value_and_lease(record))).unwrap_or_default()
+        };
+        output.print(
+            || format!("{kind:<7} {}{}{}", output.quote(key), side('-', old), side('+', new)),
+            || json!({ "type": kind, "key": base64(key), "old": old.map(record_json), "new": new.map(record_json) }),
+        )?;
+    }
+    output.print(
+        || format!("From revision {from} to {to}: {added} added, {changed} changed, {deleted} deleted"),
+        || json!({ "type": "summary", "from": from, "to": to, "added": added, "changed": changed, "deleted": deleted }),
+    )
+}

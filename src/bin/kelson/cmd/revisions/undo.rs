@@ -1,0 +1,194 @@
+//! `kelson undo`: selects the plan and the earlier state, and reports what `writer` does with each
+//! key that differs from that state.
+
+use std::collections::BTreeMap;
+
+use kelson::internal::backup::catalog::RestorePoint;
+use kelson::internal::backup::timestamp;
+use serde_json::json;
+
+use super::archive::{self, Origin};
+use super::plan::{Plan, PlanFile};
+use super::scan::{Differences, Source};
+use super::writer::{Options, Outcome, Writer};
+use super::{FROM, INCOMPLETE, Keys, Output, PREFIX, base64, failure, live, parse_point, warn};
+use crate::args::{Command, ExitError, Matches, option, switch};
+use crate::common::{KEY_FILE, KMS, plural};
+use crate::etcdctl::client::{Client, Settings};
+
+/// The `undo` command.
+pub const COMMAND: Command = Command {
+    name: "undo",
+    usage: "--prefix PREFIX --to REVISION|TIME [--apply]",
+    long: "Writes an earlier state of a prefix back to a kelson or etcd cluster, as new revisions. Without
+--apply, it prints the plan and remembers its revision in ~/.local/state/kelson. Keys that change
+after that revision are not overwritten. Keys whose lease has expired are listed and skipped.
+
+The writes take several transactions. To resume after an interruption, repeat the command. Exits
+with status 3 if it skipped keys that changed after the plan or are too large to write.
+
+With --write-out json (-w json), prints one JSON object per line.",
+    example: "  kelson undo --prefix /app/ --to 1200
+  kelson undo --prefix /app/ --to 1200 --apply
+  kelson undo --prefix /app/ --to 2026-12-19T01:07:33Z --from /backup/kelson",
+    flags: &[
+        PREFIX,
+        option("to", "REVISION|TIME", "The state to write back. A time requires continuous backups in --from.")
+            .required(),
+        switch("apply", "Carry out the remembered plan, or a new plan if there is none."),
+        switch("delete-new", "Also delete the keys that were created after --to."),
+        option("planned-at", "REVISION", "Use the plan that was made at this revision, such as on another machine."),
+        FROM,
+        switch("allow-other-cluster", "Accept a --from that another cluster wrote."),
+        KEY_FILE,
+        KMS,
+    ],
+    args: Some(0),
+    run: Some(|matches| Box::pin(run(matches))),
+    ..Command::EMPTY
+};
+
+async fn run(matches: Matches) -> Result<(), ExitError> {
+    let (keys, is_applying) = (Keys::prefix(&matches), matches.is_on("apply"));
+    let mut point = parse_point("--to", matches.text("to"))?;
+    let mut planned_at = matches.value("planned-at").map(parse_planned_at).transpose()?;
+    let settings = Settings::new(&matches).await?;
+    let output = Output::new(&settings)?;
+    let mut client = settings.client(&settings.endpoints).await?;
+    if !settings.matches.is_given("max-request-bytes") {
+        // The server may have accepted values above the client's default limit.
+        client.bytes_max[0] = usize::MAX;
+    }
+    let file = PlanFile::new(live::header(&client, &keys).await?.cluster_id, &keys, matches.text("to"));
+    if is_applying && planned_at.is_none() {
+        if let Some(plan) = file.load()? {
+            (point, planned_at) = (parse_point("--to", &plan.to)?, Some(plan.planned_at));
+        } else if matches.text(PREFIX.name).is_empty() {
+            // An unset shell variable must not roll back the whole keyspace.
+            return Err(failure("an empty --prefix selects all keys: review the plan first, without --apply"));
+        }
+    }
+    let source = open_source(&matches, &client, &keys, point).await?;
+    let (revision, planned_at) = (source.revision(), plan_revision(&client, &keys, planned_at).await?);
+    let to = if let RestorePoint::Time(millis) = point { timestamp::format(millis) } else { revision.to_string() };
+    let flags = format!("--to {to} --planned-at {planned_at} --apply");
+    if let Err(error) = file.save(&Plan { to, planned_at }) {
+        warn(&format!("cannot remember the plan ({error}): to apply or resume it, you must pass {flags}"));
+    }
+    output.print(
+        || format!("Undo to revision {revision}, as planned at revision {planned_at}"),
+        || json!({ "type": "plan", "to": revision, "planned_at": planned_at }),
+    )?;
+
+    let mut report = Report { output, counts: BTreeMap::new() };
+    let options = Options { planned_at, is_applying, deletes_new: matches.is_on("delete-new") };
+    let differences = Differences::new(&keys, source, Source::Cluster(&client, 0));
+    match Writer::new(&client, &keys, options, &mut |key, outcome| report.add(key, outcome)).run(differences).await {
+        Err(ExitError { code, text }) if is_applying => {
+            let reason = text.as_deref().unwrap_or("stdout is closed");
+            return Err(ExitError::new(code, format!("{reason}\nThe undo is unfinished. Resume it with {flags}")));
+        }
+        result => result?,
+    }
+    report.finish(is_applying, &flags)?;
+    if is_applying && let Err(error) = file.remove() {
+        warn(&format!("cannot remove the finished plan: {error}"));
+    }
+    Ok(())
+}
+
+fn parse_planned_at(text: &str) -> Result<i64, ExitError> {
+    let revision = text.parse().ok().filter(|revision| *revision > 0);
+    revision.ok_or_else(|| failure(format!("--planned-at must be the revision that a plan printed, not \"{text}\"")))
+}
+
+/// Validates the revision of an earlier plan, or returns the current revision for a new plan.
+async fn plan_revision(client: &Client, keys: &Keys, earlier: Option<i64>) -> Result<i64, ExitError> {
+    let current = live::header(client, keys).await?.revision;
+    let Some(revision) = earlier else { return Ok(current) };
+    let problem = if revision > current {
+        "is in the future"
+    } else if live::is_compacted(client, keys, revision).await? {
+        "is compacted, which hides later deletions"
+    } else {
+        return Ok(revision);
+    };
+    Err(failure(format!("the plan's revision {revision} {problem}: plan again, without --apply and --planned-at")))
+}
+
+async fn open_source<'a>(
+    matches: &Matches,
+    client: &'a Client,
+    keys: &Keys,
+    point: RestorePoint,
+) -> Result<Source<'a>, ExitError> {
+    if !matches.is_given(FROM.name) {
+        return Ok(Source::Cluster(client, live::resolve(client, keys, point).await?));
+    }
+    let state = archive::read(matches, keys, move |archive| archive.state(point)).await?;
+    if !matches.is_on("allow-other-cluster") {
+        let header = live::header(client, keys).await?;
+        let has_same_id = match &state.origin {
+            Origin::Cluster(id) => *id == header.cluster_id,
+            Origin::Members(ids) => {
+                client.real_members().await.map_err(failure)?.members.iter().any(|member| ids.contains(&member.id))
+            }
+        };
+        if !has_same_id || state.revision > header.revision {
+            let evidence = if has_same_id { "its revision is ahead" } else { "the IDs differ" };
+            return Err(failure(format!(
+                "--from belongs to another cluster ({evidence}): check --endpoints, or pass --allow-other-cluster"
+            )));
+        }
+    }
+    Ok(Source::Archive(state))
+}
+
+struct Report {
+    output: Output,
+    counts: BTreeMap<Outcome, u64>,
+}
+
+impl Report {
+    fn add(&mut self, key: &[u8], outcome: Outcome) -> Result<(), ExitError> {
+        *self.counts.entry(outcome).or_default() += 1;
+        let (name, note) = describe(outcome);
+        self.output.print(
+            || format!("{name:<9} {}{note}", self.output.quote(key)),
+            || json!({ "type": name, "key": base64(key) }),
+        )
+    }
+
+    fn finish(&self, is_applying: bool, flags: &str) -> Result<(), ExitError> {
+        let skipped: u64 = [Outcome::Conflict, Outcome::TooLarge].iter().filter_map(|kind| self.counts.get(kind)).sum();
+        let counts = || self.counts.iter().map(|(outcome, count)| (describe(*outcome).0, *count));
+        let list = counts().map(|(name, count)| format!("{name} {count}")).collect::<Vec<_>>().join(", ");
+        let counts: BTreeMap<_, _> = counts().collect();
+        self.output.print(
+            || match is_applying {
+                _ if list.is_empty() => "Nothing to undo: no key differs".to_owned(),
+                true => format!("Applied: {list}"),
+                false => format!("Planned: {list}\nNothing was changed. To apply this plan, pass {flags}"),
+            },
+            || json!({ "type": "summary", "applied": is_applying, "complete": skipped == 0, "counts": counts }),
+        )?;
+        if is_applying && skipped > 0 {
+            let reason = format!("skipped {}: to review, plan again without --apply", plural(skipped, "key"));
+            return Err(ExitError::new(INCOMPLETE, reason));
+        }
+        Ok(())
+    }
+}
+
+/// Returns an outcome's name, and the note that follows the key in text output.
+fn describe(outcome: Outcome) -> (&'static str, &'static str) {
+    match outcome {
+        Outcome::Restore => ("restore", ""),
+        Outcome::Revert => ("revert", ""),
+        Outcome::Delete => ("delete", ""),
+        Outcome::Keep => ("keep", " (created since; see --delete-new)"),
+        Outcome::Expired => ("expired", " (skipped: its lease has expired)"),
+        Outcome::Conflict => ("conflict", " (skipped: changed after the plan was made)"),
+        Outcome::TooLarge => ("too-large", " (skipped: its transaction exceeds --max-request-bytes)"),
+    }
+}

@@ -1,0 +1,272 @@
+//! Decides what `undo` does with each key, and writes the keys in guarded transactions.
+//!
+//! A key is written only if it has not changed after the plan's revision. For a key that exists,
+//! the transaction compares its mod revision. An absent key has none, so a watch collects the
+//! deletions after the plan. No comparison can see a key that is created and deleted while the
+//! transaction is in flight. The watch shows that afterwards, and the write is then retracted.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kelson::proto::Record;
+use kelson::proto::etcdserverpb as pb;
+use pb::request_op::Request;
+use pb::watch_create_request::FilterType;
+
+use super::live::{self, Events};
+use super::scan::{Difference, Differences, is_same};
+use super::{Keys, failure};
+use crate::args::ExitError;
+use crate::etcdctl::client::{Client, Error};
+
+/// etcd's default `--max-txn-ops`. A batch is split if the server's limits are lower.
+const BATCH_KEYS_MAX: usize = 128;
+/// A batch ends with the key that reaches this size.
+const BATCH_BYTES: usize = 512 << 10;
+/// Limit on the consecutive attempts of a batch that settle no key.
+const ATTEMPTS_MAX: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Limit on the deletions after the plan. Their hashes take about 40 MB.
+const DELETIONS_MAX: usize = 3_000_000;
+
+const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
+const TOO_MANY_OPERATIONS: &str = "etcdserver: too many operations in txn request";
+
+/// The result for one key, or the expected result in a dry run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Outcome {
+    Restore,
+    Revert,
+    Delete,
+    Keep,
+    Expired,
+    Conflict,
+    TooLarge,
+}
+
+impl Outcome {
+    fn of_write(difference: &Difference) -> Self {
+        match difference {
+            Difference { new: None, .. } => Self::Restore,
+            Difference { old: None, .. } => Self::Delete,
+            _ => Self::Revert,
+        }
+    }
+}
+
+pub(super) struct Options {
+    pub planned_at: i64,
+    pub is_applying: bool,
+    pub deletes_new: bool,
+}
+
+type Reporter<'a> = &'a mut dyn FnMut(&[u8], Outcome) -> Result<(), ExitError>;
+
+pub(super) struct Writer<'a> {
+    client: &'a Client,
+    keys: &'a Keys,
+    options: Options,
+    report: Reporter<'a>,
+    deletions: Events,
+    /// Hashes of the keys that were deleted after the plan. A collision only causes a conflict.
+    deleted: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(client: &'a Client, keys: &'a Keys, options: Options, report: Reporter<'a>) -> Self {
+        let deletions = Events::after(options.planned_at, keys, Some(FilterType::Noput));
+        Self { client, keys, options, report, deletions, deleted: HashSet::new(), hasher: RandomState::new() }
+    }
+
+    /// Reports one outcome for each difference between the earlier state and the current one.
+    pub async fn run(mut self, mut differences: Differences<'_>) -> Result<(), ExitError> {
+        loop {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while batch.len() < BATCH_KEYS_MAX
+                && bytes < BATCH_BYTES
+                && let Some(difference) = differences.next().await?
+            {
+                bytes += difference.old.iter().chain(&difference.new).map(Record::size).sum::<usize>();
+                batch.push(difference);
+            }
+            if batch.is_empty() {
+                return Ok(());
+            }
+            self.settle(&batch).await?;
+            // The scan has passed these keys, so our own deletions need not use up the limit.
+            for difference in &batch {
+                self.deleted.remove(&self.hasher.hash_one(difference.key()));
+            }
+        }
+    }
+
+    /// Writes a batch, splitting and retrying it until every key has an outcome.
+    async fn settle(&mut self, batch: &[Difference]) -> Result<(), ExitError> {
+        let (mut parts, mut attempts) = (vec![Vec::from_iter(batch)], 0);
+        while let Some(part) = parts.pop() {
+            let mut part = self.select_writes(part).await?;
+            if part.is_empty() {
+                continue;
+            }
+            let writes = part.iter().map(|one| guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref()));
+            let reason = match self.client.txn(transaction(writes)).await {
+                Ok(pb::TxnResponse { succeeded: true, header: Some(header), .. }) => {
+                    self.confirm(&part, header.revision).await?;
+                    attempts = 0;
+                    continue;
+                }
+                Ok(_) => "the keys keep changing".to_owned(),
+                Err(error) if part.len() > 1 && (is_too_large(&error) || error.has_message(TOO_MANY_OPERATIONS)) => {
+                    parts.extend([part.split_off(part.len() / 2), part]);
+                    continue;
+                }
+                Err(error) if is_too_large(&error) => {
+                    // A plain put might fit, but it could overwrite a newer value.
+                    (self.report)(part[0].key(), Outcome::TooLarge)?;
+                    continue;
+                }
+                Err(error) if error.has_message(LEASE_NOT_FOUND) => error.to_string(),
+                Err(error) if error.is_transient() || matches!(error, Error::Deadline) => error.to_string(),
+                Err(error) => return Err(failure(error)),
+            };
+            let unchanged = self.read_back(&part).await?;
+            attempts = if unchanged.len() < part.len() { 0 } else { attempts + 1 };
+            if attempts == ATTEMPTS_MAX {
+                return Err(failure(reason));
+            }
+            tokio::time::sleep(RETRY_DELAY * attempts).await;
+            parts.push(unchanged);
+        }
+        Ok(())
+    }
+
+    /// Returns the keys to write, and reports the others.
+    async fn select_writes<'b>(&mut self, part: Vec<&'b Difference>) -> Result<Vec<&'b Difference>, ExitError> {
+        let mut is_alive = HashMap::from([(0, true)]);
+        for id in part.iter().filter_map(|difference| difference.old.as_ref()).map(Record::lease) {
+            if let Entry::Vacant(entry) = is_alive.entry(id) {
+                entry.insert(is_lease_alive(self.client, id).await?);
+            }
+        }
+        self.read_deletions(live::header(self.client, self.keys).await?.revision).await?;
+        let mut writes = Vec::new();
+        for difference in part {
+            let has_changed = mod_revision(&difference.new) > self.options.planned_at || self.was_deleted(difference);
+            let outcome = match &difference.old {
+                None if !self.options.deletes_new => Outcome::Keep,
+                Some(old) if !is_alive[&old.lease()] => Outcome::Expired,
+                _ if has_changed => Outcome::Conflict,
+                _ if !self.options.is_applying => Outcome::of_write(difference),
+                _ => {
+                    writes.push(difference);
+                    continue;
+                }
+            };
+            (self.report)(difference.key(), outcome)?;
+        }
+        Ok(writes)
+    }
+
+    /// Reports the keys that were written at `revision`, after any retractions.
+    async fn confirm(&mut self, part: &[&Difference], revision: i64) -> Result<(), ExitError> {
+        self.read_deletions(revision).await?;
+        let mut outcomes = Vec::new();
+        for difference in part {
+            outcomes.push(if difference.new.is_none() && self.was_deleted(difference) {
+                let request = transaction([guarded_write(difference.key(), revision, None)]);
+                let retraction = self
+                    .client
+                    .call_idempotent(async |session| session.kv().txn(session.request(request.clone())).await);
+                retraction.await.map_err(failure)?;
+                Outcome::Conflict
+            } else {
+                Outcome::of_write(difference)
+            });
+        }
+        part.iter().zip(outcomes).try_for_each(|(difference, outcome)| (self.report)(difference.key(), outcome))
+    }
+
+    /// Reads the keys of a transaction that failed or whose response was lost. Returns those that
+    /// are unchanged, and reports the others.
+    async fn read_back<'b>(&mut self, part: &[&'b Difference]) -> Result<Vec<&'b Difference>, ExitError> {
+        let mut unchanged = Vec::new();
+        for difference in part {
+            let current = live::get(self.client, difference.key(), 0).await?;
+            if mod_revision(&current) == mod_revision(&difference.new) {
+                unchanged.push(*difference);
+                continue;
+            }
+            self.read_deletions(mod_revision(&current)).await?;
+            // Nothing is retracted here, because another client may have written the same value.
+            let has_raced = difference.new.is_none() && self.was_deleted(difference);
+            let is_done = !has_raced && is_same(current.as_ref(), difference.old.as_ref());
+            (self.report)(difference.key(), if is_done { Outcome::of_write(difference) } else { Outcome::Conflict })?;
+        }
+        Ok(unchanged)
+    }
+
+    async fn read_deletions(&mut self, revision: i64) -> Result<(), ExitError> {
+        let insert = |record: &Record| {
+            if self.deleted.len() == DELETIONS_MAX {
+                return Err(failure(format!("over {DELETIONS_MAX} keys were deleted after the plan: plan again")));
+            }
+            self.deleted.insert(self.hasher.hash_one(record.key()));
+            Ok(())
+        };
+        self.deletions.read_to(self.client, revision, insert).await
+    }
+
+    fn was_deleted(&self, difference: &Difference) -> bool {
+        self.deleted.contains(&self.hasher.hash_one(difference.key()))
+    }
+}
+
+/// Returns 0 for an absent key, as etcd's comparisons do.
+fn mod_revision(record: &Option<Record>) -> i64 {
+    record.as_ref().map_or(0, Record::mod_revision)
+}
+
+async fn is_lease_alive(client: &Client, id: i64) -> Result<bool, ExitError> {
+    let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+    match client
+        .call_idempotent(async |session| session.lease().lease_time_to_live(session.request(request)).await)
+        .await
+    {
+        Ok(response) => Ok(response.ttl >= 0),
+        Err(error) if error.has_message(LEASE_NOT_FOUND) => Ok(false),
+        Err(error) => Err(failure(error)),
+    }
+}
+
+fn is_too_large(error: &Error) -> bool {
+    error.has_message("etcdserver: request is too large")
+        || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
+}
+
+/// Builds a put of `record`, or a delete without one, for a key that is still at `revision`.
+fn guarded_write(key: &[u8], revision: i64, record: Option<&Record>) -> (pb::Compare, pb::RequestOp) {
+    let key = Bytes::copy_from_slice(key);
+    let compare = pb::Compare {
+        key: key.clone(),
+        target: pb::compare::CompareTarget::Mod.into(),
+        target_union: Some(pb::compare::TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    };
+    let request = match record {
+        Some(record) => {
+            let (value, lease) = (Bytes::copy_from_slice(record.value()), record.lease());
+            Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
+        }
+        None => Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
+    };
+    (compare, pb::RequestOp { request: Some(request) })
+}
+
+fn transaction(writes: impl IntoIterator<Item = (pb::Compare, pb::RequestOp)>) -> pb::TxnRequest {
+    let (compare, success) = writes.into_iter().unzip();
+    pb::TxnRequest { compare, success, failure: Vec::new() }
+}
