@@ -17,12 +17,13 @@ from api import Watch
 NAMESPACES = "/api/v1/namespaces"
 CONFIGMAPS = f"{NAMESPACES}/shop/configmaps"
 SECRETS = f"{NAMESPACES}/shop/secrets"
+ACCOUNTS = f"{NAMESPACES}/shop/serviceaccounts"
 PODS = f"{NAMESPACES}/shop/pods"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/shop/deployments"
-COLLECTIONS = (NAMESPACES, CONFIGMAPS, SECRETS, DEPLOYMENTS, f"{NAMESPACES}/shop/serviceaccounts")
+COLLECTIONS = (NAMESPACES, CONFIGMAPS, SECRETS, DEPLOYMENTS, ACCOUNTS)
 # Controllers create these objects again.
-GENERATED = {"/registry/pods/shop/", "/registry/replicasets/shop/"}
-# More than one transaction holds.
+GENERATED = {"/registry/events/shop/", "/registry/pods/shop/", "/registry/replicasets/shop/"}
+# More than one batch of writes.
 CONFIGMAP_COUNT = 150
 
 
@@ -50,14 +51,21 @@ def populate(plane: Plane) -> None:
     wait_for("the root CA's ConfigMap", lambda: len(cached(plane, CONFIGMAPS)) == CONFIGMAP_COUNT + 1)
 
 
+def undo_prefix(plane: Plane, prefix: str, revision: str) -> None:
+    kelson(plane, "undo", "--prefix", prefix, "--to", revision)
+    print(prefix, kelson(plane, "undo", "--prefix", prefix, "--to", revision, "--apply").splitlines()[-1])
+
+
 def undo(plane: Plane, revision: str) -> None:
     """Follows the steps in the manual."""
     changes = map(json.loads, kelson(plane, "diff", "--prefix=/registry/", revision, "-w=json").splitlines())
     deleted = [base64.b64decode(change["key"]).decode() for change in changes if change["type"] == "deleted"]
     prefixes = {key.partition("/shop/")[0] + "/shop/" for key in deleted if "/shop/" in key}
-    for prefix in ["/registry/namespaces/shop", *sorted(prefixes - GENERATED)]:
-        kelson(plane, "undo", "--prefix", prefix, "--to", revision)
-        print(prefix, kelson(plane, "undo", "--prefix", prefix, "--to", revision, "--apply").splitlines()[-1])
+    undo_prefix(plane, "/registry/namespaces/shop", revision)
+    # If these appeared between a plan and its application, they would be conflicts.
+    wait_for("the namespace's default objects", lambda: cached(plane, CONFIGMAPS) and cached(plane, ACCOUNTS))
+    for prefix in sorted(prefixes - GENERATED):
+        undo_prefix(plane, prefix, revision)
 
 
 def run(plane: Plane) -> None:

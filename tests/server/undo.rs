@@ -196,7 +196,7 @@ async fn live_leases_are_attached_and_expired_ones_skipped() {
 }
 
 #[tokio::test]
-async fn lost_responses_and_low_limits_write_each_key_once() {
+async fn each_key_takes_one_revision_despite_lost_responses() {
     let cluster = Cluster::builder().members(1).config(|config| config.max_txn_ops = 50).start().await.unwrap();
     let (shell, mut kv) =
         (Shell::new(&cluster.endpoints()[0]), pb::kv_client::KvClient::new(cluster.member(0).channel()));
@@ -206,8 +206,8 @@ async fn lost_responses_and_low_limits_write_each_key_once() {
     kv.delete_range(delete("/", "0")).await.unwrap();
     cluster.lose_responses(2);
     shell.expect("undo --prefix / --to 7 --apply", 0, "Applied: restore 300\n").await;
-    let kvs = kv.range(range("/", "0")).await.unwrap().into_inner().kvs;
-    assert_eq!((kvs.iter().filter(|kv| kv.version() == 1).count(), cluster.responses_to_lose()), (300, 0));
+    let response = kv.range(range("/", "0")).await.unwrap().into_inner();
+    assert_eq!((response.count, response.header.unwrap().revision, cluster.responses_to_lose()), (300, 8 + 300, 0));
     cluster.shutdown().await;
 }
 

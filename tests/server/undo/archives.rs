@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::DiskReserve;
-use kelson::internal::backup::catalog::{Catalog, RestorePoint, Timeline};
+use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePoint, Timeline};
 use kelson::internal::backup::restore::restore_to;
 use kelson::internal::backup::store::DirectoryStore;
 use kelson::internal::backup::{self, timestamp};
@@ -80,6 +80,20 @@ async fn foreign_and_corrupt_backups_are_rejected() {
         shell.expect(line, 1, "unreadable after revision 3").await;
     }
     shell.expect(format!("history /a 2 3 {from}"), 0, "2 changes").await;
+}
+
+#[tokio::test]
+async fn history_reports_a_gap_and_continues_from_the_next_base() {
+    let dir = tempfile::tempdir().unwrap();
+    backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
+    let (from, file) = (dir.path().to_str().unwrap(), dir.path().join("base"));
+    let restored = backup::write_snapshot(from, None, &Default::default(), &file).unwrap();
+    let name = BaseBackup::name(&restored.timeline, restored.unix_millis, 6, restored.state.index());
+    fs::rename(file, dir.path().join(name)).unwrap();
+    let segment = timeline(dir.path()).unwrap().segments.into_iter().find(|segment| segment.revision == 3).unwrap();
+    fs::remove_file(dir.path().join(segment.name)).unwrap();
+    let stdout = Shell::new("unix:unused").expect(format!("history /c --from {from}"), 3, "revisions 3 to ").await;
+    assert!(stdout.starts_with("revision 6  version 1"), "{stdout}");
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ pub const COMMAND: Command = Command {
 --apply, it prints the plan and remembers its revision in ~/.local/state/kelson. Keys that change
 after that revision are not overwritten. Keys whose lease has expired are listed and skipped.
 
-The writes take several transactions. To resume after an interruption, repeat the command. Exits
+Each key is written separately. To resume after an interruption, repeat the command. Exits
 with status 3 if it skipped keys that changed after the plan or are too large to write.
 
 With --write-out json (-w json), prints one JSON object per line.",

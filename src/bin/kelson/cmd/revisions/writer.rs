@@ -4,6 +4,9 @@
 //! the transaction compares its mod revision. An absent key has none, so a watch collects the
 //! deletions after the plan. No comparison can see a key that is created and deleted while the
 //! transaction is in flight. The watch shows that afterwards, and the write is then retracted.
+//!
+//! Each key gets a revision of its own. A Kubernetes client resumes its watch after the revision of
+//! the last object that it saw, and would miss other objects with that revision.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -11,6 +14,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kelson::proto::Record;
 use kelson::proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -20,20 +24,20 @@ use super::live::{self, Events};
 use super::scan::{Difference, Differences, is_same};
 use super::{Keys, failure};
 use crate::args::ExitError;
+use crate::args::quote::quote;
 use crate::etcdctl::client::{Client, Error};
 
-/// etcd's default `--max-txn-ops`. A batch is split if the server's limits are lower.
+/// Limit on the transactions in flight.
 const BATCH_KEYS_MAX: usize = 128;
 /// A batch ends with the key that reaches this size.
-const BATCH_BYTES: usize = 512 << 10;
-/// Limit on the consecutive attempts of a batch that settle no key.
+const BATCH_BYTES: usize = 2 << 20;
+/// Limit on the attempts to write a key.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Limit on the deletions after the plan. Their hashes take about 40 MB.
 const DELETIONS_MAX: usize = 3_000_000;
 
 const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
-const TOO_MANY_OPERATIONS: &str = "etcdserver: too many operations in txn request";
 
 /// The result for one key, or the expected result in a dry run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,57 +108,57 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes a batch, splitting and retrying it until every key has an outcome.
+    /// Writes the keys of a batch concurrently, and retries until each has an outcome.
     async fn settle(&mut self, batch: &[Difference]) -> Result<(), ExitError> {
-        let (mut parts, mut attempts) = (vec![Vec::from_iter(batch)], 0);
-        while let Some(part) = parts.pop() {
-            let mut part = self.select_writes(part).await?;
-            if part.is_empty() {
-                continue;
-            }
-            let writes = part.iter().map(|one| guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref()));
-            let reason = match self.client.txn(transaction(writes)).await {
-                Ok(pb::TxnResponse { succeeded: true, header: Some(header), .. }) => {
-                    self.confirm(&part, header.revision).await?;
-                    attempts = 0;
-                    continue;
-                }
-                Ok(_) => "the keys keep changing".to_owned(),
-                Err(error) if part.len() > 1 && (is_too_large(&error) || error.has_message(TOO_MANY_OPERATIONS)) => {
-                    parts.extend([part.split_off(part.len() / 2), part]);
-                    continue;
-                }
-                Err(error) if is_too_large(&error) => {
+        let (mut pending, mut reason) = (Vec::from_iter(batch), "a comparison keeps failing".to_owned());
+        for attempt in 1..=ATTEMPTS_MAX {
+            let writes = self.select_writes(std::mem::take(&mut pending)).await?;
+            let requests = writes.iter().map(|one| guarded_write(one.key(), mod_revision(&one.new), one.old.as_ref()));
+            let responses = join_all(requests.map(|request| self.client.txn(request))).await;
+            let (mut outcomes, mut result) = (Vec::new(), Ok(()));
+            for (difference, response) in writes.into_iter().zip(responses) {
+                let outcome = match response {
+                    Ok(pb::TxnResponse { succeeded: true, header: Some(header), .. }) => {
+                        Some(self.confirm(difference, header.revision).await?)
+                    }
+                    Ok(_) => self.read_back(difference).await?,
                     // A plain put might fit, but it could overwrite a newer value.
-                    (self.report)(part[0].key(), Outcome::TooLarge)?;
-                    continue;
+                    Err(error) if is_too_large(&error) => Some(Outcome::TooLarge),
+                    Err(error) if is_retryable(&error) => {
+                        reason = error.to_string();
+                        self.read_back(difference).await?
+                    }
+                    Err(error) => {
+                        result = Err(failure(format!("cannot write {}: {error}", quote(difference.key()))));
+                        None
+                    }
+                };
+                match outcome {
+                    Some(outcome) => outcomes.push((difference.key(), outcome)),
+                    None => pending.push(difference),
                 }
-                Err(error) if error.has_message(LEASE_NOT_FOUND) => error.to_string(),
-                Err(error) if error.is_transient() || matches!(error, Error::Deadline) => error.to_string(),
-                Err(error) => return Err(failure(error)),
-            };
-            let unchanged = self.read_back(&part).await?;
-            attempts = if unchanged.len() < part.len() { 0 } else { attempts + 1 };
-            if attempts == ATTEMPTS_MAX {
-                return Err(failure(reason));
             }
-            tokio::time::sleep(RETRY_DELAY * attempts).await;
-            parts.push(unchanged);
+            // Report last, so that a blocked or closed stdout cannot hold up a retraction.
+            outcomes.into_iter().try_for_each(|(key, outcome)| (self.report)(key, outcome))?;
+            if pending.is_empty() || result.is_err() {
+                return result;
+            }
+            tokio::time::sleep(RETRY_DELAY * attempt).await;
         }
-        Ok(())
+        Err(failure(reason))
     }
 
     /// Returns the keys to write, and reports the others.
-    async fn select_writes<'b>(&mut self, part: Vec<&'b Difference>) -> Result<Vec<&'b Difference>, ExitError> {
+    async fn select_writes<'b>(&mut self, pending: Vec<&'b Difference>) -> Result<Vec<&'b Difference>, ExitError> {
         let mut is_alive = HashMap::from([(0, true)]);
-        for id in part.iter().filter_map(|difference| difference.old.as_ref()).map(Record::lease) {
+        for id in pending.iter().filter_map(|difference| difference.old.as_ref()).map(Record::lease) {
             if let Entry::Vacant(entry) = is_alive.entry(id) {
                 entry.insert(is_lease_alive(self.client, id).await?);
             }
         }
         self.read_deletions(live::header(self.client, self.keys).await?.revision).await?;
         let mut writes = Vec::new();
-        for difference in part {
+        for difference in pending {
             let has_changed = mod_revision(&difference.new) > self.options.planned_at || self.was_deleted(difference);
             let outcome = match &difference.old {
                 None if !self.options.deletes_new => Outcome::Keep,
@@ -171,42 +175,33 @@ impl<'a> Writer<'a> {
         Ok(writes)
     }
 
-    /// Reports the keys that were written at `revision`, after any retractions.
-    async fn confirm(&mut self, part: &[&Difference], revision: i64) -> Result<(), ExitError> {
-        self.read_deletions(revision).await?;
-        let mut outcomes = Vec::new();
-        for difference in part {
-            outcomes.push(if difference.new.is_none() && self.was_deleted(difference) {
-                let request = transaction([guarded_write(difference.key(), revision, None)]);
-                let retraction = self
-                    .client
-                    .call_idempotent(async |session| session.kv().txn(session.request(request.clone())).await);
-                retraction.await.map_err(failure)?;
-                Outcome::Conflict
-            } else {
-                Outcome::of_write(difference)
-            });
+    /// Returns the outcome of a write that succeeded at `revision`, and retracts it if necessary.
+    async fn confirm(&mut self, difference: &Difference, revision: i64) -> Result<Outcome, ExitError> {
+        if !self.has_raced(difference, revision).await? {
+            return Ok(Outcome::of_write(difference));
         }
-        part.iter().zip(outcomes).try_for_each(|(difference, outcome)| (self.report)(difference.key(), outcome))
+        let request = guarded_write(difference.key(), revision, None);
+        let retraction =
+            self.client.call_idempotent(async |session| session.kv().txn(session.request(request.clone())).await);
+        retraction.await.map(|_| Outcome::Conflict).map_err(failure)
     }
 
-    /// Reads the keys of a transaction that failed or whose response was lost. Returns those that
-    /// are unchanged, and reports the others.
-    async fn read_back<'b>(&mut self, part: &[&'b Difference]) -> Result<Vec<&'b Difference>, ExitError> {
-        let mut unchanged = Vec::new();
-        for difference in part {
-            let current = live::get(self.client, difference.key(), 0).await?;
-            if mod_revision(&current) == mod_revision(&difference.new) {
-                unchanged.push(*difference);
-                continue;
-            }
-            self.read_deletions(mod_revision(&current)).await?;
-            // Nothing is retracted here, because another client may have written the same value.
-            let has_raced = difference.new.is_none() && self.was_deleted(difference);
-            let is_done = !has_raced && is_same(current.as_ref(), difference.old.as_ref());
-            (self.report)(difference.key(), if is_done { Outcome::of_write(difference) } else { Outcome::Conflict })?;
+    /// Returns the outcome of a write that failed or whose response was lost, or `None` if the key
+    /// is unchanged. Retracts nothing, because another client may have written the same value.
+    async fn read_back(&mut self, difference: &Difference) -> Result<Option<Outcome>, ExitError> {
+        let current = live::get(self.client, difference.key(), 0).await?;
+        if mod_revision(&current) == mod_revision(&difference.new) {
+            return Ok(None);
         }
-        Ok(unchanged)
+        let is_done = is_same(current.as_ref(), difference.old.as_ref())
+            && !self.has_raced(difference, mod_revision(&current)).await?;
+        Ok(Some(if is_done { Outcome::of_write(difference) } else { Outcome::Conflict }))
+    }
+
+    /// Returns true if a key that the scan found absent has been deleted by `revision`.
+    async fn has_raced(&mut self, difference: &Difference, revision: i64) -> Result<bool, ExitError> {
+        self.read_deletions(revision).await?;
+        Ok(difference.new.is_none() && self.was_deleted(difference))
     }
 
     async fn read_deletions(&mut self, revision: i64) -> Result<(), ExitError> {
@@ -242,13 +237,18 @@ async fn is_lease_alive(client: &Client, id: i64) -> Result<bool, ExitError> {
     }
 }
 
+fn is_retryable(error: &Error) -> bool {
+    // The next attempt finds the lease expired, and skips the key.
+    error.is_transient() || matches!(error, Error::Deadline) || error.has_message(LEASE_NOT_FOUND)
+}
+
 fn is_too_large(error: &Error) -> bool {
     error.has_message("etcdserver: request is too large")
         || matches!(error, Error::Refused(status) if status.message().contains("message larger than max"))
 }
 
 /// Builds a put of `record`, or a delete without one, for a key that is still at `revision`.
-fn guarded_write(key: &[u8], revision: i64, record: Option<&Record>) -> (pb::Compare, pb::RequestOp) {
+fn guarded_write(key: &[u8], revision: i64, record: Option<&Record>) -> pb::TxnRequest {
     let key = Bytes::copy_from_slice(key);
     let compare = pb::Compare {
         key: key.clone(),
@@ -263,10 +263,5 @@ fn guarded_write(key: &[u8], revision: i64, record: Option<&Record>) -> (pb::Com
         }
         None => Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
     };
-    (compare, pb::RequestOp { request: Some(request) })
-}
-
-fn transaction(writes: impl IntoIterator<Item = (pb::Compare, pb::RequestOp)>) -> pb::TxnRequest {
-    let (compare, success) = writes.into_iter().unzip();
-    pb::TxnRequest { compare, success, failure: Vec::new() }
+    pb::TxnRequest { compare: vec![compare], success: vec![pb::RequestOp { request: Some(request) }], failure: vec![] }
 }
