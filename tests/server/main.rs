@@ -79,6 +79,7 @@ mod state;
 mod tls;
 mod tools;
 mod ui;
+mod undo;
 mod watch;
 
 use common::port;
