@@ -176,7 +176,7 @@ impl Uploader {
     }
 
     /// Waits for a job, which can take minutes, and meanwhile keeps the marks and the status current.
-    async fn wait_for<T>(&mut self, mut job: Task<T>) -> io::Result<T> {
+    async fn wait_for<T: Send + 'static>(&mut self, mut job: Task<T>) -> io::Result<T> {
         loop {
             tokio::select! {
                 result = &mut job => return result.map_err(io::Error::other),
