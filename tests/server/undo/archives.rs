@@ -11,7 +11,7 @@ use kelson::internal::backup::restore::restore_to;
 use kelson::internal::backup::store::DirectoryStore;
 use kelson::internal::backup::{self, timestamp};
 
-use super::{Shell, compact, contents, products, write};
+use super::{Shell, compact, contents, expect, products, write};
 use crate::common::{Member, until};
 
 fn timeline(dir: &Path) -> Option<Timeline> {
@@ -61,6 +61,22 @@ async fn encrypted_backups_reach_compacted_revisions_and_times() {
     let time = timestamp::format(segments.iter().find(|segment| segment.revision == 4).unwrap().unix_millis);
     shell.expect(format!("undo --prefix / --to {time} {from} --apply"), 0, "restore 1, keep 1").await;
     assert_eq!(contents(&member).await, "/a=2 /b=1 /c=1");
+}
+
+#[tokio::test]
+async fn a_plan_fixes_a_relative_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = backed_up_member(dir.path(), Config::for_test()).await;
+    let shell = Shell::new(&member.endpoint);
+    let undo = |flag: &str| {
+        let mut command = shell.command(b"undo --prefix / --from");
+        command.arg(dir.path()).args(["--to", "1ms ago", flag]);
+        command
+    };
+    expect(undo("--apply=false"), 0, "before the requested time").await;
+    write(&member, "/d=1").await;
+    until("a segment", async || timeline(dir.path()).is_some_and(|timeline| timeline.revision() == 7)).await;
+    expect(undo("--apply"), 0, "Undo to revision 6, as planned at revision 6").await;
 }
 
 #[tokio::test]

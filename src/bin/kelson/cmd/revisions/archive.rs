@@ -198,7 +198,12 @@ impl Backups {
     fn state(&self, point: RestorePoint) -> Result<State, ExitError> {
         let (plan, timeline) = self.plan(point)?;
         let target = match point {
-            RestorePoint::Newest => RestorePoint::Entry(self.index_at(timeline, u64::MAX)?),
+            RestorePoint::Newest => {
+                if let Some(newer) = self.catalog.timelines.last().filter(|last| last.name != timeline.name) {
+                    warn(&format!("skipped the newer timeline {}, which has no base backup", newer.name));
+                }
+                RestorePoint::Entry(self.index_at(timeline, u64::MAX)?)
+            }
             RestorePoint::Time(millis) => {
                 if timeline.end_unix_millis() < millis {
                     let end = timestamp::format(timeline.end_unix_millis());
@@ -247,10 +252,12 @@ impl Backups {
 
     /// Returns the index of the last entry that is known to have been applied by `millis`.
     fn index_at(&self, timeline: &Timeline, millis: u64) -> Result<u64, ExitError> {
-        let bases = timeline.bases.iter().map(|base| (base.index, base.unix_millis));
-        let ends = bases.chain(timeline.segments.iter().map(|segment| (segment.last, segment.unix_millis)));
-        let (index, since) = ends.filter(|(_, time)| *time <= millis).max().unwrap_or_default();
-        if timeline.segments.iter().all(|segment| segment.last <= index) {
+        let bases = timeline.bases.iter().map(|base| (base.index, base.unix_millis, base.revision));
+        let ends =
+            bases.chain(timeline.segments.iter().map(|segment| (segment.last, segment.unix_millis, segment.revision)));
+        let (index, since, revision) = ends.filter(|(_, time, _)| *time <= millis).max().unwrap_or_default();
+        let has_later_base = timeline.bases.iter().any(|base| base.index > index && base.revision > revision);
+        if !has_later_base && timeline.segments.iter().all(|segment| segment.last <= index) {
             return Ok(index);
         }
         let records = timeline.segments.iter().find_map(|segment| self.read_after(index, segment));

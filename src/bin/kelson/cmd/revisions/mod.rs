@@ -74,7 +74,7 @@ impl Keys {
 
 /// Parses the revision or time that the usage calls `name`.
 fn parse_point(name: &str, text: &str) -> Result<RestorePoint, ExitError> {
-    backup::parse_at(text).map_err(|reason| failure(reason.replace("--at", name)))
+    backup::parse_at(text).map_err(|reason| failure(format!("{name}: {reason}")))
 }
 
 /// Parses the positional argument at `index`, if it is present.
