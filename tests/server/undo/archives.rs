@@ -76,6 +76,9 @@ async fn a_plan_fixes_a_relative_time() {
     expect(undo("--apply=false"), 0, "before the requested time").await;
     write(&member, "/d=1").await;
     until("a segment", async || timeline(dir.path()).is_some_and(|timeline| timeline.revision() == 7)).await;
+    let mut without_state = undo("--apply");
+    without_state.env("XDG_STATE_HOME", "/dev/null");
+    expect(without_state, 1, "pass the --planned-at").await;
     expect(undo("--apply"), 0, "Undo to revision 6, as planned at revision 6").await;
 }
 

@@ -73,6 +73,12 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     let to = if let RestorePoint::Time(millis) = point { timestamp::format(millis) } else { revision.to_string() };
     let flags = format!("--to {to} --planned-at {planned_at} --apply");
     if let Err(error) = file.save(&Plan { to, planned_at }) {
+        // An earlier plan would be lost too, and with it the protection of later writes.
+        if is_applying && !matches.is_given("planned-at") {
+            return Err(failure(format!(
+                "cannot remember plans ({error}): pass the --planned-at that the plan printed"
+            )));
+        }
         warn(&format!("cannot remember the plan ({error}): to apply or resume it, you must pass {flags}"));
     }
     output.print(
