@@ -55,8 +55,9 @@ class Pod:
         self.case.assertIsNone(self.process.poll(), self.case.log.read_text()[-2000:])
         return status(f"{self.url}/readyz") == 200
 
-    def ctl(self, *args: str) -> None:
-        self.case.output([KELSON, "ctl", f"--endpoints={self.url}", "--dial-timeout=1m", "--command-timeout=1m", *args])
+    def ctl(self, *args: str) -> str:
+        timeouts = ["--dial-timeout=1m", "--command-timeout=1m"]
+        return self.case.output([KELSON, "ctl", f"--endpoints={self.url}", *timeouts, *args])
 
 
 class Scripts(Case):
@@ -108,6 +109,7 @@ class Scripts(Case):
             pod, http = Pod(self, style), f"http://127.0.0.2:{self.port()}"
             settings = {
                 "data-dir": f"{pod.root}/bitnami/etcd/data",
+                "self-heal": True,
                 "listen-peer-urls": pod.peer,
                 "listen-client-urls": pod.variables["ETCD_LISTEN_CLIENT_URLS"],
                 "listen-client-http-urls": http,
@@ -150,6 +152,30 @@ class Scripts(Case):
                 result = run(pod.script("snapshot"), pod.variables | variables)
                 self.assertEqual(result.returncode, 1)
                 self.assertIn(message, result.stdout)
+
+    def test_encrypted_snapshot_is_restored_as_the_configuration_file_says(self) -> None:
+        key = self.root / "key"
+        key.write_text("A" * 43 + "=")
+        (pod,) = self.cluster(1, OPEN)
+        pod.ctl("put", "a", "sesame")
+        self.wait_until(lambda: pod.succeeds("snapshot", {"KELSON_ENCRYPTION_KEY_FILE": str(key)}))
+        (snapshot,) = pod.snapshots.iterdir()
+        self.assertNotIn(b"sesame", snapshot.read_bytes())
+        kill(pod.process)
+        settings = {
+            "name": pod.name,
+            "self-heal": True,
+            "data-dir": str(pod.root / "elsewhere"),
+            "encryption-key-file": str(key),
+            "listen-peer-urls": pod.peer,
+            "initial-advertise-peer-urls": pod.peer,
+            "listen-client-urls": pod.url,
+            "advertise-client-urls": pod.url,
+        }
+        (pod.root / "opt/bitnami/etcd/conf/etcd.yaml").write_text(json.dumps(settings))
+        pod.start(OPEN | {"ETCD_DISASTER_RECOVERY": "yes"})
+        self.wait_until(pod.is_ready)
+        self.assertIn("sesame", pod.ctl("get", "a"))
 
     def test_snapshot_needs_a_quorum_and_prunes_only_its_own(self) -> None:
         first, second, pod = self.cluster(3, OPEN)

@@ -232,6 +232,7 @@ startFromSnapshot:
   snapshotFilename: ""
 
 # Snapshots on a volume, now and then. For every second of the past, see `kelson backup --help`.
+# These snapshots are not encrypted, even if the members are.
 disasterRecovery:
   enabled: false
   cronjob:

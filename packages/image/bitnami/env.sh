@@ -45,7 +45,7 @@ for name in $(env | sed -n 's/^ETCD_CFG_\([A-Z0-9_]*\)=.*/\1/p'); do
   eval "export ETCD_$name=\"\$ETCD_CFG_$name\""
   unset "ETCD_CFG_$name"
 done
-unset name file value
+unset name file value tool
 
 export ETCD_DATA_DIR=${ETCD_DATA_DIR:-/bitnami/etcd/data}
 export ETCD_LISTEN_CLIENT_URLS=${ETCD_LISTEN_CLIENT_URLS:-http://0.0.0.0:2379}
@@ -72,7 +72,7 @@ ctl() {
   fi
   # shellcheck disable=SC2086 # it holds several flags
   ETCDCTL_ENDPOINTS=${ETCDCTL_ENDPOINTS:-${ETCD_LISTEN_CLIENT_URLS%%://*}://127.0.0.1:${port%/}} \
-    etcdctl ${ETCD_EXTRA_AUTH_FLAGS:-} "$@"
+    ${tool:-etcdctl} ${ETCD_EXTRA_AUTH_FLAGS:-} "$@"
 }
 
 # as_root ARGS: the same as the user root, if there is one. The password is in the environment, where only this user reads it.

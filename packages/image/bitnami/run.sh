@@ -8,6 +8,16 @@ if [ -z "${ETCD_ROOT_PASSWORD:-}" ] && ! is_yes "${ALLOW_NONE_AUTHENTICATION:-}"
   fail "set ETCD_ROOT_PASSWORD, or ALLOW_NONE_AUTHENTICATION=yes to let everybody in"
 fi
 
+configuration=/opt/bitnami/etcd/conf/etcd.yaml
+[ -f "$configuration" ] || configuration=${ETCD_CONFIG_FILE:-}
+if [ -n "$configuration" ]; then
+  # A restore must use the directory and the keys that the server will.
+  settings=$(kelson check-config --print "--config-file=$configuration")
+  setting() { printf '%s\n' "$settings" | sed -n "s/^  --$1=//p"; }
+  ETCD_DATA_DIR=$(setting data-dir) KELSON_ENCRYPTION_KEY_FILE=$(setting encryption-key-file) KELSON_ENCRYPTION_KMS=$(setting encryption-kms)
+  export KELSON_ENCRYPTION_KEY_FILE KELSON_ENCRYPTION_KMS
+fi
+
 # restore FILE: makes this member's data of a snapshot.
 restore() {
   [ -r "$1" ] || fail "there is no snapshot $1: mount its directory, and name it in ETCD_INIT_SNAPSHOT_FILENAME"
@@ -65,8 +75,6 @@ if [ ! -d "$ETCD_DATA_DIR/member" ] && [ "$state" = new ]; then
   fi
 fi
 
-configuration=/opt/bitnami/etcd/conf/etcd.yaml
-[ -f "$configuration" ] || configuration=${ETCD_CONFIG_FILE:-}
 unset ETCD_CONFIG_FILE ETCDCTL_ENDPOINTS
 
 # serve: becomes the server, or is one in the background. Variables of Bitnami's alone are not for it.

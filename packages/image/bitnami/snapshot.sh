@@ -9,7 +9,13 @@ new=db-$(date -u +%Y-%m-%d_%H-%M-%S)
 
 # A member without a quorum may be far behind. Its snapshot must not replace a newer one.
 save() {
-  as_root member list --consistency=l >/dev/null && as_root snapshot save "$snapshots/$new"
+  as_root member list --consistency=l >/dev/null || return
+  if [ -n "${KELSON_ENCRYPTION_KEY_FILE:-}${KELSON_ENCRYPTION_KMS:-}" ]; then
+    # etcdctl cannot encrypt.
+    (tool="kelson snapshot save" && as_root "$snapshots/$new")
+  else
+    as_root snapshot save "$snapshots/$new"
+  fi
 }
 
 fallbacks=${SNAPSHOT_FALLBACK_ENDPOINTS:-},
