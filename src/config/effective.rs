@@ -70,7 +70,7 @@ fn derived(name: &str, config: &Config) -> Option<String> {
 }
 
 fn redact(flag: &Flag, value: String) -> String {
-    let has_credentials = REMOTE_URLS.contains(&flag.name) && value.contains(['@', '?']);
+    let has_credentials = (REMOTE_URLS.contains(&flag.name) || value.starts_with("http")) && value.contains(['@', '?']);
     let is_hidden = is_secret(flag.name) || TOKENS.contains(&flag.name) || has_credentials;
     if is_hidden && value != flag.default { "***".to_owned() } else { value }
 }

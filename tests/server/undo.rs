@@ -121,6 +121,8 @@ async fn undo_reverses_the_diff_and_keeps_other_writes() {
         assert_eq!(contents(&member).await, "/a=1 /b=1 /c=1 /d=2 other=2");
         shell.expect("undo --prefix / --to 4 --apply --delete-new", 0, "Applied: delete 1").await;
         assert_eq!(contents(&member).await, "/a=1 /b=1 /c=1 other=2");
+        write(&member, "/a=3").await;
+        shell.expect("undo --prefix / --to 4 --apply", 3, "Applied: conflict 1").await;
     }
 }
 
@@ -132,7 +134,7 @@ const LATER_WRITES: &str = "/b=3 /c=3 -/d /e=3 -/e /f=3";
 async fn writes_after_the_plan_survive_apply_and_resume() {
     for (shell, member) in products().await {
         write(&member, MISTAKE).await;
-        shell.expect(UNDO, 0, "--to 6 --planned-at 12 --apply").await;
+        shell.expect(UNDO, 0, "--to 6 --planned-at 12 --apply --delete-new").await;
         write(&member, LATER_WRITES).await;
         shell.expect(format!("{UNDO} --apply"), 3, "Applied: restore 1, conflict 5").await;
         write(&member, "-/a").await;

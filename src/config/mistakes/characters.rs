@@ -1,6 +1,7 @@
-//! Checks accepted values for carriage returns, byte order marks and leftover quotes.
+//! Checks accepted values for carriage returns, byte order marks, leftover quotes and misplaced
+//! text.
 //!
-//! They are never removed: a member may already keep its data in `data\r`, and would then start
+//! Nothing is removed: a member may already keep its data in `data\r`, and would then start
 //! empty in `data`.
 
 use std::path::Path;
@@ -28,12 +29,23 @@ fn describe(what: &str, value: &str) -> Option<String> {
     stray_character(value).map(|character| format!("{what} \"{}\" has {character}", excerpt(value)))
 }
 
-/// Fails if a stray character selects another location. Returns a note for each other one, because
-/// etcd accepts them.
+/// Fails if a value selects another location than intended, or hides one of kelson's own flags.
+/// Returns a note for each other mistake, because etcd accepts them.
 pub(in crate::config) fn check_values(builder: &ConfigBuilder) -> Result<Vec<String>, String> {
     let mut notes = Vec::new();
     let has_data_dir = builder.is_given("data-dir") && builder.config.data_dir.is_some();
     for (name, value) in builder.settings() {
+        if *name == "backup-dir" && value.contains("://") {
+            return Err("--backup-dir takes a directory; pass a URL with --backup-url".to_owned());
+        }
+        // An unset shell variable makes a flag take the next flag as its value.
+        if let Some(flag) = value.strip_prefix("--").and_then(|rest| flags::find(rest.split('=').next()?)) {
+            let note = format!("--{name} has no value, and takes --{} for it", flag.name);
+            if flag.is_extension {
+                return Err(note);
+            }
+            notes.push(note);
+        }
         let Some(character) = stray_character(value) else { continue };
         if LOCATIONS.contains(name) || flags::find(name).is_some_and(|flag| matches!(flag.kind, Kind::Path(_))) {
             check_path(&format!("--{name}"), value)?;

@@ -30,6 +30,15 @@ static PROTECTIONS: [Protection; 6] = [
     Protection { title: "the spare role", switches: &["spare"], stem: "spare" },
 ];
 
+/// The starts of other names for a switch, in the form of [`letters`].
+const SYNONYMS: [(&str, &str); 5] = [
+    ("encryptionkey", "encryptionkeyfile"),
+    ("kmsendpoint", "encryptionkms"),
+    ("kmssocket", "encryptionkms"),
+    ("autoheal", "selfheal"),
+    ("autopilot", "selfheal"),
+];
+
 /// A name may differ from a switch by one edit for this many letters.
 const LETTERS_PER_TYPO: usize = 4;
 
@@ -49,6 +58,8 @@ pub(in crate::config) fn intended(name: &str, is_shared: bool) -> Option<(&'stat
     let name = letters(name);
     let prefixes = ["etcd", "kelson", "experimental", "enable"];
     let name = prefixes.iter().fold(name.as_str(), |name, prefix| name.strip_prefix(prefix).unwrap_or(name));
+    let name = SYNONYMS.iter().find(|(start, _)| name.starts_with(start)).map_or(name, |(_, switch)| switch);
+    let name = if name == "encryption" { "encryptionkeyfile" } else { name };
     PROTECTIONS.iter().find_map(|protection| {
         let distances = protection.switches.iter().map(|switch| (osa_distance(name, &letters(switch)), *switch));
         let (edits, switch) = distances.min()?;

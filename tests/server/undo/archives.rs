@@ -83,6 +83,22 @@ async fn a_plan_fixes_a_relative_time() {
 }
 
 #[tokio::test]
+async fn a_stalled_or_abandoned_timeline_is_not_applied_unseen() {
+    let dir = tempfile::tempdir().unwrap();
+    backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;
+    let member = Member::start_with(Config::for_test()).await;
+    write(&member, "/a=1 /a=2 /a=3 /a=4 /a=5 /a=6").await;
+    let shell = Shell::new(&member.endpoint);
+    let undo = format!("undo --prefix / --apply --allow-other-cluster --from {} --to", dir.path().display());
+    shell.expect(format!("{undo} 0sago"), 1, "may lack writes").await;
+    let newer = format!("{}-20991219T010733.123Z", &timeline(dir.path()).unwrap().name[..16]);
+    fs::create_dir(dir.path().join(&newer)).unwrap();
+    fs::write(dir.path().join(BaseBackup::name(&newer, 1000, 1, 1)), "").unwrap();
+    shell.expect(format!("{undo} 4"), 1, "only the earlier timeline").await;
+    assert_eq!(contents(&member).await, "/a=6");
+}
+
+#[tokio::test]
 async fn foreign_and_corrupt_backups_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     backed_up_member(dir.path(), Config::for_test()).await.shutdown().await;

@@ -95,6 +95,8 @@ pub(super) enum Origin {
 pub(super) struct State {
     pub revision: i64,
     pub origin: Origin,
+    /// True if the backup ends before the requested time.
+    pub ends_early: bool,
     view: View,
     spill: Spill,
 }
@@ -179,7 +181,7 @@ fn load_snapshot(path: &Path, encryption: &Encryption, keys: &Keys, spill: Spill
     let meta = Meta { revision, compact_revision, ..Store::new().meta() };
     let store = Store::restore_with(meta, spill.sink(), records).map_err(io::Error::other)?;
     let origin = Origin::Members(reader.members()?.iter().map(|member| member.id).collect());
-    Ok(State { revision, origin, view: store.view(), spill })
+    Ok(State { revision, origin, ends_early: false, view: store.view(), spill })
 }
 
 pub(super) struct Backups {
@@ -197,15 +199,18 @@ impl Backups {
 
     fn state(&self, point: RestorePoint) -> Result<State, ExitError> {
         let (plan, timeline) = self.plan(point)?;
+        // After a restore, the same revision of an earlier timeline holds other values.
+        if self.catalog.timelines.last().is_some_and(|last| last.name != timeline.name) {
+            let name = &timeline.name;
+            return Err(failure(format!(
+                "only the earlier timeline {name} has that state: to use it, append its name to --from"
+            )));
+        }
+        let ends_early = matches!(point, RestorePoint::Time(millis) if timeline.end_unix_millis() < millis);
         let target = match point {
-            RestorePoint::Newest => {
-                if let Some(newer) = self.catalog.timelines.last().filter(|last| last.name != timeline.name) {
-                    warn(&format!("skipped the newer timeline {}, which has no base backup", newer.name));
-                }
-                RestorePoint::Entry(self.index_at(timeline, u64::MAX)?)
-            }
+            RestorePoint::Newest => RestorePoint::Entry(self.index_at(timeline, u64::MAX)?),
             RestorePoint::Time(millis) => {
-                if timeline.end_unix_millis() < millis {
+                if ends_early {
                     let end = timestamp::format(timeline.end_unix_millis());
                     warn(&format!("the backup ends at {end}, before the requested time"));
                 }
@@ -223,7 +228,7 @@ impl Backups {
             self.replay(&mut state, timeline, target, &mut |_| Ok(()))?;
             let (view, origin) = (state.store.view(), Origin::Cluster(timeline.cluster_id));
             if has_reached(&state, target) {
-                return Ok(State { revision: view.revision(), origin, view, spill: self.spill.clone() });
+                return Ok(State { revision: view.revision(), origin, ends_early, view, spill: self.spill.clone() });
             }
             reached = Some(view.revision());
         }

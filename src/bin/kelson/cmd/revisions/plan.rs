@@ -1,4 +1,4 @@
-//! Remembers an `undo` plan between runs. Otherwise adding `--apply`, or repeating an interrupted
+//! Remembers an `undo` plan between runs. Otherwise adding `--apply`, or repeating the
 //! command, would plan again and overwrite writes that the operator has never seen.
 
 use std::io::{self, Write};
@@ -14,8 +14,8 @@ use crate::args::ExitError;
 /// The two points that determine a plan's writes. Stored as JSON.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// The value of `--to`, with a relative time made absolute.
-    pub to: String,
+    /// The revision that `--to` selected.
+    pub to: i64,
     /// The cluster's revision when the plan was made.
     pub planned_at: i64,
 }
@@ -53,9 +53,5 @@ impl PlanFile {
         file.as_file().sync_all()?;
         file.persist(path)?;
         fs::File::open(dir)?.sync_all()
-    }
-
-    pub fn remove(&self) -> io::Result<()> {
-        self.0.as_ref().filter(|path| path.exists()).map_or(Ok(()), fs::remove_file)
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use kelson::internal::backup::catalog::RestorePoint;
-use kelson::internal::backup::timestamp;
 use serde_json::json;
 
 use super::archive::{self, Origin};
@@ -62,7 +61,10 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     let file = PlanFile::new(live::header(&client, &keys).await?.cluster_id, &keys, matches.text("to"));
     if is_applying && planned_at.is_none() {
         if let Some(plan) = file.load()? {
-            (point, planned_at) = (parse_point("--to", &plan.to)?, Some(plan.planned_at));
+            if matches!(point, RestorePoint::Time(_)) {
+                warn(&format!("--to means revision {}, as planned; to update it, plan again without --apply", plan.to));
+            }
+            (point, planned_at) = (RestorePoint::Revision(plan.to), Some(plan.planned_at));
         } else if matches.text(PREFIX.name).is_empty() {
             // An unset shell variable must not roll back the whole keyspace.
             return Err(failure("an empty --prefix selects all keys: review the plan first, without --apply"));
@@ -70,9 +72,14 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
     }
     let source = open_source(&matches, &client, &keys, point).await?;
     let (revision, planned_at) = (source.revision(), plan_revision(&client, &keys, planned_at).await?);
-    let to = if let RestorePoint::Time(millis) = point { timestamp::format(millis) } else { revision.to_string() };
-    let flags = format!("--to {to} --planned-at {planned_at} --apply");
-    if let Err(error) = file.save(&Plan { to, planned_at }) {
+    if is_applying && revision < planned_at && matches!(&source, Source::Archive(state) if state.ends_early) {
+        return Err(failure(format!(
+            "the backup may lack writes from before --to: review the plan first, or pass --to {revision}"
+        )));
+    }
+    let delete_new = if matches.is_on("delete-new") { " --delete-new" } else { "" };
+    let flags = format!("--to {revision} --planned-at {planned_at} --apply{delete_new}");
+    if let Err(error) = file.save(&Plan { to: revision, planned_at }) {
         // An earlier plan would be lost too, and with it the protection of later writes.
         if is_applying && !matches.is_given("planned-at") {
             return Err(failure(format!(
@@ -96,11 +103,7 @@ async fn run(matches: Matches) -> Result<(), ExitError> {
         }
         result => result?,
     }
-    report.finish(is_applying, &flags)?;
-    if is_applying && let Err(error) = file.remove() {
-        warn(&format!("cannot remove the finished plan: {error}"));
-    }
-    Ok(())
+    report.finish(is_applying, &flags)
 }
 
 fn parse_planned_at(text: &str) -> Result<i64, ExitError> {
