@@ -16,6 +16,8 @@
 mod accounts;
 #[path = "differential/allowed.rs"]
 mod allowed;
+#[path = "differential/auth_requests.rs"]
+mod auth_requests;
 #[path = "support/client.rs"]
 mod client;
 #[path = "differential/diff.rs"]
@@ -53,6 +55,7 @@ mod watch;
 
 use std::process::ExitCode;
 
+use kelson::proto;
 use options::Options;
 
 fn main() -> ExitCode {

@@ -4,33 +4,15 @@
 //! Each user's password equals the user name, so the test can always log in as root and disable
 //! auth again.
 
-use bytes::Bytes;
-use kelson::proto::{authpb, etcdserverpb as pb};
+use kelson::proto::etcdserverpb as pb;
 use prost::Message;
 
+use crate::auth_requests::{ROOT, USERS, auth_request};
 use crate::random::Random;
 use crate::requests::{LEASES, Requests};
 use crate::schema::Schema;
 use crate::step::Step;
 
-const ROOT: &str = "root";
-const USERS: [&str; 6] = [ROOT, "u1", "u2", "bare", "u3", ""];
-const ROLES: [&str; 6] = [ROOT, "r1", "r2", "r3", "r4", ""];
-/// Key ranges that roles are granted. Each start key appears once: etcd adds a second range with
-/// the same start key as a new permission on every grant, so it cannot be downgraded from
-/// read-write to read-only.
-const PERMITTED: [(&[u8], &[u8]); 10] = [
-    (b"a", b""),
-    (b"a/", b"a0"),
-    (b"b", b"d"),
-    (b"d", b"e"),
-    (b"k/", b"k/050"),
-    (b"k/050", b"k0"),
-    (b"\0", b"\0"),
-    (b"x", b"w"),
-    (b"", b"b"),
-    (b"\xff", b"\0"),
-];
 /// Number of requests sent while auth is enabled.
 const GUARDED_STEPS: usize = 60;
 /// ID of a temporary watch stream that holds a single watcher.
@@ -136,42 +118,7 @@ impl Accounts<'_> {
 
     /// Returns a request that modifies or reads users and roles.
     pub fn change(&mut self) -> Step {
-        let random = &mut self.requests.random;
-        let (name, role) = (random.pick(&USERS).to_owned(), random.pick(&ROLES).to_owned());
-        let (key, range_end) = random.pick(&PERMITTED);
-        let (key, range_end) = (Bytes::from_static(key), Bytes::from_static(range_end));
-        match random.below(24) {
-            0 | 1 => {
-                let no_password = name == "bare";
-                let options = random.percent(50).then_some(authpb::UserAddOptions { no_password });
-                let password = name.clone();
-                self.call("Auth/UserAdd", &pb::AuthUserAddRequest { name, password, options, ..Default::default() })
-            }
-            2 => self.call("Auth/UserDelete", &pb::AuthUserDeleteRequest { name }),
-            3 => {
-                let password = name.clone();
-                let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                self.call("Auth/UserChangePassword", &request)
-            }
-            4..=8 => self.call("Auth/UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name, role }),
-            9 => self.call("Auth/UserRevokeRole", &pb::AuthUserRevokeRoleRequest { name, role }),
-            10 | 11 => self.call("Auth/RoleAdd", &pb::AuthRoleAddRequest { name: role }),
-            12 => self.call("Auth/RoleDelete", &pb::AuthRoleDeleteRequest { role }),
-            13..=17 => {
-                let perm_type = random.pick(&[0, 0, 1, 1, 2, 2, 7]);
-                let perm = random.percent(98).then_some(authpb::Permission { perm_type, key, range_end });
-                let request = pb::AuthRoleGrantPermissionRequest { name: role, perm };
-                self.call("Auth/RoleGrantPermission", &request)
-            }
-            18 => {
-                let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-                self.call("Auth/RoleRevokePermission", &request)
-            }
-            19 => self.call("Auth/UserGet", &pb::AuthUserGetRequest { name }),
-            20 => self.call("Auth/RoleGet", &pb::AuthRoleGetRequest { role }),
-            21 => self.call("Auth/UserList", &pb::AuthUserListRequest {}),
-            22 => self.call("Auth/RoleList", &pb::AuthRoleListRequest {}),
-            _ => self.call("Auth/AuthStatus", &pb::AuthStatusRequest {}),
-        }
+        let (method, request) = auth_request(self.random());
+        Step::Call { method: method.to_owned(), message: self.schema.request_json(method, &request) }
     }
 }

@@ -1,12 +1,12 @@
 //! Generates random requests that combine all fields. Most are valid, many use boundary values and
-//! some are invalid.
+//! some are invalid. The differential test and the `api` workload of `jepsen/` share this file.
 
 use bytes::Bytes;
-use kelson::proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
 
-use crate::random::Random;
+use super::proto::etcdserverpb as pb;
+use super::random::Random;
 
 /// Keys that many requests touch; some are prefixes of others.
 const HOT: [&[u8]; 12] = [b"a", b"a/", b"a/1", b"a/2", b"aa", b"b", b"b\0", b"b/1", b"c", b"\0", b"\xff", b"\xff\xff"];
@@ -175,7 +175,7 @@ impl Requests {
 
     /// Returns a random transaction, which rarely exceeds the operation limit.
     pub fn txn(&mut self) -> pb::TxnRequest {
-        let mut txn = self.txn_of(0);
+        let mut txn = if self.random.percent(30) { self.txn_reading_own_writes() } else { self.txn_of(0) };
         if puts(&txn) {
             // etcd misses the overlap between an unbounded delete and a put in the same
             // transaction. It accepts both and may then crash, in the put or in a later read of
@@ -196,6 +196,32 @@ impl Requests {
             }
         }
         txn
+    }
+
+    /// Returns a transaction in which each write is followed by a read or comparison of its key.
+    fn txn_reading_own_writes(&mut self) -> pb::TxnRequest {
+        let wrap = |request| pb::RequestOp { request: Some(request) };
+        let mut success = Vec::new();
+        for _ in 0..=self.random.below(3) {
+            let key = self.key();
+            success.push(wrap(match self.random.percent(75) {
+                true => Op::RequestPut(pb::PutRequest { key: key.clone(), ..self.put() }),
+                false => {
+                    let prev_kv = self.random.percent(50);
+                    Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), prev_kv, ..Default::default() })
+                }
+            }));
+            let options = if self.random.percent(50) { self.range() } else { pb::RangeRequest::default() };
+            let range_end = self.range_end(&key);
+            let mut read = wrap(Op::RequestRange(pb::RangeRequest { key: key.clone(), range_end, ..options }));
+            if self.random.percent(30) {
+                let compare = vec![pb::Compare { key, range_end: Bytes::new(), ..self.compare() }];
+                read =
+                    wrap(Op::RequestTxn(pb::TxnRequest { compare, success: vec![read.clone()], failure: vec![read] }));
+            }
+            success.push(read);
+        }
+        pb::TxnRequest { success, ..Default::default() }
     }
 
     fn txn_of(&mut self, depth: usize) -> pb::TxnRequest {
