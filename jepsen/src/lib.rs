@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod api;
 pub mod chaosfs;
 pub mod check;
 pub mod client;

@@ -770,7 +770,8 @@ async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
             arguments: std::env::args().skip(1).collect(),
             out,
         };
-        let done = match (&template, args.members) {
+        // The api workload restarts its server, which takes a cluster of at least one member.
+        let done = match (&template, args.members.or((*kind == Kind::Api).then_some(1))) {
             (Some(template), Some(members)) => {
                 let directories = rules(args.dirs, template);
                 let (template, kinds, schedule) = (template.clone(), faults.clone(), schedule.clone());
@@ -867,7 +868,7 @@ struct CrashArgs {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Client workload
-    #[arg(long, value_enum, default_value = "mix")]
+    #[arg(long, value_enum, default_value = "all")]
     workload: Workload,
     /// Number of concurrent clients
     #[arg(long, default_value_t = 8)]
@@ -917,6 +918,10 @@ fn rules(dirs: Option<Dirs>, template: &Template) -> Directories {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Workload {
+    /// Mix for two thirds of the crashes, then api
+    All,
+    /// Random requests from the whole API, with a read-back of all state after each crash
+    Api,
     /// Sets, registers, compare-and-set, wide transactions, deletes, leases, rejected requests and
     /// compactions
     Mix,
@@ -933,6 +938,11 @@ impl CrashArgs {
             power: None,
             lying_sync: false,
             large_values: matches!(self.workload, Workload::Large),
+            api_crashes: match self.workload {
+                Workload::All => crashes / 3,
+                Workload::Api => crashes,
+                Workload::Mix | Workload::Large => 0,
+            },
             clients: self.clients.max(1),
             rate: self.rate,
             start_limit: Duration::from_secs(self.start_limit),

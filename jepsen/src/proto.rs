@@ -3,6 +3,9 @@
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated")]
 
+/// The encoded `FileDescriptorSet` of all messages and services.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }

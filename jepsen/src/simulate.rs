@@ -304,7 +304,7 @@ impl Server {
                 self.rights.insert(door.clone(), *rights);
                 Reply { rev: head, ..Reply::default() }
             }
-            Request::Hold(..) => Reply { rev: head, ..Reply::default() },
+            Request::Hold(..) | Request::Api(_) => Reply { rev: head, ..Reply::default() },
             _ => self.answer_kv(request),
         }
     }

@@ -186,7 +186,8 @@ impl Template {
     /// Makes snapshots so frequent that a member that lags by seconds must install one.
     #[must_use]
     pub fn with_installs(mut self) -> Self {
-        self.arguments.extend(INSTALLS.map(str::to_owned));
+        // Flags that are already set come later and so take precedence.
+        self.arguments.splice(..0, INSTALLS.map(str::to_owned));
         self.environment.push((INSTALLS_VARIABLE.0.to_owned(), INSTALLS_VARIABLE.1.to_owned()));
         self
     }

@@ -40,6 +40,7 @@ const JEPSEN: Layers = &[
     &["tls"],
     &["chaosfs", "client", "model", "plan", "run_dir", "workload"],
     &["history"],
+    &["api"],
     &["log_pipe", "operator", "proto", "pulse", "resolver", "rng", "shrink"],
 ];
 
@@ -51,7 +52,7 @@ const SIM: Layers = &[
     &["cluster"],
     &["member"],
     &["startup"],
-    &["clients", "network"],
+    &["api", "clients", "network"],
     &["copies", "disk", "witness"],
     &["determinism", "invariant", "live", "plan", "trace", "writer_thread"],
 ];

@@ -205,7 +205,7 @@ async fn send(live: &Live, request: &Request) -> Result<Reply, Status> {
             keys.sort();
             Reply { ttl: answer.ttl, granted: answer.granted_ttl, keys, ..at(answer.header) }
         }
-        Request::Status | Request::HashKv(_) | Request::Hold(..) | Request::Permit(..) => {
+        Request::Status | Request::HashKv(_) | Request::Hold(..) | Request::Permit(..) | Request::Api(_) => {
             return Err(Status::unimplemented("the simulator does not support this request"));
         }
     })

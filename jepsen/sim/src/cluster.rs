@@ -72,7 +72,8 @@ impl Cluster {
         let witness = Witness::new(trace, second_permille);
         let slots: Vec<Arc<Slot>> = (0..plan.slots).map(|number| Slot::new(number, &plan, &witness)).collect();
         let clients = Arc::new(Clients::new(&plan));
-        let world = World { plan: Arc::new(plan), witness, wires: Arc::new(Wires::default()), clients };
+        let world =
+            World { plan: Arc::new(plan), witness, wires: Arc::new(Wires::default()), clients, api: Arc::default() };
         let plan = &world.plan;
         let mut sim = turmoil::Builder::new()
             .rng_seed(plan.seed)
@@ -104,6 +105,13 @@ impl Cluster {
                     // Wait for `Cluster::reap` to crash this host.
                     std::future::pending().await
                 }
+            });
+        }
+        if plan.is_api {
+            let driver = crate::api::drive(world.api.clone(), plan.clone(), world.witness.clone());
+            sim.client("api", async {
+                driver.await;
+                Ok(())
             });
         }
         let used = slots.iter().filter_map(|slot| slot.seat.lock().as_ref().map(|seat| seat.member_id)).collect();
@@ -172,7 +180,7 @@ impl Cluster {
                 if self.world.plan.self_heals && role.is_leader {
                     self.world.witness.votes(node.settled_voters().unwrap_or_default());
                 }
-                if !node.store().alarms().is_empty() {
+                if node.store().alarms().iter().any(|alarm| !jepsen::api::ALARM_MEMBERS.contains(&alarm.member_id)) {
                     self.world.witness.breaks("alarm", format!("{:?} on {number}", node.store().alarms()));
                 }
             }

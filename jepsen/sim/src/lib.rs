@@ -1,6 +1,7 @@
 //! Deterministic simulation testing. Runs a kelson cluster in one process, with a simulated
 //! network, disks and clocks driven by one seed. See `jepsen/README.md` for usage.
 
+pub mod api;
 pub mod clients;
 pub mod cluster;
 pub mod copies;

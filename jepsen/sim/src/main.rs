@@ -54,6 +54,9 @@ struct Args {
     /// members, instead of a quarter of them.
     #[arg(long)]
     pipelined: bool,
+    /// Run the whole-API workload in every seed, instead of one in seven.
+    #[arg(long, conflicts_with_all = ["pipelined", "self_heal", "operator"])]
+    api: bool,
     /// Run the members with --self-heal, and add wipes, spares and leader priorities to the faults.
     #[arg(long)]
     self_heal: bool,
@@ -75,6 +78,9 @@ fn kinds<T>(names: &[String], parse: fn(&str) -> Option<T>) -> anyhow::Result<Ve
         .collect()
 }
 
+/// One seed in this many runs the `api` workload, unless flags select a special plan.
+const API_ONE_IN: u64 = 7;
+
 fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     let mut plan = Plan::new(seed);
     if args.self_heal {
@@ -83,11 +89,19 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
     if args.pipelined {
         plan.pipeline();
     }
+    let is_general = !args.pipelined && !args.self_heal && args.only.is_empty() && args.mutant.is_none();
+    if args.api || is_general && seed.is_multiple_of(API_ONE_IN) {
+        plan.use_api();
+    }
     let (without, only) = (kinds(&args.without, Kind::of)?, kinds(&args.only, Kind::of)?);
     plan.kinds.retain(|kind| !without.contains(kind));
     if !only.is_empty() {
         plan.kinds = only;
     }
+    anyhow::ensure!(
+        !plan.is_api || !plan.kinds.contains(&Kind::Compact),
+        "fault kind `compact` cannot be used with --api"
+    );
     if plan.self_heals {
         anyhow::ensure!(!plan.kinds.contains(&Kind::Member), "fault kind `member` cannot be used with --self-heal");
     } else if let Some(kind) = plan.kinds.iter().find(|kind| Kind::SELF_HEAL.contains(kind)) {
@@ -221,6 +235,7 @@ fn passed_on(args: &Args) -> Vec<String> {
         }
     }
     passed.extend(args.mutant.iter().map(|mutant| format!("--mutant={mutant}")));
+    passed.extend(args.api.then(|| "--api".to_owned()));
     passed.extend(args.cold.then(|| "--cold".to_owned()));
     passed.extend(args.pipelined.then(|| "--pipelined".to_owned()));
     passed.extend(args.self_heal.then(|| "--self-heal".to_owned()));

@@ -21,7 +21,6 @@ use kelson::internal::storage::wal::WalOptions;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::clients;
 use crate::copies::Copies;
 use crate::disk::{SharedEngine, TracedDisk};
 use crate::live::Live;
@@ -29,6 +28,7 @@ use crate::network::{SimDial, Wires, host, peer_url, peer_urls, serve};
 use crate::plan::{GRACE, Mutant, Plan};
 use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
 use crate::witness::{Eye, Witness};
+use crate::{api, clients};
 
 /// Interval of the periodic corruption check, in which members compare hashes.
 const CORRUPT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -179,6 +179,8 @@ pub struct World {
     pub wires: Arc<Wires>,
     /// Client state that survives member restarts.
     pub clients: Arc<clients::Clients>,
+    /// The state of the `api` workload.
+    pub api: Arc<Mutex<api::Api>>,
 }
 
 impl World {
@@ -317,7 +319,7 @@ async fn work(world: &World, slot: &Arc<Slot>, started: &Started, config: &Confi
     let tokens = Tokens::open(config, node.meter().clock.clone()).expect("the default token type needs no key");
     let access = Arc::new(Authenticator::new(node.clone(), tokens, config));
     let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(config), ResponseBudget::new(usize::MAX)));
-    let lease = Arc::new(Lease::new(access, started.lessor.clone(), quota));
+    let lease = Arc::new(Lease::new(access.clone(), started.lessor.clone(), quota));
     let live = Live { node: node.clone(), kv, lease, hub: node.hub().clone() };
     *slot.live.lock() = Some(live.clone());
     for number in 0..world.plan.clients {
@@ -326,7 +328,11 @@ async fn work(world: &World, slot: &Arc<Slot>, started: &Started, config: &Confi
     if world.plan.is_pipelined {
         tokio::spawn(clients::read_after_writes(world.client_context(), slot.number, live.clone()));
     }
-    tokio::spawn(clients::watch(world.client_context(), slot.number, live.clone()));
+    if world.plan.is_api {
+        tokio::spawn(api::serve(world.api.clone(), slot.number, live.clone(), access, Limits::from(config)));
+    } else {
+        tokio::spawn(clients::watch(world.client_context(), slot.number, live.clone()));
+    }
     started.publish().await;
     loop {
         slot.asked.notified().await;

@@ -185,6 +185,8 @@ pub struct Plan {
     pub is_pipelined: bool,
     /// True after [`Plan::self_heal`]. A machine beyond the initial cluster size is then a spare.
     pub self_heals: bool,
+    /// True if the `api` workload replaces the members' own clients.
+    pub is_api: bool,
     /// No fault is injected before this time.
     pub warm_up: Duration,
     /// Number of keys in the workload.
@@ -244,6 +246,7 @@ impl Plan {
             pause_ms: (members * clients) as u64 * 1000 / *rng.pick(&[20, 50, 100]),
             is_pipelined: false,
             self_heals: false,
+            is_api: false,
             warm_up: Duration::ZERO,
             keys: rng.between(2, 8),
             drift_permille,
@@ -297,6 +300,20 @@ impl Plan {
         if !self.kinds.contains(&Kind::Transfer) {
             self.kinds.push(Kind::Transfer);
         }
+    }
+
+    /// Switches to the `api` workload. Its client is sequential, so it needs fast links and more
+    /// time between faults.
+    pub fn use_api(&mut self) {
+        (self.is_api, self.is_pipelined, self.clients) = (true, false, 0);
+        self.latency_ms = (0, 2);
+        self.sync_micros.1 = self.sync_micros.1.min(2_000);
+        self.calm_ms = 900;
+        self.warm_up = self.warm_up.max(Duration::from_secs(3));
+        self.load += Duration::from_secs(3);
+        // The model must see every compaction, so the workload sends them itself.
+        self.kinds.retain(|kind| !matches!(kind, Kind::Compact | Kind::PowerCut));
+        self.kinds.push(Kind::PowerCut);
     }
 }
 

@@ -16,6 +16,7 @@ use crate::member::{Ask, STOPPED};
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
 use crate::repair;
+use crate::witness::Counts;
 
 /// Time allowed after healing for all members to serve, accept a write and converge.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(20);
@@ -98,7 +99,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     let mut cluster = Cluster::new(plan, prints);
     let mut nemesis = Nemesis::new(seed);
     let mut membership_at = Duration::ZERO;
-    let is_starved = |cluster: &Cluster| cluster.world.witness.counts().answered < ANSWERED_MIN;
+    let is_starved = |cluster: &Cluster| counts(cluster).answered < ANSWERED_MIN;
     while cluster.elapsed() < load || cluster.elapsed() < load * LOAD_FACTOR_MAX && is_starved(&cluster) {
         let ended = cluster.step();
         nemesis.step(&mut cluster, ended);
@@ -125,7 +126,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
             inconclusive.extend(finding.undecided.iter().map(|why| format!("{}: {why}", finding.checker)));
         }
     }
-    let counts = cluster.world.witness.counts();
+    let counts = counts(&cluster);
     if counts.answered < ANSWERED_MIN {
         inconclusive.push(format!("too few successful operations: {}", counts.answered));
     }
@@ -157,6 +158,15 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     (outcome, nemesis.list)
 }
 
+/// Returns the witness's counts, plus the requests of the `api` workload.
+fn counts(cluster: &Cluster) -> Counts {
+    let (mut counts, [all, ok, indeterminate]) = (cluster.world.witness.counts(), cluster.world.api.lock().counts);
+    counts.operations += all;
+    counts.answered += ok;
+    counts.unknown += indeterminate;
+    counts
+}
+
 fn describe(broken: &Broken) -> String {
     format!("{}: {}", broken.invariant, broken.text)
 }
@@ -166,7 +176,7 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
     let healed = cluster.elapsed();
     let self_heals = cluster.world.plan.self_heals;
     let limit = if self_heals { REPAIR_DEADLINE } else { LIVENESS_DEADLINE };
-    let deadline = healed + limit;
+    let mut deadline = healed + limit;
     let mut probes: BTreeMap<usize, Probe> = BTreeMap::new();
     let mut asked = 1 << 32;
     let mut clients_stopped = false;
@@ -191,6 +201,18 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
         }
         cluster.follow_membership();
         let now = cluster.elapsed();
+        if cluster.world.plan.is_api {
+            let mut api = cluster.world.api.lock();
+            match &api.finding {
+                // The probes must wait, because the workload has to be the only writer.
+                None => {
+                    (api.is_healed, api.voters, deadline) = (true, voters(cluster), now + limit);
+                    continue;
+                }
+                Some(finding) if finding.judgement != Judgement::Valid => return Ok(()),
+                Some(_) => {}
+            }
+        }
         for slot in cluster.live() {
             let probe = probes.entry(slot).or_default();
             let answers = cluster.slots[slot].answers();
@@ -234,6 +256,13 @@ fn seats(cluster: &Cluster) -> Vec<usize> {
     (0..cluster.slots.len()).filter(sits).collect()
 }
 
+/// Returns the slots of the current voters.
+fn voters(cluster: &Cluster) -> Vec<u32> {
+    let members = cluster.members().unwrap_or_default();
+    let is_voter = |id| members.iter().any(|member| member.id == id && !member.is_learner);
+    cluster.slots.iter().filter(|slot| slot.member_id().is_some_and(is_voter)).map(|slot| slot.number as u32).collect()
+}
+
 fn state(cluster: &Cluster, slot: usize) -> String {
     let Some(node) = cluster.slots[slot].node.lock().clone() else { return format!("node {slot} is down") };
     let status = node.status();
@@ -256,6 +285,9 @@ fn agree(cluster: &Cluster, seats: &[usize]) -> bool {
 
 /// Checks the client history with the checkers that the harness uses for real clusters.
 fn judge(cluster: &Cluster, healed: Duration) -> Vec<Finding> {
+    if cluster.world.plan.is_api {
+        return cluster.world.api.lock().finding.take().into_iter().collect();
+    }
     let (ops, streams, log) = cluster.world.witness.history();
     let mut findings = vec![revisions::check(&ops, &log), watch::check(&streams, &ops, &log)];
     if cluster.world.plan.drift_permille.iter().all(|drift| *drift == 0) {

@@ -32,6 +32,12 @@ fn runs_are_deterministic_across_processes() {
 }
 
 #[test]
+fn api_workload_is_valid_and_deterministic() {
+    let output = sim(&["--seeds", "1..3", "--api", "--twice"]);
+    assert!(output.status.success() && shown(&output).contains("2 repeated identically"), "{}", shown(&output));
+}
+
+#[test]
 fn detects_lost_acknowledged_writes() {
     for mutant in ["--mutant=no-sync", "--mutant=lying-sync"] {
         let output = sim(&["--seeds", "1..13", "--only=power-cut,blackout", mutant]);

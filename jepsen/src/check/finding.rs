@@ -123,6 +123,7 @@ impl Finding {
         Some(match self.checker {
             "order" => "state machine safety",
             "revisions" => "linearizability",
+            "api" => "linearizability of all RPCs",
             "search" => "per-key linearizability",
             "append" | "wr" => "strict serializability",
             "set-full" => "no lost writes or stale reads",

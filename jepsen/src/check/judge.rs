@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, Judgement};
 use super::{
-    append, calm, lease, liveness, lock, members, permissions, piece, reflector, revisions, search, served, set,
+    api, append, calm, lease, liveness, lock, members, permissions, piece, reflector, revisions, search, served, set,
     totals, watch, wr,
 };
 use crate::history::files::History;
@@ -20,8 +20,11 @@ pub fn judge(history: &History) -> Vec<Finding> {
     let mut order = Finding::new("order");
     order.checked = history.entries.len() as u64;
     disagreements.into_iter().for_each(|text| order.wrong("members-disagree", text, []));
-    findings.push(order);
-    findings.push(revisions::check(ops, &log));
+    let kind = Kind::of(&history.plan.workload);
+    // The `api` workload collects no revision log, because its model predicts every change.
+    if kind != Some(Kind::Api) {
+        findings.extend([order, revisions::check(ops, &log)]);
+    }
     findings.push(members::check(ops, &history.faults));
     findings.push(calm::check(ops, &history.faults, &history.plan));
     if history.plan.healed > 0 {
@@ -34,7 +37,6 @@ pub fn judge(history: &History) -> Vec<Finding> {
     // A common checker may have no input, for example in a run without hostile clients. A
     // workload's own checkers must have some.
     let common = findings.len();
-    let kind = Kind::of(&history.plan.workload);
     if !history.streams.is_empty() || matches!(kind, Some(Kind::Watch | Kind::Kubernetes)) {
         let mut finding = watch::check(&history.streams, ops, &log);
         watch::check_behind(&mut finding, &history.streams, &history.plan);
@@ -55,6 +57,7 @@ pub fn judge(history: &History) -> Vec<Finding> {
         }
         Some(Kind::Kubernetes) => findings.push(reflector::check(&history.streams, &log)),
         Some(Kind::Permissions) => findings.push(permissions::check(ops)),
+        Some(Kind::Api) => findings.push(api::check(&history.api)),
         Some(Kind::Watch) | None => {}
     }
     for finding in findings[common..].iter_mut().filter(|finding| finding.checked == 0) {

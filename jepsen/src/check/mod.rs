@@ -1,6 +1,7 @@
 //! Checkers: pure functions that find anomalies in a client history and the observed server state.
 //! [`judge`] selects them by workload, and crash runs use [`durability`].
 
+pub mod api;
 pub mod append;
 pub mod bench;
 pub mod calm;
@@ -69,6 +70,8 @@ pub enum Kind {
     Compaction,
     /// The `HashKV` result for a revision changed.
     HashChanged,
+    /// A response of the `api` workload differs from the model.
+    ModelMismatch,
     /// The server failed to start or to become available in time.
     Unbootable,
     /// The server exited unexpectedly.

@@ -22,7 +22,8 @@ fn shown(findings: &[Finding]) -> String {
 
 #[test]
 fn histories_without_a_bug_are_valid() {
-    for kind in Kind::ALL {
+    // The `api` workload has no scripts, and its checker has tests of its own.
+    for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Api) {
         for seed in 0..SEEDS {
             let (history, struck) = simulate(Options::new(kind, seed, OPS));
             let findings = judge(&history);

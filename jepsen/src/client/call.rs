@@ -79,7 +79,9 @@ impl Client {
                 };
                 Reply { member: Some(Box::new(member)), ..at(answer.header) }
             }
-            Request::Hold(..) => return Err(Status::invalid_argument("`hold` is a history record and cannot be sent")),
+            Request::Hold(..) | Request::Api(_) => {
+                return Err(Status::invalid_argument("a history record cannot be sent"));
+            }
         })
     }
 }

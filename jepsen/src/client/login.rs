@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::{Client, Error, bytes_of};
+use crate::api;
 use crate::history::op::{Rights, prefix_end};
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
@@ -21,7 +22,7 @@ pub const ROOT: &str = "root";
 /// The user whose permissions the workload changes.
 pub const GUEST: &str = "guest";
 /// The password of both users. Not a secret.
-const PASSWORD: &str = "jepsen";
+const PASSWORD: &str = api::ROOT_PASSWORD;
 /// The gRPC metadata key of the auth token.
 const TOKEN: &str = "token";
 /// The error text for an unknown token. A member loses its tokens when it restarts or installs a
@@ -101,22 +102,32 @@ impl Client {
 
     /// Sets the guest role's permissions on all keys under `prefix`.
     pub(super) async fn permit(&self, prefix: &str, rights: Rights) -> Result<Option<pb::ResponseHeader>, Status> {
-        use authpb::permission::Type;
         let mut auth = AuthClient::new(self.channel.clone());
-        let (key, range_end) = (bytes_of(prefix), bytes_of(&prefix_end(prefix)));
-        let kind = match (rights.reads, rights.writes) {
-            (true, true) => Type::Readwrite,
-            (true, false) => Type::Read,
-            (false, true) => Type::Write,
-            (false, false) => {
-                let request = pb::AuthRoleRevokePermissionRequest { role: GUEST.into(), key, range_end };
-                return Ok(auth.role_revoke_permission(request).await?.into_inner().header);
+        Ok(match permission_change(prefix, rights) {
+            api::Request::RoleGrantPermission(grant) => auth.role_grant_permission(grant).await?.into_inner().header,
+            api::Request::RoleRevokePermission(revoke) => {
+                auth.role_revoke_permission(revoke).await?.into_inner().header
             }
-        };
-        let perm = Some(authpb::Permission { perm_type: kind.into(), key, range_end });
-        let request = pb::AuthRoleGrantPermissionRequest { name: GUEST.into(), perm };
-        Ok(auth.role_grant_permission(request).await?.into_inner().header)
+            other => unreachable!("{} changes no permission", other.method()),
+        })
     }
+}
+
+/// Returns the grant or revocation that gives the guest role `rights` under `prefix`.
+pub fn permission_change(prefix: &str, rights: Rights) -> api::Request {
+    use authpb::permission::Type;
+    let (key, range_end) = (bytes_of(prefix), bytes_of(&prefix_end(prefix)));
+    let kind = match (rights.reads, rights.writes) {
+        (true, true) => Type::Readwrite,
+        (true, false) => Type::Read,
+        (false, true) => Type::Write,
+        (false, false) => {
+            let request = pb::AuthRoleRevokePermissionRequest { role: GUEST.into(), key, range_end };
+            return api::Request::RoleRevokePermission(request);
+        }
+    };
+    let perm = Some(authpb::Permission { perm_type: kind.into(), key, range_end });
+    api::Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: GUEST.into(), perm })
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 pub use self::admin::{Listed, Standing};
 pub use self::credentials::Credentials;
 use self::login::Wire;
-pub use self::login::{GUEST, Login, ROOT};
+pub use self::login::{GUEST, Login, ROOT, permission_change};
 pub use self::watch::{Watcher, create_of, message_of};
 use crate::history::{Action, Answer, Doom, Key, Kv, Outcome, Value};
 use crate::proto::etcdserverpb as pb;
@@ -109,8 +109,12 @@ impl Client {
 
     /// Like [`Client::connect`], but connects on first use, so the server may be down.
     pub fn connect_later(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
-        let channel = Self::endpoint(url, credentials, deadline)?.connect_lazy();
-        Ok(Self::on(channel, credentials, deadline))
+        Ok(Self::on(Self::channel(url, credentials, deadline)?, credentials, deadline))
+    }
+
+    /// Returns a channel without a login, which connects on first use.
+    pub fn channel(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Channel, Error> {
+        Ok(Self::endpoint(url, credentials, deadline)?.connect_lazy())
     }
 
     fn on(channel: Channel, credentials: Option<&Credentials>, deadline: Duration) -> Self {

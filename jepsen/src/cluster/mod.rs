@@ -43,7 +43,7 @@ const FILES_MAX: &str = "--nofile=1024:1024";
 /// Lowers kelson's response budget for slow clients below its default on a large machine.
 const UNREAD_MAX: &str = "--unread-answer-bytes=67108864";
 /// Makes logins cheap, because clients authenticate again whenever a member loses its tokens.
-const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
+pub const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
 
 /// The configuration of a [`Cluster`].
 pub struct Options {

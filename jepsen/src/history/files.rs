@@ -7,6 +7,7 @@
 //! | `streams.jsonl` | watch streams |
 //! | `events.jsonl` | the revisions collected from each member |
 //! | `nemesis.jsonl` | fault windows |
+//! | `api.jsonl` | the steps of the `api` workload |
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
@@ -116,7 +117,7 @@ pub struct Plan {
 }
 
 /// Everything that a run records for the checkers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     /// The run's parameters.
     pub plan: Plan,
@@ -128,6 +129,8 @@ pub struct History {
     pub entries: Vec<Entry>,
     /// Fault windows.
     pub faults: Vec<Fault>,
+    /// The steps of the `api` workload.
+    pub api: Vec<Vec<crate::api::Record>>,
 }
 
 impl History {
@@ -144,6 +147,7 @@ impl History {
         write(&dir.join("history.jsonl"), &self.ops)?;
         write(&dir.join("streams.jsonl"), &self.streams)?;
         write(&dir.join("events.jsonl"), &self.entries)?;
+        write(&dir.join("api.jsonl"), &self.api)?;
         write(&dir.join("nemesis.jsonl"), &self.faults)
     }
 
@@ -164,6 +168,7 @@ impl History {
             ops: read(&dir.join("history.jsonl"))?,
             streams: read(&dir.join("streams.jsonl"))?,
             entries: read(&dir.join("events.jsonl"))?,
+            api: read(&dir.join("api.jsonl"))?,
             faults: read(&dir.join("nemesis.jsonl"))?,
         })
     }

@@ -4,6 +4,7 @@
 //! [`stream`] and [`files`] define the common format, which is used on disk and by all other
 //! workloads and checkers. [`mixed`] converts crash-run operations to it.
 
+pub mod api;
 pub mod files;
 pub mod mixed;
 pub mod op;

@@ -247,6 +247,8 @@ pub enum Request {
     /// won an election. The fields are the lock's name, the client's key, and that key's create
     /// revision, which is the fencing token.
     Hold(Key, Key, i64),
+    /// A request of the `api` workload, by its method. `api.jsonl` has the messages.
+    Api(String),
 }
 
 /// The fields of a Status or HashKV response.
@@ -406,6 +408,7 @@ impl Request {
             Self::Status => "status",
             Self::HashKv(_) => "hash_kv",
             Self::Hold(..) => "hold",
+            Self::Api(_) => "api",
         }
     }
 
@@ -438,6 +441,7 @@ impl Request {
     pub fn may_put(&self) -> bool {
         match self {
             Self::Put(_) => true,
+            Self::Api(method) => method == "KV/Put",
             Self::Txn(txn) => txn.success.iter().chain(&txn.failure).any(Self::may_put),
             _ => false,
         }

@@ -22,6 +22,7 @@ pub fn color(fault: &str) -> &'static str {
 pub fn meaning(checker: &str) -> &'static str {
     match checker {
         "order" => "All members report the same changes in the same order, with no revision missing.",
+        "api" => "Every response, error and read-back matches a sequential model of keys, leases, users and alarms.",
         "revisions" => {
             "Every response matches the state at its revision. Acknowledged writes apply exactly once, failed \
              writes never apply, and revision order respects real-time order."
@@ -70,7 +71,9 @@ mod tests {
     #[test]
     fn every_checker_has_a_model_and_a_description() {
         for kind in workload::Kind::ALL {
-            let (mut history, _) = simulate(Options::new(kind, 1, 100));
+            let scripted = if kind == workload::Kind::Api { workload::Kind::Register } else { kind };
+            let (mut history, _) = simulate(Options::new(scripted, 1, 100));
+            history.plan.workload = kind.name().into();
             history.plan.healed = 1;
             for finding in judge(&history) {
                 assert!(finding.model().is_some(), "{}", finding.checker);

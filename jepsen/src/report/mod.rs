@@ -1,6 +1,7 @@
 //! The summary of a crash test. The submodules render text and HTML reports of workload runs.
 
 pub mod campaign;
+pub mod coverage;
 mod html;
 mod legend;
 pub mod overview;

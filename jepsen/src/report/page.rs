@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
+use super::coverage::Gaps;
 use super::html::{STYLE, escape, head, row, seconds};
 use super::legend;
 use super::picture::{cycle, lanes, latency, rate, timeline};
@@ -18,7 +19,7 @@ const ROWS_MAX: usize = 60;
 const NAMED_MAX: usize = 40;
 
 /// Renders the report.
-pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> String {
+pub fn render(history: &History, verdict: Verdict, findings: &[Finding], gaps: &Gaps) -> String {
     let plan = &history.plan;
     let (word, class) = match verdict {
         Verdict::Valid => ("valid", "valid"),
@@ -63,6 +64,7 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding]) -> Stri
     add(format!("<h2>Latency: median and 99th percentile</h2>{}", latency(history)));
     add(format!("<h2>Leaders and terms</h2>{}", lanes(history)));
     add(faults(history));
+    add(not_exercised(gaps));
     add("</body></html>\n".into());
     page
 }
@@ -193,6 +195,17 @@ fn faults(history: &History) -> String {
     )
 }
 
+fn not_exercised(gaps: &Gaps) -> String {
+    let lists = [("RPCs", &gaps.methods), ("Request fields", &gaps.fields), ("Errors", &gaps.errors)];
+    let after_faults = gaps.after_faults.iter().map(|(fault, methods)| (format!("RPCs after {fault}"), methods));
+    let mut part = "<h2>Not exercised</h2>".to_owned();
+    for (title, names) in lists.map(|(title, names)| (title.to_owned(), names)).into_iter().chain(after_faults) {
+        let items = names.iter().map(|name| escape(name)).collect::<Vec<_>>().join("<br>");
+        part += &format!("<details><summary>{}: {}</summary><p>{items}</p></details>", escape(&title), names.len());
+    }
+    part
+}
+
 fn short(text: &str) -> String {
     match text.char_indices().nth(600) {
         Some((at, _)) => format!("{} …", &text[..at]),
@@ -212,10 +225,17 @@ mod tests {
     fn invalid_run_report_shows_cycle_and_is_self_contained() {
         let (mut history, _) = simulate(Options { bug: Some(Bug::StaleRead), ..Options::new(Kind::Append, 1, 600) });
         history.faults.push(Fault { name: "pause <1>".into(), start: 1, end: u64::MAX, ..Fault::default() });
-        let page = render(&history, Verdict::Invalid, &explained(&history));
-        for part in
-            ["INVALID", "First anomaly", "<svg", "Cycle G", "pause &lt;1&gt;", "Minimal counterexample", "<mark>"]
-        {
+        let page = render(&history, Verdict::Invalid, &explained(&history), &Gaps::of(&history));
+        for part in [
+            "INVALID",
+            "First anomaly",
+            "<svg",
+            "Cycle G",
+            "pause &lt;1&gt;",
+            "Minimal counterexample",
+            "<mark>",
+            "PutRequest.lease",
+        ] {
             assert!(page.contains(part), "no {part}");
         }
         for part in ["<script", "src=", "href=", "@import"] {
@@ -229,7 +249,7 @@ mod tests {
         let mut events =
             history.streams.iter_mut().flat_map(|stream| &mut stream.messages).flat_map(|one| &mut one.events);
         events.next().unwrap().kv.value.push('<');
-        let page = render(&history, Verdict::Invalid, &explained(&history));
+        let page = render(&history, Verdict::Invalid, &explained(&history), &Gaps::default());
         assert!(page.contains("reduced to 2.") && page.contains("&lt;"), "{page}");
     }
 
@@ -248,6 +268,6 @@ mod tests {
 
     #[test]
     fn empty_history_renders() {
-        assert!(render(&History::default(), Verdict::Inconclusive, &[]).ends_with("</html>\n"));
+        assert!(render(&History::default(), Verdict::Inconclusive, &[], &Gaps::default()).ends_with("</html>\n"));
     }
 }

@@ -33,7 +33,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
     load.endpoints = vec![template.url()];
     load.target = template.binary.display().to_string();
     (load.version, load.sha256) = (template.version(), template.sha256());
-    let recorded = load::record(load).await;
+    let recorded = load::record(load, None).await;
     let ended = server.ended()?;
     let mut history = match (recorded, ended) {
         (Err(_), Some(status)) => {

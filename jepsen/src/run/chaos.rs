@@ -100,6 +100,11 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         // Constant permission changes can starve probe puts with "revision of auth store is old".
         options.kinds.retain(|kind| !Kind::DEGRADED.contains(kind));
     }
+    let is_api = options.load.kind == crate::workload::Kind::Api;
+    if is_api {
+        // The workload's model must see every compaction and alarm, so it causes them itself.
+        options.kinds.retain(|kind| !matches!(kind, Kind::Compact | Kind::DiskFull));
+    }
     if options.members < 3 {
         for kind in options.kinds.extract_if(.., |kind| Kind::DEGRADED.contains(kind)) {
             eprintln!("jepsen: skipping nemesis {}: it needs 3 or more members", kind.name());
@@ -110,6 +115,9 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let arguments = options.arguments(&dir);
     let Options { mut template, members, kinds, schedule: given, directories, mut load } = options;
     load.arguments = arguments;
+    if is_api && members >= 3 {
+        template = template.with_installs();
+    }
     if kinds.iter().any(|kind| Kind::SELF_HEAL.contains(kind)) {
         anyhow::ensure!(members >= 3 && template.is_kelson(), "wipe, spare and priority need 3 or more kelson members");
         template = template.with_self_heal(GRACE);
@@ -154,7 +162,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         load.nemeses.push(nemesis);
     }
     drop(at_work);
-    let recorded = load::record(load).await;
+    let recorded = load::record(load, Some(cluster.clone())).await;
     let ended = cluster.ended();
     if let (Err(_), Some((member, status, log)), false) = (&recorded, ended.first(), is_on_chaosfs) {
         // The exit explains the error. On a real disk, the harness cannot have caused it.

@@ -201,7 +201,7 @@ mod tests {
     fn every_workload_runs_once_per_round_and_at_every_size() {
         let options = options();
         let of = |number| options.entry(number);
-        let round: BTreeSet<&str> = (14..28).map(|number| of(number).workload.name()).collect();
+        let round: BTreeSet<&str> = (15..30).map(|number| of(number).workload.name()).collect();
         assert_eq!(round.len(), Kind::ALL.len());
         let met: BTreeSet<(&str, u32)> = (0..240).map(|n| (of(n).workload.name(), of(n).members)).collect();
         assert_eq!(met.len(), 2 * Kind::ALL.len());

@@ -15,17 +15,20 @@ use tokio::task::JoinSet;
 use super::reading::{Collected, collect, read};
 pub use super::state::RunState;
 use super::state::SAMPLERS_FROM;
+use crate::api::{Checker, Driver, HORIZON, over_channels};
 use crate::check::finding::{Finding, Judgement};
 use crate::check::judge::{explain, judge, worst};
 use crate::check::liveness::{self, RECOVERED};
 use crate::check::revisions::settle_refusals;
 use crate::check::watch::stands_still;
 use crate::client::{Client, GUEST, ROOT};
+use crate::cluster::Cluster;
 use crate::history::files::{History, Plan};
 use crate::history::op::{Op, Outcome, Reply, Request};
 use crate::history::stream::first_gap;
 use crate::nemesis::{Nemesis, Windows};
 use crate::pulse::Pulse;
+use crate::report::coverage::Gaps;
 use crate::report::tally::Tally;
 use crate::report::{RunDir, Verdict};
 use crate::rng::Rng;
@@ -101,7 +104,7 @@ pub struct Options {
 /// Runs a workload, then stores and checks its history.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let dir = RunDir::begin(options.out.as_deref(), options.kind.name(), options.seed)?;
-    store(&record(options).await?, &dir)
+    store(&record(options, None).await?, &dir)
 }
 
 /// Writes a history to `dir` and checks it.
@@ -129,8 +132,10 @@ pub fn conclude(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> {
     let tally = Tally::of(history, &findings);
     println!("{} with seed {}: {verdict:?}; {tally}", history.plan.workload, history.plan.seed);
     findings.iter().for_each(|finding| println!("  {finding}"));
+    let gaps = Gaps::of(history);
+    gaps.store(dir)?;
     dir.write_json("verdict.json", &Outcomes { verdict, tally: &tally, findings: &findings })?;
-    std::fs::write(dir.join("report.html"), crate::report::page::render(history, verdict, &findings))?;
+    std::fs::write(dir.join("report.html"), crate::report::page::render(history, verdict, &findings, &gaps))?;
     Ok(verdict)
 }
 
@@ -141,8 +146,8 @@ struct Outcomes<'a> {
     findings: &'a [Finding],
 }
 
-/// Runs a workload and returns its history.
-pub async fn record(options: Options) -> anyhow::Result<History> {
+/// Runs a workload and returns its history. The `api` workload restarts the members of `cluster`.
+pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::Result<History> {
     let user = |name| options.credentials.clone().unwrap_or_default().of_user(name);
     let users = options.kind.has_users().then(|| (user(ROOT), user(GUEST)));
     let credentials = users.as_ref().map(|(root, _)| root).or(options.credentials.as_ref());
@@ -154,7 +159,9 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     let mut left = clients[0].everything_at(base).await?;
     left.retain(|kv| !kv.key.starts_with(siege::PREFIX));
     anyhow::ensure!(left.is_empty(), "a run requires an empty store, but the key count is {}", left.len());
-    if users.is_some() {
+    let is_api = options.kind == Kind::Api;
+    anyhow::ensure!(!is_api || base == 1, "the api workload requires a new cluster, but the revision is {base}");
+    if users.is_some() && !is_api {
         clients[0].begin_users().await.context("creating users")?;
     }
     let run_state = RunState {
@@ -174,11 +181,23 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     let nodes = clients.len() as u32;
     let own = async |node: u32| Client::connect(&options.endpoints[node as usize], credentials, DEADLINE).await;
 
+    let (stop_api, stop) = tokio::sync::watch::channel(false);
+    let mut api = None;
+    if is_api {
+        let channels = options.endpoints.iter().map(|url| Client::channel(url, credentials, DEADLINE));
+        let transport = over_channels(channels.collect::<Result<_, _>>()?);
+        let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON));
+        driver.needs_tokens = options.endpoints.iter().any(|url| url.starts_with("https:"));
+        let run = super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster };
+        api = Some(tokio::spawn(run.load(stop)));
+    }
     let pulse = Pulse::start(run_state.started);
     let mut collectors = JoinSet::new();
     let mut samplers = JoinSet::new();
     for node in 0..nodes {
-        collectors.spawn(collect(own(node).await?, node, run_state.clone()));
+        if !is_api {
+            collectors.spawn(collect(own(node).await?, node, run_state.clone()));
+        }
         samplers.spawn(sample(own(node).await?, node, run_state.clone()));
     }
     let mut readers = JoinSet::new();
@@ -195,10 +214,11 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     for nemesis in options.nemeses {
         nemeses.spawn(nemesis.run(windows.clone(), stop.clone()));
     }
-    let broken = !nemeses.is_empty();
+    let mut broken = !nemeses.is_empty();
     let interval = Duration::from_nanos(1_000_000_000 * u64::from(options.clients.max(1)) / options.rate.max(1));
     let mut drivers = JoinSet::new();
-    for process in 0..options.clients.max(1) {
+    let scripts = if is_api { 0 } else { options.clients.max(1) };
+    for process in 0..scripts {
         let script = options.kind.script_on(process, rng.fork(1000 + u64::from(process)), options.keys);
         let node = process % nodes;
         let shown = users.as_ref().map(|(_, guest)| guest).filter(|_| permissions::is_guest(process)).or(credentials);
@@ -215,7 +235,16 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     if let Some(why) = windows.failure() {
         anyhow::bail!("the harness failed: {why}");
     }
-    let mut ops = Vec::new();
+    let mut steps = Vec::new();
+    if let Some(task) = api {
+        stop_api.send_replace(true);
+        let mut run = task.await.context("the api workload panicked")?;
+        run.finish().await?;
+        // After a mismatch an alarm may remain, so the cluster cannot be expected to take writes.
+        broken = run.driver.checker.failure.is_none();
+        steps = run.driver.history;
+    }
+    let mut ops: Vec<Op> = crate::history::api::operations(&steps).collect();
     let healed = if broken { run_state.now() } else { 0 };
     if broken {
         ops.extend(recover(&clients, &run_state).await?);
@@ -273,7 +302,7 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
         workload: options.kind.name().into(),
         seed: options.seed,
         nodes,
-        clients: options.clients,
+        clients: scripts.max(1),
         rate: options.rate,
         seconds: options.time.as_secs(),
         target: options.target,
@@ -289,12 +318,12 @@ pub async fn record(options: Options) -> anyhow::Result<History> {
     };
     // The checkers need the complete revision log. A gap is a harness failure unless a member
     // skipped the revision or stalled, which is an anomaly in itself.
-    if let Some(gap) = first_gap(base, head, &entries) {
+    if let Some(gap) = first_gap(base, head, &entries).filter(|_| !is_api) {
         let is_wrong =
             entries.iter().any(|entry| entry.rev == gap) || streams.iter().any(|one| stands_still(one, &plan));
         anyhow::ensure!(is_wrong, "the revision log is incomplete from revision {gap} on: {}", missing.join("; "));
     }
-    Ok(History { plan, ops, streams, entries, faults: windows.faults() })
+    Ok(History { plan, ops, streams, entries, faults: windows.faults(), api: steps })
 }
 
 /// Drives one client until the workload stops.

@@ -1,6 +1,7 @@
 //! Test runners. Each executes a plan against a target, checks the result and reports it.
 
 pub mod alone;
+mod api;
 pub mod chaos;
 pub mod crash;
 pub mod endurance;

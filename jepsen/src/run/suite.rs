@@ -1,4 +1,4 @@
-//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes under ten
+//! Fixed suites of cluster runs, executed in sequence and then summarized. `smoke` takes about ten
 //! minutes and `nightly` about two hours.
 
 use std::collections::BTreeSet;
@@ -33,7 +33,7 @@ const PIPELINED_CLIENTS: u32 = 8;
 /// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
-    /// Twelve runs of 40 s and one of 20 s.
+    /// Thirteen runs of 40 s and one of 20 s.
     Smoke,
     /// Every workload with five seeds, on three and five members, with random subsets of the
     /// faults. Four more runs have only a degraded environment.
@@ -142,6 +142,7 @@ impl Suite {
                 Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
                 degraded(Kind::Register, 3, 20, 13),
+                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 40, 14),
             ],
             Self::Nightly => {
                 let mut all = Vec::new();
@@ -371,7 +372,7 @@ mod tests {
         };
         assert_eq!(numbers(&["register", "3"]).unwrap(), [1, 3, 8, 12, 13]);
         assert_eq!(numbers(&["pipelined"]).unwrap(), [2]);
-        assert_eq!(numbers(&[]).unwrap().len(), 13);
+        assert_eq!(numbers(&[]).unwrap().len(), 14);
         assert!(numbers(&["registers"]).is_err());
     }
 
@@ -379,7 +380,7 @@ mod tests {
     fn nightly_covers_all_workloads_sizes_and_faults() {
         let entries = Suite::Nightly.entries(1, &Nemesis::ALL);
         let met: BTreeSet<(&str, u32)> = entries.iter().map(|entry| (entry.workload.name(), entry.members)).collect();
-        assert_eq!((entries.len(), met.len()), (74, 28));
+        assert_eq!((entries.len(), met.len()), (79, 30));
         let kinds: BTreeSet<Nemesis> = entries.iter().flat_map(|entry| entry.kinds.iter().copied()).collect();
         assert_eq!(kinds.len(), Nemesis::ALL.len());
     }

@@ -30,7 +30,7 @@ pub enum Kind {
     Wr,
     /// Elements added to sets.
     Set,
-    /// A compare-and-set counter.
+    /// Transfers between accounts.
     Bank,
     /// A counter.
     Counter,
@@ -50,11 +50,13 @@ pub enum Kind {
     Reads,
     /// Unprivileged users whose permissions are concurrently granted and revoked.
     Permissions,
+    /// Random requests from the whole API. See [`crate::api`].
+    Api,
 }
 
 impl Kind {
     /// All workloads.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Register,
         Self::Append,
         Self::Wr,
@@ -69,6 +71,7 @@ impl Kind {
         Self::Wide,
         Self::Reads,
         Self::Permissions,
+        Self::Api,
     ];
 
     /// Returns the name used on the command line and in `plan.json`.
@@ -88,6 +91,7 @@ impl Kind {
             Self::Wide => "wide",
             Self::Reads => "reads",
             Self::Permissions => "permissions",
+            Self::Api => "api",
         }
     }
 
@@ -96,7 +100,7 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Creates the script of one client.
+    /// Creates the script of one client. Panics for [`Kind::Api`], which has a driver instead.
     pub fn script(self, process: u32, rng: Rng) -> Box<dyn Script> {
         self.script_on(process, rng, None)
     }
@@ -129,13 +133,14 @@ impl Kind {
             Self::Election => Box::new(lock::Lock::new(lock::ELECTION, rng)),
             Self::Kubernetes => Box::new(kubernetes::Kubernetes::new(process, rng)),
             Self::Permissions => permissions::script(process, rng),
+            Self::Api => unreachable!("the api workload has no scripts"),
         }
     }
 
     /// Returns true if the workload enables authentication. The harness then acts as root, and some
     /// clients as guests.
     pub fn has_users(self) -> bool {
-        self == Self::Permissions
+        matches!(self, Self::Permissions | Self::Api)
     }
 
     /// Returns the prefix of the leased keys, if the workload has any.
@@ -162,6 +167,7 @@ impl Kind {
             Self::Lock | Self::Election => vec![Request::list(lock::ELEMENTS)],
             Self::Kubernetes => vec![Request::list(kubernetes::PREFIX)],
             Self::Permissions => vec![Request::list(permissions::PREFIX)],
+            Self::Api => Vec::new(),
         }
     }
 }

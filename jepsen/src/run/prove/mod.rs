@@ -249,6 +249,7 @@ async fn attempt(case: &Case, template: Template, seed: u64, dir: &Path) -> anyh
                 power,
                 lying_sync: false,
                 large_values: false,
+                api_crashes: 0,
                 clients: 8,
                 rate: 1000,
                 start_limit: START_MAX,

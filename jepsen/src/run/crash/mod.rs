@@ -4,6 +4,8 @@
 //! Each round starts the server, reads and checks its full state, applies load and crashes it. The
 //! first violation ends the run, and the evidence is saved in the run directory.
 
+mod api;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -56,6 +58,8 @@ pub struct Options {
     pub lying_sync: bool,
     /// Makes most values several kilobytes long.
     pub large_values: bool,
+    /// Number of crashes, at the end of the plan, under the `api` workload.
+    pub api_crashes: usize,
     /// Concurrent clients.
     pub clients: u32,
     /// Maximum requests per second across all clients.
@@ -66,6 +70,12 @@ pub struct Options {
     pub out: Option<PathBuf>,
     /// Keep every epoch's history.
     pub keep_history: bool,
+}
+
+impl Options {
+    fn name(&self) -> &'static str {
+        if self.power.is_some() { "power-cut" } else { "kill" }
+    }
 }
 
 /// The file system that holds the server's data.
@@ -145,11 +155,13 @@ struct Run {
     reports: Vec<CutReport>,
     violations: Vec<Violation>,
     compacted: i64,
+    /// Acknowledged puts of the `api` workload.
+    api_writes: u64,
 }
 
 /// Runs a plan to completion or to the first violation. An error means that the harness failed.
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
-    let name = if options.power.is_some() { "power-cut" } else { "kill" };
+    let name = options.name();
     let dir = RunDir::begin(options.out.as_deref(), name, options.plan.seed)?;
     dir.write_json("plan.json", &(&options.template, &options.plan))?;
     println!(
@@ -171,6 +183,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         reports: Vec::new(),
         violations: Vec::new(),
         compacted: 0,
+        api_writes: 0,
         options,
     };
     let failure = run.rounds().await.err();
@@ -182,19 +195,33 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
 
 impl Run {
     async fn rounds(&mut self) -> anyhow::Result<()> {
-        let mut medium = Medium::new(self.options.power)?;
+        let cuts = self.options.plan.cuts.clone();
+        let (mix, api) = cuts.split_at(cuts.len() - self.options.api_crashes);
+        self.mix_rounds(mix).await?;
+        if self.violations.is_empty() && !api.is_empty() {
+            self.api_rounds(api).await?;
+        }
+        Ok(())
+    }
+
+    fn medium(&self) -> anyhow::Result<Medium> {
+        let medium = Medium::new(self.options.power)?;
         if let Some(fs) = medium.power() {
             fs.faults(|faults| {
                 faults.lying_sync = self.options.lying_sync;
                 faults.small_sectors = self.options.template.is_etcd();
             });
         }
+        Ok(medium)
+    }
+
+    async fn mix_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
+        let mut medium = self.medium()?;
         for cut in &self.options.plan.creation_cuts.clone() {
             let lost = self.interrupt_start(&mut medium, cut, cut.seed).await?;
             add(&mut self.creation, lost);
         }
         let mut epoch: Vec<Operation> = Vec::new();
-        let cuts = self.options.plan.cuts.clone();
         for number in 0..=cuts.len() {
             let started = Instant::now();
             let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
@@ -300,19 +327,7 @@ impl Run {
             };
             clients.spawn(driver.drive(mix));
         }
-        tokio::time::sleep(Duration::from_millis(cut.load_ms)).await;
-        if let Some(fs) = fs.filter(|_| cut.hold_ms > 0) {
-            fs.hold_syncs();
-            tokio::time::sleep(Duration::from_millis(cut.hold_ms)).await;
-        }
-        let ended = server.ended()?;
-        if ended.is_none() {
-            server.kill(|| {
-                if let Some(fs) = fs {
-                    fs.drop_held_syncs();
-                }
-            })?;
-        }
+        let ended = kill_after_load(server, fs, cut).await?;
         stop.store(true, Ordering::Relaxed);
         let mut operations = Vec::new();
         while let Some(done) = clients.join_next().await {
@@ -376,7 +391,8 @@ impl Run {
 
     fn summary(&self, failure: Option<String>) -> Summary {
         let sum = |of: fn(&CutReport) -> u64| self.reports.iter().chain([&self.creation]).map(of).sum::<u64>();
-        let totals = self.ledger.totals();
+        let mut totals = self.ledger.totals();
+        totals.writes_acknowledged += self.api_writes;
         let pages_lost = sum(|report| report.pages_lost);
         let cut = self.options.power.map(|_| pages_lost);
         let why = proves_nothing(cut, self.reports.len() as u64, totals.writes_acknowledged);
@@ -406,6 +422,28 @@ impl Run {
             took_seconds: self.started.elapsed().as_secs(),
         }
     }
+}
+
+/// Waits for the load time and kills the server. Returns the exit status if it had already exited.
+async fn kill_after_load(
+    server: &mut Server,
+    fs: Option<&ChaosFs>,
+    cut: &PlannedCut,
+) -> anyhow::Result<Option<ExitStatus>> {
+    tokio::time::sleep(Duration::from_millis(cut.load_ms)).await;
+    if let Some(fs) = fs.filter(|_| cut.hold_ms > 0) {
+        fs.hold_syncs();
+        tokio::time::sleep(Duration::from_millis(cut.hold_ms)).await;
+    }
+    let ended = server.ended()?;
+    if ended.is_none() {
+        server.kill(|| {
+            if let Some(fs) = fs {
+                fs.drop_held_syncs();
+            }
+        })?;
+    }
+    Ok(ended)
 }
 
 /// Returns the reason if a run without violations is inconclusive. `pages_lost` is `None` for

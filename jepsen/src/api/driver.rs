@@ -1,0 +1,325 @@
+//! The client of the `api` workload.
+//!
+//! It works in *sessions* on one member. A session opens with a linearizable read and ends at the
+//! first request that is not served. Because there is no other writer, the member is current
+//! throughout, so even serializable reads, watches and permission checks have one right answer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::auth_requests::ROOT;
+use super::checker::Checker;
+use super::generator::{Generator, Phase};
+use super::message::{Outcome, Record, Request, Response};
+use super::transport::{Stream, Transport};
+use crate::proto::etcdserverpb as pb;
+
+/// Request timeout.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of the read that opens a session. It is short, because other members may be available.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum delay before a member is tried again.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// Duration of a [`Phase`].
+const PHASE: Duration = Duration::from_millis(1500);
+/// Random requests per session.
+const SESSION_REQUESTS: usize = 25;
+/// Maximum number of consecutive setup requests.
+const SETUP_REQUESTS_MAX: usize = 32;
+/// Concurrent requests in a burst, which a server may apply as one batch.
+const BURST_REQUESTS: usize = 3;
+/// Maximum number of requests between creating a watch and reading its events.
+const WATCHED_REQUESTS_MAX: usize = 12;
+/// With this many indeterminate writes, the driver avoids those that enlarge the checker's search.
+const INDETERMINATE_MAX: usize = 4;
+/// Repetitions of a lease read that disagrees with the model, because the leader may be stale.
+const LEASE_RETRIES: usize = 3;
+/// The first record ID, above those of a run's other operations.
+const FIRST_ID: u64 = 1_000_000;
+
+/// Sends requests, and records and checks their outcomes. Its private methods return `None` to end
+/// the session.
+pub struct Driver {
+    transport: Transport,
+    generator: Generator,
+    started: Instant,
+    phase_ends: Instant,
+    /// The member of the current session.
+    node: u32,
+    /// For each member, the earliest time of its next session.
+    available_at: Vec<Instant>,
+    /// Members whose next session starts with a read-back.
+    unverified: BTreeSet<u32>,
+    tokens: BTreeMap<String, String>,
+    next_id: u64,
+    /// Sends anonymous requests as root instead, because a TLS certificate would name a user.
+    pub needs_tokens: bool,
+    /// The steps so far. The caller may drain them.
+    pub history: Vec<Vec<Record>>,
+    /// The checker, which has seen all steps.
+    pub checker: Checker,
+}
+
+impl Driver {
+    /// Creates the client of a new cluster of `nodes` members. Records are timed from now.
+    pub fn new(transport: Transport, nodes: u32, seed: u64, checker: Checker) -> Self {
+        let started = Instant::now();
+        Self {
+            transport,
+            generator: Generator::new(seed),
+            started,
+            phase_ends: started,
+            node: 0,
+            available_at: vec![started; nodes as usize],
+            unverified: BTreeSet::new(),
+            tokens: BTreeMap::new(),
+            next_id: FIRST_ID,
+            needs_tokens: false,
+            history: Vec::new(),
+            checker,
+        }
+    }
+
+    /// Makes the next session on each member start with a read-back.
+    pub fn request_read_backs(&mut self) {
+        self.unverified.extend(0..self.available_at.len() as u32);
+    }
+
+    /// Enables or disables both auth and an alarm, and reads the state back. Returns false if no
+    /// member did so within `limit`.
+    pub async fn set_restricted(&mut self, is_restricted: bool, limit: Duration) -> bool {
+        self.generator.phase = Phase { has_auth: is_restricted, has_alarm: is_restricted, ..Phase::default() };
+        self.phase_ends = Instant::now();
+        while self.phase_ends.elapsed() < limit && self.checker.failure.is_none() {
+            self.next_node().await;
+            if self.barrier().await.is_some() && self.set_up().await.is_some() && self.read_back().await.is_some()
+// The read-back may reveal that an indeterminate write undid the setup.
+ && self.generator.setup(self.checker.model()).is_none()
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Appends up to `count` entries to the Raft log without changing the state.
+    pub async fn pad_log(&mut self, count: usize) {
+        let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: "absent".into(), ..Default::default() });
+        self.next_node().await;
+        let mut is_open = self.barrier().await.is_some();
+        for _ in 0..count {
+            is_open = is_open && self.send(ROOT, delete.clone()).await.is_some();
+        }
+    }
+
+    /// Reads all state from a member. Returns false if that did not succeed within `limit`.
+    pub async fn verify(&mut self, node: u32, limit: Duration) -> bool {
+        let started = Instant::now();
+        self.node = node;
+        while started.elapsed() < limit && self.checker.failure.is_none() {
+            if self.barrier().await.is_some() && self.read_back().await.is_some() {
+                return true;
+            }
+            sleep(BACKOFF).await;
+        }
+        false
+    }
+
+    /// Runs one session on the next available member, at about `rate` requests per second at most.
+    pub async fn session(&mut self, rate: u64) {
+        if Instant::now() >= self.phase_ends {
+            self.generator.next_phase();
+            self.phase_ends = Instant::now() + PHASE;
+            // A snapshot install is invisible to clients, so members are also read without a cause.
+            self.unverified.insert(self.generator.random().below(self.available_at.len()) as u32);
+        }
+        self.next_node().await;
+        let (started, first_id) = (Instant::now(), self.next_id);
+        self.random_requests().await;
+        sleep_until(started + Duration::from_micros(1_000_000 * (self.next_id - first_id) / rate.max(1))).await;
+    }
+
+    async fn next_node(&mut self) {
+        let (node, at) =
+            (0..).zip(self.available_at.iter().copied()).min_by_key(|(_, at)| *at).expect("a cluster has members");
+        sleep_until(at).await;
+        (self.node, self.available_at[node as usize]) = (node, Instant::now());
+    }
+
+    async fn random_requests(&mut self) -> Option<()> {
+        self.barrier().await?;
+        if self.unverified.contains(&self.node) {
+            let started = Instant::now();
+            self.read_back().await?;
+            // On slow links, read-backs would otherwise leave no time for other requests.
+            self.phase_ends += started.elapsed();
+        }
+        for _ in 0..SESSION_REQUESTS {
+            self.set_up().await?;
+            if self.checker.indeterminate().count() < INDETERMINATE_MAX && self.generator.random().percent(5) {
+                self.burst().await?;
+            }
+            let Phase { has_auth, has_alarm, .. } = self.generator.phase;
+            if has_auth && !has_alarm && self.unrevisioned_writes() == 0 && self.generator.random().percent(5) {
+                for (user, request) in self.generator.access_change() {
+                    self.send(user, request).await?;
+                }
+            }
+            let model = self.checker.model();
+            let mut request = self.generator.next(model);
+            if request.may_write() && self.unrevisioned_writes() >= INDETERMINATE_MAX {
+                request = self.generator.kv(model);
+            }
+            let may_have_alarm = !model.alarms.is_empty()
+                || self.checker.indeterminate().any(|write| matches!(write, Request::Alarm(_)));
+            let user = self.generator.user(model, &request, may_have_alarm);
+            let watched = self.generator.random().below(WATCHED_REQUESTS_MAX);
+            self.perform(&user, request, watched).await?;
+        }
+        Some(())
+    }
+
+    /// Counts the indeterminate writes that can apply without a new revision.
+    fn unrevisioned_writes(&self) -> usize {
+        self.checker
+            .indeterminate()
+            .filter(|write| !matches!(write, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)))
+            .count()
+    }
+
+    async fn barrier(&mut self) -> Option<()> {
+        // This read needs no token, and shows whether other requests do.
+        let (record, _) = self.call("", Request::AuthStatus(Default::default()), BARRIER_TIMEOUT).await;
+        self.commit(vec![record])
+    }
+
+    async fn set_up(&mut self) -> Option<()> {
+        for _ in 0..SETUP_REQUESTS_MAX {
+            let Some(request) = self.generator.setup(self.checker.model()) else { return Some(()) };
+            self.send(ROOT, request).await?;
+        }
+        None
+    }
+
+    async fn read_back(&mut self) -> Option<()> {
+        for (user, request) in self.generator.read_back(self.checker.model()) {
+            self.perform(&user, request, 0).await?;
+        }
+        self.barrier().await?;
+        self.unverified.remove(&self.node);
+        Some(())
+    }
+
+    async fn burst(&mut self) -> Option<()> {
+        let user = self.log_in(ROOT).await?;
+        let requests: [_; BURST_REQUESTS] = std::array::from_fn(|_| self.generator.kv(self.checker.model()));
+        let [a, b, c] = requests.map(|request| self.call(user, request, TIMEOUT));
+        let (a, b, c) = tokio::join!(a, b, c);
+        self.commit(vec![a.0, b.0, c.0])?;
+        self.barrier().await
+    }
+
+    /// Sends any request. A watch stays open for `watched` further requests.
+    async fn perform(&mut self, user: &str, request: Request, watched: usize) -> Option<()> {
+        let Request::WatchCreate(mut create) = request.clone() else { return self.send(user, request).await };
+        let user = self.log_in(user).await?;
+        let (record, mut stream) = self.call(user, request, TIMEOUT).await;
+        self.commit(vec![record.clone()])?;
+        let Outcome::Ok(created) = &record.outcome else { return Some(()) };
+        if create.start_revision == 0 {
+            create.start_revision = created.revision() + 1;
+        }
+        // A late compaction or permission change would race with the delivery of events.
+        if self.unrevisioned_writes() == 0 {
+            for _ in 0..watched {
+                let request = self.generator.kv(self.checker.model());
+                self.send(ROOT, request).await?;
+            }
+        }
+        let revision = self.checker.model().store.revision();
+        let cancel = Request::WatchCancel(pb::WatchCancelRequest { watch_id: create.watch_id });
+        // A watch that starts in the future gets no progress notification.
+        let events = (create.start_revision <= revision).then_some(Request::WatchEvents(create));
+        for request in events.into_iter().chain([cancel]) {
+            let start = self.now();
+            let outcome = stream.outcome(&request, revision, TIMEOUT).await;
+            let is_canceled = matches!(&outcome, Outcome::Ok(Response::WatchEvents(events)) if events.canceled);
+            self.commit(vec![Record { start, end: self.now(), request, outcome, ..record.clone() }])?;
+            if is_canceled || self.unrevisioned_writes() > 0 {
+                break;
+            }
+        }
+        Some(())
+    }
+
+    async fn send(&mut self, user: &str, request: Request) -> Option<()> {
+        let user = self.log_in(user).await?;
+        let (mut record, _) = self.call(user, request.clone(), TIMEOUT).await;
+        for _ in 0..LEASE_RETRIES {
+            if request.is_served_by_leader() && record.is_served() && !self.checker.predicts(&record) {
+                sleep(BACKOFF).await;
+                self.barrier().await?;
+                (record, _) = self.call(user, request.clone(), TIMEOUT).await;
+            }
+        }
+        self.commit(vec![record])
+    }
+
+    /// Obtains a token if `user` needs one. Returns the user, or an empty name if it needs none.
+    async fn log_in<'a>(&mut self, user: &'a str) -> Option<&'a str> {
+        let user = if user.is_empty() && self.needs_tokens { ROOT } else { user };
+        let auth = &self.checker.model().auth;
+        if !auth.is_enabled || user.is_empty() {
+            return Some("");
+        }
+        if !self.tokens.contains_key(user) {
+            let login =
+                pb::AuthenticateRequest { name: user.into(), password: auth.users.get(user)?.password.clone()? };
+            let (record, _) = self.call("", Request::Authenticate(login), TIMEOUT).await;
+            self.commit(vec![record])?;
+        }
+        self.tokens.contains_key(user).then_some(user)
+    }
+
+    async fn call(&self, user: &str, request: Request, timeout: Duration) -> (Record, Stream) {
+        let start = self.now();
+        let mut stream = Stream::open(&self.transport, self.node, self.tokens.get(user).cloned(), &request);
+        let outcome = stream.outcome(&request, 0, timeout).await;
+        (Record { id: 0, node: self.node, start, end: self.now(), user: user.into(), request, outcome }, stream)
+    }
+
+    /// Numbers, checks and stores a step.
+    fn commit(&mut self, mut step: Vec<Record>) -> Option<()> {
+        for record in &mut step {
+            record.id = self.next_id;
+            self.next_id += 1;
+            match (&record.request, &record.outcome) {
+                (Request::Authenticate(login), Outcome::Ok(Response::Authenticate(response))) => {
+                    self.tokens.insert(login.name.clone(), response.token.clone());
+                }
+                (Request::AuthDisable(_) | Request::UserDelete(_) | Request::UserChangePassword(_), Outcome::Ok(_)) => {
+                    self.tokens.clear()
+                }
+                _ if record.is_served() => {}
+                _ => {
+                    if !record.user.is_empty() {
+                        self.tokens.clear();
+                    }
+                    self.unverified.insert(self.node);
+                    let waited = Duration::from_nanos(record.end - record.start).min(BARRIER_TIMEOUT);
+                    self.available_at[self.node as usize] = Instant::now() + BACKOFF + waited;
+                }
+            }
+        }
+        self.checker.push(&step);
+        let is_open = self.checker.failure.is_none() && step.iter().all(Record::is_served);
+        self.history.push(step);
+        is_open.then_some(())
+    }
+
+    fn now(&self) -> u64 {
+        self.started.elapsed().as_nanos() as u64
+    }
+}

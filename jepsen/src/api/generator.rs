@@ -1,0 +1,339 @@
+//! Chooses the driver's requests. The fields come from the differential test's generator; this file
+//! adds the mix and adapts requests to the model's state.
+
+use bytes::Bytes;
+use pb::alarm_request::AlarmAction;
+use pb::request_op::Request as Op;
+
+use super::auth_requests::{ROOT, USERS, auth_request};
+use super::message::Request;
+use super::model::{Model, PREHASHED, TTL_MAX_SECONDS, is_inverted, needs_space};
+use super::random::Random;
+use super::requests::{COLD, LEASES, Now, Requests, cold};
+use crate::proto::{authpb, etcdserverpb as pb};
+
+/// The password of root. It never changes, because nemeses also log in.
+pub const ROOT_PASSWORD: &str = "jepsen";
+/// The member IDs in the workload's alarms. No member has them, so no server clears these alarms.
+pub const ALARM_MEMBERS: [u64; 2] = [12_345, 12_346];
+/// Long enough that no lease expires during a run.
+const TTL_SECONDS: i64 = 1_000_000;
+/// A lease that is never revoked, so that a restart has to load it instead of replaying its grant.
+const STABLE_LEASE: i64 = 1000;
+/// A user and a role that are never deleted, for the same reason.
+const STABLE_NAME: &str = "stable";
+/// That role's ranges, one for each permission type.
+const STABLE_RANGES: [(&str, &str); 3] = [("k/", "k/100"), ("k/050", "k0"), ("a", "d")];
+/// That user's second role, which random requests change.
+const CHANGING_ROLE: &str = "r1";
+/// Maximum number of revisions between compactions, which bounds the size of a read-back.
+const HISTORY_MAX: i64 = 600;
+
+/// Settings that last for seconds, so that faults meet state that is no longer in the Raft log.
+#[derive(Clone, Copy, Default)]
+pub struct Phase {
+    pub has_auth: bool,
+    pub has_alarm: bool,
+    pub changes_leases: bool,
+    pub changes_users: bool,
+    pub compacts: bool,
+}
+
+pub struct Generator {
+    requests: Requests,
+    pub phase: Phase,
+}
+
+impl Generator {
+    pub fn new(seed: u64) -> Self {
+        Self { requests: Requests { random: Random::new(seed), now: Now::default() }, phase: Phase::default() }
+    }
+
+    pub fn random(&mut self) -> &mut Random {
+        &mut self.requests.random
+    }
+
+    pub fn next_phase(&mut self) {
+        let random = &mut self.requests.random;
+        self.phase = Phase {
+            has_auth: random.percent(if self.phase.has_auth { 25 } else { 65 }),
+            has_alarm: !self.phase.has_alarm && random.percent(15),
+            changes_leases: random.percent(70),
+            changes_users: random.percent(70),
+            compacts: random.percent(60),
+        };
+    }
+
+    /// Returns root's next request towards the state that the phase needs, if one is missing.
+    pub fn setup(&mut self, model: &Model) -> Option<Request> {
+        let (store, auth) = (&model.store, &model.auth);
+        if let Some(&member) = model.alarms.first().filter(|_| !self.phase.has_alarm) {
+            return Some(alarm(AlarmAction::Deactivate, member));
+        }
+        let has_space = model.alarms.is_empty();
+        let granted = auth.roles.get(STABLE_NAME).map_or(0, |role| role.len());
+        let mut needed = [STABLE_NAME].into_iter().chain(self.phase.has_auth.then_some(ROOT));
+        Some(if has_space && !model.leases.contains_key(&STABLE_LEASE) {
+            Request::LeaseGrant(pb::LeaseGrantRequest { id: STABLE_LEASE, ttl: TTL_SECONDS })
+        } else if has_space && store.attached(STABLE_LEASE).is_empty() {
+            self.fill()
+        } else if store.compacted < 0 || store.revision() - store.compacted > HISTORY_MAX {
+            Request::Compact(pb::CompactionRequest {
+                revision: (store.revision() - HISTORY_MAX / 4).max(2),
+                physical: false,
+            })
+        } else if !auth.roles.contains_key(STABLE_NAME) {
+            Request::RoleAdd(pb::AuthRoleAddRequest { name: STABLE_NAME.into() })
+        } else if auth.users.contains_key(STABLE_NAME) && !auth.roles.contains_key(CHANGING_ROLE) {
+            Request::RoleAdd(pb::AuthRoleAddRequest { name: CHANGING_ROLE.into() })
+        } else if auth.users.contains_key(STABLE_NAME) && !auth.has_role(STABLE_NAME, CHANGING_ROLE) {
+            Request::UserGrantRole(pb::AuthUserGrantRoleRequest {
+                user: STABLE_NAME.into(),
+                role: CHANGING_ROLE.into(),
+            })
+        } else if let Some(&(key, end)) = STABLE_RANGES.get(granted) {
+            let perm = Some(authpb::Permission { perm_type: granted as i32, key: key.into(), range_end: end.into() });
+            Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: STABLE_NAME.into(), perm })
+        } else if let Some(name) = needed.find(|name| !auth.has_role(name, name)) {
+            if auth.users.contains_key(name) {
+                Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() })
+            } else {
+                Request::UserAdd(pb::AuthUserAddRequest {
+                    name: name.into(),
+                    password: self.password(name),
+                    ..Default::default()
+                })
+            }
+        } else if self.phase.has_auth != auth.is_enabled {
+            set_auth(self.phase.has_auth)
+        } else if self.phase.has_alarm && has_space {
+            alarm(AlarmAction::Activate, ALARM_MEMBERS[0])
+        } else {
+            return None;
+        })
+    }
+
+    /// Returns a transaction that puts many keys, some with the stable lease.
+    fn fill(&mut self) -> Request {
+        let puts = (0..COLD).step_by(2 + self.random().below(12)).enumerate().map(|(count, index)| {
+            let lease = if count % 3 == 0 { STABLE_LEASE } else { 0 };
+            let put = pb::PutRequest { key: cold(index), value: cold(count), lease, ..Default::default() };
+            pb::RequestOp { request: Some(Op::RequestPut(put)) }
+        });
+        Request::Txn(pb::TxnRequest { success: puts.collect(), ..Default::default() })
+    }
+
+    fn password(&mut self, user: &str) -> String {
+        if user == ROOT { ROOT_PASSWORD.into() } else { format!("{user}-{}", self.random().below(3)) }
+    }
+
+    /// Returns a random request of any kind.
+    pub fn next(&mut self, model: &Model) -> Request {
+        self.requests.now = Now { revision: model.store.revision(), compacted: model.store.oldest() };
+        match self.random().below(100) {
+            0..10 => self.lease(),
+            10..24 if self.phase.changes_users => self.auth(),
+            24 if self.phase.compacts => Request::Compact(pb::CompactionRequest {
+                revision: self.requests.revision(),
+                physical: self.random().percent(50),
+            }),
+            25..29 => Request::WatchCreate(self.requests.watch()),
+            // etcd's RangeStream cannot sort.
+            29..32 => {
+                Request::RangeStream(pb::RangeRequest { sort_order: 0, sort_target: 0, ..self.requests.range_stream() })
+            }
+            32 => Request::HashKv(pb::HashKvRequest { revision: self.requests.revision().max(0) }),
+            33 => {
+                let action = self.random().pick(&[AlarmAction::Get, AlarmAction::Activate, AlarmAction::Deactivate]);
+                alarm(action, self.random().pick(&ALARM_MEMBERS))
+            }
+            34 => {
+                let name = self.random().pick(&USERS);
+                Request::Authenticate(pb::AuthenticateRequest { name: name.into(), password: self.password(name) })
+            }
+            _ => self.kv(model),
+        }
+    }
+
+    /// Returns a random range, put, delete or transaction.
+    pub fn kv(&mut self, model: &Model) -> Request {
+        self.requests.now = Now { revision: model.store.revision(), compacted: model.store.oldest() };
+        match self.random().below(100) {
+            0..25 => Request::Range(self.requests.range()),
+            25..45 => Request::Put(self.requests.put()),
+            45..52 => {
+                // A unique value, sometimes of several kilobytes.
+                let value = format!("{:x}", self.random().next()).repeat(self.random().pick(&[1, 1, 1, 1, 1, 20, 300]));
+                Request::Put(pb::PutRequest { value: value.into(), ignore_value: false, ..self.requests.put() })
+            }
+            52..60 => Request::DeleteRange(self.requests.delete()),
+            _ => {
+                let mut txn = self.requests.txn();
+                txn.compare.iter_mut().for_each(|compare| self.aim(compare, model));
+                let (request, mut after) = (Request::Txn(txn), model.clone());
+                // etcd accepts a put and a delete of one key in sibling transactions, and can then
+                // crash in a read of that revision.
+                let is_unsafe = after.apply(ROOT, &request, None).is_ok() && after.store.changed_a_key_twice();
+                if is_unsafe { self.fill() } else { request }
+            }
+        }
+    }
+
+    /// Often moves a comparison's operand to the key's actual value or next to it.
+    fn aim(&mut self, compare: &mut pb::Compare, model: &Model) {
+        use pb::compare::TargetUnion;
+        let kv = model.store.kvs().iter().find(|kv| kv.key >= compare.key);
+        let Some(kv) = kv.filter(|_| self.random().percent(60)) else { return };
+        let offset = self.random().pick(&[-1, 0, 0, 1]);
+        match &mut compare.target_union {
+            Some(TargetUnion::Version(version)) => *version = kv.version + offset,
+            Some(TargetUnion::CreateRevision(revision)) => *revision = kv.create_revision + offset,
+            Some(TargetUnion::ModRevision(revision)) => *revision = kv.mod_revision + offset,
+            Some(TargetUnion::Value(value)) => *value = kv.value.clone(),
+            Some(TargetUnion::Lease(lease)) => *lease = kv.lease,
+            None => {}
+        }
+    }
+
+    fn lease(&mut self) -> Request {
+        let random = &mut self.requests.random;
+        let id = random.pick(&LEASES);
+        match random.below(if self.phase.changes_leases { 12 } else { 5 }) {
+            0 => Request::LeaseLeases(pb::LeaseLeasesRequest {}),
+            1 => Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
+            2..5 => Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: random.percent(80) }),
+            5 | 6 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id }),
+            7 => Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: TTL_MAX_SECONDS + random.pick(&[0, 1]) }),
+            _ => Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: TTL_SECONDS + random.below(100_000) as i64 }),
+        }
+    }
+
+    fn auth(&mut self) -> Request {
+        if self.random().percent(2) {
+            return set_auth(self.random().percent(70));
+        }
+        let (method, bytes) = auth_request(self.random());
+        let mut request = Request::decode(method, &bytes).expect("the model has every auth method");
+        if let Request::UserAdd(pb::AuthUserAddRequest { name, password, hashed_password, .. })
+        | Request::UserChangePassword(pb::AuthUserChangePasswordRequest { name, password, hashed_password }) =
+            &mut request
+        {
+            *password = self.password(name);
+            if name != ROOT && self.random().percent(30) {
+                *hashed_password = PREHASHED.1.into();
+                // A plain password takes precedence over the hash.
+                if method == "Auth/UserChangePassword" {
+                    password.clear();
+                }
+            }
+        }
+        request
+    }
+
+    /// Returns a change to a user's access to one key, and that user's requests for the key. Random
+    /// requests would rarely hit both the user and the key.
+    pub fn access_change(&mut self) -> [(&'static str, Request); 4] {
+        let (role, key, range_end) = (CHANGING_ROLE.to_owned(), Bytes::from("d"), Bytes::from("e"));
+        let prev_kv = self.random().percent(50);
+        let get = Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
+        let put = Request::Put(pb::PutRequest { key: key.clone(), prev_kv, ..Default::default() });
+        let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: key.clone(), prev_kv, ..Default::default() });
+        let change = match self.random().below(9) {
+            0 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role }),
+            1 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: STABLE_NAME.into(), role }),
+            2 => Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end }),
+            number => {
+                let perm = Some(authpb::Permission { perm_type: number as i32 % 3, key, range_end });
+                Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role, perm })
+            }
+        };
+        [(ROOT, change), (STABLE_NAME, get), (STABLE_NAME, put), (STABLE_NAME, delete)]
+    }
+
+    /// Chooses who sends a request while auth is enabled. An empty name means no token.
+    pub fn user(&mut self, model: &Model, request: &Request, may_have_alarm: bool) -> String {
+        // etcd's permission check of an inverted range depends on the shape of its interval tree.
+        let needs_root = match request {
+            Request::Range(range) | Request::RangeStream(range) => is_inverted(&range.key, &range.range_end),
+            Request::DeleteRange(delete) => is_inverted(&delete.key, &delete.range_end),
+            Request::WatchCreate(create) => is_inverted(&create.key, &create.range_end),
+            Request::Txn(txn) => has_inverted_range(txn),
+            _ => false,
+        };
+        // The API does not define whether an alarm or a missing permission is reported first.
+        let is_blocked = may_have_alarm && needs_space(request);
+        if needs_root || is_blocked || self.random().percent(if request.changes_auth() { 80 } else { 35 }) {
+            return ROOT.into();
+        }
+        let users = model.auth.users.iter().filter(|(_, user)| user.password.is_some()).map(|(name, _)| name.as_str());
+        self.random().pick(&users.chain([""]).collect::<Vec<_>>()).into()
+    }
+
+    /// Returns reads of all observable state, each with its user.
+    pub fn read_back(&mut self, model: &Model) -> Vec<(String, Request)> {
+        let (oldest, newest, all) = (model.store.oldest(), model.store.revision(), || Bytes::from_static(b"\0"));
+        let range = |key, range_end, revision| {
+            Request::Range(pb::RangeRequest { key, range_end, revision, ..Default::default() })
+        };
+        let between = oldest + self.random().below((newest - oldest + 1) as usize) as i64;
+        let mut reads = [0, oldest - 1, oldest, between].map(|revision| range(all(), all(), revision)).to_vec();
+        let history = pb::WatchCreateRequest {
+            key: all(),
+            range_end: all(),
+            start_revision: oldest,
+            prev_kv: true,
+            ..Default::default()
+        };
+        reads.extend([
+            Request::WatchCreate(history),
+            Request::MemberList(pb::MemberListRequest { linearizable: true }),
+            Request::HashKv(Default::default()),
+            Request::Alarm(Default::default()),
+            Request::LeaseLeases(Default::default()),
+        ]);
+        reads.extend(
+            model.leases.keys().map(|&id| Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true })),
+        );
+        reads.extend([Request::UserList(Default::default()), Request::RoleList(Default::default())]);
+        reads.extend(model.auth.users.keys().cloned().map(|name| Request::UserGet(pb::AuthUserGetRequest { name })));
+        reads.extend(model.auth.roles.keys().cloned().map(|role| Request::RoleGet(pb::AuthRoleGetRequest { role })));
+        if !model.alarms.is_empty() {
+            // The alarm must be enforced, not only listed.
+            reads.push(Request::Put(pb::PutRequest { key: cold(1), ..Default::default() }));
+        }
+        let mut reads: Vec<_> = reads.into_iter().map(|request| (ROOT.to_owned(), request)).collect();
+        for (name, user) in model.auth.users.iter().filter(|_| model.auth.is_enabled) {
+            for password in ["wrong".to_owned()].into_iter().chain(user.password.clone()) {
+                reads.push((
+                    String::new(),
+                    Request::Authenticate(pb::AuthenticateRequest { name: name.clone(), password }),
+                ));
+            }
+            // The same holds for permissions.
+            let granted = user.roles.iter().filter_map(|role| model.auth.roles.get(role)).flat_map(|role| role.keys());
+            for (key, end) in granted.filter(|_| user.password.is_some() && !user.roles.contains(ROOT)) {
+                reads.push((name.clone(), range(key.clone(), end.clone(), 0)));
+            }
+        }
+        reads.push((String::new(), range(cold(0), Bytes::new(), 0)));
+        reads
+    }
+}
+
+fn alarm(action: AlarmAction, member_id: u64) -> Request {
+    Request::Alarm(pb::AlarmRequest { action: action.into(), member_id, alarm: pb::AlarmType::Nospace.into() })
+}
+
+fn set_auth(is_enabled: bool) -> Request {
+    if is_enabled { Request::AuthEnable(Default::default()) } else { Request::AuthDisable(Default::default()) }
+}
+
+fn has_inverted_range(txn: &pb::TxnRequest) -> bool {
+    txn.compare.iter().any(|compare| is_inverted(&compare.key, &compare.range_end))
+        || txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+            Some(Op::RequestRange(range)) => is_inverted(&range.key, &range.range_end),
+            Some(Op::RequestDeleteRange(delete)) => is_inverted(&delete.key, &delete.range_end),
+            Some(Op::RequestTxn(nested)) => has_inverted_range(nested),
+            _ => false,
+        })
+}

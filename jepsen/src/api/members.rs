@@ -1,0 +1,33 @@
+//! Checks successive linearizable member lists. Nemeses change the membership concurrently, so the
+//! checker cannot predict a list. It can only require that no list goes back in time.
+
+use std::collections::BTreeSet;
+
+use crate::proto::etcdserverpb as pb;
+
+#[derive(Default)]
+pub struct Members {
+    last: Vec<pb::Member>,
+    removed: BTreeSet<u64>,
+}
+
+impl Members {
+    /// Fails if a removed member returns, a voter becomes a learner, or a name or URL changes.
+    pub fn observe(&mut self, list: &[pb::Member]) -> Result<(), String> {
+        if let Some(member) = list.iter().find(|member| self.removed.contains(&member.id)) {
+            return Err(format!("{member:?} is listed, but was missing from an earlier list"));
+        }
+        for old in std::mem::replace(&mut self.last, list.to_vec()) {
+            let Some(new) = list.iter().find(|new| new.id == old.id) else {
+                self.removed.insert(old.id);
+                continue;
+            };
+            let is_published = !old.client_ur_ls.is_empty();
+            let is_renamed = is_published && (&old.name, &old.client_ur_ls) != (&new.name, &new.client_ur_ls);
+            if is_renamed || old.peer_ur_ls != new.peer_ur_ls || new.is_learner && !old.is_learner {
+                return Err(format!("{old:?} became {new:?}"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,30 @@
+//! The `api` workload: random requests from etcd's whole API, checked against a sequential model.
+//!
+//! The [`Driver`] is the cluster's only writer. It sends the generator's requests through a
+//! [`Transport`] and passes each outcome to the [`Checker`], which tracks every state that the
+//! cluster can be in. Cluster runs, crash runs and the simulation all use it.
+
+#[path = "../../../tests/differential/auth_requests.rs"]
+mod auth_requests;
+mod checker;
+mod driver;
+pub mod errors;
+mod generator;
+mod members;
+mod message;
+mod model;
+#[path = "../../../tests/support/random.rs"]
+mod random;
+#[path = "../../../tests/differential/requests.rs"]
+mod requests;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+pub use self::checker::{Checker, Failure, HORIZON};
+pub use self::driver::Driver;
+pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
+pub use self::message::{Outcome, Record, Request, Response};
+pub use self::transport::{Call, Transport, over_channels};
+// The files shared with the differential test import this from their parent.
+use crate::proto;

@@ -1,0 +1,162 @@
+//! Runs the `api` workload within [`load`](super::load), and ends it with scripted restarts.
+//!
+//! Random faults seldom meet rare state, such as an alarm. The restarts make sure that all kinds of
+//! state pass through a snapshot install, a graceful stop and a kill in every run.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tokio::sync::watch;
+
+use crate::api::Driver;
+use crate::cluster::Cluster;
+use crate::nemesis::schedule::Kind;
+use crate::nemesis::{SUSPECT, Windows};
+
+/// Time limit for a member to exit or to serve a read-back.
+const WAIT_MAX: Duration = Duration::from_secs(40);
+/// The load continues after healing until this many responses are checked, because faults or a
+/// busy host can starve a sequential client.
+const RESPONSES_MIN: u64 = 6000;
+/// Time limit for that.
+const OVERTIME_MAX: Duration = Duration::from_secs(20);
+/// Load time before each scripted restart.
+const LOAD_TIME: Duration = Duration::from_millis(700);
+/// Time in which the members snapshot their state and truncate their logs.
+const SNAPSHOT_TIME: Duration = Duration::from_millis(2500);
+/// Raft entries appended at a time meanwhile.
+const PADDING_ENTRIES: usize = 70;
+
+/// A run of the workload.
+pub struct Run {
+    pub driver: Driver,
+    pub nodes: u32,
+    /// Maximum requests per second.
+    pub rate: u64,
+    pub windows: Windows,
+    /// The members' processes, if the harness started them.
+    pub cluster: Option<Arc<Cluster>>,
+}
+
+impl Run {
+    /// Sends requests until `stop` is set or the checker fails.
+    pub async fn load(mut self, stop: watch::Receiver<bool>) -> Self {
+        let mut healed = 0;
+        while stop.has_changed().is_ok_and(|is_set| !is_set) && self.driver.checker.failure.is_none() {
+            let count = self.windows.faults().iter().filter(|fault| fault.end != u64::MAX).count();
+            if std::mem::replace(&mut healed, count) != count {
+                self.driver.request_read_backs();
+            }
+            self.driver.session(self.rate).await;
+        }
+        self
+    }
+
+    /// Reads all members back, before and after each scripted restart. Leaves auth and alarms off.
+    pub async fn finish(&mut self) -> anyhow::Result<()> {
+        let mut is_healthy = self.verify_all("healing").await;
+        let started = Instant::now();
+        while is_healthy && self.driver.checker.checked < RESPONSES_MIN && started.elapsed() < OVERTIME_MAX {
+            self.driver.session(self.rate).await;
+            is_healthy = self.driver.checker.failure.is_none();
+        }
+        if let Some(cluster) = self.cluster.clone() {
+            for is_restricted in [true, false] {
+                is_healthy = is_healthy && (self.nodes < 3 || self.install_snapshot(&cluster, is_restricted).await?);
+                is_healthy = is_healthy && self.restart_all(&cluster, Kind::Rolling, is_restricted).await?;
+            }
+            if is_healthy {
+                self.restart_all(&cluster, Kind::Kill, true).await?;
+            }
+        }
+        self.driver.set_restricted(false, WAIT_MAX).await;
+        Ok(())
+    }
+
+    /// Changes the state while a member is down, until the others have truncated their logs.
+    async fn install_snapshot(&mut self, cluster: &Cluster, is_restricted: bool) -> anyhow::Result<bool> {
+        self.driver.set_restricted(!is_restricted, WAIT_MAX).await;
+        let member = cluster.leader().await.map_or(0, |(leader, _)| (leader + 1) % self.nodes);
+        let window = self.windows.open(Kind::Kill.name(), &[member]);
+        cluster.kill(member)?;
+        let is_changed = self.change_state(is_restricted).await;
+        let started = Instant::now();
+        while is_changed && started.elapsed() < SNAPSHOT_TIME {
+            self.driver.pad_log(PADDING_ENTRIES).await;
+            tokio::time::sleep(SNAPSHOT_TIME / 10).await;
+        }
+        cluster.start(member)?;
+        let is_healthy = is_changed && self.verify(member, Kind::Kill.name()).await;
+        self.windows.close(window, "killed, and restarted far behind the leader");
+        if let (true, Some((leader, _)), Some(status)) =
+            (is_healthy, cluster.leader().await, cluster.standing(member).await)
+        {
+            // Only a leader shows the TTLs and keys of its own leases.
+            let window = self.windows.open(Kind::MoveLeader.name(), &[leader, member]);
+            let moved = cluster.client(leader, WAIT_MAX)?.move_leader(status.member).await;
+            self.windows.close_with(window, format!("transfer requested: {moved:?}"), u64::from(moved.is_ok()));
+            return Ok(self.verify(member, Kind::MoveLeader.name()).await);
+        }
+        Ok(is_healthy)
+    }
+
+    /// Stops all members, so that none can repair another, and starts them again.
+    async fn restart_all(&mut self, cluster: &Cluster, kind: Kind, is_restricted: bool) -> anyhow::Result<bool> {
+        if !self.change_state(is_restricted).await {
+            return Ok(false);
+        }
+        let mut members: Vec<u32> = (0..self.nodes).collect();
+        // A leader without followers does not wait for a leadership transfer.
+        let leader = cluster.leader().await.map(|(leader, _)| leader);
+        members.sort_by_key(|member| Some(*member) == leader);
+        let window = self.windows.open(kind.name(), &members);
+        for &member in &members {
+            if kind == Kind::Rolling {
+                cluster.signal(member, Signal::TERM)?;
+                cluster.wait_end(member, WAIT_MAX).await?;
+            }
+            cluster.kill(member)?;
+        }
+        members.iter().try_for_each(|member| cluster.start(*member))?;
+        let is_healthy = self.verify_all(kind.name()).await;
+        self.windows.close(window, "all members stopped and restarted");
+        Ok(is_healthy)
+    }
+
+    async fn change_state(&mut self, is_restricted: bool) -> bool {
+        let started = Instant::now();
+        while started.elapsed() < LOAD_TIME && self.driver.checker.failure.is_none() {
+            self.driver.session(self.rate).await;
+        }
+        let window = self.windows.open(format!("{SUSPECT}no writes around a scripted kill"), &[]);
+        let is_done = self.driver.set_restricted(is_restricted, WAIT_MAX).await;
+        self.conclude(window, is_done)
+    }
+
+    async fn verify_all(&mut self, after: &str) -> bool {
+        for node in 0..self.nodes {
+            if !self.verify(node, after).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn verify(&mut self, node: u32, after: &str) -> bool {
+        let window = self.windows.open(format!("{SUSPECT}no read-back after {after}"), &[node]);
+        let is_done = self.driver.verify(node, WAIT_MAX).await;
+        self.conclude(window, is_done)
+    }
+
+    /// Keeps a suspect window for the `liveness` checker if the driver timed out.
+    fn conclude(&self, window: usize, is_done: bool) -> bool {
+        if is_done || self.driver.checker.failure.is_some() {
+            self.windows.abandon(window);
+        } else {
+            let last = self.driver.history.iter().flatten().rfind(|record| !record.is_served());
+            self.windows.close(window, format!("not served within {WAIT_MAX:?}: {last:?}"));
+        }
+        is_done
+    }
+}

@@ -1,0 +1,87 @@
+//! The rounds of a crash test that run the `api` workload. They use a disk of their own, because
+//! that workload must be the only writer.
+
+use std::time::{Duration, Instant};
+
+use super::{Medium, REQUEST_DEADLINE, Run, millis};
+use crate::api::{Checker, Driver, Failure, over_channels};
+use crate::check::{Kind, Violation};
+use crate::client::Client;
+use crate::cluster::CHEAP_PASSWORDS;
+use crate::history::api::operations;
+use crate::history::files::{Fault, History};
+use crate::plan::PlannedCut;
+use crate::report::coverage::Gaps;
+use crate::target::{NotReady, Server};
+
+/// Replaces [`crate::api::HORIZON`]. A single member forwards nothing, so no link delays a write.
+const HORIZON: Duration = Duration::from_secs(5);
+
+impl Run {
+    pub(super) async fn api_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
+        let mut medium = self.medium()?;
+        self.options.template.arguments.push(CHEAP_PASSWORDS.into());
+        let transport = over_channels(vec![Client::channel(&self.options.template.url(), None, REQUEST_DEADLINE)?]);
+        let mut driver = Driver::new(transport, 1, self.options.plan.seed, Checker::new(HORIZON));
+        let (clock, mut faults) = (Instant::now(), Vec::new());
+        for round in 0..=cuts.len() {
+            let started = Instant::now();
+            let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
+            if !driver.verify(0, self.options.start_limit).await && driver.checker.failure.is_none() {
+                let silent = NotReady::Silent(self.options.start_limit, "the read-back did not complete".into());
+                let error = server.ended()?.map_or(silent, NotReady::Ended);
+                return self.not_ready(&medium, &server, &error);
+            }
+            if round > 0 {
+                let (number, planned, checked) =
+                    (self.reports.len(), self.options.plan.cuts.len(), driver.checker.checked);
+                println!(
+                    "{number:>4}/{planned}: api workload, {checked} responses checked, startup and read-back {} ms",
+                    millis(started)
+                );
+            }
+            let Some(cut) = cuts.get(round).filter(|_| driver.checker.failure.is_none()) else { break };
+            self.api_load(&mut driver, &mut server, &medium, cut).await?;
+            if driver.checker.failure.is_some() || !self.violations.is_empty() {
+                break;
+            }
+            self.crash(&mut medium, server, self.reports.len(), cut, &[]).await?;
+            let end = clock.elapsed().as_nanos() as u64;
+            faults.push(Fault { name: self.options.name().into(), end, effect: 1, ..Fault::default() });
+        }
+        let history =
+            History { ops: operations(&driver.history).collect(), api: driver.history, faults, ..History::default() };
+        self.api_writes = history.ops.iter().filter(|op| op.request.may_put() && op.reply().is_some()).count() as u64;
+        Gaps::of(&history).store(&self.dir)?;
+        match driver.checker.failure {
+            Some(Failure::Anomaly(_, text)) => self.violations.push(Violation::new(Kind::ModelMismatch, text)),
+            Some(Failure::Undecided(why)) => anyhow::bail!(why),
+            None => {}
+        }
+        if self.options.keep_history || !self.violations.is_empty() {
+            self.dir.write_lines("api.jsonl", &history.api)?;
+        }
+        if self.violations.is_empty() { Ok(()) } else { self.keep_evidence(&medium) }
+    }
+
+    /// Runs the driver, and kills the server while a request is in flight.
+    async fn api_load(
+        &mut self,
+        driver: &mut Driver,
+        server: &mut Server,
+        medium: &Medium,
+        cut: &PlannedCut,
+    ) -> anyhow::Result<()> {
+        let until = Instant::now() + Duration::from_millis(cut.load_ms + cut.hold_ms);
+        let load = async {
+            while Instant::now() < until && driver.checker.failure.is_none() {
+                driver.session(self.options.rate).await;
+            }
+        };
+        if let Some(status) = tokio::join!(load, super::kill_after_load(server, medium.power(), cut)).1? {
+            let text = format!("the server exited unexpectedly under load ({status}): {}", server.log_tail());
+            self.violations.push(Violation::new(Kind::Died, text));
+        }
+        Ok(())
+    }
+}
