@@ -12,7 +12,7 @@ use crate::target::binary_of;
 use crate::verdict::Verdict;
 
 /// A prerequisite and the result of checking it.
-struct Ability {
+struct Prerequisite {
     name: &'static str,
     there: Result<String, String>,
     without: &'static str,
@@ -23,56 +23,56 @@ struct Ability {
 /// Prints all checks. Returns valid if power cuts are possible, and inconclusive otherwise.
 pub fn run() -> Verdict {
     let abilities = [
-        Ability {
+        Prerequisite {
             name: "root",
             there: root(),
             without: "mounts and namespaces are unavailable; `kill` and `faults --only torn-tail …` still work",
             install: "run jepsen as root",
         },
-        Ability {
+        Prerequisite {
             name: "fuse",
             there: fuse(),
             without: "`power-cut` and disk faults are unavailable; `kill` still works on a real directory",
             install: "modprobe fuse; in a container: --device /dev/fuse --cap-add SYS_ADMIN",
         },
-        Ability {
+        Prerequisite {
             name: "setpriv",
             there: file("/usr/bin/setpriv"),
             without: "servers keep running if the harness is killed with SIGKILL",
             install: "apt-get install util-linux",
         },
-        Ability {
+        Prerequisite {
             name: "network namespaces",
             there: namespaces(),
             without: "members run on 127.0.0.0/8 behind proxies, which delay traffic but cannot drop packets",
             install: "apt-get install iproute2 nftables util-linux, and run as root",
         },
-        Ability {
+        Prerequisite {
             name: "netem",
             there: netem(),
             without: "`slow` only limits bandwidth (tc tbf), without duplication or reordering; `loss` still works \
                  through nftables",
             install: "apt-get install iproute2; modprobe sch_netem, if the kernel provides it",
         },
-        Ability {
+        Prerequisite {
             name: "cgroup",
             there: cgroup(),
             without: "memory limits, CPU quotas and I/O throttling are unavailable",
             install: "mount -t cgroup2 none /sys/fs/cgroup",
         },
-        Ability {
+        Prerequisite {
             name: "faketime",
             there: faketime(),
             without: "the `clock` fault is unavailable (it affects only dynamically linked servers, so not etcd)",
             install: "apt-get install libfaketime",
         },
-        Ability {
+        Prerequisite {
             name: "cc",
             there: resolver(),
             without: "the `slow-resolver` fault is unavailable (it affects only dynamically linked servers)",
             install: "apt-get install build-essential",
         },
-        Ability {
+        Prerequisite {
             name: "etcd",
             there: binary_of("etcd").map(|path| path.display().to_string()).map_err(|error| error.to_string()),
             without: "`--target etcd` and comparisons with etcd are unavailable",

@@ -14,7 +14,7 @@ use crate::history::op::{Op, Reply, Request};
 use crate::workload::Kind;
 
 /// An operation with the EDN values of its invocation and completion.
-struct Told {
+struct EdnOperation {
     id: u64,
     name: &'static str,
     asked: String,
@@ -25,7 +25,7 @@ struct Told {
 /// Formats a history as Jepsen EDN, one map per line. Supports the workloads `register` (Knossos,
 /// independent keys), `append` (Elle list-append), `wr` (Elle rw-register) and `set`.
 pub fn edn(history: &History) -> anyhow::Result<String> {
-    let told: Vec<Told> = match Kind::of(&history.plan.workload) {
+    let told: Vec<EdnOperation> = match Kind::of(&history.plan.workload) {
         Some(Kind::Register | Kind::Reads) => registers(&history.ops),
         Some(Kind::Append) => lists(&history.ops),
         Some(Kind::Wr | Kind::Wide) => history.ops.iter().filter_map(blind).collect(),
@@ -36,7 +36,7 @@ pub fn edn(history: &History) -> anyhow::Result<String> {
         ),
     };
     let ops: HashMap<u64, &Op> = history.ops.iter().map(|op| (op.id, op)).collect();
-    let mut moments: Vec<(u64, bool, &Told, &Op)> = Vec::new();
+    let mut moments: Vec<(u64, bool, &EdnOperation, &Op)> = Vec::new();
     for one in &told {
         let op = ops[&one.id];
         moments.push((op.start, false, one, op));
@@ -64,7 +64,7 @@ pub fn edn(history: &History) -> anyhow::Result<String> {
     Ok(text)
 }
 
-fn registers(ops: &[Op]) -> Vec<Told> {
+fn registers(ops: &[Op]) -> Vec<EdnOperation> {
     let show = |value: u64| if value == 0 { "nil".to_owned() } else { value.to_string() };
     let mut told = Vec::new();
     for (number, (_, accesses)) in lift(ops).into_iter().enumerate() {
@@ -76,13 +76,13 @@ fn registers(ops: &[Op]) -> Vec<Told> {
                 Action::NoSwap(old, read) => (":cas", format!("[{old} {old}]"), show(read), true),
             };
             let value = |value: String| format!("[{number} {value}]");
-            told.push(Told { id, name, asked: value(asked), answered: value(answered), failed });
+            told.push(EdnOperation { id, name, asked: value(asked), answered: value(answered), failed });
         }
     }
     told
 }
 
-fn lists(ops: &[Op]) -> Vec<Told> {
+fn lists(ops: &[Op]) -> Vec<EdnOperation> {
     let mut keys: HashMap<String, usize> = HashMap::new();
     let mut number = |key: &str| {
         let next = keys.len();
@@ -107,12 +107,12 @@ fn lists(ops: &[Op]) -> Vec<Told> {
         }
         let all = |steps: Vec<String>| format!("[{}]", steps.join(" "));
         let (id, failed) = (transaction.id, transaction.failed);
-        told.push(Told { id, name: ":txn", asked: all(asked), answered: all(answered), failed });
+        told.push(EdnOperation { id, name: ":txn", asked: all(asked), answered: all(answered), failed });
     }
     told
 }
 
-fn blind(op: &Op) -> Option<Told> {
+fn blind(op: &Op) -> Option<EdnOperation> {
     let Request::Txn(txn) = &op.request else { return None };
     let none = Reply::default();
     let (mut asked, mut answered) = (Vec::new(), Vec::new());
@@ -133,20 +133,20 @@ fn blind(op: &Op) -> Option<Told> {
         }
     }
     let all = |steps: Vec<String>| format!("[{}]", steps.join(" "));
-    Some(Told { id: op.id, name: ":txn", asked: all(asked), answered: all(answered), failed: op.is_refused() })
+    Some(EdnOperation { id: op.id, name: ":txn", asked: all(asked), answered: all(answered), failed: op.is_rejected() })
 }
 
-fn sets(ops: &[Op]) -> Vec<Told> {
+fn sets(ops: &[Op]) -> Vec<EdnOperation> {
     let (adds, reads) = set::lift_keys(ops, crate::workload::set::KEYS);
     let number = |element: &str| element.trim_start_matches('0').to_owned();
     let add = |add: set::Add| {
         let value = number(&add.element);
-        Told { id: add.id, name: ":add", asked: value.clone(), answered: value, failed: add.failed }
+        EdnOperation { id: add.id, name: ":add", asked: value.clone(), answered: value, failed: add.failed }
     };
     let read = |read: set::Read| {
         let elements: Vec<String> = read.elements.iter().map(|element| number(element)).collect();
         let answered = format!("#{{{}}}", elements.join(" "));
-        Told { id: read.id, name: ":read", asked: "nil".into(), answered, failed: false }
+        EdnOperation { id: read.id, name: ":read", asked: "nil".into(), answered, failed: false }
     };
     adds.into_iter().map(add).chain(reads.into_iter().map(read)).collect()
 }

@@ -649,7 +649,7 @@ fn possible(template: &Template) -> Vec<Nemesis> {
     // plaintext, and they test resource limits that only kelson guarantees.
     let is_kelson = template.is_kelson();
     let listens = !template.tls && is_kelson;
-    let mut kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_clear_text()).collect();
+    let mut kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_plaintext()).collect();
     // etcd logs synchronously.
     kinds.retain(|kind| is_kelson || *kind != Nemesis::BlockedLog);
     let lacking = impossible(&kinds, template);
@@ -1055,7 +1055,7 @@ fn ignores_hangup(status: &str) -> bool {
 }
 
 /// Waits for SIGHUP. Never completes if the signal is ignored.
-async fn hung_up() {
+async fn wait_for_sighup() {
     let ignored = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status));
     if !ignored && let Ok(mut hangup) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
         hangup.recv().await;
@@ -1080,7 +1080,7 @@ async fn main() -> ExitCode {
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow::anyhow!("terminated")),
         // The terminal is gone, so print nothing.
-        () = hung_up() => return ExitCode::from(Verdict::Inconclusive.exit_code()),
+        () = wait_for_sighup() => return ExitCode::from(Verdict::Inconclusive.exit_code()),
     };
     match result {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),

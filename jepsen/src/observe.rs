@@ -40,7 +40,7 @@ pub async fn observe(
             }
         }
     }
-    seen.state = client.everything_at(head).await?;
+    seen.state = client.all_keys_at(head).await?;
     seen.hash = client.hash_at(head).await?;
     if let Some(before) = ledger.hash() {
         seen.hash_before = client.hash_at(before.revision).await?;

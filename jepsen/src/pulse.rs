@@ -16,12 +16,12 @@ const EVERY: Duration = Duration::from_millis(10);
 const LATE: Duration = Duration::from_millis(100);
 
 /// One probe thread per CPU, because the leader may run on any of them. The threads exit on drop.
-pub struct Pulse {
+pub struct OverloadMonitor {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<BTreeSet<u64>>>,
 }
 
-impl Pulse {
+impl OverloadMonitor {
     /// Starts probing. Seconds are counted from `started`.
     pub fn start(started: Instant) -> Self {
         let allowed = sched_getaffinity(None).expect("a process can read its own CPU affinity");
@@ -44,7 +44,7 @@ impl Pulse {
     }
 }
 
-impl Drop for Pulse {
+impl Drop for OverloadMonitor {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }

@@ -60,7 +60,7 @@ pub enum Bug {
     /// Reports the granted TTL as the remaining TTL.
     FrozenTtl,
     /// Executes a request that the user has no permission for.
-    OpenDoor,
+    SkippedPermissionCheck,
 }
 
 /// Options of a simulation.
@@ -114,7 +114,7 @@ struct Lease {
 }
 
 /// A scheduled event.
-enum Due {
+enum ScheduledEvent {
     /// A client is ready for its next step.
     Free(usize),
     /// A request that was invoked at `sent` takes effect.
@@ -127,7 +127,7 @@ struct Server {
     options: Options,
     rng: Rng,
     scripts: Vec<Box<dyn Script>>,
-    agenda: BTreeMap<(u64, u64), Due>,
+    agenda: BTreeMap<(u64, u64), ScheduledEvent>,
     tie: u64,
     now: u64,
     ids: u64,
@@ -162,12 +162,12 @@ impl Server {
             entries: Vec::new(),
             struck: 0,
         };
-        (0..options.clients as usize).for_each(|client| server.at(0, Due::Free(client)));
-        server.at(LEASES_EVERY, Due::Leases);
+        (0..options.clients as usize).for_each(|client| server.at(0, ScheduledEvent::Free(client)));
+        server.at(LEASES_EVERY, ScheduledEvent::Leases);
         server
     }
 
-    fn at(&mut self, moment: u64, event: Due) {
+    fn at(&mut self, moment: u64, event: ScheduledEvent) {
         self.tie += 1;
         self.agenda.insert((moment, self.tie), event);
     }
@@ -176,13 +176,13 @@ impl Server {
         while let Some(((now, _), event)) = self.agenda.pop_first() {
             self.now = now;
             match event {
-                Due::Free(_) if self.ops.len() >= self.options.ops => {}
-                Due::Free(client) => self.free(client),
-                Due::Effect { client, id, sent, request } => self.effect(client, id, sent, request),
-                Due::Leases => {
+                ScheduledEvent::Free(_) if self.ops.len() >= self.options.ops => {}
+                ScheduledEvent::Free(client) => self.free(client),
+                ScheduledEvent::Effect { client, id, sent, request } => self.effect(client, id, sent, request),
+                ScheduledEvent::Leases => {
                     self.end_leases();
                     if self.ops.len() < self.options.ops {
-                        self.at(now + LEASES_EVERY, Due::Leases);
+                        self.at(now + LEASES_EVERY, ScheduledEvent::Leases);
                     }
                 }
             }
@@ -201,16 +201,16 @@ impl Server {
         let id = self.ids;
         self.ids += 1;
         match self.scripts[client].next(id, self.now) {
-            Step::Wait(nanoseconds) => self.at(self.now + nanoseconds, Due::Free(client)),
+            Step::Wait(nanoseconds) => self.at(self.now + nanoseconds, ScheduledEvent::Free(client)),
             Step::Note(request, start) => {
                 let outcome = Outcome::Ok { out: Reply::default() };
                 let process = client as u32;
                 self.ops.push(Op { id, process, node: 0, start, end: self.now, request, outcome });
-                self.at(self.now + 1, Due::Free(client));
+                self.at(self.now + 1, ScheduledEvent::Free(client));
             }
             Step::Send(request) => {
                 let effect = self.now + self.rng.between(TAKES.0, TAKES.1);
-                self.at(effect, Due::Effect { client, id, sent: self.now, request });
+                self.at(effect, ScheduledEvent::Effect { client, id, sent: self.now, request });
             }
         }
     }
@@ -222,12 +222,12 @@ impl Server {
         let failure = |code: &str, definite| Failure { code: code.into(), msg: "simulated".into(), definite };
         let outcome = if unknown < per_mille {
             end = start + GIVES_UP;
-            if self.rng.chance(0.5) && self.lets_in(client, &request) {
+            if self.rng.chance(0.5) && self.is_authorized(client, &request) {
                 self.answer(&request);
             }
             Outcome::Info { err: failure("deadline", false) }
         } else if unknown < 2 * per_mille {
-            if self.strikes(Bug::RefusedButApplied) && request.may_write() {
+            if self.triggers(Bug::RefusedButApplied) && request.may_write() {
                 let before = self.store.revision();
                 self.answer(&request);
                 self.struck += u64::from(self.store.revision() > before);
@@ -236,7 +236,7 @@ impl Server {
         } else if matches!(&request, Request::Range(range) if (1..self.compacted).contains(&range.revision)) {
             let msg = "etcdserver: mvcc: required revision has been compacted".into();
             Outcome::Fail { err: Failure { msg, ..failure("OutOfRange", true) } }
-        } else if !self.lets_in(client, &request) {
+        } else if !self.is_authorized(client, &request) {
             Outcome::Fail { err: failure("PermissionDenied", true) }
         } else {
             Outcome::Ok { out: self.answer(&request) }
@@ -245,24 +245,24 @@ impl Server {
         self.scripts[client].learn(&op);
         self.ops.push(op);
         let pause = self.rng.below(MILLISECOND);
-        self.at(end + pause, Due::Free(client));
+        self.at(end + pause, ScheduledEvent::Free(client));
     }
 
     /// Returns true if the request is authorized, or if the planted bug lets it through.
-    fn lets_in(&mut self, client: usize, request: &Request) -> bool {
+    fn is_authorized(&mut self, client: usize, request: &Request) -> bool {
         let needed = permissions::needs(request).filter(|_| permissions::is_guest(client as u32));
-        let may = |(door, needed): (&str, _)| self.rights.get(door).copied().unwrap_or_default().cover(needed);
+        let may = |(prefix, needed): (&str, _)| self.rights.get(prefix).copied().unwrap_or_default().cover(needed);
         if needed.is_none_or(may) {
             return true;
         }
-        let strikes = self.strikes(Bug::OpenDoor);
-        self.struck += u64::from(strikes);
-        strikes
+        let triggers = self.triggers(Bug::SkippedPermissionCheck);
+        self.struck += u64::from(triggers);
+        triggers
     }
 
     /// Returns true if `bug` is planted and triggers now. The caller increments `struck` if it had
     /// an effect.
-    fn strikes(&mut self, bug: Bug) -> bool {
+    fn triggers(&mut self, bug: Bug) -> bool {
         self.options.bug == Some(bug) && self.rng.below(if bug == Bug::RefusedButApplied { 1 } else { 12 }) == 0
     }
 
@@ -281,7 +281,7 @@ impl Server {
                 Reply { rev: head, ttl, ..Reply::default() }
             }
             Request::KeepAlive(id) => {
-                let back = self.strikes(Bug::LeaseBack);
+                let back = self.triggers(Bug::LeaseBack);
                 let Some(lease) = self.leases.get_mut(id).filter(|lease| !lease.revoked || back) else {
                     return Reply { rev: head, ..Reply::default() };
                 };
@@ -300,17 +300,17 @@ impl Server {
                 self.compacted = self.compacted.max(*revision);
                 Reply { rev: head, ..Reply::default() }
             }
-            Request::Permit(door, rights) => {
-                self.rights.insert(door.clone(), *rights);
+            Request::Permit(prefix, rights) => {
+                self.rights.insert(prefix.clone(), *rights);
                 Reply { rev: head, ..Reply::default() }
             }
             Request::Hold(..) | Request::Api(_) => Reply { rev: head, ..Reply::default() },
-            _ => self.answer_kv(request),
+            _ => self.execute_kv(request),
         }
     }
 
     fn time_to_live(&mut self, id: i64) -> Reply {
-        let (rev, frozen, back) = (self.store.revision(), self.strikes(Bug::FrozenTtl), self.strikes(Bug::LeaseBack));
+        let (rev, frozen, back) = (self.store.revision(), self.triggers(Bug::FrozenTtl), self.triggers(Bug::LeaseBack));
         let keys: Vec<String> = self.store.end_of_lease(id, rev, rev).into_iter().map(|event| event.kv.key).collect();
         match self.leases.get(&id) {
             Some(lease) if !lease.revoked || back => {
@@ -325,12 +325,12 @@ impl Server {
         }
     }
 
-    fn answer_kv(&mut self, request: &Request) -> Reply {
+    fn execute_kv(&mut self, request: &Request) -> Reply {
         let head = self.store.revision();
         let mut request = request.clone();
         if let Request::Txn(txn) = &mut request {
             let guarded = !txn.compare.is_empty() && request_would_fail(&self.store, txn);
-            if guarded && txn.success.iter().any(Request::may_write) && self.strikes(Bug::IgnoredGuard) {
+            if guarded && txn.success.iter().any(Request::may_write) && self.triggers(Bug::IgnoredGuard) {
                 txn.compare.clear();
                 self.struck += 1;
             }
@@ -340,15 +340,15 @@ impl Server {
             return self.read(&request, head, effect.reply);
         }
         let mut reply = effect.reply;
-        if self.strikes(Bug::LostWrite) {
+        if self.triggers(Bug::LostWrite) {
             self.struck += 1;
             return reply;
         }
-        let half = effect.events.len() > 1 && self.strikes(Bug::HalfTransaction);
+        let half = effect.events.len() > 1 && self.triggers(Bug::HalfTransaction);
         self.struck += u64::from(half);
         let events = if half { &effect.events[..effect.events.len() / 2] } else { &effect.events[..] };
         self.commit(events);
-        if self.strikes(Bug::AppliedTwice) {
+        if self.triggers(Bug::AppliedTwice) {
             let again = self.store.evaluate(
                 &Request::put(events[0].kv.key.clone(), events[0].kv.value.clone()),
                 head + 1,
@@ -357,13 +357,13 @@ impl Server {
             self.commit(&again.events);
             self.struck += 1;
         }
-        if self.strikes(Bug::Phantom) {
+        if self.triggers(Bug::Phantom) {
             let event = Event { kv: Kv { value: "999999999".into(), ..events[0].kv.clone() }, ..Event::default() };
             let again = self.store.evaluate(&Request::put(event.kv.key, event.kv.value), head + 1, head + 2);
             self.commit(&again.events);
             self.struck += 1;
         }
-        if head > BASE && self.strikes(Bug::RevisionReused) {
+        if head > BASE && self.triggers(Bug::RevisionReused) {
             reply.rev = head;
             self.struck += 1;
         }
@@ -374,12 +374,12 @@ impl Server {
         let old = self.store.evaluate(request, (head - STALE).max(BASE), head).reply;
         let differs = old.kvs != reply.kvs || old.replies != reply.replies;
         // The old state must predate a write that was acknowledged before this read was invoked.
-        if differs && !request.may_write() && !request.may_be_old() {
-            if self.strikes(Bug::StaleRead) {
+        if differs && !request.may_write() && !request.may_be_stale() {
+            if self.triggers(Bug::StaleRead) {
                 self.struck += 1;
                 return old;
             }
-            if self.strikes(Bug::WrongRead) {
+            if self.triggers(Bug::WrongRead) {
                 self.struck += 1;
                 return Reply { rev: reply.rev, ..old };
             }
@@ -407,7 +407,7 @@ impl Server {
         lease.revoked = true;
         let head = self.store.revision();
         let events = self.store.end_of_lease(id, head, head + 1);
-        if events.len() > 1 && self.strikes(Bug::LeaseInParts) {
+        if events.len() > 1 && self.triggers(Bug::LeaseInParts) {
             self.struck += 1;
             let rest = events.len() / 2;
             self.commit(&events[..rest]);

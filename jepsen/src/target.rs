@@ -148,7 +148,7 @@ pub fn binary_of(target: &str) -> io::Result<PathBuf> {
 
 /// Returns a command prefix that makes the kernel kill the child when the spawning thread exits for
 /// any reason. It is empty if `setpriv` is missing.
-pub fn dies_with_us() -> &'static [&'static str] {
+pub fn parent_death_wrapper() -> &'static [&'static str] {
     const SETPRIV: &str = "/usr/bin/setpriv";
     if Path::new(SETPRIV).exists() { &[SETPRIV, "--pdeathsig", "KILL", "--"] } else { &[] }
 }
@@ -247,7 +247,7 @@ impl Template {
 
     fn command(&self, launch: &Launch, data_dir: &Path) -> Command {
         let mut words: Vec<OsString> = launch.inside.iter().map(Into::into).collect();
-        words.extend(dies_with_us().iter().map(OsString::from));
+        words.extend(parent_death_wrapper().iter().map(OsString::from));
         words.push(self.binary.clone().into());
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).envs(self.environment.iter().map(|(name, value)| (name, value)));
@@ -336,7 +336,7 @@ impl Server {
     }
 
     /// Waits up to `limit` for the process to exit.
-    pub async fn wait_end(&mut self, limit: Duration) -> io::Result<Option<ExitStatus>> {
+    pub async fn wait_exit(&mut self, limit: Duration) -> io::Result<Option<ExitStatus>> {
         let started = Instant::now();
         while started.elapsed() < limit {
             if let Some(status) = self.child.try_wait()? {

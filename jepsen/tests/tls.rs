@@ -72,14 +72,14 @@ async fn tls_endpoints_require_a_client_certificate() {
     };
     let _server = template.start_as(&launch, &dir.path().join("data"), &dir.path().join("log")).unwrap();
     let started = std::time::Instant::now();
-    let knows = Client::connect_later(&url, Some(&credentials), Duration::from_secs(2)).unwrap();
+    let knows = Client::connect_lazy(&url, Some(&credentials), Duration::from_secs(2)).unwrap();
     while let Err(error) = knows.head().await {
         assert!(started.elapsed() < PATIENCE, "{error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let nobody = Credentials::read(&files[0].ca, None).unwrap();
     for credentials in [Some(&nobody), None] {
-        let client = Client::connect_later(&url, credentials, Duration::from_secs(2)).unwrap();
+        let client = Client::connect_lazy(&url, credentials, Duration::from_secs(2)).unwrap();
         assert!(client.head().await.is_err(), "a client without a certificate must be rejected");
     }
     let path = |name: &str| dir.path().join("tls").join(name).display().to_string();

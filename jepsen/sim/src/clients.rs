@@ -19,7 +19,7 @@ use tonic::Status;
 
 use crate::live::Live;
 use crate::plan::Plan;
-use crate::witness::{Witness, gave_up};
+use crate::witness::{Witness, indeterminate};
 
 /// Client request timeout.
 const DEADLINE: Duration = Duration::from_secs(4);
@@ -41,7 +41,7 @@ pub struct Clients {
 
 struct Memory {
     /// Per-client state, indexed by slot and client number.
-    minds: Vec<Vec<Mind>>,
+    states: Vec<Vec<ClientState>>,
     processes: u32,
     values: u64,
     stopped: bool,
@@ -49,7 +49,7 @@ struct Memory {
     watched: Vec<(i64, Option<u64>)>,
 }
 
-struct Mind {
+struct ClientState {
     rng: Rng,
     process: u32,
     /// Granted leases that may still exist.
@@ -64,9 +64,9 @@ impl Clients {
     pub fn new(plan: &Plan) -> Self {
         let rng = Rng::new(plan.seed).fork(2);
         let mut processes = 0;
-        let mut mind = |slot: usize, number: usize| {
+        let mut state = |slot: usize, number: usize| {
             processes += 1;
-            Mind {
+            ClientState {
                 rng: rng.fork((slot * 100 + number) as u64),
                 process: processes,
                 leases: Vec::new(),
@@ -74,9 +74,10 @@ impl Clients {
                 known: Vec::new(),
             }
         };
-        let minds = (0..plan.slots).map(|slot| (0..plan.clients).map(|number| mind(slot, number)).collect()).collect();
+        let states =
+            (0..plan.slots).map(|slot| (0..plan.clients).map(|number| state(slot, number)).collect()).collect();
         let watched = vec![(FIRST_REVISION, None); plan.slots];
-        let memory = Mutex::new(Memory { minds, processes, values: 0, stopped: false, watched });
+        let memory = Mutex::new(Memory { states, processes, values: 0, stopped: false, watched });
         Self { memory, written: Notify::new() }
     }
 
@@ -110,7 +111,7 @@ pub struct Context {
 pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
     loop {
         let now = context.witness.trace.now();
-        let pause = pause_ms(&context.plan, now, &mut context.clients.memory.lock().minds[slot][number].rng);
+        let pause = pause_ms(&context.plan, now, &mut context.clients.memory.lock().states[slot][number].rng);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if context.clients.is_stopped() {
             return;
@@ -155,14 +156,14 @@ pub async fn perform(context: &Context, slot: usize, number: usize, live: &Live,
             memory.processes += 1;
             memory.processes
         } else {
-            memory.minds[slot][number].process
+            memory.states[slot][number].process
         }
     };
     let op = context.witness.sends(process, slot as u32, &request);
     let outcome = match tokio::time::timeout(DEADLINE, send(live, &request)).await {
         Ok(Ok(out)) => Outcome::Ok { out },
-        Ok(Err(status)) => call::without_answer(&status),
-        Err(_) => gave_up("request timed out"),
+        Ok(Err(status)) => call::outcome_of_error(&status),
+        Err(_) => indeterminate("request timed out"),
     };
     context.witness.ends(op, outcome.clone());
     outcome
@@ -174,32 +175,32 @@ fn recode<A: Message, B: Message + Default>(message: &A) -> B {
 }
 
 async fn send(live: &Live, request: &Request) -> Result<Reply, Status> {
-    let anybody = Credentials::default();
+    let anonymous = Credentials::default();
     Ok(match request {
         Request::Range(range) => {
-            call::of_range(recode(&live.kv.range(&anybody, &recode(&call::range_of(range))).await?))
+            call::of_range(recode(&live.kv.range(&anonymous, &recode(&call::range_of(range))).await?))
         }
-        Request::Put(put) => call::of_put(recode(&live.kv.put(&anybody, recode(&call::put_of(put))).await?)),
+        Request::Put(put) => call::of_put(recode(&live.kv.put(&anonymous, recode(&call::put_of(put))).await?)),
         Request::Delete(delete) => {
-            call::of_delete(recode(&live.kv.delete_range(&anybody, recode(&call::delete_of(delete))).await?))
+            call::of_delete(recode(&live.kv.delete_range(&anonymous, recode(&call::delete_of(delete))).await?))
         }
-        Request::Txn(txn) => call::of_txn(recode(&live.kv.txn(&anybody, recode(&call::txn_of(txn))).await?)),
+        Request::Txn(txn) => call::of_txn(recode(&live.kv.txn(&anonymous, recode(&call::txn_of(txn))).await?)),
         Request::Compact(revision) => {
             let request = pb::CompactionRequest { revision: *revision, physical: false };
-            at(live.kv.compact(&anybody, request).await?.header)
+            at(live.kv.compact(&anonymous, request).await?.header)
         }
         Request::Grant(id, ttl) => {
-            let answer = live.lease.grant(&anybody, pb::LeaseGrantRequest { id: *id, ttl: *ttl }).await?;
+            let answer = live.lease.grant(&anonymous, pb::LeaseGrantRequest { id: *id, ttl: *ttl }).await?;
             Reply { ttl: answer.ttl, ..at(answer.header) }
         }
-        Request::Revoke(id) => at(live.lease.revoke(&anybody, pb::LeaseRevokeRequest { id: *id }).await?.header),
+        Request::Revoke(id) => at(live.lease.revoke(&anonymous, pb::LeaseRevokeRequest { id: *id }).await?.header),
         Request::KeepAlive(id) => {
-            let answer = live.lease.keep_alive(&anybody, pb::LeaseKeepAliveRequest { id: *id }).await?;
+            let answer = live.lease.keep_alive(&anonymous, pb::LeaseKeepAliveRequest { id: *id }).await?;
             Reply { ttl: answer.ttl, ..at(answer.header) }
         }
         Request::TimeToLive(id) => {
             let request = pb::LeaseTimeToLiveRequest { id: *id, keys: true };
-            let answer = live.lease.time_to_live(&anybody, request).await?;
+            let answer = live.lease.time_to_live(&anonymous, request).await?;
             let mut keys: Vec<String> =
                 answer.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
             keys.sort();
@@ -224,14 +225,14 @@ impl Memory {
     fn request(&mut self, slot: usize, number: usize, plan: &Plan) -> Request {
         let value = self.value();
         let lease_base = (slot * 100 + number + 1) as i64 * 10_000;
-        let mind = &mut self.minds[slot][number];
+        let state = &mut self.states[slot][number];
         let key = |rng: &mut Rng| format!("k{}", rng.below(plan.keys));
-        let rng = &mut mind.rng;
+        let rng = &mut state.rng;
         match rng.below(100) {
             0..30 => Request::put(key(rng), value),
             30..36 => Request::Delete(Delete { key: key(rng), end: None, prev_kv: rng.chance(0.5) }),
             36..38 => Request::Delete(Delete { key: "k".into(), end: Some("k3".into()), prev_kv: false }),
-            38..52 => match mind.known.pop() {
+            38..52 => match state.known.pop() {
                 Some(kv) => {
                     let is = if rng.chance(0.5) { Expected::Mod(kv.mod_revision) } else { Expected::Value(kv.value) };
                     Request::Txn(Txn {
@@ -249,12 +250,12 @@ impl Memory {
             60..80 => Request::get(key(rng)),
             80..84 => Request::Range(Range { key: key(rng), serializable: true, ..Range::default() }),
             84..88 => Request::list("k"),
-            88..91 if mind.leases.len() < LEASES_MAX => {
-                mind.granted += 1;
-                Request::Grant(lease_base + mind.granted, rng.between(1, 4) as i64)
+            88..91 if state.leases.len() < LEASES_MAX => {
+                state.granted += 1;
+                Request::Grant(lease_base + state.granted, rng.between(1, 4) as i64)
             }
             88..100 => {
-                let lease = if mind.leases.is_empty() { None } else { Some(*rng.pick(&mind.leases)) };
+                let lease = if state.leases.is_empty() { None } else { Some(*rng.pick(&state.leases)) };
                 match (lease, rng.below(4)) {
                     (None, _) => Request::put(key(rng), value),
                     (Some(lease), 0) => Request::Revoke(lease),
@@ -268,29 +269,29 @@ impl Memory {
     }
 
     fn learn(&mut self, slot: usize, number: usize, request: &Request, outcome: &Outcome) {
-        let mind = &mut self.minds[slot][number];
+        let state = &mut self.states[slot][number];
         match outcome {
             Outcome::Ok { out } => {
-                mind.known.extend(out.kvs.iter().take(1).cloned());
-                mind.known.truncate(4);
+                state.known.extend(out.kvs.iter().take(1).cloned());
+                state.known.truncate(4);
                 match request {
-                    Request::Grant(id, _) => mind.leases.push(*id),
-                    Request::Revoke(id) => mind.leases.retain(|lease| lease != id),
+                    Request::Grant(id, _) => state.leases.push(*id),
+                    Request::Revoke(id) => state.leases.retain(|lease| lease != id),
                     Request::KeepAlive(id) | Request::TimeToLive(id) if out.ttl <= 0 => {
-                        mind.leases.retain(|lease| lease != id);
+                        state.leases.retain(|lease| lease != id);
                     }
                     _ => {}
                 }
             }
             Outcome::Fail { .. } => {
                 if let Request::Put(Put { lease, .. }) | Request::Revoke(lease) = request {
-                    mind.leases.retain(|known| known != lease);
+                    state.leases.retain(|known| known != lease);
                 }
             }
             // As in Jepsen, a client continues as a new process after an indeterminate operation.
             Outcome::Info { .. } => {
                 self.processes += 1;
-                mind.process = self.processes;
+                state.process = self.processes;
             }
         }
     }

@@ -11,8 +11,8 @@ use kelson::proto::etcdserverpb as pb;
 use crate::clients::Clients;
 use crate::determinism::{self, EPOCH_SECONDS};
 use crate::disk::{SharedEngine, TracedDisk};
-use crate::member::{self, NOT_STARTED, Seat, Slot, World};
-use crate::network::{Wires, host};
+use crate::member::{self, MemberIdentity, NOT_STARTED, Slot, World};
+use crate::network::{Connections, host};
 use crate::plan::{DRIFT_PERMILLE_MAX, Mutant, Plan};
 use crate::trace::Trace;
 use crate::witness::Witness;
@@ -49,7 +49,7 @@ pub struct Cluster {
     /// IDs of members that have had a disk. A member that has lost its disk is never restarted.
     used: BTreeSet<u64>,
     /// The disks that [`Cluster::detach`] took from their slots.
-    detached: Vec<(usize, TracedDisk, SharedEngine, Option<Seat>)>,
+    detached: Vec<(usize, TracedDisk, SharedEngine, Option<MemberIdentity>)>,
     cluster_id: u64,
 }
 
@@ -72,8 +72,13 @@ impl Cluster {
         let witness = Witness::new(trace, second_permille);
         let slots: Vec<Arc<Slot>> = (0..plan.slots).map(|number| Slot::new(number, &plan, &witness)).collect();
         let clients = Arc::new(Clients::new(&plan));
-        let world =
-            World { plan: Arc::new(plan), witness, wires: Arc::new(Wires::default()), clients, api: Arc::default() };
+        let world = World {
+            plan: Arc::new(plan),
+            witness,
+            wires: Arc::new(Connections::default()),
+            clients,
+            api: Arc::default(),
+        };
         let plan = &world.plan;
         let mut sim = turmoil::Builder::new()
             .rng_seed(plan.seed)
@@ -85,8 +90,11 @@ impl Cluster {
             .tcp_capacity(1 << 12)
             .enable_random_order()
             .build();
-        let seats =
-            if plan.self_heals { vec![Seat::default(); plan.slots] } else { member::initial_seats(plan.members) };
+        let seats = if plan.self_heals {
+            vec![MemberIdentity::default(); plan.slots]
+        } else {
+            member::initial_seats(plan.members)
+        };
         let running: BTreeSet<usize> = (0..seats.len()).collect();
         let cluster_id = seats[0].cluster_id;
         for (slot, seat) in slots.iter().zip(seats) {
@@ -283,7 +291,7 @@ impl Cluster {
     /// Stops a self-healing member and wipes its disk. It obtains an ID when it is started.
     pub fn wipe(&mut self, slot: usize) {
         self.vacate(slot);
-        *self.slots[slot].seat.lock() = Some(Seat::default());
+        *self.slots[slot].seat.lock() = Some(MemberIdentity::default());
     }
 
     /// Like [`Cluster::wipe`], but keeps the disk for [`Cluster::reattach`].
@@ -328,7 +336,8 @@ impl Cluster {
             }
             self.world.witness.trace.note(format_args!("{slot} becomes {id:x}"));
             self.vacate(slot);
-            *self.slots[slot].seat.lock() = Some(Seat { member_id: id, cluster_id: self.cluster_id, is_added: true });
+            *self.slots[slot].seat.lock() =
+                Some(MemberIdentity { member_id: id, cluster_id: self.cluster_id, is_added: true });
             self.start(slot);
         }
     }

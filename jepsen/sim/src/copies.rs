@@ -47,7 +47,7 @@ const PROPOSE: &str = "/kelson_peer.Peer/Propose";
 const PREFIX_BYTES: usize = 5;
 
 /// Duplicates the requests that one slot receives.
-pub struct Copies {
+pub struct Duplicator {
     slot: usize,
     trace: Arc<Trace>,
     mutant: Option<Mutant>,
@@ -76,7 +76,7 @@ struct Waiting {
     body: Bytes,
 }
 
-impl Copies {
+impl Duplicator {
     /// Creates an empty queue with no fault window open.
     pub fn new(slot: usize, plan: &Plan, trace: Arc<Trace>) -> Arc<Self> {
         let rng = Rng::new(plan.seed).fork(2000 + slot as u64);

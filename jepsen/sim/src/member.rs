@@ -21,13 +21,13 @@ use kelson::internal::storage::wal::WalOptions;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::copies::Copies;
+use crate::copies::Duplicator;
 use crate::disk::{SharedEngine, TracedDisk};
 use crate::live::Live;
-use crate::network::{SimDial, Wires, host, peer_url, peer_urls, serve};
+use crate::network::{Connections, SimDial, host, peer_url, peer_urls, serve};
 use crate::plan::{GRACE, Mutant, Plan};
 use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
-use crate::witness::{Eye, Witness};
+use crate::witness::{RaftObserver, Witness};
 use crate::{api, clients};
 
 /// Interval of the periodic corruption check, in which members compare hashes.
@@ -40,7 +40,7 @@ pub const NOT_STARTED: &str = "failed to start";
 
 /// The identity of the member that occupies a slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seat {
+pub struct MemberIdentity {
     /// The member ID, or 0 while a self-healing member has none.
     pub member_id: u64,
     /// The cluster ID.
@@ -51,7 +51,7 @@ pub struct Seat {
 
 /// An administrative request to a member.
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum AdminRequest {
     /// Changes the membership or transfers leadership.
     Change(Change),
     /// Takes a snapshot.
@@ -62,8 +62,8 @@ pub enum Ask {
     Compact(i64),
 }
 
-/// The result of an [`Ask`]. Holds the new member's ID if one was added.
-type Answer = Result<Option<u64>, String>;
+/// The result of an [`AdminRequest`]. Holds the new member's ID if one was added.
+type AdminResult = Result<Option<u64>, String>;
 
 /// A simulated machine: the state that outlives a member's process.
 pub struct Slot {
@@ -76,7 +76,7 @@ pub struct Slot {
     /// The machine's clock.
     pub clock: Clock,
     /// The member assigned to this slot.
-    pub seat: Mutex<Option<Seat>>,
+    pub seat: Mutex<Option<MemberIdentity>>,
     /// The member's services, set while it is running and ready.
     pub live: Mutex<Option<Live>>,
     /// The running node, which may not be ready yet.
@@ -86,7 +86,7 @@ pub struct Slot {
     /// Minimum and maximum sync latency.
     pub sync_micros: Mutex<(u64, u64)>,
     /// Duplicates incoming peer requests.
-    pub copies: Arc<Copies>,
+    pub copies: Arc<Duplicator>,
     /// `--leader-priority` in a self-healing run.
     pub priority: Mutex<Option<u32>>,
     /// The member ID of the previous process, if that needs a new one.
@@ -94,9 +94,9 @@ pub struct Slot {
     /// True if a graceful shutdown has been requested.
     is_to_stop: Mutex<bool>,
     told: Notify,
-    asks: Mutex<Vec<(u64, Ask)>>,
+    asks: Mutex<Vec<(u64, AdminRequest)>>,
     asked: Notify,
-    answers: Mutex<Vec<(u64, Answer)>>,
+    answers: Mutex<Vec<(u64, AdminResult)>>,
     chance: Mutex<jepsen::rng::Rng>,
 }
 
@@ -113,7 +113,7 @@ impl Slot {
             node: Mutex::new(None),
             ended: Mutex::new(None),
             sync_micros: Mutex::new(plan.sync_micros),
-            copies: Copies::new(number, plan, witness.trace.clone()),
+            copies: Duplicator::new(number, plan, witness.trace.clone()),
             priority: Mutex::new(None),
             removed: Mutex::new(None),
             is_to_stop: Mutex::new(false),
@@ -131,7 +131,7 @@ impl Slot {
     }
 
     /// Queues a request for the member. The result, if there is one, is tagged with `id`.
-    pub fn ask(&self, id: u64, ask: Ask) {
+    pub fn ask(&self, id: u64, ask: AdminRequest) {
         self.asks.lock().push((id, ask));
         self.asked.notify_one();
     }
@@ -176,7 +176,7 @@ pub struct World {
     /// Records events and checks invariants.
     pub witness: Arc<Witness>,
     /// The open peer connections.
-    pub wires: Arc<Wires>,
+    pub wires: Arc<Connections>,
     /// Client state that survives member restarts.
     pub clients: Arc<clients::Clients>,
     /// The state of the `api` workload.
@@ -190,7 +190,7 @@ impl World {
 }
 
 /// Returns the flags of the member in `slot`.
-fn config(plan: &Plan, slot: &Slot, seat: &Seat) -> Config {
+fn config(plan: &Plan, slot: &Slot, seat: &MemberIdentity) -> Config {
     let listed = if plan.self_heals || seat.is_added { plan.slots } else { plan.members };
     let mut config = Config {
         name: host(slot.number),
@@ -247,7 +247,7 @@ impl Environment for SlotEnvironment<'_> {
         *self.slot.engine.lock() = SharedEngine::default();
         self.world.clients.reseat(self.slot.number);
         if self.world.plan.self_heals {
-            *self.slot.seat.lock() = Some(Seat::default());
+            *self.slot.seat.lock() = Some(MemberIdentity::default());
         }
     }
 
@@ -280,13 +280,14 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
     let mut opened = startup.open(needs_new_id).await?;
     // The nemesis may replace all initial members while one of them is down.
     opened.options.contacts = (0..plan.slots).map(|slot| vec![peer_url(slot)]).collect();
-    let seat = Seat { member_id: opened.identity.member_id, cluster_id: opened.identity.cluster_id, ..seat };
+    let seat = MemberIdentity { member_id: opened.identity.member_id, cluster_id: opened.identity.cluster_id, ..seat };
     *slot.seat.lock() = Some(seat.clone());
     if plan.self_heals {
         witness.identifies(node_number, seat.member_id, !opened.is_new, &opened.settings.founders);
     }
     witness.starts(node_number, opened.storage.applied_state.log_id.map_or(0, |id| id.index), &opened.storage.store);
-    let started = startup.start(opened, Some(Arc::new(Eye { node: node_number, witness: witness.clone() }))).await?;
+    let started =
+        startup.start(opened, Some(Arc::new(RaftObserver { node: node_number, witness: witness.clone() }))).await?;
     let Started { node, lessor, .. } = &started;
     *slot.node.lock() = Some(node.clone());
     let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());
@@ -346,22 +347,22 @@ async fn work(world: &World, slot: &Arc<Slot>, started: &Started, config: &Confi
     }
 }
 
-async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Option<u64>, String> {
+async fn answer(world: &World, slot: &Slot, live: &Live, ask: AdminRequest) -> Result<Option<u64>, String> {
     world.witness.trace.note(format_args!("{} handles {ask:?}", slot.number));
     match ask {
-        Ask::Change(change) => {
+        AdminRequest::Change(change) => {
             let changed = live.node.change_membership(change).await.map_err(|error| error.to_string())?;
             Ok(changed.added.map(|member| member.id))
         }
-        Ask::Snapshot => live.node.snapshot_now().await.map(|()| None).map_err(|error| error.to_string()),
-        Ask::Probe(value) => {
+        AdminRequest::Snapshot => live.node.snapshot_now().await.map(|()| None).map_err(|error| error.to_string()),
+        AdminRequest::Probe(value) => {
             let put = jepsen::history::op::Request::put("probe", value);
             match clients::perform(&world.client_context(), slot.number, clients::PROBE, live, put).await {
                 jepsen::history::op::Outcome::Ok { .. } => Ok(None),
                 other => Err(format!("{other:?}")),
             }
         }
-        Ask::Compact(behind) => {
+        AdminRequest::Compact(behind) => {
             let revision = live.node.store().revision() - behind;
             let compact = jepsen::history::op::Request::Compact(revision);
             clients::perform(&world.client_context(), slot.number, clients::PROBE, live, compact).await;
@@ -371,8 +372,8 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: Ask) -> Result<Opt
 }
 
 /// Returns the cluster's initial members, indexed by slot.
-pub fn initial_seats(members: usize) -> Vec<Seat> {
+pub fn initial_seats(members: usize) -> Vec<MemberIdentity> {
     let member_ids: Vec<u64> = (0..members).map(|slot| ids::member_id(&peer_urls(slot), "sim", None)).collect();
     let cluster_id = ids::cluster_id(&member_ids);
-    member_ids.into_iter().map(|member_id| Seat { member_id, cluster_id, is_added: false }).collect()
+    member_ids.into_iter().map(|member_id| MemberIdentity { member_id, cluster_id, is_added: false }).collect()
 }

@@ -9,7 +9,7 @@ use kelson::internal::raft::membership::Change;
 use kelson::internal::storage::fs::Faults;
 
 use crate::cluster::{Cluster, Ended};
-use crate::member::{Ask, STOPPED};
+use crate::member::{AdminRequest, STOPPED};
 use crate::network::peer_url;
 use crate::plan::{GRACE, Kind};
 use crate::repair::may_wipe;
@@ -44,7 +44,7 @@ enum Undo {
     Disk(usize),
     Sync(usize),
     Start(usize),
-    Copies(usize),
+    Duplicator(usize),
     Reattach,
 }
 
@@ -142,7 +142,7 @@ impl Nemesis {
             Undo::Sync(slot) => *cluster.slots[slot].sync_micros.lock() = cluster.world.plan.sync_micros,
             Undo::Reattach => cluster.reattach(),
             Undo::Start(slot) => cluster.start(slot),
-            Undo::Copies(slot) => cluster.slots[slot].copies.close(),
+            Undo::Duplicator(slot) => cluster.slots[slot].copies.close(),
         }
     }
 
@@ -195,7 +195,7 @@ impl Nemesis {
                 let slot = *self.rng.pick(&running);
                 let share = *self.rng.pick(&COPIED);
                 cluster.slots[slot].copies.open(share);
-                self.later(cluster, Undo::Copies(slot));
+                self.later(cluster, Undo::Duplicator(slot));
                 Some(format!("requests to node {slot}, with probability {share}"))
             }
         }
@@ -349,20 +349,20 @@ impl Nemesis {
         let members = cluster.members()?;
         let member = self.rng.pick(&members).clone();
         let ask = match kind {
-            Kind::Transfer => Ask::Change(Change::MoveLeader(member.id)),
-            Kind::Snapshot => Ask::Snapshot,
-            Kind::Compact => Ask::Compact(self.rng.below(20) as i64),
+            Kind::Transfer => AdminRequest::Change(Change::MoveLeader(member.id)),
+            Kind::Snapshot => AdminRequest::Snapshot,
+            Kind::Compact => AdminRequest::Compact(self.rng.below(20) as i64),
             _ => {
                 let learner = members.iter().find(|member| member.is_learner);
                 let is_free = |slot: &usize| cluster.slots[*slot].seat.lock().is_none();
                 let free = (0..cluster.slots.len()).find(is_free);
                 match (learner, free, self.rng.below(4)) {
-                    (Some(learner), _, 0 | 1) => Ask::Change(Change::Promote(learner.id)),
-                    (_, Some(slot), 1 | 2) => Ask::Change(Change::Add {
+                    (Some(learner), _, 0 | 1) => AdminRequest::Change(Change::Promote(learner.id)),
+                    (_, Some(slot), 1 | 2) => AdminRequest::Change(Change::Add {
                         peer_urls: vec![peer_url(slot)],
                         is_learner: learner.is_none() && self.rng.chance(0.5),
                     }),
-                    _ if members.len() > 1 => Ask::Change(Change::Remove(member.id)),
+                    _ if members.len() > 1 => AdminRequest::Change(Change::Remove(member.id)),
                     _ => return None,
                 }
             }

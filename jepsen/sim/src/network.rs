@@ -29,7 +29,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::copies::Copies;
+use crate::copies::Duplicator;
 use crate::trace::Trace;
 
 /// The peer port of every member.
@@ -61,7 +61,7 @@ pub fn slot_of(host: &str) -> usize {
 
 /// Tracks open connections so that the nemesis can reset them.
 #[derive(Default)]
-pub struct Wires(Mutex<BTreeMap<u64, Open>>);
+pub struct Connections(Mutex<BTreeMap<u64, Open>>);
 
 struct Open {
     ends: (usize, usize),
@@ -74,7 +74,7 @@ struct Cut {
     waker: AtomicWaker,
 }
 
-impl Wires {
+impl Connections {
     /// Resets all connections between two members and returns their number.
     pub fn reset(&self, a: usize, b: usize) -> u64 {
         let mut open = self.0.lock();
@@ -106,7 +106,7 @@ pub struct SimDial {
     /// The slot of the dialing member.
     pub slot: usize,
     /// The registry of open connections.
-    pub wires: Arc<Wires>,
+    pub wires: Arc<Connections>,
     /// The trace that records the traffic.
     pub trace: Arc<Trace>,
 }
@@ -121,13 +121,13 @@ impl Dial for SimDial {
             self.trace.note(format_args!("{} dials {to} {}", self.slot, dialled.is_ok()));
             let (number, cut) = self.wires.add((self.slot, to));
             let (slot, trace) = (self.slot, self.trace.clone());
-            Ok(Box::new(Wire { io: dialled?, cut, number, slot, to, trace }) as Box<dyn Io>)
+            Ok(Box::new(Connection { io: dialled?, cut, number, slot, to, trace }) as Box<dyn Io>)
         })
     }
 }
 
 /// The dialing end of a connection.
-struct Wire {
+struct Connection {
     io: TcpStream,
     cut: Arc<Cut>,
     number: u64,
@@ -136,7 +136,7 @@ struct Wire {
     trace: Arc<Trace>,
 }
 
-impl Wire {
+impl Connection {
     fn check(&self, cx: &Context<'_>) -> io::Result<()> {
         self.cut.waker.register(cx.waker());
         if self.cut.is_cut.load(Ordering::SeqCst) { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) }
@@ -148,7 +148,7 @@ impl Wire {
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         let before = buffer.filled().len();
@@ -160,7 +160,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check(cx)?;
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
@@ -183,7 +183,7 @@ impl AsyncWrite for Wire {
 ///
 /// # Errors
 /// Fails if the port is in use.
-pub async fn serve(peer: PeerService, copies: Arc<Copies>) -> io::Result<Infallible> {
+pub async fn serve(peer: PeerService, copies: Arc<Duplicator>) -> io::Result<Infallible> {
     let service =
         PeerServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
@@ -220,7 +220,7 @@ pub async fn serve_applicant<T>(applicant: &Arc<Applicant>, work: impl Future<Ou
 async fn accept(
     listener: &TcpListener,
     service: &PeerServer<PeerService>,
-    copies: &Arc<Copies>,
+    copies: &Arc<Duplicator>,
 ) -> io::Result<Infallible> {
     loop {
         let (stream, _) = listener.accept().await?;

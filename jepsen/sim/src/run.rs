@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, STOP_DEADLINE};
 use crate::invariant::Broken;
-use crate::member::{Ask, STOPPED};
+use crate::member::{AdminRequest, STOPPED};
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
 use crate::repair;
@@ -220,7 +220,7 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
             if !probe.is_done && now >= probe.again_at {
                 asked += 1;
                 *probe = Probe { id: asked, again_at: now + PROBE_INTERVAL, is_done: false };
-                cluster.slots[slot].ask(asked, Ask::Probe(format!("p{asked}")));
+                cluster.slots[slot].ask(asked, AdminRequest::Probe(format!("p{asked}")));
             }
         }
         let seats = seats(cluster);

@@ -22,7 +22,7 @@ use crate::invariant::lease::Leases;
 use crate::invariant::log::{Entry, Logs};
 use crate::invariant::state::States;
 use crate::invariant::watch::Watches;
-use crate::invariant::{Broken, Held};
+use crate::invariant::{Broken, InvariantResult};
 use crate::trace::{Hash, Trace};
 
 /// The WAL's entry kind for a batch of commands.
@@ -61,7 +61,7 @@ struct Seen {
 }
 
 impl Seen {
-    fn check(&mut self, trace: &Trace, held: Held) {
+    fn check(&mut self, trace: &Trace, held: InvariantResult) {
         if let Err(broken) = held {
             trace.note(format_args!("VIOLATION {}: {}", broken.invariant, broken.text));
             if self.broken.len() < BROKEN_MAX {
@@ -191,10 +191,10 @@ impl Witness {
         let (id, start) = (seen.next_op, self.now());
         seen.next_op += 1;
         if let Request::Revoke(lease) = request {
-            seen.leases.asked_to_end(*lease);
+            seen.leases.revoke_requested(*lease);
         }
         self.trace.note(format_args!("{node} client {process} invokes {id} {request:?}"));
-        let outcome = gave_up("the member exited");
+        let outcome = indeterminate("the member exited");
         seen.open.insert(id, Op { id, process, node, start, end: 0, request: request.clone(), outcome });
         id
     }
@@ -298,7 +298,7 @@ impl Witness {
 }
 
 /// Returns an indeterminate outcome with the reason `why`.
-pub fn gave_up(why: &str) -> Outcome {
+pub fn indeterminate(why: &str) -> Outcome {
     Outcome::Info { err: Failure { code: "deadline".into(), msg: why.into(), definite: false } }
 }
 
@@ -353,14 +353,14 @@ fn revoked(commands: Bytes) -> Vec<i64> {
 }
 
 /// Forwards one member's Raft events to the [`Witness`].
-pub struct Eye {
+pub struct RaftObserver {
     /// The member's slot.
     pub node: u32,
     /// The receiver of the events.
     pub witness: Arc<Witness>,
 }
 
-impl Observer for Eye {
+impl Observer for RaftObserver {
     fn appended(&self, entries: &[LogEntry]) {
         let mut seen = self.witness.seen.lock();
         for (batch, _) in entries.iter().filter_map(batch_of) {
@@ -378,7 +378,7 @@ impl Observer for Eye {
         let mut seen = self.witness.seen.lock();
         let place = Place { index: entry.index, revision: store.revision() };
         trace.note(format_args!("{node} applies {place:?}"));
-        if seen.logs.is_news(entry.index)
+        if seen.logs.is_unapplied(entry.index)
             && let Some((batch, commands)) = batch_of(entry)
         {
             if seen.batches.is_new(batch) {

@@ -44,7 +44,7 @@ pub fn lift(ops: &[Op]) -> Vec<Transaction> {
 fn transaction(op: &Op) -> Option<Transaction> {
     let reply = op.reply();
     let single = Reply { replies: reply.cloned().into_iter().collect(), ..Reply::default() };
-    let mut failed = op.is_refused();
+    let mut failed = op.is_rejected();
     let (requests, replies): (&[Request], &[Reply]) = match &op.request {
         Request::Txn(txn) => {
             // If the comparison failed, none of the appends took effect.

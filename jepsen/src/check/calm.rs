@@ -22,9 +22,8 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut terms: BTreeMap<u32, (&Op, u64)> = BTreeMap::new();
     let mut samples: Vec<&Op> = ops.iter().filter(|op| matches!(op.request, Request::Status)).collect();
     samples.sort_by_key(|op| op.start);
-    let is_reason = |fault: &&Fault| {
-        !fault.name.starts_with(SUSPECT) && Kind::of(&fault.name).is_none_or(Kind::may_cost_the_leader)
-    };
+    let is_reason =
+        |fault: &&Fault| !fault.name.starts_with(SUSPECT) && Kind::of(&fault.name).is_none_or(Kind::may_depose_leader);
     for op in samples {
         let Some(term) = op.reply().and_then(|reply| Some(reply.member.as_ref()?.term)) else { continue };
         finding.checked += 1;

@@ -27,7 +27,7 @@ const RESOLUTION: i64 = 1;
 
 /// The observed lifetime of one lease.
 #[derive(Default)]
-struct Life<'a> {
+struct LeaseLifetime<'a> {
     ttl: i64,
     granted: Option<&'a Op>,
     /// Invocation and completion times of acknowledged grants and keep-alives.
@@ -42,7 +42,7 @@ struct Life<'a> {
     gone: Option<u64>,
 }
 
-impl Life<'_> {
+impl LeaseLifetime<'_> {
     /// Returns the earliest time at which the lease may expire.
     fn earliest_end(&self) -> u64 {
         self.renewals.iter().map(|(start, _)| start + self.ttl as u64 * SECOND).max().unwrap_or(0)
@@ -59,7 +59,7 @@ impl Life<'_> {
     }
 
     fn revoked_before(&self, moment: u64) -> bool {
-        self.revokes.iter().any(|op| !op.is_refused() && op.start <= moment)
+        self.revokes.iter().any(|op| !op.is_rejected() && op.start <= moment)
     }
 }
 
@@ -67,19 +67,19 @@ impl Life<'_> {
 pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
     let mut store = Store::new(log.base);
     log.entries.values().for_each(|entry| store.commit(entry.rev, &entry.events));
-    let faults = [faults, &unrest(ops)].concat();
+    let faults = [faults, &leader_changes(ops)].concat();
     let mut run = Run { finding: Finding::new("lease"), lives: lives(ops), ops, log, store, faults: &faults };
     run.check_ends();
     run.check_remains();
     run.check_survivors();
     run.check_revokes();
-    run.check_answers();
+    run.check_responses();
     run.finding
 }
 
 /// Returns implicit fault windows: periods in which a member had no leader or saw a leader change,
 /// for any reason, including overload. A new leader may reset every lease to its full TTL.
-fn unrest(ops: &[Op]) -> Vec<Fault> {
+fn leader_changes(ops: &[Op]) -> Vec<Fault> {
     let mut last: HashMap<u32, (&Op, bool, (u64, &str))> = HashMap::new();
     let mut times = Vec::new();
     for op in ops.iter().filter(|op| matches!(op.request, Request::Status)) {
@@ -100,11 +100,11 @@ fn unrest(ops: &[Op]) -> Vec<Fault> {
     times
 }
 
-fn lives(ops: &[Op]) -> BTreeMap<i64, Life<'_>> {
-    let mut lives: BTreeMap<i64, Life> = BTreeMap::new();
+fn lives(ops: &[Op]) -> BTreeMap<i64, LeaseLifetime<'_>> {
+    let mut lives: BTreeMap<i64, LeaseLifetime> = BTreeMap::new();
     for op in ops {
         if let Request::Grant(id, _) | Request::KeepAlive(id) = &op.request
-            && !op.is_refused()
+            && !op.is_rejected()
         {
             let life = lives.entry(*id).or_default();
             life.asked = life.asked.max(op.end);
@@ -130,7 +130,7 @@ fn lives(ops: &[Op]) -> BTreeMap<i64, Life<'_>> {
 
 struct Run<'a> {
     finding: Finding,
-    lives: BTreeMap<i64, Life<'a>>,
+    lives: BTreeMap<i64, LeaseLifetime<'a>>,
     ops: &'a [Op],
     log: &'a Log,
     store: Store,
@@ -260,7 +260,7 @@ impl Run<'_> {
     }
 
     /// Checks the KeepAlive and TimeToLive responses.
-    fn check_answers(&mut self) {
+    fn check_responses(&mut self) {
         let mut answers: HashMap<i64, Vec<(&Op, &Reply)>> = HashMap::new();
         for op in self.ops {
             if let (Request::KeepAlive(id) | Request::TimeToLive(id), Some(reply)) = (&op.request, op.reply()) {
@@ -279,7 +279,7 @@ impl Run<'_> {
             for (op, reply) in answers.get(id).into_iter().flatten() {
                 self.finding.checked += 1;
                 let extended = |from: u64| faults.iter().any(|fault| fault.start <= op.end && fault.end >= from);
-                if let Some((name, text)) = wrong_answer(life, op, reply, extended) {
+                if let Some((name, text)) = wrong_response(life, op, reply, extended) {
                     self.finding.wrong(name, format!("lease {id}: {text}"), [op.id]);
                 }
             }
@@ -306,7 +306,12 @@ fn is_gone(op: &Op, reply: &Reply) -> bool {
 /// Returns the anomaly in a KeepAlive or TimeToLive response, if any. `extended(t)` is true if a
 /// leader elected since `t` may have reset leases to their full TTL plus an election timeout, as
 /// etcd does.
-fn wrong_answer(life: &Life, op: &Op, reply: &Reply, extended: impl Fn(u64) -> bool) -> Option<(&'static str, String)> {
+fn wrong_response(
+    life: &LeaseLifetime,
+    op: &Op,
+    reply: &Reply,
+    extended: impl Fn(u64) -> bool,
+) -> Option<(&'static str, String)> {
     let asks = matches!(op.request, Request::TimeToLive(_));
     if is_gone(op, reply) {
         let early = op.end < life.earliest_end() && op.start > life.granted?.end;

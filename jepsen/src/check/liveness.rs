@@ -42,7 +42,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         finding.undecided(format!("{}: {}", failed.name, failed.evidence));
         return finding;
     }
-    let answered: Vec<&Op> = ops.iter().filter(|op| op.start >= plan.healed && is_by_quorum(op)).collect();
+    let answered: Vec<&Op> = ops.iter().filter(|op| op.start >= plan.healed && is_quorum_success(op)).collect();
     finding.checked += answered.len() as u64;
     let seconds = |time: u64| time.saturating_sub(plan.healed) as f64 / SECOND as f64;
     let waited = ops.iter().map(|op| op.end).max().unwrap_or(0);
@@ -89,9 +89,9 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
 }
 
 /// Returns true if `op` succeeded and required a quorum.
-fn is_by_quorum(op: &Op) -> bool {
+fn is_quorum_success(op: &Op) -> bool {
     let is_of_one = matches!(op.request, Request::Status | Request::HashKv(_) | Request::Hold(..));
-    op.reply().is_some() && !op.request.may_be_old() && !is_of_one
+    op.reply().is_some() && !op.request.may_be_stale() && !is_of_one
 }
 
 /// Reports failures to recover from a fault when no other fault interfered. The result is unknown
@@ -103,11 +103,11 @@ fn check_suspects(finding: &mut Finding, ops: &[Op], faults: &[Fault], plan: &Pl
         let is_in_the_way = |fault: &Fault| match Kind::of(&fault.name) {
             // A leadership transfer is too brief to explain the whole window.
             Some(Kind::MoveLeader) => false,
-            Some(kind) => Some(kind) != own && kind.may_cost_the_leader() && meets(fault.start, fault.end),
+            Some(kind) => Some(kind) != own && kind.may_depose_leader() && meets(fault.start, fault.end),
             // A member that the harness failed to restart stays down for the rest of the run.
             None => fault.name.starts_with(HARNESS) && fault.start < suspect.end,
         };
-        let is_served = |op: &Op| op.start > suspect.start && op.end < suspect.end && is_by_quorum(op);
+        let is_served = |op: &Op| op.start > suspect.start && op.end < suspect.end && is_quorum_success(op);
         let is_refuted = suspect.name.starts_with(SILENT) && ops.iter().any(is_served);
         if is_refuted || faults.iter().any(is_in_the_way) {
             continue;

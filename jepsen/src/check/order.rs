@@ -22,7 +22,7 @@ pub struct Placed {
     /// True for a write, false for a read.
     pub changes: bool,
     /// True for a serializable read. It may be stale, but it still constrains later operations.
-    pub may_be_old: bool,
+    pub may_be_stale: bool,
 }
 
 impl Placed {
@@ -63,7 +63,7 @@ pub fn violations(operations: &[Placed]) -> Vec<(&Placed, &Placed)> {
                 latest = Some(earlier);
             }
         }
-        let Some(latest) = latest.filter(|_| !operation.may_be_old) else { continue };
+        let Some(latest) = latest.filter(|_| !operation.may_be_stale) else { continue };
         let (here, before) = (operation.position(), latest.position());
         if here < before || (operation.changes && here == before) {
             violations.push((operation, latest));
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     fn placed(id: u64, start: u64, end: u64, revision: i64, changes: bool) -> Placed {
-        Placed { id, start, end: Some(end), revision, changes, may_be_old: false }
+        Placed { id, start, end: Some(end), revision, changes, may_be_stale: false }
     }
 
     #[test]

@@ -18,7 +18,7 @@ const DENIED: &str = "PermissionDenied";
 
 /// The history of one key prefix.
 #[derive(Default)]
-struct Door<'a> {
+struct PrefixPermissions<'a> {
     /// The permission changes that were not rejected, with the resulting guest rights.
     changes: Vec<(&'a Op, Rights)>,
     /// The guest requests, with the rights they require and whether they were allowed.
@@ -28,11 +28,11 @@ struct Door<'a> {
 /// Checks that each guest request was allowed or denied correctly.
 pub fn check(ops: &[Op]) -> Finding {
     let mut finding = Finding::new("permissions");
-    let mut doors: BTreeMap<&str, Door<'_>> = BTreeMap::new();
+    let mut prefixes: BTreeMap<&str, PrefixPermissions<'_>> = BTreeMap::new();
     for op in ops {
-        if let Request::Permit(door, rights) = &op.request {
-            if !op.is_refused() {
-                doors.entry(door.as_str()).or_default().changes.push((op, *rights));
+        if let Request::Permit(prefix, rights) = &op.request {
+            if !op.is_rejected() {
+                prefixes.entry(prefix.as_str()).or_default().changes.push((op, *rights));
             }
             continue;
         }
@@ -41,15 +41,15 @@ pub fn check(ops: &[Op]) -> Finding {
             Outcome::Fail { err } if err.code == DENIED => false,
             Outcome::Fail { .. } | Outcome::Info { .. } => continue,
         };
-        if let Some((door, needed)) = needs(&op.request).filter(|_| is_guest(op.process)) {
-            doors.entry(door).or_default().tries.push((op, needed, is_let_in));
+        if let Some((prefix, needed)) = needs(&op.request).filter(|_| is_guest(op.process)) {
+            prefixes.entry(prefix).or_default().tries.push((op, needed, is_let_in));
         }
     }
-    doors.into_values().for_each(|door| door.judge(&mut finding));
+    prefixes.into_values().for_each(|prefix| prefix.judge(&mut finding));
     finding
 }
 
-impl Door<'_> {
+impl PrefixPermissions<'_> {
     fn judge(mut self, finding: &mut Finding) {
         self.changes.sort_by_key(|(op, _)| op.start);
         self.tries.sort_by_key(|(op, ..)| op.start);

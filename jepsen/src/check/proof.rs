@@ -3,7 +3,7 @@
 
 use super::finding::{Finding, Judgement};
 use super::judge::{judge, worst};
-use super::revisions::settle_refusals;
+use super::revisions::resolve_rejections;
 use crate::history::files::{Fault, History};
 use crate::history::op::{Failure, Member, Op, Outcome, Range, Reply, Request};
 use crate::history::stream::{Ended, Entry, Event, Message, Stream};
@@ -130,7 +130,7 @@ fn detects_lease_bugs() {
 
 #[test]
 fn detects_missing_permission_check() {
-    planted(Kind::Permissions, Bug::OpenDoor, 10, &["permissions"]);
+    planted(Kind::Permissions, Bug::SkippedPermissionCheck, 10, &["permissions"]);
 }
 
 #[test]
@@ -480,8 +480,8 @@ fn write_that_exhausts_quota_may_apply_despite_error() {
     history.ops[put].outcome = told.clone();
     let later = Op { id: 1_000_000, request: Request::put("reg/1", "none"), outcome: told, ..history.ops[put].clone() };
     history.ops.push(later);
-    settle_refusals(&mut history.ops, &history.entries);
-    assert!(history.ops[put].is_unknown() && history.ops.last().is_some_and(Op::is_refused));
+    resolve_rejections(&mut history.ops, &history.entries);
+    assert!(history.ops[put].is_unknown() && history.ops.last().is_some_and(Op::is_rejected));
     let findings = judge(&history);
     assert_eq!(worst(&findings), Judgement::Valid, "{}", shown(&findings));
 }

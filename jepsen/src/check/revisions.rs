@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::finding::Finding;
 use super::order::{self, Placed};
-use super::watch::compacted_perhaps;
-use crate::client::NO_ROOM;
+use super::watch::max_possible_compaction;
+use crate::client::NO_SPACE;
 use crate::history::op::{Failure, Kv, Op, Outcome, Reply, Request};
 use crate::history::stream::{Entry, Event, Log, show};
 use crate::model::Store;
@@ -36,11 +36,11 @@ pub fn check(ops: &[Op], log: &Log) -> Finding {
     for op in ops.iter().filter(|op| is_kv(&op.request)) {
         if let Some(reply) = op.reply() {
             run.finding.checked += 1;
-            run.check_answer(op, reply, &mut owners);
+            run.check_response(op, reply, &mut owners);
         }
     }
-    run.check_refused(ops);
-    run.check_refusals(ops);
+    run.check_rejected(ops);
+    run.check_rejections(ops);
     run.check_compacted(ops);
     run.match_unknown(ops, &owners);
     run.check_order(ops);
@@ -50,9 +50,9 @@ pub fn check(ops: &[Op], log: &Log) -> Finding {
 /// Resolves indeterminate "database space exceeded" errors. Only the write that exhausted the quota
 /// can have been applied, so writes whose values appear in no event are marked as failed. That many
 /// indeterminate operations would overwhelm the search-based checkers.
-pub fn settle_refusals(ops: &mut [Op], entries: &[Entry]) {
+pub fn resolve_rejections(ops: &mut [Op], entries: &[Entry]) {
     let is_open = |op: &Op| {
-        let is_told = matches!(&op.outcome, Outcome::Info { err } if err.msg.contains(NO_ROOM));
+        let is_told = matches!(&op.outcome, Outcome::Info { err } if err.msg.contains(NO_SPACE));
         // A delete leaves no value by which to identify it.
         is_told && op.request.may_put() && !deletes(&op.request)
     };
@@ -111,7 +111,7 @@ impl Run<'_> {
 
     /// Checks a response against the model. A write must also be in the log, at a revision that no
     /// other write claims.
-    fn check_answer(&mut self, op: &Op, reply: &Reply, owners: &mut HashMap<i64, u64>) {
+    fn check_response(&mut self, op: &Op, reply: &Reply, owners: &mut HashMap<i64, u64>) {
         let rev = reply.rev;
         if rev < self.log.base || rev > self.log.head() {
             let text = format!(
@@ -165,14 +165,14 @@ impl Run<'_> {
     }
 
     /// Detects failed writes whose value appears in the log.
-    fn check_refused(&mut self, ops: &[Op]) {
+    fn check_rejected(&mut self, ops: &[Op]) {
         let mut refused: HashMap<(&str, &str), u64> = HashMap::new();
-        for op in ops.iter().filter(|op| op.is_refused()) {
+        for op in ops.iter().filter(|op| op.is_rejected()) {
             puts(&op.request, &mut |key, value| {
                 refused.insert((key, value), op.id);
             });
         }
-        for op in ops.iter().filter(|op| !op.is_refused()) {
+        for op in ops.iter().filter(|op| !op.is_rejected()) {
             // Ignore values that another request may have written.
             puts(&op.request, &mut |key, value| {
                 refused.remove(&(key, value));
@@ -191,7 +191,7 @@ impl Run<'_> {
 
     /// Checks that no linearizable read was rejected for a revision that was already observed and
     /// cannot have been compacted.
-    fn check_refusals(&mut self, ops: &[Op]) {
+    fn check_rejections(&mut self, ops: &[Op]) {
         let compactions: Vec<Op> = ops.iter().filter(|op| matches!(op.request, Request::Compact(_))).cloned().collect();
         let mut floor = None;
         for op in ops {
@@ -202,7 +202,7 @@ impl Run<'_> {
             self.finding.checked += 1;
             let newest = floor.get_or_insert_with(|| Floor::new(&self.placed)).before(op.start) / 2;
             // The compact revision itself stays readable. Compactions before the run are unknown.
-            let compacted = compacted_perhaps(&compactions, op.end).max(self.log.base);
+            let compacted = max_possible_compaction(&compactions, op.end).max(self.log.base);
             if range.revision <= newest && range.revision >= compacted {
                 let text = format!(
                     "a read at revision {} was rejected ({}), but revisions {compacted}..={newest} were available",
@@ -314,8 +314,8 @@ impl Run<'_> {
 }
 
 fn placed(op: &Op, revision: i64, changes: bool) -> Placed {
-    let may_be_old = op.request.may_be_old();
-    Placed { id: op.id, start: op.start, end: Some(op.end), revision, changes, may_be_old }
+    let may_be_stale = op.request.may_be_stale();
+    Placed { id: op.id, start: op.start, end: Some(op.end), revision, changes, may_be_stale }
 }
 
 /// Maps a time to the highest position among the operations that completed before it.

@@ -54,7 +54,7 @@ pub fn lift(ops: &[Op]) -> BTreeMap<String, Vec<Access>> {
         let next = numbers.len() as u64 + 1;
         *numbers.entry(value.to_owned()).or_insert(next)
     };
-    for op in ops.iter().filter(|op| !op.is_refused()) {
+    for op in ops.iter().filter(|op| !op.is_rejected()) {
         let reply = op.reply();
         let (key, action) = match (&op.request, reply) {
             (Request::Range(range), Some(reply))

@@ -29,14 +29,13 @@ const STUCK_MIN: usize = 5;
 /// Checks the latency of requests that need a quorum.
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut finding = Finding::new("served");
-    let is_hostile = |fault: &&Fault| Kind::of(&fault.name).is_some_and(Kind::is_of_clients);
-    let excuses = |fault: &&Fault| {
-        !fault.name.starts_with(SUSPECT) && Kind::of(&fault.name).is_none_or(Kind::may_cost_the_leader)
-    };
+    let is_hostile = |fault: &&Fault| Kind::of(&fault.name).is_some_and(Kind::is_hostile_client);
+    let excuses =
+        |fault: &&Fault| !fault.name.starts_with(SUSPECT) && Kind::of(&fault.name).is_none_or(Kind::may_depose_leader);
     let meets = |op: &Op, from: u64, to: u64| op.start < to && op.end > from;
     let is_asked = |op: &&Op| {
-        let asks = !op.request.may_be_old() && !matches!(op.request, Request::Status | Request::HashKv(_));
-        op.process < CLIENTS_BELOW && asks && !op.is_refused() && !matches!(op.request, Request::Hold(..))
+        let asks = !op.request.may_be_stale() && !matches!(op.request, Request::Status | Request::HashKv(_));
+        op.process < CLIENTS_BELOW && asks && !op.is_rejected() && !matches!(op.request, Request::Hold(..))
     };
     let is_excused = |op: &&Op| {
         let by_fault = |fault: &Fault| meets(op, fault.start, fault.end.saturating_add(AFTERMATH));

@@ -30,7 +30,7 @@ pub struct Read {
     /// Completion time.
     pub end: u64,
     /// True for a serializable read, which may be stale.
-    pub may_be_old: bool,
+    pub may_be_stale: bool,
     /// The elements returned.
     pub elements: Vec<String>,
 }
@@ -79,12 +79,12 @@ fn lift(
             request => (added(request), true),
         };
         if let Some(element) = element {
-            let failed = op.is_refused() || !held;
+            let failed = op.is_rejected() || !held;
             adds.push(Add { id: op.id, element, end: op.reply().map(|_| op.end), failed });
         }
         if let Some(elements) = read(op) {
-            let may_be_old = op.request.may_be_old();
-            reads.push(Read { id: op.id, start: op.start, end: op.end, may_be_old, elements });
+            let may_be_stale = op.request.may_be_stale();
+            reads.push(Read { id: op.id, start: op.start, end: op.end, may_be_stale, elements });
         }
     }
     (adds, reads)
@@ -146,7 +146,7 @@ pub fn judge(adds: &[Add], reads: &[Read], finding: &mut Finding) {
     let mut elements: Vec<(&&str, &u64)> = known.iter().collect();
     elements.sort_unstable();
     for (element, at) in elements {
-        let later = reads.iter().zip(&shown).filter(|(read, _)| read.start > *at && !read.may_be_old);
+        let later = reads.iter().zip(&shown).filter(|(read, _)| read.start > *at && !read.may_be_stale);
         let Some((missing, _)) = later.clone().find(|(_, shown)| !shown.contains(element)) else { continue };
         let again = later.filter(|(_, shown)| shown.contains(element)).any(|(read, _)| read.start > missing.start);
         let name = if again { "stale" } else { "lost" };
@@ -174,7 +174,7 @@ mod tests {
                 id,
                 start: *start,
                 end: start + 1,
-                may_be_old: false,
+                may_be_stale: false,
                 elements: elements.iter().map(|element| (*element).into()).collect(),
             })
             .collect();

@@ -59,7 +59,7 @@ pub fn counter(ops: &[Op]) -> Finding {
         match (&op.request, op.reply()) {
             (Request::Txn(txn), reply) => {
                 let raises = txn.success.iter().any(|one| matches!(one, Request::Put(put) if put.key == COUNTER));
-                let may = !op.is_refused() && reply.is_none_or(|reply| reply.succeeded);
+                let may = !op.is_rejected() && reply.is_none_or(|reply| reply.succeeded);
                 if raises && may {
                     begun.push(op.start);
                     ended.extend(reply.map(|_| op.end));

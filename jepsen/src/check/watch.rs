@@ -21,7 +21,7 @@ const SECOND: u64 = 1_000_000_000;
 const STILL_MIN_MS: u64 = 10_000;
 
 /// The fields that select a watch's events: key, range end, `no_put` and `no_delete`.
-type Wishes<'a> = (&'a str, Option<&'a str>, bool, bool);
+type WatchSelector<'a> = (&'a str, Option<&'a str>, bool, bool);
 
 /// Checks all watch streams.
 pub fn check(streams: &[Stream], ops: &[Op], log: &Log) -> Finding {
@@ -32,7 +32,7 @@ pub fn check(streams: &[Stream], ops: &[Op], log: &Log) -> Finding {
 pub fn check_on(store: &Store, streams: &[Stream], ops: &[Op], log: &Log) -> Finding {
     let mut finding = Finding::new("watch");
     // A reader that resumes often has many streams with the same expected events.
-    let mut cached: HashMap<Wishes, Rc<Vec<&Entry>>> = HashMap::new();
+    let mut cached: HashMap<WatchSelector, Rc<Vec<&Entry>>> = HashMap::new();
     for stream in streams {
         let watch = &stream.watch;
         let wanted = |entry: &&Entry| entry.events.iter().any(|event| watch.wants(event));
@@ -47,7 +47,7 @@ pub fn check_on(store: &Store, streams: &[Stream], ops: &[Op], log: &Log) -> Fin
 
 /// Returns true if the stream was stalled at the end of the run and the test machine was not
 /// overloaded.
-pub fn stands_still(stream: &Stream, plan: &Plan) -> bool {
+pub fn is_stalled(stream: &Stream, plan: &Plan) -> bool {
     let was_busy = || plan.busy.iter().any(|second| (second + 1) * SECOND > plan.stopped);
     matches!(stream.ended, Ended::Behind(still) if still >= STILL_MIN_MS) && plan.stopped > 0 && !was_busy()
 }
@@ -62,7 +62,7 @@ pub fn check_behind(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
                  {still} ms",
             stream.node
         );
-        match stands_still(stream, plan) {
+        match is_stalled(stream, plan) {
             true => finding.wrong_stream("stands-still", text, stream.id),
             false => finding.undecided(format!("stream {}: {text}", stream.id)),
         }
@@ -77,8 +77,8 @@ pub fn compacted_before(ops: &[Op], node: u32, moment: u64) -> i64 {
 }
 
 /// Returns the highest compaction that may have taken effect before `moment`.
-pub fn compacted_perhaps(ops: &[Op], moment: u64) -> i64 {
-    ops.iter().filter(|op| !op.is_refused() && op.start < moment).filter_map(compaction).max().unwrap_or(0)
+pub fn max_possible_compaction(ops: &[Op], moment: u64) -> i64 {
+    ops.iter().filter(|op| !op.is_rejected() && op.start < moment).filter_map(compaction).max().unwrap_or(0)
 }
 
 fn compaction(op: &Op) -> Option<i64> {
@@ -214,7 +214,7 @@ impl Run<'_> {
             (Some(prev), before) => self.stream.watch.prev_kv && before == Some(prev),
             (None, None) => true,
             // The previous version may have been compacted before the event was sent.
-            (None, Some(_)) => !self.stream.watch.prev_kv || compacted_perhaps(self.ops, message.t) >= revision,
+            (None, Some(_)) => !self.stream.watch.prev_kv || max_possible_compaction(self.ops, message.t) >= revision,
         };
         if !right {
             let text = format!(
@@ -267,7 +267,7 @@ impl Run<'_> {
                 ),
             );
         }
-        if compacted > compacted_perhaps(self.ops, message.t) {
+        if compacted > max_possible_compaction(self.ops, message.t) {
             self.wrong(
                 "false-cancel",
                 format!("the watch was cancelled with compact revision {compacted}, which no client requested"),

@@ -56,9 +56,9 @@ impl<'a> Run<'a> {
                 Request::Put(put) if put.key.starts_with(prefix) => {
                     let key = self.number(&put.key);
                     own.insert(key, &put.value);
-                    self.writers.insert((key, &put.value), (at, op.is_refused()));
+                    self.writers.insert((key, &put.value), (at, op.is_rejected()));
                     if let Some(reply) = reply {
-                        self.saw(key, reply.rev, &put.value, op.id);
+                        self.observe(key, reply.rev, &put.value, op.id);
                     }
                 }
                 Request::Range(range) if range.key.starts_with(prefix) => {
@@ -69,7 +69,7 @@ impl<'a> Run<'a> {
                     }
                     for kv in &answer.kvs {
                         let key = self.number(&kv.key);
-                        self.saw(key, kv.mod_revision, &kv.value, op.id);
+                        self.observe(key, kv.mod_revision, &kv.value, op.id);
                         // Reading the transaction's own write creates no dependency.
                         if own.get(&key) != Some(&kv.value.as_str()) {
                             self.reads.push((key, kv.mod_revision, at));
@@ -88,7 +88,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn saw(&mut self, key: usize, revision: i64, value: &'a str, id: u64) {
+    fn observe(&mut self, key: usize, revision: i64, value: &'a str, id: u64) {
         let known = *self.versions.entry(key).or_default().entry(revision).or_insert(value);
         if known != value {
             let text = format!("{} has two values at revision {revision}: {known} and {value}", self.keys[key]);

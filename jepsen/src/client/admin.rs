@@ -1,14 +1,14 @@
 //! Administrative RPCs for the nemeses: status, membership, leadership transfer, defragmentation
 //! and snapshots. None is retried.
 
-use super::{ANSWER_BYTES_MAX, Client, Error, Wire, revision};
+use super::{AuthChannel, Client, Error, RESPONSE_BYTES_MAX, revision};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 /// A member's Status response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct MemberStatus {
     /// The member's ID.
     pub member: u64,
     /// The leader's ID, or 0 if there is none.
@@ -21,7 +21,7 @@ pub struct Standing {
 
 /// An entry in the member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct MemberInfo {
     /// The member's ID.
     pub id: u64,
     /// The member's peer URLs.
@@ -31,20 +31,20 @@ pub struct Listed {
 }
 
 impl Client {
-    fn maintenance(&self) -> MaintenanceClient<Wire> {
-        MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    fn maintenance(&self) -> MaintenanceClient<AuthChannel> {
+        MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    fn cluster(&self) -> ClusterClient<Wire> {
+    fn cluster(&self) -> ClusterClient<AuthChannel> {
         ClusterClient::new(self.channel.clone())
     }
 
     /// Returns the member's local status, which may be stale.
-    pub async fn standing(&self) -> Result<Standing, Error> {
+    pub async fn member_status(&self) -> Result<MemberStatus, Error> {
         let mut client = self.maintenance();
         let answer = self.within(client.status(pb::StatusRequest {})).await?.into_inner();
         let member = answer.header.as_ref().map_or(0, |header| header.member_id);
-        Ok(Standing { member, leader: answer.leader, term: answer.raft_term, revision: revision(answer.header) })
+        Ok(MemberStatus { member, leader: answer.leader, term: answer.raft_term, revision: revision(answer.header) })
     }
 
     /// Transfers leadership to member `to`. Must be sent to the leader.
@@ -71,10 +71,10 @@ impl Client {
     }
 
     /// Lists the members with a linearizable read.
-    pub async fn members(&self) -> Result<Vec<Listed>, Error> {
+    pub async fn members(&self) -> Result<Vec<MemberInfo>, Error> {
         let mut client = self.cluster();
         let answer = self.within(client.member_list(pb::MemberListRequest { linearizable: true })).await?.into_inner();
-        let listed = |one: pb::Member| Listed { id: one.id, peer_urls: one.peer_ur_ls, learner: one.is_learner };
+        let listed = |one: pb::Member| MemberInfo { id: one.id, peer_urls: one.peer_ur_ls, learner: one.is_learner };
         Ok(answer.members.into_iter().map(listed).collect())
     }
 

@@ -2,7 +2,7 @@
 
 use tonic::{ConnectError, Status};
 
-use super::{ANSWER_BYTES_MAX, Client, Error, bytes_of, is_definite, op, text};
+use super::{Client, Error, RESPONSE_BYTES_MAX, bytes_of, is_definite, op, text};
 use crate::history::op::{
     Compare, Delete, Expected, Failure, Kv, Member, Outcome, Put, Range, Relation, Reply, Request, SortBy, Txn,
 };
@@ -16,7 +16,7 @@ impl Client {
     pub async fn call(&self, request: &Request) -> Outcome {
         match self.within(self.answer(request)).await {
             Ok(out) => Outcome::Ok { out },
-            Err(Error::Status(status)) => without_answer(&status),
+            Err(Error::Status(status)) => outcome_of_error(&status),
             Err(error) => {
                 let code = if matches!(error, Error::Deadline(_)) { "deadline" } else { "connection" };
                 Outcome::Info { err: Failure { code: code.into(), msg: error.to_string(), definite: false } }
@@ -25,7 +25,7 @@ impl Client {
     }
 
     async fn answer(&self, request: &Request) -> Result<Reply, Status> {
-        let mut lease = LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut lease = LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut maintenance = MaintenanceClient::new(self.channel.clone());
         Ok(match request {
             Request::Range(range) => of_range(self.kv().range(range_of(range)).await?.into_inner()),
@@ -87,7 +87,7 @@ impl Client {
 }
 
 /// Classifies an error as a definite failure (`fail`) or as indeterminate (`info`).
-pub fn without_answer(status: &Status) -> Outcome {
+pub fn outcome_of_error(status: &Status) -> Outcome {
     let code = format!("{:?}", status.code());
     let definite = is_unsent(status) || is_definite(status);
     let err = Failure { code, msg: status.message().into(), definite };

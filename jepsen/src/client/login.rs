@@ -30,7 +30,7 @@ const TOKEN: &str = "token";
 const UNKNOWN_TOKEN: &str = "invalid auth token";
 
 /// A channel that attaches the auth token to each request.
-pub(super) type Wire = InterceptedService<Channel, Login>;
+pub(super) type AuthChannel = InterceptedService<Channel, Login>;
 
 /// A user and its auth token, which clones share. The default is anonymous.
 #[derive(Clone, Debug, Default)]
@@ -51,7 +51,7 @@ impl Login {
 
     /// Authenticates if the user has no token. An error is a definite failure, because the caller's
     /// request has not been sent.
-    pub(super) async fn renew(&self, wire: &Wire) -> Result<(), Status> {
+    pub(super) async fn renew(&self, wire: &AuthChannel) -> Result<(), Status> {
         let Some(user) = self.0.as_ref().filter(|user| user.token.lock().is_none()) else { return Ok(()) };
         let request = pb::AuthenticateRequest { name: user.name.into(), password: PASSWORD.into() };
         match AuthClient::new(wire.clone()).authenticate(request).await {
@@ -70,7 +70,7 @@ impl Login {
     }
 
     /// Discards the token if the error text `refusal` says that it is invalid.
-    pub(super) fn heed(&self, refusal: &str) {
+    pub(super) fn discard_if_rejected(&self, refusal: &str) {
         if let Some(user) = self.0.as_ref().filter(|_| refusal.contains(UNKNOWN_TOKEN)) {
             *user.token.lock() = None;
         }
@@ -88,7 +88,7 @@ impl Interceptor for Login {
 
 impl Client {
     /// Creates `root` and a `guest` without permissions, then enables authentication.
-    pub async fn begin_users(&self) -> Result<(), Error> {
+    pub async fn enable_auth(&self) -> Result<(), Error> {
         let mut auth = AuthClient::new(self.channel.clone());
         for name in [ROOT, GUEST] {
             let user = pb::AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
@@ -143,10 +143,10 @@ mod tests {
             let request = login.clone().call(Request::new(())).unwrap();
             request.metadata().get(TOKEN).map(|token| token.to_str().unwrap().to_owned())
         };
-        login.heed("etcdserver: permission denied");
+        login.discard_if_rejected("etcdserver: permission denied");
         assert_eq!((shown(&login).as_deref(), shown(&nobody)), (Some("letters.7"), None));
         // The form that the error takes in a watch's cancel reason.
-        login.heed("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
+        login.discard_if_rejected("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
         assert_eq!(shown(&login), None);
     }
 }

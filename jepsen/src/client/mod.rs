@@ -17,12 +17,12 @@ use bytes::Bytes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-pub use self::admin::{Listed, Standing};
+pub use self::admin::{MemberInfo, MemberStatus};
 pub use self::credentials::Credentials;
-use self::login::Wire;
+use self::login::AuthChannel;
 pub use self::login::{GUEST, Login, ROOT, permission_change};
 pub use self::watch::{Watcher, create_of, message_of};
-use crate::history::{Action, Answer, Doom, Key, Kv, Outcome, Value};
+use crate::history::{Action, Answer, InvalidKind, Key, Kv, Outcome, Value};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -31,7 +31,7 @@ use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::mvccpb;
 
 /// Maximum response size. One response may hold the entire key space.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// HTTP/2 keepalive interval. etcd rejects pings that are less than five seconds apart.
 const PING_EVERY: Duration = Duration::from_secs(6);
 /// The connection is closed if a ping is not acknowledged within this time.
@@ -40,9 +40,9 @@ const PING_DEADLINE: Duration = Duration::from_secs(3);
 const PAGE_KEYS: i64 = 2000;
 /// The error text for an exhausted quota. The write that exhausts the quota also gets this error,
 /// but is applied.
-pub const NO_ROOM: &str = "database space exceeded";
+pub const NO_SPACE: &str = "database space exceeded";
 /// A lease ID that no workload grants.
-const LEASE_NOBODY_HAS: i64 = 0x7fff_0000_dead_beef;
+const UNKNOWN_LEASE: i64 = 0x7fff_0000_dead_beef;
 
 /// An error from a client call.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ pub enum Error {
 /// One connection to one server.
 #[derive(Clone, Debug)]
 pub struct Client {
-    channel: Wire,
+    channel: AuthChannel,
     /// The user that sends requests when authentication is enabled.
     login: Login,
     deadline: Duration,
@@ -108,7 +108,7 @@ impl Client {
     }
 
     /// Like [`Client::connect`], but connects on first use, so the server may be down.
-    pub fn connect_later(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
+    pub fn connect_lazy(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
         Ok(Self::on(Self::channel(url, credentials, deadline)?, credentials, deadline))
     }
 
@@ -119,7 +119,7 @@ impl Client {
 
     fn on(channel: Channel, credentials: Option<&Credentials>, deadline: Duration) -> Self {
         let login = credentials.map(|credentials| credentials.login().clone()).unwrap_or_default();
-        Self { channel: Wire::new(channel, login.clone()), login, deadline }
+        Self { channel: AuthChannel::new(channel, login.clone()), login, deadline }
     }
 
     fn endpoint(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Endpoint, Error> {
@@ -137,8 +137,8 @@ impl Client {
         Self { deadline, ..self }
     }
 
-    fn kv(&self) -> KvClient<Wire> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    fn kv(&self) -> KvClient<AuthChannel> {
+        KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Runs `call` with the timeout, authenticating first if the user has no token.
@@ -148,7 +148,7 @@ impl Client {
             call.await
         };
         match tokio::time::timeout(self.deadline, call).await {
-            Ok(answer) => Ok(answer.inspect_err(|status| self.login.heed(status.message()))?),
+            Ok(answer) => Ok(answer.inspect_err(|status| self.login.discard_if_rejected(status.message()))?),
             Err(_) => Err(Error::Deadline(self.deadline)),
         }
     }
@@ -181,10 +181,10 @@ impl Client {
             }
             Action::Cas { .. } | Action::Many { .. } => {
                 let answer = self.kv().txn(transaction(action)).await?.into_inner();
-                Ok(answer_of_txn(answer))
+                Ok(response_of_txn(answer))
             }
             Action::Doomed { how, key, value } => {
-                let header = self.send_doomed(*how, key, *value).await?;
+                let header = self.send_invalid(*how, key, *value).await?;
                 Ok(Answer { revision: revision(header), ..Answer::default() })
             }
             Action::Grant { id, ttl } => {
@@ -205,14 +205,19 @@ impl Client {
         }
     }
 
-    async fn send_doomed(&self, how: Doom, key: &str, value: Value) -> Result<Option<pb::ResponseHeader>, Status> {
+    async fn send_invalid(
+        &self,
+        how: InvalidKind,
+        key: &str,
+        value: Value,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
         let other = Value { part: value.part + 1, ..value };
         let second = match how {
-            Doom::UnknownLease => {
-                return Ok(self.kv().put(put(key, value, LEASE_NOBODY_HAS)).await?.into_inner().header);
+            InvalidKind::UnknownLease => {
+                return Ok(self.kv().put(put(key, value, UNKNOWN_LEASE)).await?.into_inner().header);
             }
-            Doom::DuplicateKey => put(key, other, 0),
-            Doom::HalfGood => put(&format!("{key}/second"), other, LEASE_NOBODY_HAS),
+            InvalidKind::DuplicateKey => put(key, other, 0),
+            InvalidKind::HalfGood => put(&format!("{key}/second"), other, UNKNOWN_LEASE),
         };
         let success = vec![
             op(pb::request_op::Request::RequestPut(put(key, value, 0))),
@@ -228,7 +233,7 @@ impl Client {
     }
 
     /// Reads all keys at revision `at`, with pagination.
-    pub async fn everything_at(&self, at: i64) -> Result<Vec<Kv>, Error> {
+    pub async fn all_keys_at(&self, at: i64) -> Result<Vec<Kv>, Error> {
         let mut all = Vec::new();
         let mut from: Bytes = Bytes::from_static(b"\0");
         loop {
@@ -288,7 +293,7 @@ impl Client {
         if sender.try_send(request).is_err() {
             return Err(Error::Contract("the new watch request queue is full".into()));
         }
-        let mut watch = WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut watch = WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let mut answers = self.within(watch.watch(requests)).await?.into_inner();
         let mut events = Vec::new();
@@ -313,14 +318,14 @@ impl Client {
 
     /// Returns the IDs of all leases.
     pub async fn leases(&self) -> Result<Vec<i64>, Error> {
-        let mut client = LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client = LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let answer = self.within(client.lease_leases(pb::LeaseLeasesRequest {})).await?.into_inner();
         Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// Returns a lease's granted TTL in seconds and its keys, or `None` if it does not exist.
     pub async fn lease(&self, id: i64) -> Result<Option<(i64, Vec<Key>)>, Error> {
-        let mut client = LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client = LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
         Ok(lease_of(self.within(client.lease_time_to_live(request)).await?.get_ref()))
     }
@@ -356,7 +361,7 @@ fn is_definite(status: &Status) -> bool {
             | Code::Unimplemented
             | Code::Unauthenticated
     );
-    is_sent && says_no && !status.message().contains(NO_ROOM)
+    is_sent && says_no && !status.message().contains(NO_SPACE)
 }
 
 /// Extracts the granted TTL and keys. An overdue lease exists until it is revoked.
@@ -414,7 +419,7 @@ fn transaction(action: &Action) -> pb::TxnRequest {
     }
 }
 
-fn answer_of_txn(answer: pb::TxnResponse) -> Answer {
+fn response_of_txn(answer: pb::TxnResponse) -> Answer {
     use pb::response_op::Response;
     let mut result = Answer { revision: revision(answer.header), succeeded: answer.succeeded, ..Answer::default() };
     for response in answer.responses {

@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 
 use super::call::kv_of;
-use super::{ANSWER_BYTES_MAX, Client, Error, Login, bytes_of};
+use super::{Client, Error, Login, RESPONSE_BYTES_MAX, bytes_of};
 use crate::history::stream::{Event, Message, Watch};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
@@ -34,7 +34,7 @@ impl Client {
                 .try_send(progress_request())
                 .map_err(|_| Error::Contract("the new watch request queue is full".into()))?;
         }
-        let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let answers = self.within(client.watch(stream)).await?.into_inner();
         Ok(Watcher { requests, answers, login: self.login.clone() })
@@ -46,7 +46,7 @@ impl Watcher {
     /// when the stream closes.
     pub async fn next(&mut self) -> Result<Option<Message>, Error> {
         let Some(answer) = self.answers.message().await? else { return Ok(None) };
-        self.login.heed(&answer.cancel_reason);
+        self.login.discard_if_rejected(&answer.cancel_reason);
         Ok(Some(message_of(answer)))
     }
 

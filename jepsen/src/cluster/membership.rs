@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use tokio::task::JoinSet;
 
 use super::{ASK_DEADLINE, Cluster};
-use crate::client::{Client, Listed};
+use crate::client::{Client, MemberInfo};
 
 /// The result of a linearizable `MemberList`. A joining member counts as a learner.
 pub struct Membership {
     /// The voter that responded.
     pub client: Client,
-    members: BTreeMap<u32, Listed>,
+    members: BTreeMap<u32, MemberInfo>,
 }
 
 impl Membership {
@@ -64,7 +64,7 @@ impl Cluster {
             let Ok(Some((list, voter_ids, client))) = response else { continue };
             let entry = |member: u32| {
                 let listed = list.iter().find(|listed| listed.peer_urls.contains(&self.peer_url(member)))?;
-                Some((member, Listed { learner: !voter_ids.contains(&listed.id), ..listed.clone() }))
+                Some((member, MemberInfo { learner: !voter_ids.contains(&listed.id), ..listed.clone() }))
             };
             return Some(Membership { client, members: (0..self.machines()).filter_map(entry).collect() });
         }
@@ -87,7 +87,7 @@ impl Cluster {
                 let Ok(head) = list.client.head().await else { return false };
                 // Followers learn of a commit slightly later than the leader.
                 tokio::time::sleep(super::POLL).await;
-                let status = self.standing(member).await;
+                let status = self.member_status(member).await;
                 status.is_some_and(|status| Some(status.member) == list.id(member) && status.revision >= head)
             }
             Goal::Replaced(member) => list.id(member).is_none() && list.voters().len() == self.size() as usize,

@@ -22,15 +22,15 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 
 use crate::chaosfs::{self, ChaosFs, Cut, Directories};
-use crate::client::{Client, ROOT, Standing};
-use crate::pulse::Pulse;
+use crate::client::{Client, MemberStatus, ROOT};
+use crate::pulse::OverloadMonitor;
 use crate::resolver::{Resolver, host_name};
 use crate::run_dir::RunDir;
 use crate::target::{Launch, Server, ServerFailed, Template};
 use crate::tls::{self, Credentials, Files};
 
 pub use membership::{Goal, Membership};
-pub use place::Place;
+pub use place::Network;
 pub use traffic::{Dropped, Party, Traffic};
 
 /// Interval between availability probes.
@@ -60,7 +60,7 @@ pub struct Options {
     /// True to enable [`Cluster::set_log_blocked`].
     pub pipes_logs: bool,
     /// True to lower the members' file descriptor and memory limits, for runs with hostile clients.
-    pub is_poor: bool,
+    pub has_low_limits: bool,
     /// True if authentication will be enabled. The harness then sends its own requests as root.
     pub has_users: bool,
     /// The run directory, which receives the logs.
@@ -78,7 +78,7 @@ fn clock_name(member: u32) -> String {
 }
 
 /// One member's process and disk.
-struct Body {
+struct Machine {
     // Drop order matters: first the process, then its mount, then the mount point.
     server: Option<Server>,
     fs: Option<ChaosFs>,
@@ -86,7 +86,7 @@ struct Body {
     /// True if the member joins an existing cluster when it starts.
     joins: bool,
     /// True if an exit is expected, for example during a disk fault.
-    may_end: bool,
+    may_exit: bool,
     /// The member's `--leader-priority`.
     priority: Option<u64>,
 }
@@ -95,15 +95,15 @@ struct Body {
 pub struct Cluster {
     template: Template,
     /// Locked briefly and one at a time, never across an await.
-    bodies: Vec<Mutex<Body>>,
-    place: Place,
+    hosts: Vec<Mutex<Machine>>,
+    place: Network,
     run_dir: RunDir,
     clocks: bool,
     resolver: Option<Resolver>,
     pipes_logs: bool,
-    is_poor: bool,
+    has_low_limits: bool,
     /// True if the server may exit on a full disk. kelson must keep running.
-    ends_when_full: bool,
+    exits_when_full: bool,
     /// Each member's certificate files, or `None` without TLS.
     tls: Option<Vec<Files>>,
     /// The credentials of the harness's clients.
@@ -120,7 +120,7 @@ impl Cluster {
             options.dir.remove(&log_name(member))?;
             options.dir.remove(&clock_name(member))?;
         }
-        let mut bodies = Vec::new();
+        let mut hosts = Vec::new();
         for _ in 0..machines {
             let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
             let fs = match options.disks {
@@ -132,12 +132,12 @@ impl Cluster {
             }
             std::fs::create_dir(dir.path().join("data"))?;
             std::fs::File::open(dir.path())?.sync_all()?;
-            bodies.push(Mutex::new(Body { server: None, fs, dir, joins: false, may_end: false, priority: None }));
+            hosts.push(Mutex::new(Machine { server: None, fs, dir, joins: false, may_exit: false, priority: None }));
         }
         let link_delay = Duration::from_millis(options.template.link_delay_ms);
-        let place = Place::new(machines, link_delay).context("cannot set up the cluster network")?;
+        let place = Network::new(machines, link_delay).context("cannot set up the cluster network")?;
         let resolver = options.has_host_names.then(Resolver::build).transpose().context("cannot build the resolver")?;
-        let Options { mut template, dir: run_dir, clocks, pipes_logs, is_poor, has_users, .. } = options;
+        let Options { mut template, dir: run_dir, clocks, pipes_logs, has_low_limits, has_users, .. } = options;
         let addresses: Vec<_> = (0..machines).map(|member| place.addresses(member)).collect();
         let make = || tls::make(&run_dir.join(tls::DIRECTORY), &addresses).context("cannot generate TLS certificates");
         let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
@@ -145,33 +145,33 @@ impl Cluster {
             credentials = Some(credentials.unwrap_or_default().of_user(ROOT));
             template.arguments.push(CHEAP_PASSWORDS.into());
         }
-        let ends_when_full = !template.is_kelson();
-        if is_poor && !ends_when_full {
+        let exits_when_full = !template.is_kelson();
+        if has_low_limits && !exits_when_full {
             template.arguments.push(UNREAD_MAX.into());
         }
         Ok(Self {
             template,
-            bodies,
+            hosts,
             place,
             run_dir,
             clocks,
             resolver,
             pipes_logs,
-            is_poor,
-            ends_when_full,
+            has_low_limits,
+            exits_when_full,
             tls,
             credentials,
         })
     }
 
     /// Returns true if the members run with a reduced response budget.
-    pub fn holds_little_unread(&self) -> bool {
+    pub fn has_low_response_budget(&self) -> bool {
         self.template.arguments.iter().any(|argument| argument == UNREAD_MAX)
     }
 
     /// Returns true if a member may exit when its disk is full.
-    pub fn ends_when_full(&self) -> bool {
-        self.ends_when_full
+    pub fn exits_when_full(&self) -> bool {
+        self.exits_when_full
     }
 
     /// Returns the number of initial members.
@@ -187,7 +187,7 @@ impl Cluster {
 
     /// Returns the number of machines, including the spare's.
     pub fn machines(&self) -> u32 {
-        self.bodies.len() as u32
+        self.hosts.len() as u32
     }
 
     /// Returns a handle for injecting network faults.
@@ -258,7 +258,7 @@ impl Cluster {
         self.run_dir.join(&clock_name(member))
     }
 
-    fn launch(&self, member: u32, body: &Body) -> Launch {
+    fn launch(&self, member: u32, machine: &Machine) -> Launch {
         let name = |member: u32| format!("m{member}");
         let named = |one| format!("{}={}", name(one), self.peer_url(one));
         let (mut environment, mut preloads) = (Vec::new(), Vec::new());
@@ -281,11 +281,11 @@ impl Cluster {
         let advertised = || (self.place.for_clients(member), self.place.for_peers(member));
         let (clients, peers) = self.place.listens(member).unwrap_or_else(advertised);
         let mut inside = self.place.inside(member);
-        if self.is_poor {
+        if self.has_low_limits {
             inside.extend(["prlimit", FILES_MAX, "--"].map(str::to_owned));
         }
         let mut arguments = Vec::new();
-        arguments.extend(body.priority.map(|priority| format!("--leader-priority={priority}")));
+        arguments.extend(machine.priority.map(|priority| format!("--leader-priority={priority}")));
         arguments.extend((member == self.spare()).then(|| "--spare".to_owned()));
         Launch {
             name: name(member),
@@ -293,7 +293,7 @@ impl Cluster {
             peer_url: self.peer_url(member),
             listen_urls: Some((self.with_scheme(&clients), self.with_scheme(&peers))),
             initial_cluster: (0..self.size().max(member + 1)).map(named).collect::<Vec<_>>().join(","),
-            joins: body.joins,
+            joins: machine.joins,
             arguments,
             inside,
             environment,
@@ -305,21 +305,21 @@ impl Cluster {
     /// Starts a member on its existing data, unless it is already running. Must be called on the
     /// main thread; see [`Template::start_as`].
     pub fn start(&self, member: u32) -> io::Result<()> {
-        let mut body = self.body(member).lock();
-        if body.server.is_none() {
-            let data = body.dir.path().join("data");
+        let mut machine = self.machine(member).lock();
+        if machine.server.is_none() {
+            let data = machine.dir.path().join("data");
             if self.clocks && !self.clock_file(member).exists() {
                 std::fs::write(self.clock_file(member), "+0\n")?;
             }
-            let server = self.template.start_as(&self.launch(member, &body), &data, &self.log(member))?;
+            let server = self.template.start_as(&self.launch(member, &machine), &data, &self.log(member))?;
             self.place.runs(member, server.pid());
-            body.server = Some(server);
+            machine.server = Some(server);
         }
         Ok(())
     }
 
-    fn body(&self, member: u32) -> &Mutex<Body> {
-        &self.bodies[member as usize]
+    fn machine(&self, member: u32) -> &Mutex<Machine> {
+        &self.hosts[member as usize]
     }
 
     /// Starts all members and waits until each serves reads. Fails with [`ServerFailed`] if one
@@ -329,7 +329,7 @@ impl Cluster {
             self.start(member)?;
         }
         let started = Instant::now();
-        let pulse = Pulse::start(started);
+        let pulse = OverloadMonitor::start(started);
         for member in 0..self.size() {
             while !self.answers(member).await {
                 if let Some((member, status, log)) = self.ended().into_iter().next() {
@@ -352,20 +352,20 @@ impl Cluster {
 
     /// Returns the last lines of a member's log.
     pub fn tail(&self, member: u32) -> String {
-        self.body(member).lock().server.as_ref().map(Server::log_tail).unwrap_or_default()
+        self.machine(member).lock().server.as_ref().map(Server::log_tail).unwrap_or_default()
     }
 
     /// Returns a member's PID if it is running.
     pub fn pid(&self, member: u32) -> Option<u32> {
-        self.body(member).lock().server.as_ref().map(Server::pid)
+        self.machine(member).lock().server.as_ref().map(Server::pid)
     }
 
     /// Kills a member with SIGKILL. Returns its PID if it was running.
     pub fn kill(&self, member: u32) -> io::Result<Option<u32>> {
-        let body = &mut *self.body(member).lock();
-        let Some(mut server) = body.server.take() else { return Ok(None) };
+        let machine = &mut *self.machine(member).lock();
+        let Some(mut server) = machine.server.take() else { return Ok(None) };
         server.kill(|| {
-            if let Some(fs) = &body.fs {
+            if let Some(fs) = &machine.fs {
                 fs.drop_held_syncs();
             }
         })?;
@@ -374,21 +374,21 @@ impl Cluster {
 
     /// Sends a signal to a member. Returns its PID if it was running.
     pub fn signal(&self, member: u32, signal: Signal) -> io::Result<Option<u32>> {
-        let body = self.body(member).lock();
-        let Some(server) = &body.server else { return Ok(None) };
+        let machine = self.machine(member).lock();
+        let Some(server) = &machine.server else { return Ok(None) };
         server.signal(signal)?;
         Ok(Some(server.pid()))
     }
 
     /// Waits up to `limit` for a member to exit.
-    pub async fn wait_end(&self, member: u32, limit: Duration) -> io::Result<Option<ExitStatus>> {
+    pub async fn wait_exit(&self, member: u32, limit: Duration) -> io::Result<Option<ExitStatus>> {
         let started = Instant::now();
         while started.elapsed() < limit {
             {
-                let body = &mut *self.body(member).lock();
-                let Some(server) = &mut body.server else { return Ok(None) };
+                let machine = &mut *self.machine(member).lock();
+                let Some(server) = &mut machine.server else { return Ok(None) };
                 if let Some(status) = server.ended()? {
-                    body.server = None;
+                    machine.server = None;
                     return Ok(Some(status));
                 }
             }
@@ -400,7 +400,7 @@ impl Cluster {
     /// Kills a member with SIGKILL, then cuts the power to its disk.
     pub fn power_cut(&self, member: u32, keep: f64, seed: u64) -> io::Result<Cut> {
         self.kill(member)?;
-        match &mut self.body(member).lock().fs {
+        match &mut self.machine(member).lock().fs {
             Some(fs) => fs.power_cut(keep, seed),
             None => Err(io::Error::other("cannot cut power: the member is not on chaosfs")),
         }
@@ -408,13 +408,13 @@ impl Cluster {
 
     /// Calls `act` on a member's chaosfs, if it has one, to read counters or set faults.
     pub fn disk<T>(&self, member: u32, act: impl FnOnce(&ChaosFs) -> T) -> Option<T> {
-        self.body(member).lock().fs.as_ref().map(act)
+        self.machine(member).lock().fs.as_ref().map(act)
     }
 
     /// Blocks or unblocks a member's log. Returns false if it has no running process with a pipe.
     pub fn set_log_blocked(&self, member: u32, is_blocked: bool) -> io::Result<bool> {
-        let body = self.body(member).lock();
-        let Some(pipe) = body.server.as_ref().and_then(Server::log_pipe) else { return Ok(false) };
+        let machine = self.machine(member).lock();
+        let Some(pipe) = machine.server.as_ref().and_then(Server::log_pipe) else { return Ok(false) };
         if is_blocked {
             pipe.block()?;
         } else {
@@ -424,28 +424,28 @@ impl Cluster {
     }
 
     /// Sets whether the member is allowed to exit.
-    pub fn may_end(&self, member: u32, may: bool) {
-        self.body(member).lock().may_end = may;
+    pub fn may_exit(&self, member: u32, may: bool) {
+        self.machine(member).lock().may_exit = may;
     }
 
     /// Kills a member and deletes its data. On its next start it joins the existing cluster. A
     /// self-healing member has to do so with unchanged flags.
     pub fn wipe(&self, member: u32) -> io::Result<()> {
         self.kill(member)?;
-        let mut body = self.body(member).lock();
-        let data = body.dir.path().join("data");
+        let mut machine = self.machine(member).lock();
+        let data = machine.dir.path().join("data");
         std::fs::remove_dir_all(&data)?;
         std::fs::create_dir(&data)?;
-        std::fs::File::open(body.dir.path())?.sync_all()?;
-        body.joins = !self.template.self_heals();
+        std::fs::File::open(machine.dir.path())?.sync_all()?;
+        machine.joins = !self.template.self_heals();
         Ok(())
     }
 
     /// Kills a member and exchanges its data directory for a second one, which is empty at first.
     pub fn swap_disk(&self, member: u32) -> io::Result<()> {
         self.kill(member)?;
-        let body = self.body(member).lock();
-        let [data, second, moving] = ["data", "second", "moving"].map(|name| body.dir.path().join(name));
+        let machine = self.machine(member).lock();
+        let [data, second, moving] = ["data", "second", "moving"].map(|name| machine.dir.path().join(name));
         std::fs::create_dir_all(&second)?;
         std::fs::rename(&data, &moving)?;
         std::fs::rename(&second, &data)?;
@@ -455,7 +455,7 @@ impl Cluster {
     /// Kills a member and starts it with this `--leader-priority`, or without the flag.
     pub fn restart_with_priority(&self, member: u32, priority: Option<u64>) -> io::Result<()> {
         self.kill(member)?;
-        self.body(member).lock().priority = priority;
+        self.machine(member).lock().priority = priority;
         self.start(member)
     }
 
@@ -463,47 +463,47 @@ impl Cluster {
     pub fn ended(&self) -> Vec<(u32, String, String)> {
         let mut all = Vec::new();
         for member in 0..self.machines() {
-            let mut body = self.body(member).lock();
-            let may_end = body.may_end;
-            let Some(server) = &mut body.server else { continue };
+            let mut machine = self.machine(member).lock();
+            let may_exit = machine.may_exit;
+            let Some(server) = &mut machine.server else { continue };
             if let Ok(Some(status)) = server.ended()
-                && !may_end
+                && !may_exit
             {
                 all.push((member, status.to_string(), server.log_tail()));
-                body.server = None;
+                machine.server = None;
             }
         }
         all
     }
 
     /// Reaps a member after an expected exit and returns its exit status.
-    pub fn take_ended(&self, member: u32) -> Option<String> {
-        let mut body = self.body(member).lock();
-        let status = body.server.as_mut()?.ended().ok()??;
-        body.server = None;
+    pub fn take_exit_status(&self, member: u32) -> Option<String> {
+        let mut machine = self.machine(member).lock();
+        let status = machine.server.as_mut()?.ended().ok()??;
+        machine.server = None;
         Some(status.to_string())
     }
 
     /// Returns a member's status, or `None` if the request fails.
-    pub async fn standing(&self, member: u32) -> Option<Standing> {
+    pub async fn member_status(&self, member: u32) -> Option<MemberStatus> {
         let client = self.client(member, ASK_DEADLINE).ok()?;
-        client.standing().await.ok()
+        client.member_status().await.ok()
     }
 
     /// Returns the index and status of the member that claims leadership in the highest reported
     /// term.
-    pub async fn leader(&self) -> Option<(u32, Standing)> {
+    pub async fn leader(&self) -> Option<(u32, MemberStatus)> {
         let mut asked = tokio::task::JoinSet::new();
         for member in 0..self.size() {
             if let Ok(client) = self.client(member, ASK_DEADLINE) {
-                asked.spawn(async move { (member, client.standing().await.ok()) });
+                asked.spawn(async move { (member, client.member_status().await.ok()) });
             }
         }
-        let mut known: Vec<(u32, Standing)> = Vec::new();
-        while let Some(Ok((member, standing))) = asked.join_next().await {
-            known.extend(standing.map(|standing| (member, standing)));
+        let mut known: Vec<(u32, MemberStatus)> = Vec::new();
+        while let Some(Ok((member, member_status))) = asked.join_next().await {
+            known.extend(member_status.map(|member_status| (member, member_status)));
         }
-        let newest = known.iter().map(|(_, standing)| standing.term).max()?;
+        let newest = known.iter().map(|(_, member_status)| member_status.term).max()?;
         known.into_iter().find(|(_, one)| one.term == newest && one.leader == one.member && one.leader != 0)
     }
 
@@ -521,7 +521,7 @@ impl Cluster {
 
     /// Waits until any member serves a linearizable read. Returns the time taken, or `None` after
     /// `limit`.
-    pub async fn answers_again(&self, limit: Duration) -> Option<Duration> {
+    pub async fn wait_available(&self, limit: Duration) -> Option<Duration> {
         let started = Instant::now();
         while started.elapsed() < limit {
             for member in 0..self.size() {
@@ -536,6 +536,6 @@ impl Cluster {
 
     /// Returns a client for a member, with `deadline` as the timeout of each call.
     pub fn client(&self, member: u32, deadline: Duration) -> anyhow::Result<Client> {
-        Ok(Client::connect_later(&self.url(member), self.credentials(), deadline)?)
+        Ok(Client::connect_lazy(&self.url(member), self.credentials(), deadline)?)
     }
 }

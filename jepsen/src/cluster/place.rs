@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 
 use super::proxy::Links;
-use super::space::{self, Spaces};
+use super::space::{self, Namespaces};
 use super::traffic::Traffic;
 
 /// The client port in a network namespace. The peer port is one higher.
@@ -17,20 +17,20 @@ const CLIENT_PORT: u16 = 2379;
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// The cluster's network.
-pub enum Place {
+pub enum Network {
     /// One namespace per member, connected by a bridge in the harness's namespace.
-    Spaces(Spaces),
+    Namespaces(Namespaces),
     /// Proxies on 127.0.1.N and members on 127.0.2.N, all using the given port and the next.
     Loopback(u16, Links, Vec<AbortHandle>),
 }
 
-impl Place {
+impl Network {
     /// Creates namespaces if the process has been through [`space::enter`] and `link_delay` is
     /// zero. Otherwise starts proxies on the current runtime.
     pub fn new(members: u32, link_delay: Duration) -> io::Result<Self> {
         if space::moved() {
             if link_delay.is_zero() {
-                return Ok(Self::Spaces(Spaces::new(members)?));
+                return Ok(Self::Namespaces(Namespaces::new(members)?));
             }
             space::tool("ip", &["link", "set", "lo", "up"], "")?;
         }
@@ -56,7 +56,7 @@ impl Place {
 
     fn reach(&self, member: u32, offset: u16) -> String {
         match self {
-            Self::Spaces(_) => format!("{}:{}", space::address(member), CLIENT_PORT + offset),
+            Self::Namespaces(_) => format!("{}:{}", space::address(member), CLIENT_PORT + offset),
             Self::Loopback(port, ..) => format!("{}:{}", proxy_address(member), port + offset),
         }
     }
@@ -74,7 +74,7 @@ impl Place {
     /// Returns a member's client and peer listen addresses if it is behind a proxy.
     pub fn listens(&self, member: u32) -> Option<(String, String)> {
         match self {
-            Self::Spaces(_) => None,
+            Self::Namespaces(_) => None,
             Self::Loopback(port, ..) => {
                 let at = |offset: u16| format!("{}:{}", member_address(member), port + offset);
                 Some((at(0), at(1)))
@@ -86,7 +86,7 @@ impl Place {
     /// from.
     pub fn addresses(&self, member: u32) -> Vec<IpAddr> {
         let all = match self {
-            Self::Spaces(_) => vec![space::address(member)],
+            Self::Namespaces(_) => vec![space::address(member)],
             // Peers see the proxy's source address, which etcd checks against the certificate.
             Self::Loopback(..) => vec![proxy_address(member), member_address(member), "127.0.0.1".into()],
         };
@@ -96,7 +96,7 @@ impl Place {
     /// Returns the command prefix that runs a process in a member's namespace, if there is one.
     pub fn inside(&self, member: u32) -> Vec<String> {
         match self {
-            Self::Spaces(spaces) => spaces.inside(member),
+            Self::Namespaces(spaces) => spaces.inside(member),
             Self::Loopback(..) => Vec::new(),
         }
     }
@@ -111,13 +111,13 @@ impl Place {
     /// Returns a handle for injecting network faults.
     pub fn traffic(&self) -> Traffic {
         match self {
-            Self::Spaces(_) => Traffic::Bridge,
+            Self::Namespaces(_) => Traffic::Bridge,
             Self::Loopback(_, links, _) => Traffic::Proxies(links.clone()),
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for Network {
     fn drop(&mut self) {
         if let Self::Loopback(_, _, tasks) = self {
             tasks.iter().for_each(AbortHandle::abort);

@@ -47,7 +47,7 @@ pub fn clients_address() -> String {
 }
 
 /// Returns the name of the bridge end of a member's veth pair.
-pub fn cable(member: u32) -> String {
+pub fn veth_name(member: u32) -> String {
     format!("jepsen-m{member}")
 }
 
@@ -71,9 +71,9 @@ pub fn tool(name: &str, arguments: &[&str], input: &str) -> io::Result<String> {
 }
 
 /// The members' namespaces, each kept alive by a sleeping holder process.
-pub struct Spaces(Vec<Child>);
+pub struct Namespaces(Vec<Child>);
 
-impl Spaces {
+impl Namespaces {
     /// Creates the bridge, namespaces and veth pairs, and assigns addresses.
     pub fn new(members: u32) -> io::Result<Self> {
         let harness = format!("{}/24", clients_address());
@@ -101,9 +101,9 @@ impl Spaces {
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        let (cable, address) = (cable(member), format!("{}/24", address(member)));
-        tool("ip", &["link", "add", &cable, "type", "veth", "peer", "name", "eth0", "netns", &pid], "")?;
-        tool("ip", &["link", "set", &cable, "master", BRIDGE, "up"], "")?;
+        let (veth_name, address) = (veth_name(member), format!("{}/24", address(member)));
+        tool("ip", &["link", "add", &veth_name, "type", "veth", "peer", "name", "eth0", "netns", &pid], "")?;
+        tool("ip", &["link", "set", &veth_name, "master", BRIDGE, "up"], "")?;
         let inside = self.inside(member);
         let within = |arguments: &[&str]| {
             let words: Vec<&str> = inside[1..].iter().map(String::as_str).chain(arguments.iter().copied()).collect();
@@ -121,11 +121,11 @@ impl Spaces {
     }
 }
 
-impl Drop for Spaces {
+impl Drop for Namespaces {
     fn drop(&mut self) {
         // The kernel removes a dead namespace's veth pairs asynchronously. Delete them now so that
         // the next cluster can reuse the names.
-        let cables = (0..self.0.len() as u32).map(cable);
+        let cables = (0..self.0.len() as u32).map(veth_name);
         for link in cables.chain([BRIDGE.to_owned()]) {
             if let Err(error) = tool("ip", &["link", "delete", &link], "") {
                 eprintln!("jepsen: {error}");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 pub use super::party::Party;
 use super::proxy::Links;
-use super::space::{address, cable, tool};
+use super::space::{address, tool, veth_name};
 
 /// The number of packets or chunks that a fault dropped or delayed.
 pub type Dropped = u64;
@@ -136,10 +136,10 @@ impl Traffic {
         let tbf = ["tbf", "rate", &rate, "burst", "8kb", "latency", "400ms"];
         let mut how = String::new();
         for member in members {
-            let cable = cable(*member);
+            let veth_name = veth_name(*member);
             let with = |kind: &[&str]| {
                 let words: Vec<&str> =
-                    ["qdisc", "replace", "dev", &cable, "root"].iter().chain(kind).copied().collect();
+                    ["qdisc", "replace", "dev", &veth_name, "root"].iter().chain(kind).copied().collect();
                 tool("tc", &words, "")
             };
             how = match with(&netem) {
@@ -157,7 +157,7 @@ impl Traffic {
         }
         let held = self.held_back(members)?;
         for member in members {
-            tool("tc", &["qdisc", "delete", "dev", &cable(*member), "root"], "")?;
+            tool("tc", &["qdisc", "delete", "dev", &veth_name(*member), "root"], "")?;
         }
         Ok(held)
     }
@@ -169,7 +169,7 @@ impl Traffic {
         }
         let mut held = 0;
         for member in members {
-            let counters = tool("tc", &["-s", "qdisc", "show", "dev", &cable(*member)], "")?;
+            let counters = tool("tc", &["-s", "qdisc", "show", "dev", &veth_name(*member)], "")?;
             held += numbers_after(&counters, "overlimits ") + numbers_after(&counters, "(dropped ");
             if counters.contains("netem") {
                 held += numbers_after(&counters, "bytes ");

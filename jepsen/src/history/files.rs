@@ -41,14 +41,14 @@ pub struct Fault {
     #[serde(default)]
     pub effect: u64,
     /// For a power cut, the data that the disks lost.
-    #[serde(default, skip_serializing_if = "Forgotten::is_nothing")]
-    pub forgotten: Forgotten,
+    #[serde(default, skip_serializing_if = "DataLoss::is_nothing")]
+    pub forgotten: DataLoss,
 }
 
 /// Data lost in power cuts, summed over the affected members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Forgotten {
+pub struct DataLoss {
     /// Members that lost power.
     pub members: u64,
     /// Pages that were not synced.
@@ -61,7 +61,7 @@ pub struct Forgotten {
     pub entries_lost: u64,
 }
 
-impl Forgotten {
+impl DataLoss {
     fn is_nothing(&self) -> bool {
         *self == Self::default()
     }

@@ -4,7 +4,7 @@
 //! format on disk.
 
 use super::op::{Compare, Delete, Expected, Failure, Kv, Op, Outcome, Put, Range, Reply, Request, Txn};
-use super::{Action, Doom, Key, Operation, Value};
+use super::{Action, InvalidKind, Key, Operation, Value};
 
 impl From<&Operation> for Op {
     fn from(operation: &Operation) -> Self {
@@ -54,9 +54,9 @@ fn request(action: &Action) -> Request {
         Action::Doomed { how, key, value } => {
             let other = Value { part: value.part + 1, ..*value };
             let success = match how {
-                Doom::UnknownLease => return put(key, value, -1),
-                Doom::DuplicateKey => vec![put(key, value, 0), put(key, &other, 0)],
-                Doom::HalfGood => vec![put(key, value, 0), put(&format!("{key}/second"), &other, -1)],
+                InvalidKind::UnknownLease => return put(key, value, -1),
+                InvalidKind::DuplicateKey => vec![put(key, value, 0), put(key, &other, 0)],
+                InvalidKind::HalfGood => vec![put(key, value, 0), put(&format!("{key}/second"), &other, -1)],
             };
             Request::Txn(Txn { success, ..Txn::default() })
         }

@@ -86,7 +86,7 @@ pub enum Action {
     /// Reads one key.
     Get { key: Key, serializable: bool },
     /// An invalid request, which the server must reject without any effect.
-    Doomed { how: Doom, key: Key, value: Value },
+    Doomed { how: InvalidKind, key: Key, value: Value },
     /// Grants a lease with a client-chosen ID and a TTL in seconds.
     Grant { id: i64, ttl: i64 },
     /// Revokes a lease, which deletes its keys.
@@ -98,7 +98,7 @@ pub enum Action {
 /// The kinds of invalid request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Doom {
+pub enum InvalidKind {
     /// A put whose lease does not exist.
     UnknownLease,
     /// A transaction that puts one key twice.

@@ -386,7 +386,7 @@ impl Op {
     }
 
     /// Returns true if the operation definitely had no effect.
-    pub fn is_refused(&self) -> bool {
+    pub fn is_rejected(&self) -> bool {
         matches!(self.outcome, Outcome::Fail { .. })
     }
 }
@@ -449,7 +449,7 @@ impl Request {
 
     /// Returns true if the request may observe stale state: a serializable range, or a transaction
     /// with only such ranges. etcd also serves an empty transaction locally.
-    pub fn may_be_old(&self) -> bool {
+    pub fn may_be_stale(&self) -> bool {
         match self {
             Self::Range(range) => range.serializable,
             Self::Txn(txn) => txn.success.iter().chain(&txn.failure).all(|request| match request {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::lane::{Fault, Outcome, aside};
+use super::lane::{Fault, Outcome, offload};
 use super::schedule::Kind;
 use super::{PROBE_KEY, SUSPECT};
 use crate::chaosfs::ChaosFs;
@@ -49,7 +49,7 @@ impl Requirement {
 }
 
 impl Fault<'_> {
-    pub(super) async fn of_environment(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_environment_fault(&mut self) -> anyhow::Result<Outcome> {
         let all: Vec<u32> = (0..self.cluster.size()).collect();
         self.require(Requirement::Writes, &all, "before").await;
         if self.step.kind == Kind::NoConnect {
@@ -69,10 +69,10 @@ impl Fault<'_> {
 
     async fn no_connect(&mut self, leader: u32, others: &[u32]) -> anyhow::Result<Outcome> {
         let traffic = self.cluster.traffic();
-        aside(move || traffic.block_connects()).await??;
+        offload(move || traffic.block_connects()).await??;
         let failover = self.fail_over(leader, others).await?;
         let traffic = self.cluster.traffic();
-        let effect = aside(move || traffic.allow_connects()).await??;
+        let effect = offload(move || traffic.allow_connects()).await??;
         Ok(Outcome { evidence: format!("{effect} connection attempts failed; {failover}"), effect })
     }
 

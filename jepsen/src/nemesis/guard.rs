@@ -23,7 +23,7 @@ pub struct Guard {
     pub cluster: Arc<Cluster>,
     /// A token shared with the lanes. The guard runs until the run has stopped and every lane has
     /// dropped its clone.
-    pub at_work: Arc<()>,
+    pub running_lanes: Arc<()>,
 }
 
 impl Nemesis for Guard {
@@ -34,7 +34,7 @@ impl Nemesis for Guard {
     fn run(self: Box<Self>, windows: Windows, stop: watch::Receiver<bool>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let mut restarts = 0;
-            while !*stop.borrow() || Arc::strong_count(&self.at_work) > 1 {
+            while !*stop.borrow() || Arc::strong_count(&self.running_lanes) > 1 {
                 for (member, status, log) in self.cluster.ended() {
                     windows.broken("ended by itself", member, format!("{status}: {log}"));
                     eprintln!("jepsen: member {member} exited unexpectedly ({status}): {log}");

@@ -32,7 +32,7 @@ fn attacks(kind: Kind) -> &'static [Attack] {
 }
 
 impl Fault<'_> {
-    pub(super) async fn of_clients(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_hostile_clients(&mut self) -> anyhow::Result<Outcome> {
         anyhow::ensure!(
             self.cluster.credentials().is_none(),
             "this nemesis requires plaintext client ports, but the cluster uses TLS"
@@ -62,7 +62,7 @@ impl Fault<'_> {
              {most} MB at peak",
             attack.name()
         );
-        if self.cluster.holds_little_unread() && most > before + MEMORY_MB_MAX {
+        if self.cluster.has_low_response_budget() && most > before + MEMORY_MB_MAX {
             self.windows.broken("too much memory", member, &evidence);
         }
         Ok(Outcome { evidence, effect: connections.parse()? })

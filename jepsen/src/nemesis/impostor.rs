@@ -2,7 +2,7 @@
 //! bare 403, as a proxy or an unrelated service might. `jepsen impostor` runs it in the member's
 //! network namespace.
 //!
-//! [`Parrot`] is a gRPC variant that returns one fixed message for every call.
+//! [`FakePeer`] is a gRPC variant that returns one fixed message for every call.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -37,7 +37,7 @@ pub fn serve(address: &str) -> io::Result<()> {
         let stream = stream?;
         std::thread::spawn(move || {
             // Client disconnects are expected.
-            drop(converse(stream, |stream, id| {
+            drop(serve_http2(stream, |stream, id| {
                 println!("refused");
                 send(stream, HEADERS, WHOLE, id, &FORBIDDEN)
             }));
@@ -48,14 +48,14 @@ pub fn serve(address: &str) -> io::Result<()> {
 
 /// A gRPC server on a free port of 127.0.0.1 that returns the same message for every call, until it
 /// is dropped.
-pub struct Parrot {
+pub struct FakePeer {
     /// The listening address.
     pub address: SocketAddr,
     answers: Arc<AtomicU64>,
     listening: tokio::task::JoinHandle<io::Result<()>>,
 }
 
-impl Parrot {
+impl FakePeer {
     /// Starts a server that always returns `message`.
     pub async fn start(message: &impl prost::Message) -> io::Result<Self> {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await?;
@@ -72,7 +72,7 @@ impl Parrot {
                 let (stream, answer) = (listener.accept().await?.0.into_std()?, answer.clone());
                 stream.set_nonblocking(false)?;
                 // The thread exits when the client disconnects.
-                std::thread::spawn(move || drop(converse(stream, answer)));
+                std::thread::spawn(move || drop(serve_http2(stream, answer)));
             }
         });
         Ok(Self { address, answers, listening })
@@ -84,14 +84,14 @@ impl Parrot {
     }
 }
 
-impl Drop for Parrot {
+impl Drop for FakePeer {
     fn drop(&mut self) {
         self.listening.abort();
     }
 }
 
 /// Implements just enough HTTP/2 to respond to each request once its headers arrive.
-fn converse(mut stream: TcpStream, answer: impl Fn(&mut TcpStream, &[u8; 4]) -> io::Result<()>) -> io::Result<()> {
+fn serve_http2(mut stream: TcpStream, answer: impl Fn(&mut TcpStream, &[u8; 4]) -> io::Result<()>) -> io::Result<()> {
     let mut preface = [0; PREFACE];
     stream.read_exact(&mut preface)?;
     send(&mut stream, SETTINGS, 0, &[0; 4], &[])?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::schedule::{Kind, LaneOf, Step, Whom};
+use super::schedule::{FaultCategory, FaultTarget, Kind, Step};
 use super::{HARNESS, Nemesis, SILENT, Windows};
 use crate::cluster::Cluster;
 use crate::rng::Rng;
@@ -58,18 +58,18 @@ impl Fault<'_> {
         // Shuffle, so that any prefix is a random subset.
         (1..all.len()).rev().for_each(|last| all.swap(last, self.rng.below(last as u64 + 1) as usize));
         let leader = match self.step.whom {
-            Whom::Leader | Whom::Follower => self.cluster.leader().await.map(|(leader, _)| leader),
+            FaultTarget::Leader | FaultTarget::Follower => self.cluster.leader().await.map(|(leader, _)| leader),
             _ => None,
         };
         let count = match self.step.whom {
-            Whom::Leader | Whom::Follower => 1,
-            Whom::Minority => ((size - 1) / 2).max(1),
-            Whom::Majority => size / 2 + 1,
-            Whom::All => size,
+            FaultTarget::Leader | FaultTarget::Follower => 1,
+            FaultTarget::Minority => ((size - 1) / 2).max(1),
+            FaultTarget::Majority => size / 2 + 1,
+            FaultTarget::All => size,
         };
         match (self.step.whom, leader) {
-            (Whom::Leader, Some(leader)) => all = vec![leader],
-            (Whom::Follower, Some(leader)) if size > 1 => all.retain(|member| *member != leader),
+            (FaultTarget::Leader, Some(leader)) => all = vec![leader],
+            (FaultTarget::Follower, Some(leader)) if size > 1 => all.retain(|member| *member != leader),
             _ => {}
         }
         all.truncate(count as usize);
@@ -86,7 +86,7 @@ pub(super) async fn wait(time: Duration, stop: &mut watch::Receiver<bool>) -> bo
 }
 
 /// Offloads a blocking network operation to the blocking pool.
-pub(super) async fn aside<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
+pub(super) async fn offload<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
     Ok(tokio::task::spawn_blocking(call).await?)
 }
 
@@ -97,9 +97,9 @@ pub struct Lane {
     /// The steps, in order.
     pub steps: Vec<Step>,
     /// The fault category of this lane.
-    pub lane: LaneOf,
+    pub lane: FaultCategory,
     /// A token that keeps the [`Guard`](super::guard::Guard) running until this lane finishes.
-    pub at_work: Arc<()>,
+    pub running_lanes: Arc<()>,
 }
 
 impl Lane {
@@ -109,17 +109,21 @@ impl Lane {
         let rng = Rng::new(step.seed);
         let mut fault = Fault { cluster: &self.cluster, step, rng, windows, number, stop: stop.clone() };
         let outcome = match step.kind {
-            Kind::Kill | Kind::Rolling | Kind::Pause | Kind::PowerCut | Kind::Clock => fault.of_process().await,
-            Kind::DiskFull | Kind::SyncError | Kind::SlowSync => fault.of_disk().await,
-            Kind::Member | Kind::Ghost => fault.of_membership().await,
-            Kind::Wipe | Kind::Spare | Kind::Priority => fault.of_repair().await,
-            Kind::NoConnect | Kind::SlowResolver | Kind::HungDisk | Kind::BlockedLog => fault.of_environment().await,
+            Kind::Kill | Kind::Rolling | Kind::Pause | Kind::PowerCut | Kind::Clock => {
+                fault.inject_process_fault().await
+            }
+            Kind::DiskFull | Kind::SyncError | Kind::SlowSync => fault.inject_disk_fault().await,
+            Kind::Member | Kind::Ghost => fault.inject_membership_fault().await,
+            Kind::Wipe | Kind::Spare | Kind::Priority => fault.inject_repair_fault().await,
+            Kind::NoConnect | Kind::SlowResolver | Kind::HungDisk | Kind::BlockedLog => {
+                fault.inject_environment_fault().await
+            }
             Kind::Impostor => fault.impostor().await,
-            Kind::Stranger => fault.of_stranger().await,
-            Kind::LongWork | Kind::Unread | Kind::Flood => fault.of_clients().await,
-            Kind::Partition | Kind::Isolate | Kind::Loss | Kind::Slow => fault.of_network().await,
+            Kind::Stranger => fault.inject_rogue_peer().await,
+            Kind::LongWork | Kind::Unread | Kind::Flood => fault.inject_hostile_clients().await,
+            Kind::Partition | Kind::Isolate | Kind::Loss | Kind::Slow => fault.inject_network_fault().await,
             Kind::MoveLeader | Kind::Compact | Kind::Defrag | Kind::Snapshot => {
-                let outcome = fault.of_operator().await;
+                let outcome = fault.inject_admin_request().await;
                 let had_effect = outcome.as_ref().is_ok_and(|outcome| outcome.effect > 0);
                 match outcome {
                     Ok(outcome) => windows.close_with(number, outcome.evidence, outcome.effect),
@@ -130,14 +134,14 @@ impl Lane {
                 return had_effect;
             }
         };
-        let mended = windows.now();
-        let answered = self.cluster.answers_again(AFTERMATH_MAX).await;
+        let healed_at = windows.now();
+        let answered = self.cluster.wait_available(AFTERMATH_MAX).await;
         if answered.is_none() && outcome.is_ok() {
             // Record the outage now, because the next fault may end it and so hide it. If the
             // harness failed, the outage may be its own doing and is not recorded.
             let all: Vec<u32> = (0..self.cluster.size()).collect();
             let text = format!("no member responded for {AFTERMATH_MAX:?} after the fault was healed");
-            windows.suspect(format!("{SILENT} {}", step.kind.name()), &all, mended, text);
+            windows.suspect(format!("{SILENT} {}", step.kind.name()), &all, healed_at, text);
         }
         let after = answered.map_or_else(
             || format!("; no member responded for {AFTERMATH_MAX:?}"),
@@ -166,7 +170,7 @@ impl Lane {
 
     /// Injects a fault and retries if it has no effect. An idle network drops no packets, and an
     /// idle disk fails no I/O.
-    async fn insist(&self, step: &Step, windows: &Windows, stop: &watch::Receiver<bool>) -> bool {
+    async fn perform_with_retries(&self, step: &Step, windows: &Windows, stop: &watch::Receiver<bool>) -> bool {
         for repeat in 0..=REPEATS_MAX {
             // Change the seed, because its random choices may be why the fault had no effect.
             let step = Step { seed: step.seed.wrapping_add(repeat as u64), ..step.clone() };
@@ -220,7 +224,7 @@ impl Nemesis for Lane {
                 if !wait(Duration::from_millis(step.wait_ms), &mut stop).await {
                     break;
                 }
-                if self.insist(step, &windows, &stop).await {
+                if self.perform_with_retries(step, &windows, &stop).await {
                     missing.retain(|kind| *kind != step.kind);
                 }
             }

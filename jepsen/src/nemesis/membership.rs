@@ -23,46 +23,46 @@ const GHOST_MAX: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(300);
 
 impl Fault<'_> {
-    pub(super) async fn of_membership(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_membership_fault(&mut self) -> anyhow::Result<Outcome> {
         let member = self.whom().await.first().copied().context("no member to remove")?;
         let learner = self.rng.chance(0.5);
         let url = self.cluster.peer_url(member);
         let asked = (member + 1 + self.rng.below(u64::from(self.cluster.size() - 1)) as u32) % self.cluster.size();
         let client = self.cluster.client(asked, DEADLINE)?;
         let started = Instant::now();
-        let patience = Patience::new();
+        let retry_timer = RetryTimer::new();
         let old = loop {
             match id_of(&client, &url).await {
                 Ok(Some(old)) => break old,
                 Ok(None) => anyhow::bail!("the member to remove is not in the member list"),
                 // No fault has been injected yet, and a busy member may respond to a retry.
-                Err(error) if !patience.more().await => return Err(error),
+                Err(error) if !retry_timer.more().await => return Err(error),
                 Err(_) => {}
             }
         };
         // A removed member is expected to exit.
-        self.cluster.may_end(member, true);
+        self.cluster.may_exit(member, true);
         let is_ghost = self.step.kind == Kind::Ghost;
         if is_ghost {
             self.cluster.kill(member)?;
         }
-        let patience = Patience::new();
+        let retry_timer = RetryTimer::new();
         // The removal may have succeeded even if its response was lost.
         while client.remove_member(old).await.is_err() && !id_of(&client, &url).await.is_ok_and(|id| id.is_none()) {
-            if !patience.more().await {
+            if !retry_timer.more().await {
                 // Restart the member in case the `ghost` nemesis killed it.
                 self.cluster.start(member)?;
-                self.cluster.may_end(member, false);
+                self.cluster.may_exit(member, false);
                 return Ok(Outcome { evidence: "the removal was rejected".into(), effect: 0 });
             }
         }
         // From here on the member must be brought back, even if the run stops.
         self.hold().await;
         if is_ghost {
-            self.haunt(member).await?;
+            self.restart_removed(member).await?;
         }
         self.cluster.wipe(member)?;
-        let (patience, since, mut is_late) = (Patience::new(), self.windows.now(), false);
+        let (retry_timer, since, mut is_late) = (RetryTimer::new(), self.windows.now(), false);
         let new = loop {
             let refused = match id_of(&client, &url).await {
                 Ok(Some(id)) => break id,
@@ -70,28 +70,31 @@ impl Fault<'_> {
                 Ok(None) => client.add_member(&url, learner).await.err(),
                 Err(_) => None,
             };
-            if !patience.more().await && !std::mem::replace(&mut is_late, true) {
+            if !retry_timer.more().await && !std::mem::replace(&mut is_late, true) {
                 self.suspect("not added", member, since, refused);
             }
-            anyhow::ensure!(patience.0.elapsed() < RETURN_MAX, "member {member} was removed and cannot be added again");
+            anyhow::ensure!(
+                retry_timer.0.elapsed() < RETURN_MAX,
+                "member {member} was removed and cannot be added again"
+            );
         };
-        self.cluster.may_end(member, false);
+        self.cluster.may_exit(member, false);
         self.cluster.start(member)?;
-        let (patience, since, mut is_late) = (Patience::new(), self.windows.now(), false);
+        let (retry_timer, since, mut is_late) = (RetryTimer::new(), self.windows.now(), false);
         while learner
             && let Err(error) = client.promote_member(new).await
             && !is_voter(&client, new).await
         {
-            if !patience.more().await && !std::mem::replace(&mut is_late, true) {
+            if !retry_timer.more().await && !std::mem::replace(&mut is_late, true) {
                 let is_listed = id_of(&client, &url).await.is_ok();
                 self.suspect("not promoted", member, since, is_listed.then_some(error));
             }
-            anyhow::ensure!(patience.0.elapsed() < RETURN_MAX, "learner {member} cannot be promoted");
+            anyhow::ensure!(retry_timer.0.elapsed() < RETURN_MAX, "learner {member} cannot be promoted");
         }
-        let patience = Patience::new();
+        let retry_timer = RetryTimer::new();
         let mut answered = true;
         while answered && !self.cluster.answers(member).await {
-            answered = patience.more().await;
+            answered = retry_timer.more().await;
         }
         let evidence = format!(
             "{:?} removed, wiped and re-added{} with ID {new:x} (was {old:x}) in {} ms{}",
@@ -114,9 +117,9 @@ impl Fault<'_> {
     }
 
     /// Restarts a removed member on its old data. The member must learn of its removal and exit.
-    async fn haunt(&self, member: u32) -> anyhow::Result<()> {
+    async fn restart_removed(&self, member: u32) -> anyhow::Result<()> {
         self.cluster.start(member)?;
-        if self.cluster.wait_end(member, GHOST_MAX).await?.is_none() {
+        if self.cluster.wait_exit(member, GHOST_MAX).await?.is_none() {
             let text = format!(
                 "the removed member is still running {GHOST_MAX:?} after its restart: {}",
                 self.cluster.tail(member)
@@ -137,9 +140,9 @@ async fn is_voter(client: &Client, id: u64) -> bool {
 }
 
 /// A retry timer that expires after [`CHANGE_MAX`].
-struct Patience(Instant);
+struct RetryTimer(Instant);
 
-impl Patience {
+impl RetryTimer {
     fn new() -> Self {
         Self(Instant::now())
     }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::client::Client;
-use crate::history::files::{Fault, Forgotten};
+use crate::history::files::{DataLoss, Fault};
 use crate::history::op::{Op, Outcome, Request};
 
 /// First operation ID for requests sent by nemeses, far above the IDs of clients.
@@ -130,7 +130,7 @@ impl Windows {
     }
 
     /// Records the data that power cuts discarded during a window.
-    pub fn forgot(&self, number: usize, what: Forgotten) {
+    pub fn record_loss(&self, number: usize, what: DataLoss) {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             fault.forgotten.add(&what);
         }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::lane::{Fault, Outcome, aside, wait};
+use super::lane::{Fault, Outcome, offload, wait};
 use super::schedule::Kind;
 use crate::cluster::Party;
 use crate::rng::Rng;
@@ -26,14 +26,14 @@ const SHAPES: [&str; 9] =
 type Pairs = Vec<(Party, Party)>;
 
 impl Fault<'_> {
-    pub(super) async fn of_network(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_network_fault(&mut self) -> anyhow::Result<Outcome> {
         let traffic = self.cluster.traffic();
         let (members, met) = (self.whom().await, traffic.met());
         match self.step.kind {
             Kind::Loss => {
                 let percent = *self.rng.pick(&LOSS_PERCENT);
                 let hit = members.clone();
-                aside(move || traffic.lose(&hit, percent)).await??;
+                offload(move || traffic.lose(&hit, percent)).await??;
                 self.hold().await;
                 self.until_dropped().await?;
                 let lost = self.heal().await?;
@@ -43,17 +43,17 @@ impl Fault<'_> {
                 let delay = *self.rng.pick(&DELAY_MS);
                 let hit = members.clone();
                 let slow = traffic.clone();
-                let how = aside(move || slow.slow(&hit, delay)).await??;
+                let how = offload(move || slow.slow(&hit, delay)).await??;
                 self.hold().await;
                 let until = Instant::now() + PATIENCE;
                 loop {
                     let (slow, hit) = (traffic.clone(), members.clone());
-                    if aside(move || slow.held_back(&hit)).await?? > 0 || Instant::now() > until {
+                    if offload(move || slow.held_back(&hit)).await?? > 0 || Instant::now() > until {
                         break;
                     }
                     tokio::time::sleep(LOOK_EVERY).await;
                 }
-                let held = aside(move || traffic.fast(&members)).await??;
+                let held = offload(move || traffic.fast(&members)).await??;
                 Ok(Outcome { evidence: format!("{how}: {held} delayed"), effect: held })
             }
             _ => self.partition(&members).await,
@@ -92,7 +92,7 @@ impl Fault<'_> {
 
     async fn cut(&self, pairs: &Pairs) -> anyhow::Result<()> {
         let (traffic, pairs) = (self.cluster.traffic(), pairs.clone());
-        Ok(aside(move || traffic.cut(&pairs)).await??)
+        Ok(offload(move || traffic.cut(&pairs)).await??)
     }
 
     /// Waits for a limited time until a packet is dropped.
@@ -106,12 +106,12 @@ impl Fault<'_> {
 
     async fn dropped(&self) -> anyhow::Result<u64> {
         let traffic = self.cluster.traffic();
-        Ok(aside(move || traffic.dropped()).await??)
+        Ok(offload(move || traffic.dropped()).await??)
     }
 
     async fn heal(&self) -> anyhow::Result<u64> {
         let traffic = self.cluster.traffic();
-        Ok(aside(move || traffic.heal()).await??)
+        Ok(offload(move || traffic.heal()).await??)
     }
 }
 

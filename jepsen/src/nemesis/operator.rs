@@ -23,7 +23,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const LOOKS_MAX: u32 = 20;
 
 impl Fault<'_> {
-    pub(super) async fn of_operator(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_admin_request(&mut self) -> anyhow::Result<Outcome> {
         let member = self.whom().await.first().copied().context("no member to send the request to")?;
         let client = self.cluster.client(member, DEADLINE)?;
         match self.step.kind {
@@ -55,9 +55,9 @@ impl Fault<'_> {
         let others: Vec<u32> = (0..self.cluster.size()).filter(|member| *member != leader).collect();
         anyhow::ensure!(!others.is_empty(), "no member to transfer leadership to");
         let target = *self.rng.pick(&others);
-        let standing = self.cluster.standing(target).await.context("the transferee does not respond")?;
+        let member_status = self.cluster.member_status(target).await.context("the transferee does not respond")?;
         self.windows.aim(self.number, &[leader, target]);
-        if let Err(error) = self.cluster.client(leader, DEADLINE)?.move_leader(standing.member).await {
+        if let Err(error) = self.cluster.client(leader, DEADLINE)?.move_leader(member_status.member).await {
             // Keep the window: the transfer may still happen, and would otherwise look like an
             // unexplained election.
             return Ok(Outcome { evidence: format!("transfer requested: {error}"), effect: 0 });

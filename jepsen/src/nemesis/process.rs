@@ -9,7 +9,7 @@ use super::lane::{Fault, Outcome, wait};
 use super::schedule::Kind;
 use crate::chaosfs::{Counters, Faults};
 use crate::cluster::Cluster;
-use crate::history::files::Forgotten;
+use crate::history::files::DataLoss;
 
 /// Time limit for a member to exit after SIGTERM.
 const END_MAX: Duration = Duration::from_secs(20);
@@ -29,7 +29,7 @@ const SLOW_SYNC_MS: (u64, u64) = (20, 800);
 const JUMP_SECONDS: [i64; 6] = [1, -1, 30, -30, 3600, -86_400];
 
 impl Fault<'_> {
-    pub(super) async fn of_process(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_process_fault(&mut self) -> anyhow::Result<Outcome> {
         match self.step.kind {
             Kind::Rolling => self.rolling().await,
             Kind::Pause => self.freeze().await,
@@ -63,7 +63,7 @@ impl Fault<'_> {
             tokio::time::sleep(Duration::from_millis(hold)).await;
         }
         let keep = *self.rng.pick(&[0.0, 0.5, 0.9]);
-        let mut sum = Forgotten::default();
+        let mut sum = DataLoss::default();
         // Kill all targets before cutting any disk, so that the cut is simultaneous.
         for member in &members {
             self.cluster.kill(*member)?;
@@ -73,7 +73,7 @@ impl Fault<'_> {
                 // The disk is unavailable, so the member cannot restart on its data.
                 self.windows.fail(format!("simulating a power cut on member {member}: {error}"));
             })?;
-            sum.add(&Forgotten {
+            sum.add(&DataLoss {
                 members: 1,
                 pages_unsynced: cut.pages_dirty,
                 pages_lost: cut.pages_lost,
@@ -81,7 +81,7 @@ impl Fault<'_> {
                 entries_lost: cut.entries_lost,
             });
         }
-        self.windows.forgot(self.number, sum);
+        self.windows.record_loss(self.number, sum);
         self.hold().await;
         for member in &members {
             self.cluster.start(*member)?;
@@ -106,10 +106,10 @@ impl Fault<'_> {
             self.windows.aim(self.number, &(0..=member).collect::<Vec<_>>());
             let started = Instant::now();
             // Tell the guard that this exit is expected.
-            self.cluster.may_end(member, true);
+            self.cluster.may_exit(member, true);
             let told = self.cluster.signal(member, Signal::TERM)?;
-            let status = self.cluster.wait_end(member, END_MAX).await?;
-            self.cluster.may_end(member, false);
+            let status = self.cluster.wait_exit(member, END_MAX).await?;
+            self.cluster.may_exit(member, false);
             match (told, status) {
                 (Some(_), Some(status)) => ended.push(format!("{status} after {} ms", started.elapsed().as_millis())),
                 (Some(pid), None) => {
@@ -165,20 +165,20 @@ impl Fault<'_> {
         Ok(Outcome { evidence, effect: preloaded as u64 })
     }
 
-    pub(super) async fn of_disk(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_disk_fault(&mut self) -> anyhow::Result<Outcome> {
         let members = self.whom().await;
         let kind = self.step.kind;
         let delay = Duration::from_millis(self.rng.between(SLOW_SYNC_MS.0, SLOW_SYNC_MS.1));
         let all_syncs = self.rng.chance(0.5);
         let hits = |member: u32| self.cluster.disk(member, |fs| fs.counters());
         let before: Vec<_> = members.iter().map(|member| hits(*member).unwrap_or_default()).collect();
-        let may_end = match kind {
+        let may_exit = match kind {
             Kind::SlowSync => false,
-            Kind::DiskFull => self.cluster.ends_when_full(),
+            Kind::DiskFull => self.cluster.exits_when_full(),
             _ => true,
         };
         for member in &members {
-            self.cluster.may_end(*member, may_end);
+            self.cluster.may_exit(*member, may_exit);
             self.cluster.disk(*member, |fs| {
                 let used = fs.bytes_used();
                 fs.faults(|faults| match kind {
@@ -214,10 +214,10 @@ impl Fault<'_> {
             };
             // A recent I/O error may still be about to terminate the process, so wait even if the
             // run has stopped.
-            let limit = if may_end && after.faults_hit > before.faults_hit { FAILED_MAX } else { Duration::ZERO };
+            let limit = if may_exit && after.faults_hit > before.faults_hit { FAILED_MAX } else { Duration::ZERO };
             let ended = end_within(self.cluster, *member, limit).await;
             story.extend(ended.map(|status| format!("member {member} exited ({status})")));
-            self.cluster.may_end(*member, false);
+            self.cluster.may_exit(*member, false);
             self.cluster.start(*member)?;
         }
         let what = match kind {
@@ -233,7 +233,7 @@ impl Fault<'_> {
 async fn end_within(cluster: &Cluster, member: u32, limit: Duration) -> Option<String> {
     let started = Instant::now();
     loop {
-        let ended = cluster.take_ended(member);
+        let ended = cluster.take_exit_status(member);
         if ended.is_some() || started.elapsed() >= limit {
             return ended;
         }

@@ -22,7 +22,7 @@ const PERIODS_MAX: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Fault<'_> {
-    pub(super) async fn of_repair(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_repair_fault(&mut self) -> anyhow::Result<Outcome> {
         self.reach(Goal::AllVote).await?;
         let member = self.whom().await.first().copied().context("no member to target")?;
         let evidence = match self.step.kind {
@@ -35,7 +35,7 @@ impl Fault<'_> {
 
     async fn wipe(&mut self, member: u32) -> anyhow::Result<String> {
         let old = loop {
-            if let Some(status) = self.cluster.standing(member).await {
+            if let Some(status) = self.cluster.member_status(member).await {
                 break status.member;
             }
             self.reach(Goal::CaughtUp(member)).await?;

@@ -80,7 +80,7 @@ pub enum Kind {
 /// A lane of the schedule. Faults in the same lane never overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LaneOf {
+pub enum FaultCategory {
     /// Process, disk and membership faults.
     Processes,
     /// Network faults.
@@ -92,7 +92,7 @@ pub enum LaneOf {
 /// The target of a fault. It is resolved to members when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Whom {
+pub enum FaultTarget {
     /// The leader, or a random member if there is no leader.
     Leader,
     /// One follower.
@@ -113,7 +113,7 @@ pub struct Step {
     /// The kind of fault.
     pub kind: Kind,
     /// The target.
-    pub whom: Whom,
+    pub whom: FaultTarget,
     /// Duration of the fault, in milliseconds.
     pub hold_ms: u64,
     /// Seed for the fault's remaining parameters.
@@ -205,33 +205,35 @@ impl Kind {
     }
 
     /// Returns true if the members must accept plaintext, unauthenticated connections.
-    pub fn needs_clear_text(self) -> bool {
-        self == Self::Stranger || self.is_of_clients()
+    pub fn needs_plaintext(self) -> bool {
+        self == Self::Stranger || self.is_hostile_client()
     }
 
     /// Returns true for faults caused by hostile clients. See [`siege`](crate::siege).
-    pub fn is_of_clients(self) -> bool {
+    pub fn is_hostile_client(self) -> bool {
         matches!(self, Self::LongWork | Self::Unread | Self::Flood)
     }
 
     /// Returns true if this fault can legitimately cause an election.
-    pub fn may_cost_the_leader(self) -> bool {
-        !matches!(self, Self::Compact | Self::Defrag | Self::Snapshot | Self::Stranger) && !self.is_of_clients()
+    pub fn may_depose_leader(self) -> bool {
+        !matches!(self, Self::Compact | Self::Defrag | Self::Snapshot | Self::Stranger) && !self.is_hostile_client()
     }
 
     /// Returns the lane that this kind runs in.
-    pub fn lane(self) -> LaneOf {
+    pub fn lane(self) -> FaultCategory {
         match self {
-            Self::Partition | Self::Isolate | Self::Loss | Self::Slow => LaneOf::Network,
-            Self::MoveLeader | Self::Compact | Self::Defrag | Self::Snapshot | Self::Stranger => LaneOf::Operators,
-            Self::LongWork | Self::Unread | Self::Flood => LaneOf::Operators,
-            _ => LaneOf::Processes,
+            Self::Partition | Self::Isolate | Self::Loss | Self::Slow => FaultCategory::Network,
+            Self::MoveLeader | Self::Compact | Self::Defrag | Self::Snapshot | Self::Stranger => {
+                FaultCategory::Operators
+            }
+            Self::LongWork | Self::Unread | Self::Flood => FaultCategory::Operators,
+            _ => FaultCategory::Processes,
         }
     }
 
     fn step(self, rng: &mut Rng) -> Step {
-        use Whom::{All, Follower, Leader, Majority, Minority};
-        let (whom, hold_ms): (&[Whom], (u64, u64)) = match self {
+        use FaultTarget::{All, Follower, Leader, Majority, Minority};
+        let (whom, hold_ms): (&[FaultTarget], (u64, u64)) = match self {
             Self::Kill => (&[Leader, Leader, Follower, Minority, Majority, All], (0, 5000)),
             Self::PowerCut => (&[Leader, Follower, Minority, Majority, All, All], (0, 3000)),
             Self::Pause => (&[Leader, Leader, Leader, Follower, Minority], (500, 8000)),
@@ -255,8 +257,8 @@ impl Kind {
         let quiet_ms = match self.lane() {
             // These wait for a healthy cluster themselves.
             _ if Self::DEGRADED.contains(&self) => (300, 1000),
-            LaneOf::Processes | LaneOf::Network => (1000, 6000),
-            LaneOf::Operators => (300, 3000),
+            FaultCategory::Processes | FaultCategory::Network => (1000, 6000),
+            FaultCategory::Operators => (300, 3000),
         };
         let (wait_ms, whom) = (rng.between(quiet_ms.0, quiet_ms.1), *rng.pick(whom));
         Step { wait_ms, kind: self, whom, hold_ms: rng.between(hold_ms.0, hold_ms.1), seed: rng.bits() }
@@ -264,22 +266,22 @@ impl Kind {
 }
 
 /// All lanes with their steps, as in `schedule.json`.
-pub type Schedule = Vec<(LaneOf, Vec<Step>)>;
+pub type Schedule = Vec<(FaultCategory, Vec<Step>)>;
 
-impl LaneOf {
+impl FaultCategory {
     /// All lanes.
     pub const ALL: [Self; 3] = [Self::Processes, Self::Network, Self::Operators];
 }
 
 /// Generates the schedule of a run.
 pub fn schedule(kinds: &[Kind], seed: u64, time: Duration) -> Schedule {
-    LaneOf::ALL.into_iter().map(|lane| (lane, steps(kinds, lane, seed, time))).collect()
+    FaultCategory::ALL.into_iter().map(|lane| (lane, steps(kinds, lane, seed, time))).collect()
 }
 
 /// Groups `steps` into lanes, preserving their order.
 pub fn in_lanes(steps: &[Step]) -> Schedule {
     let of = |lane| steps.iter().filter(|step| step.kind.lane() == lane).cloned().collect();
-    LaneOf::ALL.into_iter().map(|lane| (lane, of(lane))).collect()
+    FaultCategory::ALL.into_iter().map(|lane| (lane, of(lane))).collect()
 }
 
 /// Returns a random subset of `kinds` for swarm testing, with at least two kinds if available.
@@ -295,7 +297,7 @@ pub fn swarm(kinds: &[Kind], seed: u64) -> Vec<Kind> {
 
 /// Generates enough steps to fill one lane for `time`. Every kind occurs at least once, and before
 /// any kind repeats.
-pub fn steps(kinds: &[Kind], lane: LaneOf, seed: u64, time: Duration) -> Vec<Step> {
+pub fn steps(kinds: &[Kind], lane: FaultCategory, seed: u64, time: Duration) -> Vec<Step> {
     let kinds: Vec<Kind> = kinds.iter().copied().filter(|kind| kind.lane() == lane).collect();
     let mut rng = Rng::new(seed).fork(20 + lane as u64);
     let (mut steps, mut sum) = (Vec::new(), 0);
@@ -319,14 +321,17 @@ mod tests {
     #[test]
     fn schedule_is_deterministic_and_covers_every_kind_early() {
         let time = Duration::from_secs(600);
-        let all = |seed| steps(&Kind::ALL, LaneOf::Processes, seed, time);
+        let all = |seed| steps(&Kind::ALL, FaultCategory::Processes, seed, time);
         assert_eq!(all(1), all(1));
         assert_ne!(all(1), all(2));
         let first: std::collections::BTreeSet<Kind> = all(1).iter().take(15).map(|step| step.kind).collect();
         assert_eq!(first.len(), 15);
         // Every kind gets a step, however short the run.
         let short: std::collections::BTreeSet<Kind> =
-            steps(&Kind::ALL, LaneOf::Processes, 1, Duration::from_secs(5)).iter().map(|step| step.kind).collect();
+            steps(&Kind::ALL, FaultCategory::Processes, 1, Duration::from_secs(5))
+                .iter()
+                .map(|step| step.kind)
+                .collect();
         assert_eq!(short.len(), 15);
     }
 

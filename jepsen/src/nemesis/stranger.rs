@@ -15,7 +15,7 @@ use crate::proto::kelson_peer::{
     AppendRequest, Ballot, Entry, Envelope, FetchRequest, LogId, MembersRequest, MembersResponse,
     TransferLeaderRequest, VoteRequest,
 };
-use crate::target::dies_with_us;
+use crate::target::parent_death_wrapper;
 
 /// Timeout of a rogue peer's request.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ const TERMS_AHEAD: [u64; 3] = [1, 1000, u64::MAX / 2];
 impl Fault<'_> {
     /// Repeatedly sends forged votes, entries and leadership transfers to every member, under
     /// either an unknown ID or a real member's ID.
-    pub(super) async fn of_stranger(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn inject_rogue_peer(&mut self) -> anyhow::Result<Outcome> {
         anyhow::ensure!(
             self.cluster.peer_url(0).starts_with("http://"),
             "this nemesis requires plaintext peer ports, but the cluster uses TLS"
@@ -67,7 +67,7 @@ impl Fault<'_> {
     }
 
     async fn term(&self) -> u64 {
-        self.cluster.leader().await.map_or(1, |(_, standing)| standing.term)
+        self.cluster.leader().await.map_or(1, |(_, member_status)| member_status.term)
     }
 
     /// Kills a member and runs an unrelated service on its peer port.
@@ -76,7 +76,7 @@ impl Fault<'_> {
         self.cluster.kill(member)?;
         let output = self.cluster.log(member).with_extension("impostor");
         let mut words = self.cluster.inside(member);
-        words.extend(dies_with_us().iter().map(|word| (*word).to_owned()));
+        words.extend(parent_death_wrapper().iter().map(|word| (*word).to_owned()));
         words.extend([
             std::env::current_exe()?.display().to_string(),
             "impostor".into(),

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::Verdict;
 use super::tally::{Recovery, Tally};
-use crate::history::files::Forgotten;
+use crate::history::files::DataLoss;
 
 /// Maximum directory depth of the search for runs.
 const DEPTH_MAX: usize = 3;
@@ -24,7 +24,7 @@ const NAMED_MAX: usize = 40;
 /// The status of a stored run: its verdict, with the inconclusive cases told apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Standing {
+pub enum RunStatus {
     /// No anomalies were found.
     Valid,
     /// The server violated a guarantee.
@@ -43,7 +43,7 @@ pub struct Run {
     /// The run's directory.
     pub dir: PathBuf,
     /// The run's status.
-    pub standing: Standing,
+    pub standing: RunStatus,
     /// The reason if the run is not valid.
     pub reason: String,
     /// The run's statistics.
@@ -61,7 +61,7 @@ pub struct Totals {
     pub invalid: u64,
     /// Runs in which a checker could not decide.
     pub unknown: u64,
-    /// Runs that are inconclusive for another reason. See [`Standing`].
+    /// Runs that are inconclusive for another reason. See [`RunStatus`].
     pub inconclusive: u64,
     /// Runs without a verdict.
     pub unfinished: u64,
@@ -97,7 +97,7 @@ pub struct Totals {
     /// Power cuts that lost at least one page.
     pub cuts_with_loss: u64,
     /// Data discarded by power cuts, and the number of members affected.
-    pub forgotten: Forgotten,
+    pub forgotten: DataLoss,
     /// Leader changes.
     pub leader_changes: u64,
     /// Seconds under load.
@@ -189,7 +189,7 @@ impl Run {
         let began = ["schedule.json", "plan.json"].iter().any(|name| dir.join(name).exists());
         let unfinished = || Self {
             dir: dir.to_owned(),
-            standing: Standing::Unfinished,
+            standing: RunStatus::Unfinished,
             reason: "no verdict: the run was interrupted or is still in progress".into(),
             tally: Tally::default(),
         };
@@ -213,10 +213,10 @@ impl Run {
             _ => told.unwrap_or_else(|| "too few writes were acknowledged".into()),
         };
         let standing = match verdict {
-            Verdict::Valid => Standing::Valid,
-            Verdict::Invalid => Standing::Invalid,
-            Verdict::Inconclusive if tally.is_unknown() => Standing::Unknown,
-            Verdict::Inconclusive => Standing::Inconclusive,
+            Verdict::Valid => RunStatus::Valid,
+            Verdict::Invalid => RunStatus::Invalid,
+            Verdict::Inconclusive if tally.is_unknown() => RunStatus::Unknown,
+            Verdict::Inconclusive => RunStatus::Inconclusive,
         };
         Ok(Self { dir: dir.to_owned(), standing, reason, tally })
     }
@@ -255,7 +255,7 @@ fn of_crashes(value: &Value) -> Tally {
         0 => ("kill", "kill", number("/crashes")),
         cuts => ("power-cut", "power-cut", cuts),
     };
-    let forgotten = Forgotten {
+    let forgotten = DataLoss {
         members: cuts,
         pages_unsynced: number("/pages_dirty"),
         pages_lost: number("/pages_lost"),
@@ -293,13 +293,13 @@ pub fn totals<'a>(runs: impl IntoIterator<Item = &'a Run>) -> Totals {
     for run in runs {
         let tally = &run.tally;
         match run.standing {
-            Standing::Valid => sum.valid += 1,
-            Standing::Invalid => sum.invalid += 1,
-            Standing::Unknown => sum.unknown += 1,
-            Standing::Inconclusive => sum.inconclusive += 1,
-            Standing::Unfinished => sum.unfinished += 1,
+            RunStatus::Valid => sum.valid += 1,
+            RunStatus::Invalid => sum.invalid += 1,
+            RunStatus::Unknown => sum.unknown += 1,
+            RunStatus::Inconclusive => sum.inconclusive += 1,
+            RunStatus::Unfinished => sum.unfinished += 1,
         }
-        sum.runs += u64::from(run.standing != Standing::Unfinished);
+        sum.runs += u64::from(run.standing != RunStatus::Unfinished);
         tally.excused.keys().for_each(|checker| *sum.excused.entry(checker.clone()).or_default() += 1);
         sum.hours += tally.seconds_observed as f64 / 3600.0;
         sum.operations += tally.operations;
@@ -338,13 +338,13 @@ fn by_fault<'a>(recoveries: impl Iterator<Item = &'a Recovery>) -> BTreeMap<Stri
 /// Counts faults by workload and kind.
 pub fn matrix<'a>(runs: impl IntoIterator<Item = &'a Run>) -> Matrix {
     let mut matrix = Matrix::new();
-    for run in runs.into_iter().filter(|run| run.standing != Standing::Unfinished) {
+    for run in runs.into_iter().filter(|run| run.standing != RunStatus::Unfinished) {
         let row = matrix.entry(run.tally.workload.clone()).or_default();
         for (kind, count) in &run.tally.faults {
             let cell = row.entry(kind.clone()).or_default();
             cell.runs += 1;
             cell.faults += count.with_effect;
-            cell.invalid += u64::from(run.standing == Standing::Invalid);
+            cell.invalid += u64::from(run.standing == RunStatus::Invalid);
         }
     }
     matrix
@@ -371,9 +371,9 @@ pub fn side_by_side(runs: &[Run]) -> BTreeMap<String, Vec<&Run>> {
 /// Returns the worst verdict. Unfinished runs count as inconclusive.
 pub fn verdict(runs: &[Run]) -> Verdict {
     let of = |run: &Run| match run.standing {
-        Standing::Valid => Verdict::Valid,
-        Standing::Invalid => Verdict::Invalid,
-        Standing::Unknown | Standing::Inconclusive | Standing::Unfinished => Verdict::Inconclusive,
+        RunStatus::Valid => Verdict::Valid,
+        RunStatus::Invalid => Verdict::Invalid,
+        RunStatus::Unknown | RunStatus::Inconclusive | RunStatus::Unfinished => Verdict::Inconclusive,
     };
     match runs.is_empty() {
         true => Verdict::Inconclusive,
@@ -488,7 +488,7 @@ pub fn text(runs: &[Run]) -> String {
         line(format!("\n{label}, on the plans that all targets ran"));
         lines(&totals(runs)).iter().for_each(|(name, value)| line(format!("  {name:<18} {value}")));
     }
-    let bad: Vec<&Run> = runs.iter().filter(|run| run.standing != Standing::Valid).collect();
+    let bad: Vec<&Run> = runs.iter().filter(|run| run.standing != RunStatus::Valid).collect();
     if !bad.is_empty() {
         line("\nruns that are not valid".into());
     }
@@ -519,7 +519,7 @@ mod tests {
     use super::*;
     use crate::report::tally::Count;
 
-    fn run(name: &str, standing: Standing, version: &str, seed: u64) -> Run {
+    fn run(name: &str, standing: RunStatus, version: &str, seed: u64) -> Run {
         let mut tally = Tally {
             workload: "register".into(),
             version: version.into(),
@@ -528,7 +528,7 @@ mod tests {
             seconds_observed: 1800,
             cuts_with_loss: 1,
             excused: BTreeMap::from([("search".to_owned(), "too many steps".to_owned())]),
-            forgotten: Forgotten { members: 2, pages_lost: 5, ..Forgotten::default() },
+            forgotten: DataLoss { members: 2, pages_lost: 5, ..DataLoss::default() },
             ..Tally::default()
         };
         tally.faults.insert("kill".into(), Count { with_effect: 3, without: 1, effect: 4 });
@@ -538,11 +538,11 @@ mod tests {
 
     #[test]
     fn totals_include_runs_of_every_status() {
-        let mut runs: Vec<Run> = (1..=4).map(|seed| run("r", Standing::Valid, "", seed)).collect();
-        runs.extend([run("u", Standing::Unknown, "", 5), run("i", Standing::Inconclusive, "", 6)]);
+        let mut runs: Vec<Run> = (1..=4).map(|seed| run("r", RunStatus::Valid, "", seed)).collect();
+        runs.extend([run("u", RunStatus::Unknown, "", 5), run("i", RunStatus::Inconclusive, "", 6)]);
         assert_eq!(verdict(&runs), Verdict::Inconclusive);
-        runs.push(run("bad", Standing::Invalid, "", 7));
-        runs.push(Run { tally: Tally::default(), ..run("cut", Standing::Unfinished, "", 8) });
+        runs.push(run("bad", RunStatus::Invalid, "", 7));
+        runs.push(Run { tally: Tally::default(), ..run("cut", RunStatus::Unfinished, "", 8) });
         let sum = totals(&runs);
         assert_eq!(
             (sum.runs, sum.valid, sum.invalid, sum.unknown, sum.inconclusive, sum.unfinished),
@@ -567,9 +567,9 @@ mod tests {
         let version = "etcd Version: 3.7.3, Git SHA: ";
         let ours = format!("{version}kelson-0.1.0");
         let runs = [
-            run("a", Standing::Valid, &ours, 1),
-            run("b", Standing::Valid, version, 1),
-            run("c", Standing::Valid, &ours, 2),
+            run("a", RunStatus::Valid, &ours, 1),
+            run("b", RunStatus::Valid, version, 1),
+            run("c", RunStatus::Valid, &ours, 2),
         ];
         let compared = side_by_side(&runs);
         let mut others = runs.clone();
@@ -594,8 +594,8 @@ mod tests {
         write("a/cut-short", "schedule.json", "[]");
         write("b", "verdict.json", r#"{"verdict":"inconclusive","failure":"no bridge","tally":{"workload":"wr"}}"#);
         let runs = read(&[dir.path().to_owned()]).unwrap();
-        let standings: Vec<Standing> = runs.iter().map(|run| run.standing).collect();
-        assert_eq!(standings, [Standing::Valid, Standing::Unfinished, Standing::Inconclusive]);
+        let standings: Vec<RunStatus> = runs.iter().map(|run| run.standing).collect();
+        assert_eq!(standings, [RunStatus::Valid, RunStatus::Unfinished, RunStatus::Inconclusive]);
         assert_eq!((runs[0].tally.forgotten.pages_lost, runs[0].tally.faults["power-cut"].with_effect), (7, 6));
         assert_eq!(runs[0].label(), "etcd");
         assert_eq!(runs[2].reason, "no bridge");

@@ -1,6 +1,6 @@
 //! Legend of the HTML report: the colour of each fault and the property that each checker verifies.
 
-use crate::nemesis::schedule::{Kind, LaneOf};
+use crate::nemesis::schedule::{FaultCategory, Kind};
 
 /// Explains the fault bands in the charts.
 pub const FAULTS: &str = "<p>Coloured bands show when each fault was active: <span style=\"background:#ffd8b5\">process and disk \
@@ -11,9 +11,9 @@ pub const FAULTS: &str = "<p>Coloured bands show when each fault was active: <sp
 /// Returns the band colour for a fault name.
 pub fn color(fault: &str) -> &'static str {
     match Kind::of(fault).map(Kind::lane) {
-        Some(LaneOf::Processes) => "#ffd8b5",
-        Some(LaneOf::Network) => "#c8e1ff",
-        Some(LaneOf::Operators) => "#d8dee4",
+        Some(FaultCategory::Processes) => "#ffd8b5",
+        Some(FaultCategory::Network) => "#c8e1ff",
+        Some(FaultCategory::Operators) => "#d8dee4",
         None => "#ffb3b8",
     }
 }

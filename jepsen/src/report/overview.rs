@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use super::campaign::{self, Matrix, Run, Standing, Totals};
+use super::campaign::{self, Matrix, Run, RunStatus, Totals};
 use super::html::{STYLE, escape, head, row};
 
 /// Maximum number of rows in the table of runs.
@@ -194,18 +194,18 @@ fn recoveries(runs: &[Run]) -> String {
     format!("<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">{inside}</svg>")
 }
 
-fn color(standing: Standing) -> &'static str {
+fn color(standing: RunStatus) -> &'static str {
     match standing {
-        Standing::Valid => "#1a7f37",
-        Standing::Invalid => "#c0262d",
-        Standing::Unknown | Standing::Inconclusive | Standing::Unfinished => "#9a6700",
+        RunStatus::Valid => "#1a7f37",
+        RunStatus::Invalid => "#c0262d",
+        RunStatus::Unknown | RunStatus::Inconclusive | RunStatus::Unfinished => "#9a6700",
     }
 }
 
 fn all(runs: &[Run]) -> String {
     let mut rows = String::new();
     // List the runs that are not valid first.
-    let (valid, other): (Vec<&Run>, Vec<&Run>) = runs.iter().partition(|run| run.standing == Standing::Valid);
+    let (valid, other): (Vec<&Run>, Vec<&Run>) = runs.iter().partition(|run| run.standing == RunStatus::Valid);
     for run in other.into_iter().chain(valid).take(ROWS_MAX) {
         let tally = &run.tally;
         let faults = tally.faults.iter().map(|(kind, count)| format!("{} {kind}", count.with_effect));
@@ -251,7 +251,7 @@ mod tests {
             reason: "<lost>".into(),
             tally: tally(silent),
         };
-        let page = render(&[run("good", Standing::Valid, 0), run("bad", Standing::Invalid, 30)]);
+        let page = render(&[run("good", RunStatus::Valid, 0), run("bad", RunStatus::Invalid, 30)]);
         for part in
             ["2 runs: INVALID", "good", "bad", "&lt;lost&gt;", "1200 ms", "8 <small>(2)</small>", "30 s of 60 s"]
         {

@@ -40,7 +40,7 @@ pub fn render(history: &History, verdict: Verdict, findings: &[Finding], gaps: &
          revisions, {} watch streams, {} faults. Target: {}</p><h2>Command to reproduce</h2><pre>{}</pre>",
         history.ops.len(),
         count(|op| op.reply().is_some()),
-        count(Op::is_refused),
+        count(Op::is_rejected),
         count(Op::is_unknown),
         plan.clients,
         plan.nodes,

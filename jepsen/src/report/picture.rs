@@ -214,7 +214,7 @@ pub fn rate(history: &History) -> String {
         Curve { name, color, values: buckets.iter().map(count).collect() }
     };
     let answered = curve("ok", "#1a7f37", |op| op.reply().is_some());
-    let refused = curve("failed", "#9a6700", Op::is_refused);
+    let refused = curve("failed", "#9a6700", Op::is_rejected);
     let unknown = curve("indeterminate", "#c0262d", Op::is_unknown);
     curves(history, "/s", Axis::Linear, &[answered, refused, unknown])
 }
@@ -299,7 +299,7 @@ pub fn timeline(history: &History, involved: &BTreeSet<u64>) -> String {
         write!(inside, "<text x=\"2\" y=\"{}\">{process}</text>", y + 12.0).expect("a string");
         for op in drawn.iter().filter(|op| op.process == *process) {
             let (start, end) = (place(op.start), place(op.end));
-            let color = match (involved.contains(&op.id), op.is_unknown(), op.is_refused()) {
+            let color = match (involved.contains(&op.id), op.is_unknown(), op.is_rejected()) {
                 (true, ..) => "#c0262d",
                 (_, true, _) => "#d4a72c",
                 (_, _, true) => "#b6c2cf",

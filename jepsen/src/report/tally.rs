@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::check::finding::{Finding, Judgement};
-use crate::history::files::{Fault, Forgotten, History};
+use crate::history::files::{DataLoss, Fault, History};
 use crate::history::op::{Op, Request};
-use crate::nemesis::schedule::{Kind, LaneOf};
+use crate::nemesis::schedule::{FaultCategory, Kind};
 use crate::nemesis::{BROKEN, HARNESS, SUSPECT};
 
 const SECOND: u64 = 1_000_000_000;
@@ -89,7 +89,7 @@ pub struct Tally {
     /// Power cuts in which at least one page was lost.
     pub cuts_with_loss: u64,
     /// Data discarded by all power cuts.
-    pub forgotten: Forgotten,
+    pub forgotten: DataLoss,
     /// Observed terms that had a leader, not counting the first.
     pub leader_changes: u64,
     /// Seconds under load, including overtime.
@@ -133,7 +133,7 @@ impl Tally {
             seconds_observed: history.ops.iter().map(|op| op.end).max().unwrap_or(0) / SECOND,
             operations: history.ops.len() as u64,
             answered: count(|op| op.reply().is_some()),
-            refused: count(Op::is_refused),
+            refused: count(Op::is_rejected),
             unknown: count(Op::is_unknown),
             checked: findings.iter().map(|finding| (finding.checker.to_owned(), finding.checked)).collect(),
             changes: history.entries.iter().map(|entry| entry.rev).collect::<BTreeSet<_>>().len() as u64,
@@ -208,7 +208,7 @@ impl std::fmt::Display for Tally {
 /// Returns the sorted completion times of successful client operations that need a quorum.
 fn answers(ops: &[Op]) -> Vec<u64> {
     let serves = |op: &&Op| {
-        let asks = !op.request.may_be_old() && !matches!(op.request, Request::Status | Request::HashKv(_));
+        let asks = !op.request.may_be_stale() && !matches!(op.request, Request::Status | Request::HashKv(_));
         op.process < CLIENTS_BELOW && asks && op.reply().is_some() && !matches!(op.request, Request::Hold(..))
     };
     let mut times: Vec<u64> = ops.iter().filter(serves).map(|op| op.end).collect();
@@ -261,7 +261,7 @@ fn recoveries(history: &History, answers: &[u64]) -> Vec<Recovery> {
     for fault in history.faults.iter().filter(|fault| TAKES_LEADER.contains(&fault.name.as_str()) && fault.effect > 0) {
         // A partition targets both ends of each link, but only removes the members that it cuts off
         // from a majority.
-        let is_of_links = Kind::of(&fault.name).is_some_and(|kind| kind.lane() == LaneOf::Network);
+        let is_of_links = Kind::of(&fault.name).is_some_and(|kind| kind.lane() == FaultCategory::Network);
         let taken = if is_of_links { &fault.cut_off } else { &fault.nodes };
         let few = taken.len() * 2 < history.plan.nodes as usize;
         if !few || leader_at(fault.start).is_none_or(|leader| !taken.contains(&leader)) {
@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn tally_is_consistent_and_round_trips() {
         let (mut history, _) = simulate(Options::new(workload::Kind::Watch, 1, 600));
-        let forgotten = Forgotten { members: 2, pages_lost: 3, ..Forgotten::default() };
+        let forgotten = DataLoss { members: 2, pages_lost: 3, ..DataLoss::default() };
         for (effect, name) in [(2, "power-cut"), (0, "power-cut"), (1, "broken: panic")] {
             history.faults.push(Fault { name: name.into(), effect, forgotten, ..Fault::default() });
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::chaos::{broken, panics};
 use super::load;
 use crate::cluster::log_name;
-use crate::pulse::Pulse;
+use crate::pulse::OverloadMonitor;
 use crate::report::{RunDir, Verdict};
 use crate::target::{NotReady, ServerFailed, Template};
 
@@ -19,7 +19,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
     // Logs are appended to, so remove the old one. An earlier run's panic must not count.
     dir.remove(&log_name(0))?;
     let (data, log) = (tempfile::Builder::new().prefix("jepsen-").tempdir()?, dir.join(&log_name(0)));
-    let pulse = Pulse::start(Instant::now());
+    let pulse = OverloadMonitor::start(Instant::now());
     let mut server = template.start(&data.path().join("data"), &log)?;
     if let Err(error) = server.ready(START_MAX).await {
         let words = server.log_tail();

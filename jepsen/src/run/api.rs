@@ -90,7 +90,7 @@ impl Run {
         let is_healthy = is_changed && self.verify(member, Kind::Kill.name()).await;
         self.windows.close(window, "killed, and restarted far behind the leader");
         if let (true, Some((leader, _)), Some(status)) =
-            (is_healthy, cluster.leader().await, cluster.standing(member).await)
+            (is_healthy, cluster.leader().await, cluster.member_status(member).await)
         {
             // Only a leader shows the TTLs and keys of its own leases.
             let window = self.windows.open(Kind::MoveLeader.name(), &[leader, member]);
@@ -114,7 +114,7 @@ impl Run {
         for &member in &members {
             if kind == Kind::Rolling {
                 cluster.signal(member, Signal::TERM)?;
-                cluster.wait_end(member, WAIT_MAX).await?;
+                cluster.wait_exit(member, WAIT_MAX).await?;
             }
             cluster.kill(member)?;
         }

@@ -96,7 +96,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let has_users = options.load.kind.has_users();
     if has_users {
         // Hostile clients do not authenticate, so the server would just reject them.
-        options.kinds.retain(|kind| !kind.is_of_clients());
+        options.kinds.retain(|kind| !kind.is_hostile_client());
         // Constant permission changes can starve probe puts with "revision of auth store is old".
         options.kinds.retain(|kind| !Kind::DEGRADED.contains(kind));
     }
@@ -128,7 +128,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     (load.version, load.sha256) = (template.version(), template.sha256());
     let disks = kinds.iter().any(|kind| kind.needs_chaosfs()).then_some(directories);
     let (is_on_chaosfs, link_delay_ms) = (disks.is_some(), template.link_delay_ms);
-    let (clocks, is_poor) = (kinds.contains(&Kind::Clock), kinds.iter().any(|kind| kind.is_of_clients()));
+    let (clocks, has_low_limits) = (kinds.contains(&Kind::Clock), kinds.iter().any(|kind| kind.is_hostile_client()));
     let (has_host_names, pipes_logs) = (kinds.contains(&Kind::SlowResolver), kinds.contains(&Kind::BlockedLog));
     let options = cluster::Options {
         template,
@@ -137,7 +137,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
         clocks,
         has_host_names,
         pipes_logs,
-        is_poor,
+        has_low_limits,
         has_users,
         dir: dir.clone(),
     };
@@ -146,7 +146,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     if link_delay_ms > 0 {
         println!("peer links are delayed by {link_delay_ms} ms in each direction; {} clients", load.clients);
     }
-    if is_poor {
+    if has_low_limits {
         siege::fill(cluster.client_socket(0)?, 0)
             .await
             .context("populating the store for the hostile-client nemeses")?;
@@ -154,14 +154,14 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     load.credentials = cluster.credentials().cloned();
     load.endpoints = (0..members).map(|member| cluster.url(member)).collect();
     load.kinds = kinds.iter().map(|kind| kind.name().to_owned()).collect();
-    let at_work = Arc::new(());
-    load.nemeses = vec![Box::new(Guard { cluster: cluster.clone(), at_work: at_work.clone() })];
+    let running_lanes = Arc::new(());
+    load.nemeses = vec![Box::new(Guard { cluster: cluster.clone(), running_lanes: running_lanes.clone() })];
     for (lane, steps) in schedule {
-        let (cluster, at_work) = (cluster.clone(), at_work.clone());
-        let nemesis: Box<dyn Nemesis> = Box::new(Lane { cluster, steps, lane, at_work });
+        let (cluster, running_lanes) = (cluster.clone(), running_lanes.clone());
+        let nemesis: Box<dyn Nemesis> = Box::new(Lane { cluster, steps, lane, running_lanes });
         load.nemeses.push(nemesis);
     }
-    drop(at_work);
+    drop(running_lanes);
     let recorded = load::record(load, Some(cluster.clone())).await;
     let ended = cluster.ended();
     if let (Err(_), Some((member, status, log)), false) = (&recorded, ended.first(), is_on_chaosfs) {

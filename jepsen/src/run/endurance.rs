@@ -13,7 +13,7 @@ use anyhow::Context;
 use super::suite::{Entry, conclude, one, store};
 use crate::chaosfs::Directories;
 use crate::nemesis::schedule::{Kind as Nemesis, swarm};
-use crate::report::campaign::{self, Run, Standing};
+use crate::report::campaign::{self, Run, RunStatus};
 use crate::report::{RunDir, Verdict};
 use crate::rng::Rng;
 use crate::target::Template;
@@ -114,12 +114,12 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         let entry = options.entry(number);
         let out = dir.join(&format!("{number:04}-{}-{}", entry.workload.name(), entry.members));
         let run = one(&options.template, options.directories, &entry, out).await?;
-        if run.standing == Standing::Valid {
+        if run.standing == RunStatus::Valid {
             compact(&run.dir)?;
         }
         // A run without operations is a harness failure, unless it is invalid because its members
         // failed to start.
-        let is_begun = run.tally.operations > 0 || run.standing == Standing::Invalid;
+        let is_begun = run.tally.operations > 0 || run.standing == RunStatus::Invalid;
         failures = if is_begun { 0 } else { failures + 1 };
         let (name, standing) = (run.name(), run.standing);
         runs.push(run);
@@ -154,7 +154,7 @@ fn compact(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn progress(name: &str, standing: Standing, runs: &[Run], elapsed: Duration, of: Duration) -> String {
+fn progress(name: &str, standing: RunStatus, runs: &[Run], elapsed: Duration, of: Duration) -> String {
     let sum = campaign::totals(runs);
     format!(
         "== {} of {} min: {name} is {}; {} runs ({} valid, {} invalid, {} unknown, {} inconclusive), {} \

@@ -19,15 +19,15 @@ use crate::api::{Checker, Driver, HORIZON, over_channels};
 use crate::check::finding::{Finding, Judgement};
 use crate::check::judge::{explain, judge, worst};
 use crate::check::liveness::{self, RECOVERED};
-use crate::check::revisions::settle_refusals;
-use crate::check::watch::stands_still;
+use crate::check::revisions::resolve_rejections;
+use crate::check::watch::is_stalled;
 use crate::client::{Client, GUEST, ROOT};
 use crate::cluster::Cluster;
 use crate::history::files::{History, Plan};
 use crate::history::op::{Op, Outcome, Reply, Request};
 use crate::history::stream::first_gap;
 use crate::nemesis::{Nemesis, Windows};
-use crate::pulse::Pulse;
+use crate::pulse::OverloadMonitor;
 use crate::report::coverage::Gaps;
 use crate::report::tally::Tally;
 use crate::report::{RunDir, Verdict};
@@ -156,13 +156,13 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         clients.push(Client::connect(endpoint, credentials, DEADLINE).await.with_context(|| endpoint.clone())?);
     }
     let base = clients[0].head().await?;
-    let mut left = clients[0].everything_at(base).await?;
+    let mut left = clients[0].all_keys_at(base).await?;
     left.retain(|kv| !kv.key.starts_with(siege::PREFIX));
     anyhow::ensure!(left.is_empty(), "a run requires an empty store, but the key count is {}", left.len());
     let is_api = options.kind == Kind::Api;
     anyhow::ensure!(!is_api || base == 1, "the api workload requires a new cluster, but the revision is {base}");
     if users.is_some() && !is_api {
-        clients[0].begin_users().await.context("creating users")?;
+        clients[0].enable_auth().await.context("creating users")?;
     }
     let run_state = RunState {
         started: Instant::now(),
@@ -191,7 +191,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         let run = super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster };
         api = Some(tokio::spawn(run.load(stop)));
     }
-    let pulse = Pulse::start(run_state.started);
+    let pulse = OverloadMonitor::start(run_state.started);
     let mut collectors = JoinSet::new();
     let mut samplers = JoinSet::new();
     for node in 0..nodes {
@@ -257,7 +257,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         ops.extend(done.context("a sampler panicked")?);
     }
     if let Some(prefix) = options.kind.leased() {
-        ops.extend(outlive_leases(&clients, prefix, &run_state).await);
+        ops.extend(wait_for_lease_expiry(&clients, prefix, &run_state).await);
     }
     let asked_from = run_state.now();
     let finals = match final_reads(&clients, options.kind, &run_state, healed).await {
@@ -296,7 +296,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     missing.iter().for_each(|why| eprintln!("jepsen: excluded from the cross-member comparison: {why}"));
     ops.extend(windows.requests());
     ops.sort_by_key(|op| (op.end, op.id));
-    settle_refusals(&mut ops, &entries);
+    resolve_rejections(&mut ops, &entries);
     streams.sort_by_key(|stream| stream.id);
     let plan = Plan {
         workload: options.kind.name().into(),
@@ -319,8 +319,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     // The checkers need the complete revision log. A gap is a harness failure unless a member
     // skipped the revision or stalled, which is an anomaly in itself.
     if let Some(gap) = first_gap(base, head, &entries).filter(|_| !is_api) {
-        let is_wrong =
-            entries.iter().any(|entry| entry.rev == gap) || streams.iter().any(|one| stands_still(one, &plan));
+        let is_wrong = entries.iter().any(|entry| entry.rev == gap) || streams.iter().any(|one| is_stalled(one, &plan));
         anyhow::ensure!(is_wrong, "the revision log is incomplete from revision {gap} on: {}", missing.join("; "));
     }
     Ok(History { plan, ops, streams, entries, faults: windows.faults(), api: steps })
@@ -348,7 +347,7 @@ async fn drive(
             Step::Send(request) => {
                 let op = run_state.send_as(id, &client, process, node, request).await;
                 script.learn(&op);
-                let failed = op.is_unknown() || op.is_refused();
+                let failed = op.is_unknown() || op.is_rejected();
                 ops.push(op);
                 if failed {
                     tokio::time::sleep(AFTER_UNKNOWN).await;
@@ -392,9 +391,9 @@ async fn recover_one(client: Client, node: u32, run_state: RunState) -> Vec<Op> 
         // Values are unique, so that each change maps to exactly one request.
         let put = Request::put(RECOVERED, format!("{node} {}", ops.len()));
         let written = run_state.send(&client, FINALS_FROM + node, node, put).await;
-        let is_well = read.reply().is_some() && written.reply().is_some();
+        let is_healthy = read.reply().is_some() && written.reply().is_some();
         ops.extend([read, written]);
-        if is_well || started.elapsed() > RECOVER_MAX {
+        if is_healthy || started.elapsed() > RECOVER_MAX {
             return ops;
         }
         tokio::time::sleep(STATUS_EVERY / 5).await;
@@ -403,7 +402,7 @@ async fn recover_one(client: Client, node: u32, run_state: RunState) -> Vec<Op> 
 
 /// After keep-alives have stopped, polls the leased keys until none is left. Also samples the
 /// leader, because a new leader refreshes all leases.
-async fn outlive_leases(clients: &[Client], prefix: &str, run_state: &RunState) -> Vec<Op> {
+async fn wait_for_lease_expiry(clients: &[Client], prefix: &str, run_state: &RunState) -> Vec<Op> {
     let (mut ops, started) = (Vec::new(), Instant::now());
     loop {
         let mut are_over = false;

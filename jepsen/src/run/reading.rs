@@ -154,9 +154,9 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
         };
         // Back off, because a rejected watch would be rejected again immediately.
         let pauses = matches!(stream.ended, Ended::Broken(_)) || (canceled.is_some() && compacted == 0);
-        let begins_anew = reader.from != From::Compacted || !run_state.stopped();
+        let restarts = reader.from != From::Compacted || !run_state.stopped();
         streams.push(stream);
-        if is_done || !begins_anew || run_state.overdue(SETTLE_MAX) {
+        if is_done || !restarts || run_state.overdue(SETTLE_MAX) {
             return streams;
         }
         if pauses {

@@ -10,8 +10,8 @@ use anyhow::Context;
 use super::suite::{Entry, one};
 use crate::chaosfs::Directories;
 use crate::history::files::{History, Plan};
-use crate::nemesis::schedule::{LaneOf, Schedule, Step};
-use crate::report::campaign::{Run, Standing};
+use crate::nemesis::schedule::{FaultCategory, Schedule, Step};
+use crate::report::campaign::{Run, RunStatus};
 use crate::report::{RunDir, Verdict};
 use crate::shrink::{ddmin, lower};
 use crate::target::Template;
@@ -45,7 +45,7 @@ pub struct Options {
 }
 
 /// Fault steps with their lanes, in start order.
-type Steps = Vec<(LaneOf, Step)>;
+type Steps = Vec<(FaultCategory, Step)>;
 
 /// The state of the search.
 struct Trial {
@@ -90,7 +90,8 @@ impl Trial {
         self.shorten().await?;
         let entry = self.best();
         let steps = in_order(entry.schedule.as_ref().context("the plan has no fault schedule")?);
-        ddmin(&steps, async |part: &[(LaneOf, Step)]| self.fails(with_steps(&entry, &steps, part)).await).await?;
+        ddmin(&steps, async |part: &[(FaultCategory, Step)]| self.fails(with_steps(&entry, &steps, part)).await)
+            .await?;
         let entry = self.best();
         lower(u64::from(entry.clients), 1, async |clients| {
             let best = self.best();
@@ -138,7 +139,7 @@ impl Trial {
             self.runs += 1;
             let out = self.options.out.join(format!("try-{}", self.runs));
             let run = one(&self.options.template, self.options.directories, &entry, out.clone()).await?;
-            let failed = run.standing == Standing::Invalid
+            let failed = run.standing == RunStatus::Invalid
                 && (self.options.checkers.is_empty()
                     || run.tally.invalid.keys().any(|checker| self.options.checkers.contains(checker)));
             println!(
@@ -194,7 +195,7 @@ impl Trial {
 /// Returns the checkers that found a stored run invalid.
 pub fn checkers(dir: &std::path::Path) -> anyhow::Result<Vec<String>> {
     let run = Run::read(dir)?.with_context(|| format!("{}: not a run directory", dir.display()))?;
-    anyhow::ensure!(run.standing == Standing::Invalid, "{}: only invalid runs can be shrunk", dir.display());
+    anyhow::ensure!(run.standing == RunStatus::Invalid, "{}: only invalid runs can be shrunk", dir.display());
     Ok(run.tally.invalid.into_keys().collect())
 }
 
@@ -213,7 +214,7 @@ fn describe(entry: &Entry) -> String {
 
 /// Returns all steps with their start times, in order, assuming that injecting and healing take no
 /// time.
-fn timed(schedule: &Schedule) -> Vec<(u64, LaneOf, Step)> {
+fn timed(schedule: &Schedule) -> Vec<(u64, FaultCategory, Step)> {
     let mut all = Vec::new();
     for (lane, steps) in schedule {
         let mut now = 0;
@@ -233,9 +234,9 @@ fn in_order(schedule: &Schedule) -> Steps {
 
 /// Returns the plan with only the steps in `part`. Removed steps become waits, so the others keep
 /// their start times.
-fn with_steps(entry: &Entry, all: &Steps, part: &[(LaneOf, Step)]) -> Entry {
+fn with_steps(entry: &Entry, all: &Steps, part: &[(FaultCategory, Step)]) -> Entry {
     let mut schedule: Schedule = Vec::new();
-    for lane in LaneOf::ALL {
+    for lane in FaultCategory::ALL {
         let (mut steps, mut waited) = (Vec::new(), 0);
         for (_, step) in all.iter().filter(|(of, _)| *of == lane) {
             if part.iter().any(|(of, kept)| *of == lane && kept == step) {
@@ -260,7 +261,7 @@ fn with_schedule(entry: &Entry, schedule: Schedule) -> Entry {
 /// Truncates the plan to `seconds`.
 fn cut_off(entry: &Entry, seconds: u64) -> Entry {
     let schedule = entry.schedule.clone().unwrap_or_default();
-    let begins = |lane: LaneOf, step: &Step| {
+    let begins = |lane: FaultCategory, step: &Step| {
         timed(&schedule).iter().any(|(time, of, other)| *of == lane && other == step && *time < seconds * 1000)
     };
     let lanes = schedule
@@ -309,8 +310,9 @@ mod tests {
         let steps = in_order(entry.schedule.as_ref().unwrap());
         let kept: Steps = steps.iter().skip(4).step_by(5).cloned().collect();
         let smaller = with_steps(&entry, &steps, &kept);
-        let times =
-            |all: &[(u64, LaneOf, Step)]| all.iter().map(|(time, _, step)| (*time, step.seed)).collect::<Vec<_>>();
+        let times = |all: &[(u64, FaultCategory, Step)]| {
+            all.iter().map(|(time, _, step)| (*time, step.seed)).collect::<Vec<_>>()
+        };
         let expected: Vec<(u64, u64)> =
             times(&all).into_iter().filter(|(_, seed)| kept.iter().any(|(_, step)| step.seed == *seed)).collect();
         assert_eq!(times(&timed(smaller.schedule.as_ref().unwrap())), expected);

@@ -28,7 +28,7 @@ pub async fn run_for_peers(victim: &Victim) {
 /// Looks up the server's peer address in the member list.
 pub async fn peers_port(server: SocketAddr) -> anyhow::Result<SocketAddr> {
     let client = Client::connect(&format!("http://{server}"), None, DEADLINE).await?;
-    let (own, members) = (client.standing().await?.member, client.members().await?);
+    let (own, members) = (client.member_status().await?.member, client.members().await?);
     let url = members.iter().find(|member| member.id == own).and_then(|member| member.peer_urls.first());
     let (_, address) = url.and_then(|url| url.split_once("://")).context("the member has no peer URL")?;
     if let Some(address) = crate::resolver::resolve(address) {

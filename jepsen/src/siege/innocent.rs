@@ -28,11 +28,11 @@ const KEY: &str = "innocent";
 const MOST_URGENT: i32 = -20;
 
 /// Handle of a running well-behaved client.
-pub struct Innocent(oneshot::Receiver<anyhow::Result<Felt>>);
+pub struct ProbeClient(oneshot::Receiver<anyhow::Result<ProbeResults>>);
 
 /// The client's measurements.
 #[derive(Debug, Default)]
-pub struct Felt {
+pub struct ProbeResults {
     /// Put latencies.
     pub puts: Latencies,
     /// Get latencies.
@@ -79,7 +79,7 @@ impl fmt::Display for Latencies {
     }
 }
 
-impl Felt {
+impl ProbeResults {
     /// Returns the higher p99 latency of puts and gets.
     pub fn p99(&self) -> Duration {
         self.puts.percentile(0.99).max(self.gets.percentile(0.99))
@@ -91,7 +91,7 @@ impl Felt {
     }
 }
 
-impl Innocent {
+impl ProbeClient {
     /// Starts a client that runs until `until`.
     pub fn start(server: SocketAddr, until: Instant) -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -107,14 +107,14 @@ impl Innocent {
     }
 
     /// Waits for the client to finish and returns its measurements.
-    pub async fn end(self) -> anyhow::Result<Felt> {
+    pub async fn end(self) -> anyhow::Result<ProbeResults> {
         self.0.await?
     }
 }
 
-async fn live(server: SocketAddr, until: Instant) -> anyhow::Result<Felt> {
+async fn live(server: SocketAddr, until: Instant) -> anyhow::Result<ProbeResults> {
     let channel = Endpoint::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?;
-    let (mut kv, mut felt) = (KvClient::new(channel.clone()), Felt::default());
+    let (mut kv, mut felt) = (KvClient::new(channel.clone()), ProbeResults::default());
     let mut leases = LeaseClient::new(channel);
     let grant = leases.lease_grant(pb::LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: 0 });
     // If the grant fails, every keep-alive fails and is counted.

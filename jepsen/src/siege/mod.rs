@@ -30,7 +30,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::client::Client;
 use crate::verdict::Verdict;
-pub use innocent::{Felt, Innocent};
+pub use innocent::{ProbeClient, ProbeResults};
 pub use store::{LARGE_KEYS, PREFIX, fill};
 pub use victim::Victim;
 pub(crate) use wire::{Wire, framed};
@@ -208,7 +208,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     for attacks in rounds {
         let before = term(&client).await?;
         let victim = Victim::new(options.server, Instant::now() + options.time);
-        let (felt, memory) = besiege(&victim, options.server, &attacks, options.pid).await?;
+        let (felt, memory) = run_attacks(&victim, options.server, &attacks, options.pid).await?;
         tokio::time::sleep(PAUSE).await;
         let after = term(&client).await?;
         let names = attacks.iter().map(|attack| attack.name()).collect::<Vec<_>>().join(" + ");
@@ -240,8 +240,8 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
 async fn term(client: &Client) -> anyhow::Result<u64> {
     let started = Instant::now();
     loop {
-        match client.standing().await {
-            Ok(standing) => return Ok(standing.term),
+        match client.member_status().await {
+            Ok(member_status) => return Ok(member_status.term),
             Err(error) if started.elapsed() > RECOVERY_MAX => {
                 return Err(error).context("the server did not recover after an attack");
             }
@@ -252,14 +252,14 @@ async fn term(client: &Client) -> anyhow::Result<u64> {
 
 /// Runs `attacks` concurrently, with the well-behaved client on its own thread. Returns that
 /// client's measurements and the server's peak RSS in MB.
-async fn besiege(
+async fn run_attacks(
     victim: &Victim,
     server: SocketAddr,
     attacks: &[Attack],
     pid: Option<u32>,
-) -> anyhow::Result<(Felt, u64)> {
+) -> anyhow::Result<(ProbeResults, u64)> {
     let until = victim.until();
-    let innocent = Innocent::start(server, until)?;
+    let innocent = ProbeClient::start(server, until)?;
     let mut attackers = tokio::task::JoinSet::new();
     for attack in attacks.iter().copied() {
         let victim = victim.clone();

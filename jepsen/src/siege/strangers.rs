@@ -20,7 +20,7 @@ const CALLS: u64 = 100;
 /// Sends vote requests, each with a new secret, as if the impersonated member had just restarted.
 pub async fn run(victim: &Victim) {
     match addressed(victim.server()).await {
-        Ok((port, envelope)) => speak(&victim.at(port), envelope).await,
+        Ok((port, envelope)) => send_envelope(&victim.at(port), envelope).await,
         Err(error) => eprintln!("jepsen: cannot fetch the membership from the peer port: {error:#}"),
     }
 }
@@ -35,7 +35,7 @@ async fn addressed(server: SocketAddr) -> anyhow::Result<(SocketAddr, Envelope)>
     Ok((port, Envelope { cluster_id, from, to, ..Envelope::default() }))
 }
 
-async fn speak(victim: &Victim, envelope: Envelope) {
+async fn send_envelope(victim: &Victim, envelope: Envelope) {
     let secrets = Arc::new(AtomicU64::new(1));
     let asks = move |mut wire: Wire| {
         let secrets = secrets.clone();

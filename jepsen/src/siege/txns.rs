@@ -32,7 +32,7 @@ fn write() -> Vec<pb::RequestOp> {
     vec![pb::RequestOp { request: Some(Request::RequestPut(put)) }]
 }
 
-fn is_there(key: &'static str, range_end: &'static str) -> pb::Compare {
+fn exists(key: &'static str, range_end: &'static str) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Greater.into(),
         target: CompareTarget::Version.into(),
@@ -50,14 +50,14 @@ pub async fn run_reads(victim: &Victim) {
 /// Sends transactions with a put in the success branch and the ranges in the failure branch, from 2
 /// clients. The comparison always fails.
 pub async fn run_writes(victim: &Victim) {
-    run(victim, 2, pb::TxnRequest { compare: vec![is_there(NOBODYS, "")], success: write(), failure: ranges() }).await;
+    run(victim, 2, pb::TxnRequest { compare: vec![exists(NOBODYS, "")], success: write(), failure: ranges() }).await;
 }
 
 /// Sends a put guarded by comparisons over all small keys, from 2 clients. The last comparison
 /// always fails.
 pub async fn run_compares(victim: &Victim) {
-    let mut compare = vec![is_there(SMALL, SMALL_END); OPS - 1];
-    compare.push(is_there(NOBODYS, ""));
+    let mut compare = vec![exists(SMALL, SMALL_END); OPS - 1];
+    compare.push(exists(NOBODYS, ""));
     run(victim, 2, pb::TxnRequest { compare, success: write(), ..Default::default() }).await;
 }
 

@@ -16,7 +16,7 @@ pub async fn run(victim: &Victim) {
                 wire.send().await?;
                 open += 1;
             }
-            open = open.saturating_sub(wire.hear(&mut chunk).await?);
+            open = open.saturating_sub(wire.read_frames(&mut chunk).await?);
         }
     };
     victim.over(CONNECTIONS, asks).await;

@@ -119,12 +119,12 @@ impl Wire {
 
     /// Calls a gRPC method with one message.
     pub fn call(&mut self, method: &str, message: &impl Message) {
-        self.say(method, message, END_STREAM);
+        self.queue_request(method, message, END_STREAM);
     }
 
     /// Like [`Wire::call`], but leaves the stream open.
     pub fn begin(&mut self, method: &str, message: &impl Message) {
-        self.say(method, message, 0);
+        self.queue_request(method, message, 0);
     }
 
     /// Like [`Wire::call`], but resets the stream at once.
@@ -134,7 +134,7 @@ impl Wire {
         self.frame(RESET, 0, stream, &CANCEL.to_be_bytes());
     }
 
-    fn say(&mut self, method: &str, message: &impl Message, flags: u8) {
+    fn queue_request(&mut self, method: &str, message: &impl Message, flags: u8) {
         let stream = self.open(method);
         self.frame(DATA, flags, stream, &framed(&message.encode_to_vec(), false));
     }
@@ -174,7 +174,7 @@ impl Wire {
 
     /// Reads once, using `chunk` as the buffer, and acknowledges SETTINGS and PING frames. Returns
     /// the number of streams that completed or were reset.
-    pub async fn hear(&mut self, chunk: &mut [u8]) -> std::io::Result<u64> {
+    pub async fn read_frames(&mut self, chunk: &mut [u8]) -> std::io::Result<u64> {
         let read = self.socket.read(chunk).await?;
         if read == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
@@ -192,7 +192,7 @@ impl Wire {
     pub async fn read(&mut self, answers: u64) -> std::io::Result<()> {
         let (mut left, mut chunk) = (answers, vec![0; 256 << 10]);
         while left > 0 {
-            left = left.saturating_sub(self.hear(&mut chunk).await?);
+            left = left.saturating_sub(self.read_frames(&mut chunk).await?);
         }
         Ok(())
     }

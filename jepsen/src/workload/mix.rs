@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::history::{Action, Doom, Key, Operation, Outcome, Value};
+use crate::history::{Action, InvalidKind, Key, Operation, Outcome, Value};
 use crate::rng::Rng;
 
 /// Registers that all clients share.
@@ -94,7 +94,8 @@ impl Mix {
             78..85 => self.delete(),
             85..94 => self.lease(id),
             94..97 => {
-                let how = *self.rng.pick(&[Doom::UnknownLease, Doom::DuplicateKey, Doom::HalfGood]);
+                let how =
+                    *self.rng.pick(&[InvalidKind::UnknownLease, InvalidKind::DuplicateKey, InvalidKind::HalfGood]);
                 Action::Doomed { how, key: format!("doomed/{process}/{id}"), value: self.value(id, 0) }
             }
             97..100 if process == 0 && compactable > 1 => {
@@ -112,18 +113,18 @@ impl Mix {
         match (&operation.action, &operation.outcome) {
             (Action::Grant { id, .. }, Outcome::Acknowledged(_)) => self.leases.push_back(*id),
             (Action::Put { lease, .. }, Outcome::Refused(_)) if *lease != 0 => self.leases.retain(|id| id != lease),
-            (Action::Put { key, .. }, Outcome::Acknowledged(answer)) => self.saw(key, answer.revision),
+            (Action::Put { key, .. }, Outcome::Acknowledged(answer)) => self.observe(key, answer.revision),
             (Action::Cas { key, .. }, Outcome::Acknowledged(answer)) if answer.succeeded => {
-                self.saw(key, answer.revision);
+                self.observe(key, answer.revision);
             }
             (Action::Cas { key, .. } | Action::Get { key, .. }, Outcome::Acknowledged(answer)) => {
-                self.saw(key, answer.read.as_ref().map_or(0, |kv| kv.mod_revision));
+                self.observe(key, answer.read.as_ref().map_or(0, |kv| kv.mod_revision));
             }
             _ => {}
         }
     }
 
-    fn saw(&mut self, key: &Key, mod_revision: i64) {
+    fn observe(&mut self, key: &Key, mod_revision: i64) {
         if key.starts_with("reg/") {
             self.registers.insert(key.clone(), mod_revision);
         }

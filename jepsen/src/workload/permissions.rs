@@ -1,21 +1,20 @@
 //! The RBAC workload. Admin clients, logged in as root, grant and revoke the guests' read and write
-//! permissions on a key prefix, which the code calls a door. Guests continuously access those
-//! prefixes through all members.
+//! permissions on a key prefix. Guests continuously access those prefixes through all members.
 
 use super::script::{MILLISECOND, SECOND, Script, Step};
 use crate::history::op::{Compare, Delete, Expected, Op, Outcome, Request, Rights, Txn};
 use crate::rng::Rng;
 
-/// The key prefix. A key's door is its prefix up to the last slash.
+/// The key prefix. Permissions cover a key up to its last slash.
 pub const PREFIX: &str = "door/";
-/// Clients per door: one admin and its guests.
+/// Clients per prefix: one admin and its guests.
 const GROUP: u32 = 5;
 /// Process numbers from this value up belong to the harness, which acts as root.
 const CLIENTS_BELOW: u32 = 10_000;
-/// Time after which clients move to a new door, so that indeterminate requests on the old one no
+/// Time after which clients move to a new prefix, so that indeterminate requests on the old one no
 /// longer matter.
-const DOOR_LASTS: u64 = 4 * SECOND;
-/// Keys per door.
+const PREFIX_LIFETIME: u64 = 4 * SECOND;
+/// Keys per prefix.
 const KEYS: u64 = 3;
 /// Range of pauses between permission changes, in milliseconds. A login must complete between two
 /// changes by any admin.
@@ -25,7 +24,7 @@ const PAUSE_MS: (u64, u64) = (20, 150);
 pub fn script(process: u32, rng: Rng) -> Box<dyn Script> {
     match is_guest(process) {
         true => Box::new(Guest { process, rng }),
-        false => Box::new(Keeper::new(process, rng)),
+        false => Box::new(Admin::new(process, rng)),
     }
 }
 
@@ -34,7 +33,7 @@ pub fn is_guest(process: u32) -> bool {
     process < CLIENTS_BELOW && !process.is_multiple_of(GROUP)
 }
 
-/// Returns the door that a request accesses and the permissions it needs. A guest's transaction
+/// Returns the prefix that a request accesses and the permissions it needs. A guest's transaction
 /// compares, reads and writes one key.
 pub fn needs(request: &Request) -> Option<(&str, Rights)> {
     let (key, reads, writes) = match request {
@@ -44,20 +43,20 @@ pub fn needs(request: &Request) -> Option<(&str, Rights)> {
         Request::Txn(txn) => (&txn.compare.first()?.key, true, true),
         _ => return None,
     };
-    let door = &key[..=key.rfind('/')?];
-    door.starts_with(PREFIX).then_some((door, Rights { reads, writes }))
+    let prefix = &key[..=key.rfind('/')?];
+    prefix.starts_with(PREFIX).then_some((prefix, Rights { reads, writes }))
 }
 
-/// Returns the door of a client at time `now`.
-fn door_of(process: u32, now: u64) -> String {
-    format!("{PREFIX}{}/{}/", now / DOOR_LASTS, process / GROUP)
+/// Returns the prefix of a client at time `now`.
+fn prefix_of(process: u32, now: u64) -> String {
+    format!("{PREFIX}{}/{}/", now / PREFIX_LIFETIME, process / GROUP)
 }
 
-/// An admin client that changes the permissions on its door, one request at a time.
-struct Keeper {
+/// An admin client that changes the permissions on its prefix, one request at a time.
+struct Admin {
     process: u32,
     rng: Rng,
-    door: String,
+    prefix: String,
     /// The guests' current permissions.
     rights: Rights,
     /// True if `rights` is unknown because a change was indeterminate.
@@ -65,17 +64,17 @@ struct Keeper {
     rests: bool,
 }
 
-impl Keeper {
+impl Admin {
     fn new(process: u32, rng: Rng) -> Self {
-        Self { process, rng, door: String::new(), rights: Rights::default(), is_lost: false, rests: false }
+        Self { process, rng, prefix: String::new(), rights: Rights::default(), is_lost: false, rests: false }
     }
 }
 
-impl Script for Keeper {
+impl Script for Admin {
     fn next(&mut self, _: u64, now: u64) -> Step {
-        let door = door_of(self.process, now);
-        if door != self.door {
-            (self.door, self.rights, self.is_lost) = (door, Rights::default(), false);
+        let prefix = prefix_of(self.process, now);
+        if prefix != self.prefix {
+            (self.prefix, self.rights, self.is_lost) = (prefix, Rights::default(), false);
         }
         self.rests = !self.rests;
         if self.rests || self.is_lost {
@@ -88,7 +87,7 @@ impl Script for Keeper {
             1 => Rights { reads, writes: !writes },
             _ => Rights { reads: !reads, writes: !writes },
         };
-        Step::Send(Request::Permit(self.door.clone(), rights))
+        Step::Send(Request::Permit(self.prefix.clone(), rights))
     }
 
     fn learn(&mut self, op: &Op) {
@@ -108,11 +107,11 @@ struct Guest {
 
 impl Script for Guest {
     fn next(&mut self, id: u64, now: u64) -> Step {
-        let door = door_of(self.process, now);
-        let key = format!("{door}{}", self.rng.below(KEYS));
+        let prefix = prefix_of(self.process, now);
+        let key = format!("{prefix}{}", self.rng.below(KEYS));
         Step::Send(match self.rng.below(100) {
             0..45 => Request::get(key),
-            45..60 => Request::list(&door),
+            45..60 => Request::list(&prefix),
             60..85 => Request::put(key, id.to_string()),
             85..92 => Request::Delete(Delete { key, ..Delete::default() }),
             _ => Request::Txn(Txn {
@@ -132,28 +131,28 @@ mod tests {
     use crate::history::op::{Failure, Reply};
 
     /// Returns the admin's next permission change at the given second.
-    fn change(keeper: &mut Keeper, second: u64) -> Option<(String, Rights)> {
-        (0..2).find_map(|_| match keeper.next(1, second * SECOND) {
-            Step::Send(Request::Permit(door, rights)) => Some((door, rights)),
+    fn change(admin: &mut Admin, second: u64) -> Option<(String, Rights)> {
+        (0..2).find_map(|_| match admin.next(1, second * SECOND) {
+            Step::Send(Request::Permit(prefix, rights)) => Some((prefix, rights)),
             _ => None,
         })
     }
 
     #[test]
     fn admin_abandons_prefix_after_indeterminate_change() {
-        let mut keeper = Keeper::new(5, Rng::new(1));
-        let told = |keeper: &mut Keeper, (door, rights): (String, Rights), outcome| {
-            let request = Request::Permit(door, rights);
-            keeper.learn(&Op { id: 1, process: 5, node: 0, start: 0, end: 1, request, outcome });
+        let mut admin = Admin::new(5, Rng::new(1));
+        let told = |admin: &mut Admin, (prefix, rights): (String, Rights), outcome| {
+            let request = Request::Permit(prefix, rights);
+            admin.learn(&Op { id: 1, process: 5, node: 0, start: 0, end: 1, request, outcome });
         };
-        let first = change(&mut keeper, 0).unwrap();
+        let first = change(&mut admin, 0).unwrap();
         assert!(first.0 == "door/0/1/" && first.1 != Rights::default());
-        told(&mut keeper, first.clone(), Outcome::Ok { out: Reply::default() });
-        let second = change(&mut keeper, 1).unwrap();
+        told(&mut admin, first.clone(), Outcome::Ok { out: Reply::default() });
+        let second = change(&mut admin, 1).unwrap();
         assert_ne!(second, first);
-        told(&mut keeper, second, Outcome::Info { err: Failure::default() });
-        assert_eq!(change(&mut keeper, 3), None);
-        assert_eq!(change(&mut keeper, 4).unwrap().0, "door/1/1/");
+        told(&mut admin, second, Outcome::Info { err: Failure::default() });
+        assert_eq!(change(&mut admin, 3), None);
+        assert_eq!(change(&mut admin, 4).unwrap().0, "door/1/1/");
     }
 
     #[test]
@@ -162,8 +161,8 @@ mod tests {
         let mut met = Vec::new();
         for id in 0..200 {
             let Step::Send(request) = guest.next(id, 0) else { panic!("a guest never waits") };
-            let (door, rights) = needs(&request).unwrap();
-            assert_eq!(door, "door/0/1/");
+            let (prefix, rights) = needs(&request).unwrap();
+            assert_eq!(prefix, "door/0/1/");
             met.push((rights.reads, rights.writes));
         }
         assert!([(true, false), (false, true), (true, true)].iter().all(|rights| met.contains(rights)));

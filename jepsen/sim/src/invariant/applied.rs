@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// A member's apply position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the position is past the commit index.
-    pub fn starts(&mut self, node: u32, place: Place, committed: u64) -> Held {
+    pub fn starts(&mut self, node: u32, place: Place, committed: u64) -> InvariantResult {
         self.members.insert(node, place);
         if place.index <= committed {
             return Ok(());
@@ -42,7 +42,7 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the index is not consecutive or the revision decreased.
-    pub fn applies(&mut self, node: u32, to: Place) -> Held {
+    pub fn applies(&mut self, node: u32, to: Place) -> InvariantResult {
         let from = self.members.insert(node, to).unwrap_or_default();
         let first = from.index == 0 && to.index <= 1;
         if (first || to.index == from.index + 1) && to.revision >= from.revision {
@@ -55,7 +55,7 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the snapshot is older than the member's state.
-    pub fn installs(&mut self, node: u32, to: Place) -> Held {
+    pub fn installs(&mut self, node: u32, to: Place) -> InvariantResult {
         let from = self.members.insert(node, to).unwrap_or_default();
         if to.index >= from.index && to.revision >= from.revision {
             return Ok(());
@@ -78,7 +78,7 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the member's revision is below `acknowledged`.
-    pub fn is_ready(&self, node: u32, revision: i64, acknowledged: i64) -> Held {
+    pub fn is_ready(&self, node: u32, revision: i64, acknowledged: i64) -> InvariantResult {
         if revision >= acknowledged {
             return Ok(());
         }

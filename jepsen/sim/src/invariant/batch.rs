@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// A proposer session and a sequence number.
 pub type BatchId = (u64, u64);
@@ -42,7 +42,7 @@ impl Batches {
     ///
     /// # Errors
     /// Fails if a duplicate or overtaken batch changed the revision.
-    pub fn committed(&mut self, (session, sequence): BatchId, revision: i64) -> Held {
+    pub fn committed(&mut self, (session, sequence): BatchId, revision: i64) -> InvariantResult {
         let before = std::mem::replace(&mut self.revision, revision);
         if self.is_new((session, sequence)) {
             self.committed.insert(session, sequence);

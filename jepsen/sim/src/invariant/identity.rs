@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// The identities that members have used.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Identities {
     /// # Errors
     /// Fails if its bootstrap record is a second one, or if it has a voter's ID without that voter's
     /// data.
-    pub fn starts(&mut self, id: u64, has_data: bool, record: &[u64]) -> Held {
+    pub fn starts(&mut self, id: u64, has_data: bool, record: &[u64]) -> InvariantResult {
         if !record.is_empty() {
             self.voters.insert(id);
             let first = self.record.get_or_insert_with(|| record.to_vec());

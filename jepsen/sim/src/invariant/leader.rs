@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// The leader of each term.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ impl Leaders {
     ///
     /// # Errors
     /// Fails if the term already has a different leader.
-    pub fn leads(&mut self, term: u64, member: u64) -> Held {
+    pub fn leads(&mut self, term: u64, member: u64) -> InvariantResult {
         let leader = *self.0.entry(term).or_insert(member);
         if leader == member {
             return Ok(());

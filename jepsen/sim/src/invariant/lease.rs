@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -12,12 +12,12 @@ const SECOND: u64 = 1_000_000_000;
 pub struct Leases {
     /// Length of one second on the fastest member clock, in milliseconds.
     second_permille: u64,
-    lives: BTreeMap<i64, Life>,
+    lives: BTreeMap<i64, LeaseLifetime>,
     revoked: BTreeSet<i64>,
 }
 
 #[derive(Debug)]
-struct Life {
+struct LeaseLifetime {
     ttl: i64,
     renewed: u64,
 }
@@ -31,7 +31,7 @@ impl Leases {
 
     /// Records an acknowledged grant that was invoked at `sent`.
     pub fn granted(&mut self, id: i64, ttl: i64, sent: u64) {
-        self.lives.insert(id, Life { ttl, renewed: sent });
+        self.lives.insert(id, LeaseLifetime { ttl, renewed: sent });
     }
 
     /// Records an acknowledged keep-alive that was invoked at `sent`.
@@ -42,7 +42,7 @@ impl Leases {
     }
 
     /// Records that a client invoked a revoke.
-    pub fn asked_to_end(&mut self, id: i64) {
+    pub fn revoke_requested(&mut self, id: i64) {
         self.revoked.insert(id);
     }
 
@@ -50,7 +50,7 @@ impl Leases {
     ///
     /// # Errors
     /// Fails if no client revoked the lease and its TTL has not elapsed.
-    pub fn ends(&mut self, id: i64, now: u64) -> Held {
+    pub fn ends(&mut self, id: i64, now: u64) -> InvariantResult {
         let Some(life) = self.lives.remove(&id).filter(|_| !self.revoked.contains(&id)) else { return Ok(()) };
         let lasted = now.saturating_sub(life.renewed);
         let least = life.ttl.max(0) as u64 * SECOND / 1000 * self.second_permille;
@@ -75,7 +75,7 @@ mod tests {
         leases.granted(2, 2, SECOND);
         assert_eq!(leases.ends(2, SECOND + 1_800_000_000), Ok(()), "a fast clock");
         leases.granted(3, 2, SECOND);
-        leases.asked_to_end(3);
+        leases.revoke_requested(3);
         assert_eq!(leases.ends(3, SECOND), Ok(()));
         assert_eq!(leases.ends(4, 0), Ok(()), "unacknowledged grant");
     }

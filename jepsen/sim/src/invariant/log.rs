@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// The ID and checksum of a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Logs {
     ///
     /// # Errors
     /// Fails if an entry with the same index and term had a different checksum.
-    pub fn appended(&mut self, node: u32, entry: Entry) -> Held {
+    pub fn appended(&mut self, node: u32, entry: Entry) -> InvariantResult {
         let (sum, by) = *self.appended.entry((entry.index, entry.term)).or_insert((entry.sum, node));
         if sum == entry.sum {
             return Ok(());
@@ -41,7 +41,7 @@ impl Logs {
     ///
     /// # Errors
     /// Fails if a different entry was committed at that index.
-    pub fn applied(&mut self, node: u32, entry: Entry) -> Held {
+    pub fn applied(&mut self, node: u32, entry: Entry) -> InvariantResult {
         self.appended(node, entry)?;
         let (committed, by) = *self.committed.entry(entry.index).or_insert((entry, node));
         if committed == entry {
@@ -52,7 +52,7 @@ impl Logs {
     }
 
     /// Returns true if no member has applied `index` yet.
-    pub fn is_news(&self, index: u64) -> bool {
+    pub fn is_unapplied(&self, index: u64) -> bool {
         !self.committed.contains_key(&index)
     }
 
@@ -84,6 +84,6 @@ mod tests {
         assert_eq!(logs.applied(0, entry(5, 1, 9)), Ok(()));
         assert_eq!(logs.applied(1, entry(5, 1, 9)), Ok(()));
         assert!(logs.applied(2, entry(5, 2, 9)).is_err());
-        assert!(!logs.is_news(5) && logs.is_news(6) && logs.last_committed() == 5);
+        assert!(!logs.is_unapplied(5) && logs.is_unapplied(6) && logs.last_committed() == 5);
     }
 }

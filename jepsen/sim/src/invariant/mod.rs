@@ -21,4 +21,4 @@ pub struct Broken {
 }
 
 /// The result of checking one event.
-pub type Held = Result<(), Broken>;
+pub type InvariantResult = Result<(), Broken>;

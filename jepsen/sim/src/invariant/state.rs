@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// The hash of the state after each entry.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ impl States {
     ///
     /// # Errors
     /// Fails if a different hash was recorded for that index.
-    pub fn is(&mut self, node: u32, index: u64, hash: u64) -> Held {
+    pub fn is(&mut self, node: u32, index: u64, hash: u64) -> InvariantResult {
         let (known, by) = *self.0.entry(index).or_insert((hash, node));
         if known == hash {
             return Ok(());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use jepsen::history::stream::{Entry, Event, Message};
 
-use super::{Broken, Held};
+use super::{Broken, InvariantResult};
 
 /// Tracks the applied revisions and the position of each watcher.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl Watches {
     ///
     /// # Errors
     /// Fails if another member applied different events in that revision.
-    pub fn applied(&mut self, entry: Entry) -> Held {
+    pub fn applied(&mut self, entry: Entry) -> InvariantResult {
         let (node, rev) = (entry.node, entry.rev);
         match self.order.get(&rev) {
             Some(known) if known.events == entry.events => Ok(()),
@@ -50,7 +50,7 @@ impl Watches {
     ///
     /// # Errors
     /// Fails if the events are not the next ones applied, or a progress notification skips events.
-    pub fn shows(&mut self, stream: u64, message: &Message) -> Held {
+    pub fn shows(&mut self, stream: u64, message: &Message) -> InvariantResult {
         let next = self.next.entry(stream).or_insert(1);
         let mut rest = &message.events[..];
         while let Some(first) = rest.first() {

@@ -18,9 +18,9 @@ use kelson::internal::storage::wal::WalOptions;
 use parking_lot::Mutex;
 
 use super::oracle::{Oracle, put_request};
-use super::schedule::{Differs, Schedule};
+use super::schedule::{Difference, Schedule};
 use super::volumes::{FileSystem, WAL_DIR};
-use crate::copies::Copies;
+use crate::copies::Duplicator;
 use crate::disk::SharedEngine;
 use crate::network::{host, peer_url, peer_urls, serve};
 use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
@@ -51,13 +51,13 @@ pub(super) struct Machine {
     pub number: usize,
     pub flags: Mutex<Config>,
     /// Set while another cluster has this address.
-    pub lent: Mutex<Option<Differs>>,
+    pub lent: Mutex<Option<Difference>>,
     pub files: Arc<FileSystem>,
     pub state: Mutex<Process>,
     pub has_certificates: bool,
     pub clock: Clock,
     pub dial: Arc<dyn Dial>,
-    pub copies: Arc<Copies>,
+    pub copies: Arc<Duplicator>,
     pub rng: Mutex<Rng>,
     pub oracle: Arc<Mutex<Oracle>>,
     /// The machines that the operator wants to add to the cluster. All machines share the list.
@@ -96,10 +96,10 @@ impl Machine {
             config.initial_cluster_state = ClusterState::Existing;
         }
         let Some(differs) = *self.lent.lock() else { return config };
-        if differs != Differs::Token {
+        if differs != Difference::Token {
             config.name.push_str("-other");
         }
-        if differs != Differs::Name {
+        if differs != Difference::Name {
             config.initial_cluster_token.push_str("-other");
         }
         config.initial_cluster = [(config.name.clone(), peer_urls(self.number))].into();

@@ -81,7 +81,7 @@ pub(super) type Mounts = [Option<usize>; 2];
 
 /// The flags in which a second cluster's member differs from the member whose address it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Differs {
+pub(super) enum Difference {
     Name,
     Token,
     Both,
@@ -103,7 +103,7 @@ pub(super) enum Action {
     /// Runs `etcdctl member add` until the cluster lists this machine.
     Add,
     /// Gives the address to another cluster, or takes it back.
-    Lend(Option<Differs>),
+    Lend(Option<Difference>),
     /// Blocks connections to or from all machines except one.
     Block { except: usize, outgoing: bool, incoming: bool },
     /// Removes all blocks.
@@ -340,7 +340,8 @@ impl Builder {
     fn reuse_address(&mut self, victim: usize) {
         let members = self.schedule.members;
         let machine = (victim + self.rng.between(1, members as u64 - 1) as usize) % members;
-        let (pair, differs) = (self.new_pair(), *self.rng.pick(&[Differs::Name, Differs::Token, Differs::Both]));
+        let (pair, differs) =
+            (self.new_pair(), *self.rng.pick(&[Difference::Name, Difference::Token, Difference::Both]));
         self.begin(&[machine, victim]);
         self.push(0, machine, &[Action::Lend(Some(differs)), Action::Mount([Some(pair); 2]), Action::Start]);
         self.wipe(victim);

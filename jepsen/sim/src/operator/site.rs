@@ -21,9 +21,9 @@ use super::machine::{ELECTION_TIMEOUT, Machine, Process, initial_flags};
 use super::oracle::{Oracle, history_of};
 use super::schedule::{Action, Fault, Mounts, Schedule, Step};
 use super::volumes::{FileSystem, VolumePair};
-use crate::copies::Copies;
+use crate::copies::Duplicator;
 use crate::determinism::{self, EPOCH_SECONDS};
-use crate::network::{SimDial, Wires, host};
+use crate::network::{Connections, SimDial, host};
 use crate::trace::Trace;
 use crate::writer_thread::WriterThread;
 
@@ -44,7 +44,7 @@ pub(super) struct Site<'a> {
     trace: Arc<Trace>,
     /// The duration of earlier runs, because the process's clock must not go back.
     offset: Duration,
-    wires: Arc<Wires>,
+    wires: Arc<Connections>,
     rules: Rules,
     /// The machine that cannot connect to a quorum.
     isolated: Option<usize>,
@@ -99,7 +99,7 @@ impl<'a> Site<'a> {
             has_certificates: self.schedule.has_certificates,
             clock: Clock::simulated(),
             dial: Arc::new(FilteredDial { inner, rules: self.rules.clone(), election_timeout: ELECTION_TIMEOUT }),
-            copies: Copies::idle(number, self.trace.clone()),
+            copies: Duplicator::idle(number, self.trace.clone()),
             rng: Mutex::new(Rng::new(self.schedule.seed).fork(1000 + number as u64)),
             oracle: self.oracle.clone(),
             to_add: self.to_add.clone(),

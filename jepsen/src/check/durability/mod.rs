@@ -628,7 +628,7 @@ impl<'a> Replay<'a> {
                 end: answer.map(|_| operation.end),
                 revision: changed.or(read)?,
                 changes: changed.is_some(),
-                may_be_old: matches!(operation.action, Action::Get { serializable: true, .. }),
+                may_be_stale: matches!(operation.action, Action::Get { serializable: true, .. }),
             })
         };
         self.operations.iter().enumerate().filter_map(place).collect()

@@ -325,7 +325,7 @@ fn detects_rejected_write_that_was_applied() {
 #[test]
 fn detects_acknowledged_invalid_request() {
     let mut server = Server::busy();
-    let (how, key, value) = (crate::history::Doom::UnknownLease, "doomed".to_owned(), server.value(0));
+    let (how, key, value) = (crate::history::InvalidKind::UnknownLease, "doomed".to_owned(), server.value(0));
     server.acknowledge(Action::Doomed { how, key, value }, Answer::default());
     assert_eq!(server.judge(), [Kind::AcceptedDoomed]);
 }

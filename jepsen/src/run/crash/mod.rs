@@ -395,7 +395,7 @@ impl Run {
         totals.writes_acknowledged += self.api_writes;
         let pages_lost = sum(|report| report.pages_lost);
         let cut = self.options.power.map(|_| pages_lost);
-        let why = proves_nothing(cut, self.reports.len() as u64, totals.writes_acknowledged);
+        let why = inconclusive_reason(cut, self.reports.len() as u64, totals.writes_acknowledged);
         let (verdict, reason) = match (&failure, why) {
             _ if !self.violations.is_empty() => (Verdict::Invalid, self.violations[0].to_string()),
             (Some(failure), _) => (Verdict::Inconclusive, format!("the harness failed: {failure}")),
@@ -448,7 +448,7 @@ async fn kill_after_load(
 
 /// Returns the reason if a run without violations is inconclusive. `pages_lost` is `None` for
 /// kills. Pages lost only during the initial bootstrap still count.
-fn proves_nothing(pages_lost: Option<u64>, crashes_under_load: u64, writes_answered: u64) -> Option<String> {
+fn inconclusive_reason(pages_lost: Option<u64>, crashes_under_load: u64, writes_answered: u64) -> Option<String> {
     match (pages_lost, crashes_under_load) {
         (Some(0), _) => Some("no power cut discarded an unsynced page".into()),
         (None, 0) => Some("the server was never killed under load".into()),
@@ -586,7 +586,7 @@ mod tests {
 
     #[test]
     fn run_without_crashes_page_loss_or_writes_is_inconclusive() {
-        let proves = |pages_lost, crashes, writes| proves_nothing(pages_lost, crashes, writes).is_none();
+        let proves = |pages_lost, crashes, writes| inconclusive_reason(pages_lost, crashes, writes).is_none();
         assert!(!proves(None, 0, 0) && !proves(None, 2, 9) && proves(None, 2, 10));
         assert!(!proves(Some(0), 0, 0) && !proves(Some(0), 2, 10) && proves(Some(1), 2, 10));
         assert!(proves(Some(7), 0, 0), "pages lost during bootstrap count");

@@ -63,7 +63,7 @@ pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Findin
 
 pub async fn silent(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    stage.start_well().await?;
+    stage.start_healthy().await?;
     let port = template.port;
     let closed =
         tokio::try_join!(is_closed(port, b"", b""), is_closed(port, PREFACE, b""), is_closed(port, b"", PREFACE))?;

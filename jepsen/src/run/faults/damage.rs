@@ -29,8 +29,8 @@ const OFFSET_LABELS: [&str; 3] = ["byte", "offset", "position"];
 /// files.
 async fn written(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Vec<LogFile>)> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, PUTS, PUT_BYTES).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
     stage.kill()?;
     let files = stage.log_files()?;
     Ok((stage, files))
@@ -38,9 +38,9 @@ async fn written(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Ve
 
 pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, PUTS, PUT_BYTES).await?;
-    stage.put_well(&client, 1, TORN_BYTES).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
+    stage.put_acknowledged(&client, 1, TORN_BYTES).await?;
     stage.kill()?;
     let mut files = stage.log_files()?;
     let last = files.last_mut().expect("log_files returns at least one");
@@ -187,7 +187,7 @@ async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &
         (Err(_), Some(status)) => Finding::invalid(format!(
             "{damage}; the server exited ({status}) without naming the {}: {}",
             if offset.is_some() { "file and the offset" } else { "file" },
-            stage.last_words()
+            stage.last_log_lines()
         )),
         (Err(error), None) => Finding::invalid(format!("{damage}; the server neither exited nor responded: {error}")),
     })
@@ -202,8 +202,8 @@ fn names_offset(text: &str, offset: usize) -> bool {
 
 pub async fn second_process(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 50, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 50, 200).await?;
     let mut second = stage.second()?;
     let ready = second.ready(START_MAX.min(Duration::from_secs(8))).await;
     let ended = second.ended()?;

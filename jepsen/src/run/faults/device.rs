@@ -19,8 +19,8 @@ const SLOW: Duration = Duration::from_millis(300);
 
 pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 50, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 50, 200).await?;
     let used = stage.fs()?.bytes_used();
     stage.fs()?.faults(|faults| faults.capacity_bytes = Some(used + ROOM));
     let mut puts = 0;
@@ -35,12 +35,12 @@ pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
     for _ in 0..20 {
         stage.put(&client, 200).await;
     }
-    let ended = stage.server()?.wait_end(Duration::from_secs(2)).await?;
+    let ended = stage.server()?.wait_exit(Duration::from_secs(2)).await?;
     let last = format!("{:?}", stage.operations[stage.operations.len() - 21].outcome);
     stage.fs()?.faults(|faults| faults.capacity_bytes = None);
     stage.power_cut()?;
     let how = match ended {
-        Some(status) => format!("the server exited ({status}) after {puts} large puts; {}", stage.last_words()),
+        Some(status) => format!("the server exited ({status}) after {puts} large puts; {}", stage.last_log_lines()),
         None => format!("the server stayed up; put {puts} returned {last}"),
     };
     Ok(match stage.restart_and_judge().await? {
@@ -56,8 +56,8 @@ const WELL_AGAIN_MAX: Duration = Duration::from_secs(60);
 
 pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 50, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 50, 200).await?;
     let used = stage.fs()?.bytes_used();
     stage.fs()?.faults(|faults| faults.capacity_bytes = Some(used));
     // Write until the server rejects a put or runs out of preallocated space.
@@ -74,7 +74,7 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
     let said = stage.health().await.unwrap_or_else(|error| error.to_string());
     stage.fs()?.faults(|faults| faults.capacity_bytes = None);
     if let Some(status) = stage.server()?.ended()? {
-        let how = format!("the server exited ({status}): {}", stage.last_words());
+        let how = format!("the server exited ({status}): {}", stage.last_log_lines());
         return Ok(if template.is_kelson() { Finding::invalid(how) } else { Finding::valid(how) });
     }
     if refused == 0 {
@@ -82,7 +82,10 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
     }
     let says_why = |line: &str| line.contains("NOSPACE") && line.contains("disk full: the file system of");
     if template.is_kelson() && !stage.server()?.log_text()?.lines().any(says_why) {
-        return Ok(Finding::invalid(format!("the NOSPACE alarm does not name the full disk: {}", stage.last_words())));
+        return Ok(Finding::invalid(format!(
+            "the NOSPACE alarm does not name the full disk: {}",
+            stage.last_log_lines()
+        )));
     }
     let free = Instant::now();
     loop {
@@ -112,8 +115,8 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
 
 pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 50, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 50, 200).await?;
     stage.fs()?.faults(|faults| {
         faults.fail_all_syncs = every;
         faults.fail_sync_in = Some(1);
@@ -134,7 +137,7 @@ pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyh
     }
     stage.fs()?.faults(|faults| faults.fail_all_syncs = false);
     stage.power_cut()?;
-    let words = stage.last_words();
+    let words = stage.last_log_lines();
     let wrong = stage.restart_and_judge().await?;
     let how = match ended {
         Some(status) => format!("the server exited ({status}): {words}"),
@@ -153,8 +156,8 @@ pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyh
 
 pub async fn failed_write(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 50, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 50, 200).await?;
     stage.fs()?.faults(|faults| faults.fail_write_in = Some(1));
     let mut ended = None;
     for _ in 0..200 {
@@ -170,7 +173,7 @@ pub async fn failed_write(template: &Template, log: PathBuf) -> anyhow::Result<F
     }
     stage.power_cut()?;
     let how = match ended {
-        Some(status) => format!("the server exited ({status}): {}", stage.last_words()),
+        Some(status) => format!("the server exited ({status}): {}", stage.last_log_lines()),
         None => "the server kept running".to_owned(),
     };
     Ok(match stage.restart_and_judge().await? {
@@ -181,8 +184,8 @@ pub async fn failed_write(template: &Template, log: PathBuf) -> anyhow::Result<F
 
 pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 20, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 20, 200).await?;
     stage.fs()?.faults(|faults| faults.slow_sync = Some(SLOW));
     // The first put may share an fsync that is already in flight.
     stage.put(&client, 200).await;
@@ -222,8 +225,8 @@ const COLD: Duration = Duration::from_secs(8);
 
 pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, COLD_PUTS, 1_000_000).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, COLD_PUTS, 1_000_000).await?;
     for path in paths_below(&stage.data_dir().join("member/log")) {
         // A segment that was being preallocated may have been renamed since the listing.
         let Ok(file) = std::fs::File::open(path) else { continue };
@@ -251,13 +254,13 @@ pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Findi
 
 pub async fn read_only(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, 50, 200).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, 50, 200).await?;
     stage.kill()?;
     stage.fs()?.faults(|faults| faults.read_only = true);
     let started = stage.start().await?;
     let ended = stage.server()?.ended()?;
-    let words = stage.last_words();
+    let words = stage.last_log_lines();
     stage.fs()?.faults(|faults| faults.read_only = false);
     let how = match (started, ended) {
         (Ok(_), _) => return Ok(Finding::invalid("the server started and serves requests on a read-only file system")),

@@ -16,7 +16,7 @@ const ETCD_HASH: u32 = 3_044_120_765;
 
 pub async fn of_empty(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
+    let client = stage.start_healthy().await?;
     let mut kv = KvClient::new(Endpoint::from_shared(template.url())?.connect().await?);
     for (key, value) in [("a", "1"), ("b", "2")] {
         kv.put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await?;

@@ -21,7 +21,7 @@ pub async fn added_at_once(template: &Template, log: PathBuf) -> anyhow::Result<
     let mut template = template.clone();
     template.arguments.push("--max-learners=2".into());
     let mut stage = Stage::new(&template, log, false)?;
-    let client = stage.start_well().await?;
+    let client = stage.start_healthy().await?;
     let mut gone: BTreeSet<u64> = BTreeSet::new();
     for pair in 0..PAIRS {
         // The learners are never started. They do not vote, so the member keeps its quorum.
@@ -74,7 +74,7 @@ pub async fn stopped_alone(template: &Template, log: PathBuf) -> anyhow::Result<
     }
     server.terminate()?;
     let told = Instant::now();
-    Ok(match server.wait_end(END_MAX).await? {
+    Ok(match server.wait_exit(END_MAX).await? {
         Some(status) => Finding::valid(format!("{status} after {} ms", told.elapsed().as_millis())),
         None => Finding::invalid(format!("the server is still running {END_MAX:?} after SIGTERM")),
     })

@@ -8,7 +8,7 @@ use super::Finding;
 use super::stage::{LOOK_EVERY, Stage};
 use crate::client::Client;
 use crate::history::Action;
-use crate::nemesis::impostor::Parrot;
+use crate::nemesis::impostor::FakePeer;
 use crate::proto::kelson_peer::{AppendResponse, Ballot};
 use crate::target::Template;
 
@@ -20,9 +20,9 @@ const GOES_ON: Duration = Duration::from_secs(3);
 
 pub async fn endless_lease(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
+    let client = stage.start_healthy().await?;
     let outcome = client.perform(&Action::Grant { id: 1, ttl: i64::MAX }).await;
-    let client = match goes_on(&mut stage, client).await? {
+    let client = match ensure_running(&mut stage, client).await? {
         Ok(client) => client,
         Err(wrong) => return Ok(Finding::invalid(format!("{wrong}; the grant returned {outcome:?}"))),
     };
@@ -34,19 +34,19 @@ pub async fn endless_lease(template: &Template, log: PathBuf) -> anyhow::Result<
 
 pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
+    let client = stage.start_healthy().await?;
     let higher = Some(Ballot { term: u64::MAX - 1, member_id: 1, committed: true });
-    let learner = Parrot::start(&AppendResponse { higher, ..AppendResponse::default() }).await?;
+    let learner = FakePeer::start(&AppendResponse { higher, ..AppendResponse::default() }).await?;
     // A member that crashes on the learner's response may never respond to this request.
     let added = client.add_member(&format!("http://{}", learner.address), true).await;
-    let outcome = goes_on(&mut stage, client).await?;
+    let outcome = ensure_running(&mut stage, client).await?;
     let how = format!("learner responses with the extreme term: {}", learner.answers());
     Ok(match outcome {
         _ if learner.answers() == 0 => {
             Finding::inconclusive(format!("the leader never contacted the learner: {added:x?}"))
         }
         Err(wrong) => Finding::invalid(format!("{how}; {wrong}")),
-        Ok(client) => match client.standing().await?.term {
+        Ok(client) => match client.member_status().await?.term {
             term if term > u64::MAX / 2 => Finding::invalid(format!("{how}; the term is {term}")),
             term => Finding::valid(format!("{how}; the term is {term}")),
         },
@@ -55,14 +55,14 @@ pub async fn last_term(template: &Template, log: PathBuf) -> anyhow::Result<Find
 
 /// Writes for a while, kills and restarts the member, and writes again. The inner error describes a
 /// server failure.
-async fn goes_on(stage: &mut Stage, client: Client) -> anyhow::Result<Result<Client, String>> {
+async fn ensure_running(stage: &mut Stage, client: Client) -> anyhow::Result<Result<Client, String>> {
     if !writes(stage, &client).await {
-        return Ok(Err(format!("a put failed: {}", stage.last_words())));
+        return Ok(Err(format!("a put failed: {}", stage.last_log_lines())));
     }
     stage.kill()?;
     Ok(match stage.start().await? {
         Ok(client) if writes(stage, &client).await => Ok(client),
-        _ => Err(format!("the server accepts no writes after a restart: {}", stage.last_words())),
+        _ => Err(format!("the server accepts no writes after a restart: {}", stage.last_log_lines())),
     })
 }
 

@@ -24,7 +24,7 @@ const AUTHORITIES: [&str; 8] =
 
 /// One test request.
 #[derive(Clone, Copy, Debug)]
-struct Odd {
+struct EdgeCase {
     authority: &'static str,
     is_post: bool,
     path: &'static str,
@@ -33,23 +33,23 @@ struct Odd {
     is_done: bool,
 }
 
-const USUAL: Odd =
-    Odd { authority: "h:2379", is_post: true, path: "/etcdserverpb.KV/Put", header: None, is_done: true };
-const HEADS: [Odd; 8] = [
+const USUAL: EdgeCase =
+    EdgeCase { authority: "h:2379", is_post: true, path: "/etcdserverpb.KV/Put", header: None, is_done: true };
+const HEADS: [EdgeCase; 8] = [
     USUAL,
-    Odd { header: Some(GZIP), ..USUAL },
-    Odd { header: Some(("grpc-timeout", "1H")), ..USUAL },
-    Odd { header: Some(("grpc-timeout", "0n")), is_done: false, ..USUAL },
-    Odd { header: Some(("grpc-timeout", "-1S")), is_done: false, ..USUAL },
-    Odd { header: Some(("grpc-encoding", "snappy")), is_done: false, ..USUAL },
-    Odd { is_post: false, is_done: false, ..USUAL },
-    Odd { path: "/etcdserverpb.KV/Put?x=1", is_done: false, ..USUAL },
+    EdgeCase { header: Some(GZIP), ..USUAL },
+    EdgeCase { header: Some(("grpc-timeout", "1H")), ..USUAL },
+    EdgeCase { header: Some(("grpc-timeout", "0n")), is_done: false, ..USUAL },
+    EdgeCase { header: Some(("grpc-timeout", "-1S")), is_done: false, ..USUAL },
+    EdgeCase { header: Some(("grpc-encoding", "snappy")), is_done: false, ..USUAL },
+    EdgeCase { is_post: false, is_done: false, ..USUAL },
+    EdgeCase { path: "/etcdserverpb.KV/Put?x=1", is_done: false, ..USUAL },
 ];
 
 pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
-    for put in HEADS.into_iter().chain(AUTHORITIES.map(|authority| Odd { authority, ..USUAL })) {
+    let client = stage.start_healthy().await?;
+    for put in HEADS.into_iter().chain(AUTHORITIES.map(|authority| EdgeCase { authority, ..USUAL })) {
         let before = client.head().await?;
         if !matches!(tokio::time::timeout(ANSWER_MAX, send(put, template.port)).await, Ok(Ok(()))) {
             return Ok(Finding::invalid(format!("no response to {put:?}")));
@@ -66,7 +66,7 @@ pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
 }
 
 /// Sends `put` on a new connection and waits for the end of the response.
-async fn send(put: Odd, port: u16) -> std::io::Result<()> {
+async fn send(put: EdgeCase, port: u16) -> std::io::Result<()> {
     let mut message = PutRequest { key: "odd".into(), ..PutRequest::default() }.encode_to_vec();
     let is_compressed = put.header == Some(GZIP);
     if is_compressed {

@@ -73,7 +73,7 @@ async fn judge(fs: &ChaosFs, servers: &mut [Server]) -> anyhow::Result<Finding> 
     for server in servers {
         clients.push(server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE));
     }
-    let before = clients[0].standing().await?;
+    let before = clients[0].member_status().await?;
     fs.faults(|faults| faults.slow_sync = Some(HANG));
     let syncs = || fs.counters().syncs + fs.counters().synchronous_writes;
     let (begun, synced) = (Instant::now(), syncs());
@@ -81,7 +81,7 @@ async fn judge(fs: &ChaosFs, servers: &mut [Server]) -> anyhow::Result<Finding> 
     while begun.elapsed() < HANGS {
         puts.push(tokio::spawn(put(clients[puts.len() % clients.len()].clone(), puts.len() as u64 + 1)));
         tokio::time::sleep(PUT_INTERVAL).await;
-        leaderless += u32::from(clients[puts.len() % clients.len()].standing().await?.leader == 0);
+        leaderless += u32::from(clients[puts.len() % clients.len()].member_status().await?.leader == 0);
     }
     let hung = syncs() - synced;
     fs.faults(|faults| faults.slow_sync = None);
@@ -90,7 +90,7 @@ async fn judge(fs: &ChaosFs, servers: &mut [Server]) -> anyhow::Result<Finding> 
     for put in puts {
         failed += u32::from(!put.await?);
     }
-    let after = clients[0].standing().await?;
+    let after = clients[0].member_status().await?;
     let how = format!(
         "{hung} fsyncs took {HANG:?} each; {failed} of {count} puts failed; {leaderless} status polls showed no \
          leader; term {} before, {} after",
@@ -115,8 +115,8 @@ pub async fn slept_on_leases(template: &Template, log: PathBuf) -> anyhow::Resul
     let (mut leader, mut follower) = (None, None);
     for server in &mut servers {
         let client = server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE);
-        let standing = client.standing().await?;
-        if standing.leader == standing.member { leader = Some(&*server) } else { follower = Some(client) }
+        let member_status = client.member_status().await?;
+        if member_status.leader == member_status.member { leader = Some(&*server) } else { follower = Some(client) }
     }
     let (leader, follower) = leader.zip(follower).context("the cluster has no leader")?;
     let mut streams = Vec::new();

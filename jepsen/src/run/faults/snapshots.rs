@@ -35,8 +35,8 @@ const REFUSED: &str = "rejecting a peer's snapshot";
 
 pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, PUTS, PUT_BYTES).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
     let pid = stage.server()?.pid();
     let (before, mut most, mut hogs) = (nameless_files(pid)?, 0, Vec::new());
     for _ in 0..HOGS {
@@ -105,8 +105,8 @@ pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Find
 /// the snapshot's path.
 async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Client, PathBuf)> {
     let mut stage = Stage::new(&template.clone().with_installs(), log, false)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, SMALL_PUTS, 1000).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, SMALL_PUTS, 1000).await?;
     let (started, mut newest, mut since) = (Instant::now(), None, Instant::now());
     while started.elapsed() < START_MAX {
         let now = paths_below(&stage.data_dir().join("member/state/snapshot")).into_iter().max();
@@ -130,8 +130,8 @@ fn rot(path: &Path) -> anyhow::Result<String> {
 
 pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_well().await?;
-    stage.put_well(&client, PUTS, PUT_BYTES).await?;
+    let client = stage.start_healthy().await?;
+    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
     let revision = client.head().await?;
     let (file, data_dir) = (stage.data_dir().with_file_name("snapshot.db"), stage.data_dir());
     std::fs::write(&file, client.snapshot().await?)?;

@@ -64,7 +64,7 @@ impl Stage {
     }
 
     /// Starts the server before any fault is injected, so a failed start is an error.
-    pub async fn start_well(&mut self) -> anyhow::Result<Client> {
+    pub async fn start_healthy(&mut self) -> anyhow::Result<Client> {
         let ready = self.start().await?;
         ready.map_err(|error| anyhow::anyhow!("the server failed to start on a healthy disk: {error}"))
     }
@@ -139,7 +139,7 @@ impl Stage {
     }
 
     /// Performs `count` puts on a healthy disk. All must be acknowledged.
-    pub async fn put_well(&mut self, client: &Client, count: usize, length: u32) -> anyhow::Result<()> {
+    pub async fn put_acknowledged(&mut self, client: &Client, count: usize, length: u32) -> anyhow::Result<()> {
         for _ in 0..count {
             anyhow::ensure!(
                 self.put(client, length).await,
@@ -184,12 +184,12 @@ impl Stage {
         self.kill()?;
         match self.start().await? {
             Ok(client) => self.judge(&client).await,
-            Err(error) => Ok(Some(format!("the server failed to restart: {error}; {}", self.last_words()))),
+            Err(error) => Ok(Some(format!("the server failed to restart: {error}; {}", self.last_log_lines()))),
         }
     }
 
     /// Returns the last two lines of the server's log, joined into one.
-    pub fn last_words(&self) -> String {
+    pub fn last_log_lines(&self) -> String {
         let tail = self.server.as_ref().map(Server::log_tail).unwrap_or_default();
         let lines: Vec<&str> = tail.lines().collect();
         lines[lines.len().saturating_sub(2)..].join(" | ")
@@ -226,10 +226,10 @@ pub struct Learner {
 impl Learner {
     /// Returns true if the learner reaches `revision` in time.
     pub async fn reaches(&self, revision: i64) -> anyhow::Result<bool> {
-        let client = Client::connect_later(self.server.url(), None, REQUEST_DEADLINE)?;
+        let client = Client::connect_lazy(self.server.url(), None, REQUEST_DEADLINE)?;
         let started = Instant::now();
         while started.elapsed() < CATCH_UP_MAX {
-            if client.standing().await.is_ok_and(|standing| standing.revision >= revision) {
+            if client.member_status().await.is_ok_and(|member_status| member_status.revision >= revision) {
                 return Ok(true);
             }
             tokio::time::sleep(LOOK_EVERY).await;

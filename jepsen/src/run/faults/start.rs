@@ -39,15 +39,15 @@ pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding
             Err(error) => {
                 return Ok(Finding::invalid(format!(
                     "restart failed after a kill at file {files}: {error}; {}",
-                    stage.last_words()
+                    stage.last_log_lines()
                 )));
             }
         };
-        stage.put_well(&client, 1, 200).await?;
-        if let Some(aside) = paths_below(&dir).iter().find(|path| path.to_string_lossy().contains(SET_ASIDE)) {
+        stage.put_acknowledged(&client, 1, 200).await?;
+        if let Some(quarantined) = paths_below(&dir).iter().find(|path| path.to_string_lossy().contains(SET_ASIDE)) {
             return Ok(Finding::invalid(format!(
                 "after a kill at file {files}, the restart quarantined {}",
-                aside.display()
+                quarantined.display()
             )));
         }
     }
@@ -58,7 +58,7 @@ pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding
 /// elapsed. Returns the number of files.
 async fn write_until(template: &Template, dir: &Path, log: &Path, files: usize) -> anyhow::Result<usize> {
     let (mut server, started) = (template.start(dir, log)?, Instant::now());
-    let client = Client::connect_later(&template.url(), None, FIRST_FILES)?;
+    let client = Client::connect_lazy(&template.url(), None, FIRST_FILES)?;
     let writing = async {
         for operation in 0.. {
             let value = Value { operation, part: 0, length: 200 };

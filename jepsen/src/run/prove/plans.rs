@@ -1,6 +1,6 @@
 //! The fixed plans of `jepsen prove`. Each is just long enough to detect its bugs reliably.
 
-use crate::nemesis::schedule::{Kind as Nemesis, Step, Whom};
+use crate::nemesis::schedule::{FaultTarget, Kind as Nemesis, Step};
 use crate::operator::Action;
 use crate::rng::Rng;
 use crate::run::faults::Situation;
@@ -60,7 +60,7 @@ pub struct Load {
     /// Duration of the workload.
     pub seconds: u64,
     /// Faults to cycle through until the time is up, as `(wait_ms, kind, target, hold_ms)`.
-    pub faults: &'static [(u64, Nemesis, Whom, u64)],
+    pub faults: &'static [(u64, Nemesis, FaultTarget, u64)],
     /// Number of clients.
     pub clients: u32,
     /// Requests per second.
@@ -171,7 +171,7 @@ pub static LEASE_CLOCK: Plan = Plan {
         Shape::Load(Load {
             workload: Kind::Lease,
             seconds: 25,
-            faults: &[(3000, Nemesis::Clock, Whom::All, 4000)],
+            faults: &[(3000, Nemesis::Clock, FaultTarget::All, 4000)],
             ..LOAD
         }),
     )
@@ -183,7 +183,7 @@ pub static LEASE_LEADER: Plan = on_kelson_and_etcd(
         workload: Kind::Lease,
         seconds: 45,
         clients: 40,
-        faults: &[(2500, Nemesis::Isolate, Whom::Leader, 2500)],
+        faults: &[(2500, Nemesis::Isolate, FaultTarget::Leader, 2500)],
         ..LOAD
     }),
 );
@@ -194,21 +194,24 @@ pub static SLEEPING_LEADER: Plan = on_kelson_and_etcd(
         seconds: 40,
         clients: 18,
         deadline_ms: 700,
-        faults: &[(1500, Nemesis::Pause, Whom::Leader, 3500), (1500, Nemesis::Isolate, Whom::Leader, 2500)],
+        faults: &[
+            (1500, Nemesis::Pause, FaultTarget::Leader, 3500),
+            (1500, Nemesis::Isolate, FaultTarget::Leader, 2500),
+        ],
         ..LOAD
     }),
 );
 /// All members are repeatedly killed at once.
 pub static KILL_ALL: Plan = on_kelson_and_etcd(
     "kill-all",
-    Shape::Load(Load { seconds: 25, faults: &[(3000, Nemesis::Kill, Whom::All, 0)], ..LOAD }),
+    Shape::Load(Load { seconds: 25, faults: &[(3000, Nemesis::Kill, FaultTarget::All, 0)], ..LOAD }),
 );
 /// An isolated leader keeps appending, has its log overwritten, and is killed.
 pub static OVERRULED: Plan = on_kelson_and_etcd(
     "overruled",
     Shape::Load(Load {
         seconds: 45,
-        faults: &[(1500, Nemesis::Isolate, Whom::Leader, 3000), (2500, Nemesis::Kill, Whom::All, 0)],
+        faults: &[(1500, Nemesis::Isolate, FaultTarget::Leader, 3000), (2500, Nemesis::Kill, FaultTarget::All, 0)],
         ..LOAD
     }),
 );
@@ -219,9 +222,9 @@ pub static POWER_CLUSTER: Plan = on_kelson_and_etcd(
         workload: Kind::Set,
         seconds: 45,
         faults: &[
-            (1500, Nemesis::PowerCut, Whom::Leader, 0),
-            (1500, Nemesis::PowerCut, Whom::All, 0),
-            (1500, Nemesis::PowerCut, Whom::Majority, 500),
+            (1500, Nemesis::PowerCut, FaultTarget::Leader, 0),
+            (1500, Nemesis::PowerCut, FaultTarget::All, 0),
+            (1500, Nemesis::PowerCut, FaultTarget::Majority, 500),
         ],
         ..LOAD
     }),
@@ -234,9 +237,9 @@ pub static LOST_LEADER: Plan = on_kelson_and_etcd(
         clients: 18,
         rate: 1000,
         faults: &[
-            (1500, Nemesis::Pause, Whom::Leader, 3500),
-            (1500, Nemesis::Kill, Whom::Leader, 500),
-            (1500, Nemesis::Isolate, Whom::Leader, 2500),
+            (1500, Nemesis::Pause, FaultTarget::Leader, 3500),
+            (1500, Nemesis::Kill, FaultTarget::Leader, 500),
+            (1500, Nemesis::Isolate, FaultTarget::Leader, 2500),
         ],
         ..LOAD
     }),
@@ -248,7 +251,10 @@ pub static SLOW_LOST_LEADER: Plan = on_kelson_and_etcd(
         seconds: 40,
         clients: 30,
         rate: 1500,
-        faults: &[(500, Nemesis::SlowSync, Whom::All, 4000), (2000, Nemesis::Isolate, Whom::Leader, 2500)],
+        faults: &[
+            (500, Nemesis::SlowSync, FaultTarget::All, 4000),
+            (2000, Nemesis::Isolate, FaultTarget::Leader, 2500),
+        ],
         ..LOAD
     }),
 );
@@ -261,7 +267,7 @@ pub static PIPELINED: Plan = on_kelson_and_etcd(
         clients: 30,
         link_delay_ms: 25,
         deadline_ms: 5000,
-        faults: &[(2500, Nemesis::Kill, Whom::Leader, 500), (2000, Nemesis::MoveLeader, Whom::Leader, 0)],
+        faults: &[(2500, Nemesis::Kill, FaultTarget::Leader, 500), (2000, Nemesis::MoveLeader, FaultTarget::Leader, 0)],
         ..LOAD
     }),
 );
@@ -273,7 +279,7 @@ pub static READS: Plan = on_kelson_and_etcd(
         seconds: 40,
         clients: 20,
         rate: 2500,
-        faults: &[(500, Nemesis::Slow, Whom::All, 5000), (500, Nemesis::Isolate, Whom::Follower, 2500)],
+        faults: &[(500, Nemesis::Slow, FaultTarget::All, 5000), (500, Nemesis::Isolate, FaultTarget::Follower, 2500)],
         ..LOAD
     }),
 );
@@ -291,7 +297,7 @@ pub static FULL_DISK: Plan = on_kelson_and_etcd(
         seconds: 55,
         clients: 20,
         rate: 2500,
-        faults: &[(3000, Nemesis::DiskFull, Whom::Minority, 25_000)],
+        faults: &[(3000, Nemesis::DiskFull, FaultTarget::Minority, 25_000)],
         ..LOAD
     }),
 );
@@ -346,13 +352,13 @@ pub static STRANGERS: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "strangers",
-        Shape::Load(Load { seconds: 25, faults: &[(1500, Nemesis::Stranger, Whom::All, 2000)], ..LOAD }),
+        Shape::Load(Load { seconds: 25, faults: &[(1500, Nemesis::Stranger, FaultTarget::All, 2000)], ..LOAD }),
     )
 };
 /// An unrelated service at the address of a dead leader.
 pub static IMPOSTOR: Plan = on_kelson_and_etcd(
     "impostor",
-    Shape::Load(Load { seconds: 35, faults: &[(2000, Nemesis::Impostor, Whom::Leader, 8000)], ..LOAD }),
+    Shape::Load(Load { seconds: 35, faults: &[(2000, Nemesis::Impostor, FaultTarget::Leader, 8000)], ..LOAD }),
 );
 /// All kinds of hostile clients, with no other fault that could explain an election or added
 /// latency.
@@ -363,9 +369,9 @@ pub static HOSTILE: Plan = Plan {
         Shape::Load(Load {
             seconds: 45,
             faults: &[
-                (3000, Nemesis::LongWork, Whom::Leader, 4000),
-                (2000, Nemesis::Unread, Whom::Leader, 4000),
-                (2000, Nemesis::Flood, Whom::Leader, 4000),
+                (3000, Nemesis::LongWork, FaultTarget::Leader, 4000),
+                (2000, Nemesis::Unread, FaultTarget::Leader, 4000),
+                (2000, Nemesis::Flood, FaultTarget::Leader, 4000),
             ],
             ..LOAD
         }),
@@ -378,7 +384,7 @@ pub static LONG_WORK: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "long-work",
-        Shape::Load(Load { seconds: 40, faults: &[(3000, Nemesis::LongWork, Whom::Leader, 5000)], ..LOAD }),
+        Shape::Load(Load { seconds: 40, faults: &[(3000, Nemesis::LongWork, FaultTarget::Leader, 5000)], ..LOAD }),
     )
 };
 /// Clients that flood the server with cheap traffic.
@@ -386,7 +392,7 @@ pub static FLOOD: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "flood",
-        Shape::Load(Load { seconds: 56, faults: &[(3000, Nemesis::Flood, Whom::Leader, 4000)], ..LOAD }),
+        Shape::Load(Load { seconds: 56, faults: &[(3000, Nemesis::Flood, FaultTarget::Leader, 4000)], ..LOAD }),
     )
 };
 /// Clients that never read their large responses, for long enough to exceed the member's response
@@ -395,7 +401,7 @@ pub static UNREAD: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "unread",
-        Shape::Load(Load { seconds: 60, faults: &[(3000, Nemesis::Unread, Whom::Leader, 56_000)], ..LOAD }),
+        Shape::Load(Load { seconds: 60, faults: &[(3000, Nemesis::Unread, FaultTarget::Leader, 56_000)], ..LOAD }),
     )
 };
 /// A disk that is full while a snapshot is due every second.
@@ -405,7 +411,7 @@ pub static FULL_DISK_SNAPSHOTS: Plan = Plan {
     for_etcd: false,
     ..on_kelson_and_etcd(
         "full-disk-snapshots",
-        Shape::Load(Load { seconds: 30, faults: &[(3000, Nemesis::DiskFull, Whom::Minority, 8000)], ..LOAD }),
+        Shape::Load(Load { seconds: 30, faults: &[(3000, Nemesis::DiskFull, FaultTarget::Minority, 8000)], ..LOAD }),
     )
 };
 /// A disk fills up, and space is then freed.
@@ -423,7 +429,7 @@ pub static PERMISSIONS: Plan = on_kelson_and_etcd(
         seconds: 20,
         clients: 30,
         rate: 1500,
-        faults: &[(1500, Nemesis::SlowSync, Whom::Follower, 4000)],
+        faults: &[(1500, Nemesis::SlowSync, FaultTarget::Follower, 4000)],
         ..LOAD
     }),
 );
@@ -439,7 +445,7 @@ pub static INSTALL_WATCH: Plan = Plan {
         Shape::Load(Load {
             workload: Kind::Watch,
             seconds: 35,
-            faults: &[(3000, Nemesis::Pause, Whom::Follower, 6000)],
+            faults: &[(3000, Nemesis::Pause, FaultTarget::Follower, 6000)],
             ..LOAD
         }),
     )
@@ -454,7 +460,7 @@ pub static INSTALL_LEASE: Plan = Plan {
             workload: Kind::Lease,
             seconds: 35,
             clients: 40,
-            faults: &[(3000, Nemesis::Pause, Whom::Follower, 6000)],
+            faults: &[(3000, Nemesis::Pause, FaultTarget::Follower, 6000)],
             ..LOAD
         }),
     )
@@ -464,7 +470,7 @@ const INSTALLS: &[&str] = &["--snapshot-count=50", "--snapshot-catchup-entries=1
 /// A removed member that restarts on its old data.
 pub static GHOST: Plan = on_kelson_and_etcd(
     "ghost",
-    Shape::Load(Load { seconds: 30, faults: &[(2000, Nemesis::Ghost, Whom::Follower, 500)], ..LOAD }),
+    Shape::Load(Load { seconds: 30, faults: &[(2000, Nemesis::Ghost, FaultTarget::Follower, 500)], ..LOAD }),
 );
 /// Serializable reads checked as linearizable. No cluster can pass.
 pub static SERIALIZABLE: Plan = on_kelson_and_etcd(
@@ -472,7 +478,7 @@ pub static SERIALIZABLE: Plan = on_kelson_and_etcd(
     Shape::Load(Load {
         seconds: 15,
         serializable: true,
-        faults: &[(1500, Nemesis::Isolate, Whom::Follower, 2500)],
+        faults: &[(1500, Nemesis::Isolate, FaultTarget::Follower, 2500)],
         ..LOAD
     }),
 );
@@ -484,7 +490,7 @@ pub static WIDE: Plan = on_kelson_and_etcd(
         seconds: 40,
         rate: 200,
         clients: 12,
-        faults: &[(1500, Nemesis::Kill, Whom::Minority, 0)],
+        faults: &[(1500, Nemesis::Kill, FaultTarget::Minority, 0)],
         ..LOAD
     }),
 );

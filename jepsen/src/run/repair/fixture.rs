@@ -68,7 +68,7 @@ impl Fixture {
     /// Returns the member ID under which a machine runs.
     pub async fn id(&self, member: u32) -> anyhow::Result<u64> {
         let what = format!("the status of m{member}");
-        Ok(self.wait_for(&what, async || self.cluster.standing(member).await).await?.member)
+        Ok(self.wait_for(&what, async || self.cluster.member_status(member).await).await?.member)
     }
 
     /// Waits until a wiped member votes again, and checks that it gave up the ID `old`.

@@ -119,7 +119,7 @@ async fn run_scenario(scenario: Scenario, options: &Options, dir: RunDir) -> any
         clocks: false,
         has_host_names: false,
         pipes_logs: false,
-        is_poor: false,
+        has_low_limits: false,
         has_users: false,
         dir,
     })?;

@@ -72,7 +72,7 @@ impl Writer {
     pub async fn count_lost(&self, cluster: &Cluster, member: u32) -> anyhow::Result<usize> {
         let acknowledged = self.results.lock().acknowledged.clone();
         let client = cluster.client(member, READ_TIMEOUT)?;
-        let pairs = client.everything_at(client.head().await?).await?;
+        let pairs = client.all_keys_at(client.head().await?).await?;
         let stored: BTreeSet<(String, Value)> = pairs.into_iter().filter_map(|kv| Some((kv.key, kv.value?))).collect();
         Ok(acknowledged.into_iter().filter(|number| !stored.contains(&pair(*number))).count())
     }
