@@ -649,7 +649,7 @@ fn possible(template: &Template) -> Vec<Nemesis> {
     // plaintext, and they test resource limits that only kelson guarantees.
     let is_kelson = template.is_kelson();
     let listens = !template.tls && is_kelson;
-    let mut kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_clear_text()).collect();
+    let mut kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_plaintext()).collect();
     // etcd logs synchronously.
     kinds.retain(|kind| is_kelson || *kind != Nemesis::BlockedLog);
     let lacking = impossible(&kinds, template);
@@ -770,7 +770,8 @@ async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
             arguments: std::env::args().skip(1).collect(),
             out,
         };
-        let done = match (&template, args.members) {
+        // The api workload restarts its server, which takes a cluster of at least one member.
+        let done = match (&template, args.members.or((*kind == Kind::Api).then_some(1))) {
             (Some(template), Some(members)) => {
                 let directories = rules(args.dirs, template);
                 let (template, kinds, schedule) = (template.clone(), faults.clone(), schedule.clone());
@@ -867,7 +868,7 @@ struct CrashArgs {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Client workload
-    #[arg(long, value_enum, default_value = "mix")]
+    #[arg(long, value_enum, default_value = "all")]
     workload: Workload,
     /// Number of concurrent clients
     #[arg(long, default_value_t = 8)]
@@ -917,6 +918,10 @@ fn rules(dirs: Option<Dirs>, template: &Template) -> Directories {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Workload {
+    /// Mix for two thirds of the crashes, then api
+    All,
+    /// Random requests from the whole API, with a read-back of all state after each crash
+    Api,
     /// Sets, registers, compare-and-set, wide transactions, deletes, leases, rejected requests and
     /// compactions
     Mix,
@@ -933,6 +938,11 @@ impl CrashArgs {
             power: None,
             lying_sync: false,
             large_values: matches!(self.workload, Workload::Large),
+            api_crashes: match self.workload {
+                Workload::All => crashes / 3,
+                Workload::Api => crashes,
+                Workload::Mix | Workload::Large => 0,
+            },
             clients: self.clients.max(1),
             rate: self.rate,
             start_limit: Duration::from_secs(self.start_limit),
@@ -1045,7 +1055,7 @@ fn ignores_hangup(status: &str) -> bool {
 }
 
 /// Waits for SIGHUP. Never completes if the signal is ignored.
-async fn hung_up() {
+async fn wait_for_sighup() {
     let ignored = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status));
     if !ignored && let Ok(mut hangup) = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
         hangup.recv().await;
@@ -1070,7 +1080,7 @@ async fn main() -> ExitCode {
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         _ = terminate.recv() => Err(anyhow::anyhow!("terminated")),
         // The terminal is gone, so print nothing.
-        () = hung_up() => return ExitCode::from(Verdict::Inconclusive.exit_code()),
+        () = wait_for_sighup() => return ExitCode::from(Verdict::Inconclusive.exit_code()),
     };
     match result {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),

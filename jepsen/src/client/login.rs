@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::{Client, Error, bytes_of};
+use crate::api;
 use crate::history::op::{Rights, prefix_end};
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
@@ -21,7 +22,7 @@ pub const ROOT: &str = "root";
 /// The user whose permissions the workload changes.
 pub const GUEST: &str = "guest";
 /// The password of both users. Not a secret.
-const PASSWORD: &str = "jepsen";
+const PASSWORD: &str = api::ROOT_PASSWORD;
 /// The gRPC metadata key of the auth token.
 const TOKEN: &str = "token";
 /// The error text for an unknown token. A member loses its tokens when it restarts or installs a
@@ -29,7 +30,7 @@ const TOKEN: &str = "token";
 const UNKNOWN_TOKEN: &str = "invalid auth token";
 
 /// A channel that attaches the auth token to each request.
-pub(super) type Wire = InterceptedService<Channel, Login>;
+pub(super) type AuthChannel = InterceptedService<Channel, Login>;
 
 /// A user and its auth token, which clones share. The default is anonymous.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +51,7 @@ impl Login {
 
     /// Authenticates if the user has no token. An error is a definite failure, because the caller's
     /// request has not been sent.
-    pub(super) async fn renew(&self, wire: &Wire) -> Result<(), Status> {
+    pub(super) async fn renew(&self, wire: &AuthChannel) -> Result<(), Status> {
         let Some(user) = self.0.as_ref().filter(|user| user.token.lock().is_none()) else { return Ok(()) };
         let request = pb::AuthenticateRequest { name: user.name.into(), password: PASSWORD.into() };
         match AuthClient::new(wire.clone()).authenticate(request).await {
@@ -69,7 +70,7 @@ impl Login {
     }
 
     /// Discards the token if the error text `refusal` says that it is invalid.
-    pub(super) fn heed(&self, refusal: &str) {
+    pub(super) fn discard_if_rejected(&self, refusal: &str) {
         if let Some(user) = self.0.as_ref().filter(|_| refusal.contains(UNKNOWN_TOKEN)) {
             *user.token.lock() = None;
         }
@@ -87,7 +88,7 @@ impl Interceptor for Login {
 
 impl Client {
     /// Creates `root` and a `guest` without permissions, then enables authentication.
-    pub async fn begin_users(&self) -> Result<(), Error> {
+    pub async fn enable_auth(&self) -> Result<(), Error> {
         let mut auth = AuthClient::new(self.channel.clone());
         for name in [ROOT, GUEST] {
             let user = pb::AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
@@ -101,22 +102,32 @@ impl Client {
 
     /// Sets the guest role's permissions on all keys under `prefix`.
     pub(super) async fn permit(&self, prefix: &str, rights: Rights) -> Result<Option<pb::ResponseHeader>, Status> {
-        use authpb::permission::Type;
         let mut auth = AuthClient::new(self.channel.clone());
-        let (key, range_end) = (bytes_of(prefix), bytes_of(&prefix_end(prefix)));
-        let kind = match (rights.reads, rights.writes) {
-            (true, true) => Type::Readwrite,
-            (true, false) => Type::Read,
-            (false, true) => Type::Write,
-            (false, false) => {
-                let request = pb::AuthRoleRevokePermissionRequest { role: GUEST.into(), key, range_end };
-                return Ok(auth.role_revoke_permission(request).await?.into_inner().header);
+        Ok(match permission_change(prefix, rights) {
+            api::Request::RoleGrantPermission(grant) => auth.role_grant_permission(grant).await?.into_inner().header,
+            api::Request::RoleRevokePermission(revoke) => {
+                auth.role_revoke_permission(revoke).await?.into_inner().header
             }
-        };
-        let perm = Some(authpb::Permission { perm_type: kind.into(), key, range_end });
-        let request = pb::AuthRoleGrantPermissionRequest { name: GUEST.into(), perm };
-        Ok(auth.role_grant_permission(request).await?.into_inner().header)
+            other => unreachable!("{} changes no permission", other.method()),
+        })
     }
+}
+
+/// Returns the grant or revocation that gives the guest role `rights` under `prefix`.
+pub fn permission_change(prefix: &str, rights: Rights) -> api::Request {
+    use authpb::permission::Type;
+    let (key, range_end) = (bytes_of(prefix), bytes_of(&prefix_end(prefix)));
+    let kind = match (rights.reads, rights.writes) {
+        (true, true) => Type::Readwrite,
+        (true, false) => Type::Read,
+        (false, true) => Type::Write,
+        (false, false) => {
+            let request = pb::AuthRoleRevokePermissionRequest { role: GUEST.into(), key, range_end };
+            return api::Request::RoleRevokePermission(request);
+        }
+    };
+    let perm = Some(authpb::Permission { perm_type: kind.into(), key, range_end });
+    api::Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: GUEST.into(), perm })
 }
 
 #[cfg(test)]
@@ -132,10 +143,10 @@ mod tests {
             let request = login.clone().call(Request::new(())).unwrap();
             request.metadata().get(TOKEN).map(|token| token.to_str().unwrap().to_owned())
         };
-        login.heed("etcdserver: permission denied");
+        login.discard_if_rejected("etcdserver: permission denied");
         assert_eq!((shown(&login).as_deref(), shown(&nobody)), (Some("letters.7"), None));
         // The form that the error takes in a watch's cancel reason.
-        login.heed("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
+        login.discard_if_rejected("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token");
         assert_eq!(shown(&login), None);
     }
 }

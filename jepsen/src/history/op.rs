@@ -247,6 +247,8 @@ pub enum Request {
     /// won an election. The fields are the lock's name, the client's key, and that key's create
     /// revision, which is the fencing token.
     Hold(Key, Key, i64),
+    /// A request of the `api` workload, by its method. `api.jsonl` has the messages.
+    Api(String),
 }
 
 /// The fields of a Status or HashKV response.
@@ -384,7 +386,7 @@ impl Op {
     }
 
     /// Returns true if the operation definitely had no effect.
-    pub fn is_refused(&self) -> bool {
+    pub fn is_rejected(&self) -> bool {
         matches!(self.outcome, Outcome::Fail { .. })
     }
 }
@@ -406,6 +408,7 @@ impl Request {
             Self::Status => "status",
             Self::HashKv(_) => "hash_kv",
             Self::Hold(..) => "hold",
+            Self::Api(_) => "api",
         }
     }
 
@@ -438,6 +441,7 @@ impl Request {
     pub fn may_put(&self) -> bool {
         match self {
             Self::Put(_) => true,
+            Self::Api(method) => method == "KV/Put",
             Self::Txn(txn) => txn.success.iter().chain(&txn.failure).any(Self::may_put),
             _ => false,
         }
@@ -445,7 +449,7 @@ impl Request {
 
     /// Returns true if the request may observe stale state: a serializable range, or a transaction
     /// with only such ranges. etcd also serves an empty transaction locally.
-    pub fn may_be_old(&self) -> bool {
+    pub fn may_be_stale(&self) -> bool {
         match self {
             Self::Range(range) => range.serializable,
             Self::Txn(txn) => txn.success.iter().chain(&txn.failure).all(|request| match request {

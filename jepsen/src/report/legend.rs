@@ -1,6 +1,6 @@
 //! Legend of the HTML report: the colour of each fault and the property that each checker verifies.
 
-use crate::nemesis::schedule::{Kind, LaneOf};
+use crate::nemesis::schedule::{FaultCategory, Kind};
 
 /// Explains the fault bands in the charts.
 pub const FAULTS: &str = "<p>Coloured bands show when each fault was active: <span style=\"background:#ffd8b5\">process and disk \
@@ -11,9 +11,9 @@ pub const FAULTS: &str = "<p>Coloured bands show when each fault was active: <sp
 /// Returns the band colour for a fault name.
 pub fn color(fault: &str) -> &'static str {
     match Kind::of(fault).map(Kind::lane) {
-        Some(LaneOf::Processes) => "#ffd8b5",
-        Some(LaneOf::Network) => "#c8e1ff",
-        Some(LaneOf::Operators) => "#d8dee4",
+        Some(FaultCategory::Processes) => "#ffd8b5",
+        Some(FaultCategory::Network) => "#c8e1ff",
+        Some(FaultCategory::Operators) => "#d8dee4",
         None => "#ffb3b8",
     }
 }
@@ -22,6 +22,7 @@ pub fn color(fault: &str) -> &'static str {
 pub fn meaning(checker: &str) -> &'static str {
     match checker {
         "order" => "All members report the same changes in the same order, with no revision missing.",
+        "api" => "Every response, error and read-back matches a sequential model of keys, leases, users and alarms.",
         "revisions" => {
             "Every response matches the state at its revision. Acknowledged writes apply exactly once, failed \
              writes never apply, and revision order respects real-time order."
@@ -70,7 +71,9 @@ mod tests {
     #[test]
     fn every_checker_has_a_model_and_a_description() {
         for kind in workload::Kind::ALL {
-            let (mut history, _) = simulate(Options::new(kind, 1, 100));
+            let scripted = if kind == workload::Kind::Api { workload::Kind::Register } else { kind };
+            let (mut history, _) = simulate(Options::new(scripted, 1, 100));
+            history.plan.workload = kind.name().into();
             history.plan.healed = 1;
             for finding in judge(&history) {
                 assert!(finding.model().is_some(), "{}", finding.checker);
