@@ -14,6 +14,8 @@ pub const LARGE_KEYS: usize = 150;
 const LARGE_BYTES: usize = 1 << 20;
 /// The default of `--max-txn-ops`.
 const TXN_OPS: usize = 128;
+/// Concurrent transactions of [`fill`]. One at a time would take a minute on delayed links.
+const IN_FLIGHT_MAX: usize = 32;
 
 /// Prefix of all keys in the data set.
 pub const PREFIX: &str = "siege/";
@@ -51,11 +53,20 @@ pub async fn fill(server: SocketAddr, large_keys: usize) -> anyhow::Result<()> {
         return Ok(());
     }
     let numbers: Vec<usize> = (0..SMALL_KEYS).collect();
+    let mut in_flight = tokio::task::JoinSet::new();
     for numbers in numbers.chunks(TXN_OPS) {
         let put = |n: &usize| pb::PutRequest { key: small(*n), value: vec![b'v'; 64].into(), ..Default::default() };
         let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
-        client.txn(pb::TxnRequest { success: numbers.iter().map(op).collect(), ..Default::default() }).await?;
+        let txn = pb::TxnRequest { success: numbers.iter().map(op).collect(), ..Default::default() };
+        let mut client = client.clone();
+        in_flight.spawn(async move { client.txn(txn).await.map(drop) });
+        if in_flight.len() >= IN_FLIGHT_MAX
+            && let Some(done) = in_flight.join_next().await
+        {
+            done??;
+        }
     }
+    in_flight.join_all().await.into_iter().collect::<Result<(), _>>()?;
     let value = Bytes::from(vec![b'v'; LARGE_BYTES]);
     for n in 0..large_keys {
         let key = format!("{LARGE}{n:06}").into();
