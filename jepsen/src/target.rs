@@ -27,10 +27,12 @@ const POLL: Duration = Duration::from_millis(5);
 /// kelson's I/O thread counts, rotated across runs because some races cannot occur with one thread.
 /// Other servers ignore the variable.
 const IO_THREADS: (&str, [&str; 3]) = ("KELSON_IO_THREADS", ["1", "2", "4"]);
-/// Flags that trigger a snapshot about every second and retain almost none of the log. A member
-/// that lags by seconds must then install a snapshot.
-const INSTALLS: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=10"];
-/// The variable that kelson needs in addition to [`INSTALLS`].
+/// The flag that triggers a snapshot about every second.
+const FREQUENT_SNAPSHOTS: &str = "--snapshot-count=50";
+/// The flag that retains almost none of the log after a snapshot, and its name in later etcd 3.5
+/// releases. Earlier ones have neither.
+const SHORT_LOG: [&str; 2] = ["--snapshot-catchup-entries=10", "--experimental-snapshot-catchup-entries=10"];
+/// The variable that kelson needs in addition to [`FREQUENT_SNAPSHOTS`].
 const INSTALLS_VARIABLE: (&str, &str) = ("KELSON_SNAPSHOT_LOG_BYTES", "1");
 /// The flag with which kelson members repair their cluster.
 const SELF_HEAL: &str = "--self-heal";
@@ -41,9 +43,13 @@ const TAIL_BYTES: u64 = 16_384;
 
 /// Number of bytes read from a binary to find its ELF program headers.
 const ELF_HEAD_BYTES: u64 = 4096;
-/// Log fragments that show that an exit was not the server's fault: its port was taken, or a
-/// wrapper command failed.
-const NOT_ITS_OWN: [&str; 4] = ["address already in use", "nsenter: ", "setpriv: ", "prlimit: "];
+/// Log fragments that show that an exit was not the server's fault: its port was taken, a wrapper
+/// command failed, or it was given an unknown flag.
+const NOT_ITS_OWN: [&str; 5] = ["address already in use", "nsenter: ", "setpriv: ", "prlimit: ", UNKNOWN_FLAG];
+/// The error of Go's flag parser. A usage text follows it.
+const UNKNOWN_FLAG: &str = "flag provided but not defined";
+/// Prefixes of the line that explains an exit, if a long stack trace or usage text follows.
+const CAUSES: [&str; 3] = [UNKNOWN_FLAG, "panic: ", "fatal error: "];
 
 /// Hint appended to the error when etcd is not found.
 const GET_ETCD: &str = "; download etcd-v3.7.3-linux-amd64.tar.gz from https://github.com/etcd-io/etcd/releases and install `etcd` \
@@ -186,10 +192,29 @@ impl Template {
     /// Makes snapshots so frequent that a member that lags by seconds must install one.
     #[must_use]
     pub fn with_installs(mut self) -> Self {
+        let flags = [self.first_accepted(&[FREQUENT_SNAPSHOTS]), self.first_accepted(&SHORT_LOG)];
+        if flags.contains(&None) {
+            eprintln!(
+                "jepsen: snapshot installs will be rare: the server rejects {FREQUENT_SNAPSHOTS} or {}",
+                SHORT_LOG[0]
+            );
+        }
         // Flags that are already set come later and so take precedence.
-        self.arguments.splice(..0, INSTALLS.map(str::to_owned));
+        self.arguments.splice(..0, flags.into_iter().flatten());
         self.environment.push((INSTALLS_VARIABLE.0.to_owned(), INSTALLS_VARIABLE.1.to_owned()));
         self
+    }
+
+    /// Returns the first of these optional flags with which `--version` succeeds.
+    pub fn first_accepted(&self, flags: &[&str]) -> Option<String> {
+        let is_accepted = |flag: &&str| !output_of(Command::new(&self.binary).args([flag, "--version"])).is_empty();
+        flags.iter().copied().find(is_accepted).map(str::to_owned)
+    }
+
+    /// Returns true if the members take frequent snapshots, but retain a long log after each.
+    pub fn needs_log_padding(&self) -> bool {
+        let has = |flag: &str| self.arguments.iter().any(|argument| argument == flag);
+        has(FREQUENT_SNAPSHOTS) && !SHORT_LOG.into_iter().any(has)
     }
 
     /// Makes kelson repair itself, and replace a dead voter by a spare after `grace`. Flags that
@@ -393,13 +418,11 @@ impl Server {
         self.log_pipe.as_ref()
     }
 
-    /// Returns the last lines logged since this start.
+    /// Returns the lines that explain an exit, or else the last lines logged since this start.
     pub fn log_tail(&self) -> String {
-        let shorten = |log: String| {
-            let lines: Vec<&str> = log.lines().collect();
-            lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
-        };
-        self.read_log().map(shorten).unwrap_or_else(|error| format!("(cannot read the server log: {error})"))
+        self.read_log()
+            .map(|log| excerpt(&log))
+            .unwrap_or_else(|error| format!("(cannot read the server log: {error})"))
     }
 
     fn read_log(&self) -> io::Result<String> {
@@ -425,6 +448,13 @@ impl Drop for Server {
             eprintln!("jepsen: {error}");
         }
     }
+}
+
+fn excerpt(log: &str) -> String {
+    let lines: Vec<&str> = log.lines().collect();
+    let cause = lines.iter().position(|line| CAUSES.iter().any(|cause| line.starts_with(cause)));
+    let first = cause.unwrap_or(lines.len().saturating_sub(TAIL_LINES));
+    lines[first..lines.len().min(first + TAIL_LINES)].join("\n")
 }
 
 /// Returns whether a 64-bit little-endian ELF file has a `PT_INTERP` header, given its first bytes.
@@ -481,6 +511,21 @@ mod tests {
     #[test]
     fn ports_are_not_allocated_twice() {
         assert!(free_ports().unwrap().abs_diff(free_ports().unwrap()) > 1);
+    }
+
+    #[test]
+    fn rejected_snapshot_flags_are_omitted() {
+        let of = |binary: &str| Template { binary: binary.into(), ..Template::default() }.with_installs();
+        assert_eq!(of("echo").arguments, [FREQUENT_SNAPSHOTS, SHORT_LOG[0]]);
+        assert!(!of("echo").needs_log_padding());
+        assert!(of("cat").arguments.is_empty());
+    }
+
+    #[test]
+    fn unknown_flag_is_named_and_is_not_a_server_failure() {
+        let log = excerpt(&format!("{UNKNOWN_FLAG}: -spare\n{}", "usage\n".repeat(20)));
+        assert!(log.contains("-spare"), "{log}");
+        assert!(!ServerFailed::by_log(String::new(), &log).is::<ServerFailed>());
     }
 
     #[test]

@@ -5,9 +5,11 @@
 //! with their processes. Dropping the cluster kills all members.
 
 mod membership;
+mod padding;
 mod party;
 pub mod place;
 pub mod proxy;
+mod sockets;
 pub mod space;
 pub mod traffic;
 
@@ -143,7 +145,7 @@ impl Cluster {
         let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
         if has_users {
             credentials = Some(credentials.unwrap_or_default().of_user(ROOT));
-            template.arguments.push(CHEAP_PASSWORDS.into());
+            template.arguments.extend(template.first_accepted(&[CHEAP_PASSWORDS]));
         }
         let exits_when_full = !template.is_kelson();
         if has_low_limits && !exits_when_full {

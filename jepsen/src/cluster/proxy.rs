@@ -9,7 +9,7 @@
 //! jitter reorders messages across connections, but never within one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use super::party::Party;
+use super::sockets::Sockets;
 
 /// Size of the forwarding buffer.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -40,12 +41,12 @@ struct State {
     cuts: BTreeSet<(Party, Party)>,
     lossy: BTreeMap<Party, u64>,
     slow: BTreeMap<Party, Duration>,
-    pids: BTreeMap<u32, u32>,
+    sockets: Arc<Sockets>,
     /// The number of rejected connections, or `None` while members may connect.
     rejected: Option<u64>,
     held: u64,
     chunks: u64,
-    /// The thread of each call to [`Links::owner`].
+    /// The thread of each lookup in [`Links::owner`].
     #[cfg(test)]
     lookups: Vec<std::thread::ThreadId>,
 }
@@ -101,7 +102,7 @@ impl Links {
 
     /// Records a member's current PID.
     pub fn runs(&self, member: u32, pid: u32) {
-        self.0.lock().pids.insert(member, pid);
+        self.0.lock().sockets.pids.lock().insert(member, pid);
     }
 
     fn is_cut(&self, from: Party, to: Party) -> bool {
@@ -132,22 +133,17 @@ impl Links {
         late
     }
 
-    /// Returns the party whose process owns the socket at `end`. Any non-member counts as a client.
-    ///
-    /// Blocks for milliseconds while the kernel scans its socket table. On the runtime's only
-    /// thread, that would stall every link.
-    fn owner(&self, end: SocketAddr) -> Party {
-        #[cfg(test)]
-        self.0.lock().lookups.push(std::thread::current().id());
-        let SocketAddr::V4(end) = end else { return Party::Clients };
-        let Some(inode) = inode_of(end) else { return Party::Clients };
-        let socket = format!("socket:[{inode}]");
-        let pids = self.0.lock().pids.clone();
-        let has = |pid: &u32| {
-            let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-            files.filter_map(|file| std::fs::read_link(file.path()).ok()).any(|to| to.as_os_str() == socket.as_str())
+    /// Returns the party that opened an accepted connection, or `None` if it has been reset.
+    async fn owner(&self, near: &TcpStream) -> Option<Party> {
+        let (from, to) = (near.peer_addr().ok()?, near.local_addr().ok()?);
+        let (links, stale) = (self.clone(), self.0.lock().sockets.scans());
+        let lookup = move || {
+            #[cfg(test)]
+            links.0.lock().lookups.push(std::thread::current().id());
+            let sockets = links.0.lock().sockets.clone();
+            sockets.owner(from, to, stale)
         };
-        pids.iter().find(|(_, pid)| has(pid)).map_or(Party::Clients, |(member, _)| Party::Member(*member))
+        tokio::task::spawn_blocking(lookup).await.ok()
     }
 
     /// Spawns a task that forwards connections to `target` until it is aborted.
@@ -163,9 +159,9 @@ impl Links {
             let mut connections = JoinSet::new();
             // Accept errors are left for the connecting side to handle.
             loop {
-                if let Ok((stream, from)) = listener.accept().await {
+                if let Ok((stream, _)) = listener.accept().await {
                     let links = links.clone();
-                    connections.spawn(async move { links.connect(stream, from, member, target).await });
+                    connections.spawn(async move { links.connect(stream, member, target).await });
                 }
                 while connections.try_join_next().is_some() {}
             }
@@ -173,7 +169,7 @@ impl Links {
         Ok(task.abort_handle())
     }
 
-    async fn connect(&self, near: TcpStream, from: SocketAddr, member: u32, target: SocketAddr) {
+    async fn connect(&self, near: TcpStream, member: u32, target: SocketAddr) {
         // If the member is down, closing the accepted connection tells the caller. Callers retry
         // rapidly, so this precedes the costly lookup, unless a fault may apply to them.
         let is_partitioned = !self.0.lock().cuts.is_empty();
@@ -182,8 +178,8 @@ impl Links {
         if matches!(far, Some(Err(_))) {
             return;
         }
-        let (links, to) = (self.clone(), Party::Member(member));
-        let Ok(from) = tokio::task::spawn_blocking(move || links.owner(from)).await else { return };
+        let to = Party::Member(member);
+        let Some(from) = self.owner(&near).await else { return };
         if from != Party::Clients
             && let Some(rejected) = &mut self.0.lock().rejected
         {
@@ -248,17 +244,6 @@ impl Links {
         let percent = (self.0.lock().chunks * 37 % 50) as u32;
         delay + delay * percent / 100
     }
-}
-
-/// Returns the inode of the TCP socket with this local address.
-fn inode_of(address: SocketAddrV4) -> Option<String> {
-    let table = std::fs::read_to_string("/proc/self/net/tcp").ok()?;
-    let local = format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port());
-    let fields = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    fields
-        .into_iter()
-        .find(|fields| fields.get(1) == Some(&local.as_str()))
-        .and_then(|fields| fields.get(9).map(|inode| (*inode).to_owned()))
 }
 
 #[cfg(test)]
@@ -350,16 +335,5 @@ mod tests {
         server.accept().await.unwrap().0.read_u8().await.unwrap();
         assert_ne!(links.0.lock().lookups[0], std::thread::current().id());
         task.abort();
-    }
-
-    #[tokio::test]
-    async fn connection_is_attributed_to_its_process() {
-        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let near = TcpStream::connect(server.local_addr().unwrap()).await.unwrap();
-        let links = Links::default();
-        let end = near.local_addr().unwrap();
-        assert_eq!(links.owner(end), Party::Clients);
-        links.runs(4, std::process::id());
-        assert_eq!(links.owner(end), Party::Member(4));
     }
 }

@@ -80,6 +80,9 @@ impl Fault<'_> {
         } else {
             self.cut(&pairs).await?;
             self.hold().await;
+            if self.step.kind == Kind::Isolate {
+                self.cluster.pad_log(leader).await?;
+            }
             self.until_dropped().await?;
             dropped = self.heal().await?;
         }

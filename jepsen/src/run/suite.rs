@@ -138,8 +138,9 @@ impl Suite {
                 entry(Kind::Register, 3, &[Member, MoveLeader], 40, 8),
                 entry(Kind::Lock, 3, &[Pause, Partition], 40, 9),
                 // A stale read that occurs once in thousands of reads needs a high request rate.
-                Entry { clients: 20, rate: 2500, ..entry(Kind::Reads, 3, &[Isolate, Slow], 40, 10) },
-                Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Compact], 40, 11) },
+                // Nothing is compacted, so the watches of an isolated member survive its install.
+                Entry { clients: 20, rate: 2500, installs: true, ..entry(Kind::Reads, 3, &[Isolate, Slow], 40, 10) },
+                Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Isolate, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
                 degraded(Kind::Register, 3, 20, 13),
                 entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 40, 14),
@@ -313,7 +314,7 @@ pub(super) async fn one(
     let (members, kinds, schedule) = (entry.members, entry.kinds.clone(), entry.schedule.clone());
     let template = Template { link_delay_ms: entry.link_delay_ms, ..template.clone() }.with_io_threads(entry.seed);
     let template = if entry.installs { template.with_installs() } else { template };
-    let binary = template.binary.display().to_string();
+    let (binary, version) = (template.binary.display().to_string(), template.version());
     if let Err(error) = chaos::run(chaos::Options { template, members, kinds, schedule, directories, load }).await {
         let (verdict, failure) = (Verdict::of_error(&error), format!("{error:#}"));
         eprintln!("jepsen: {} failed: {failure}", out.display());
@@ -322,6 +323,7 @@ pub(super) async fn one(
             members,
             seed: entry.seed,
             target: binary,
+            version,
             nemeses: entry.kinds.iter().map(|kind| kind.name().to_owned()).collect(),
             ..Tally::default()
         };
