@@ -652,6 +652,8 @@ fn possible(template: &Template) -> Vec<Nemesis> {
     let mut kinds: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| listens || !kind.needs_plaintext()).collect();
     // etcd logs synchronously.
     kinds.retain(|kind| is_kelson || *kind != Nemesis::BlockedLog);
+    // etcd takes any 403 from a peer's address as proof of its own removal, and exits.
+    kinds.retain(|kind| is_kelson || *kind != Nemesis::Impostor);
     let lacking = impossible(&kinds, template);
     for (kind, why) in &lacking {
         eprintln!("jepsen: skipping nemesis {}: {why} (see `jepsen doctor`)", kind.name());

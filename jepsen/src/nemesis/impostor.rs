@@ -1,4 +1,4 @@
-//! A fake server that takes over a member's address. It responds to every HTTP/2 request with a
+//! A fake server that takes over a member's address. It responds to every HTTP request with a
 //! bare 403, as a proxy or an unrelated service might. `jepsen impostor` runs it in the member's
 //! network namespace.
 //!
@@ -11,8 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::siege::framed;
 
-/// Length of the HTTP/2 client preface.
-const PREFACE: usize = 24;
+/// The HTTP/2 client preface.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// The response to HTTP/1.1, which etcd's peers use.
+const HTTP1_FORBIDDEN: &[u8] = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 const HEAD: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -35,15 +37,32 @@ pub fn serve(address: &str) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     for stream in listener.incoming() {
         let stream = stream?;
-        std::thread::spawn(move || {
-            // Client disconnects are expected.
-            drop(serve_http2(stream, |stream, id| {
-                println!("refused");
-                send(stream, HEADERS, WHOLE, id, &FORBIDDEN)
-            }));
-        });
+        // Client disconnects are expected.
+        std::thread::spawn(move || drop(reject(stream, || println!("refused"))));
     }
     Ok(())
+}
+
+/// Rejects the requests of one connection, and calls `count` for each. A TLS handshake fails on the
+/// HTTP/1.1 response.
+fn reject(mut stream: TcpStream, count: impl Fn()) -> io::Result<()> {
+    if read_preface(&mut stream)? {
+        return serve_http2(stream, |stream, id| {
+            count();
+            send(stream, HEADERS, WHOLE, id, &FORBIDDEN)
+        });
+    }
+    count();
+    stream.write_all(HTTP1_FORBIDDEN)?;
+    // Closing with unread data would reset the connection before the response is read.
+    io::copy(&mut stream, &mut io::sink()).map(drop)
+}
+
+/// Consumes the first bytes of a connection, and returns true if they are the HTTP/2 preface.
+fn read_preface(stream: &mut TcpStream) -> io::Result<bool> {
+    let mut preface = [0; PREFACE.len()];
+    stream.read_exact(&mut preface)?;
+    Ok(preface == PREFACE)
 }
 
 /// A gRPC server on a free port of 127.0.0.1 that returns the same message for every call, until it
@@ -69,10 +88,10 @@ impl FakePeer {
         };
         let listening = tokio::spawn(async move {
             loop {
-                let (stream, answer) = (listener.accept().await?.0.into_std()?, answer.clone());
+                let (mut stream, answer) = (listener.accept().await?.0.into_std()?, answer.clone());
                 stream.set_nonblocking(false)?;
                 // The thread exits when the client disconnects.
-                std::thread::spawn(move || drop(serve_http2(stream, answer)));
+                std::thread::spawn(move || drop(read_preface(&mut stream).and_then(|_| serve_http2(stream, answer))));
             }
         });
         Ok(Self { address, answers, listening })
@@ -92,8 +111,6 @@ impl Drop for FakePeer {
 
 /// Implements just enough HTTP/2 to respond to each request once its headers arrive.
 fn serve_http2(mut stream: TcpStream, answer: impl Fn(&mut TcpStream, &[u8; 4]) -> io::Result<()>) -> io::Result<()> {
-    let mut preface = [0; PREFACE];
-    stream.read_exact(&mut preface)?;
     send(&mut stream, SETTINGS, 0, &[0; 4], &[])?;
     loop {
         let mut head = [0; HEAD];
@@ -116,4 +133,20 @@ fn send(stream: &mut TcpStream, kind: u8, flags: u8, id: &[u8; 4], payload: &[u8
     frame.extend(id);
     frame.extend(payload);
     stream.write_all(&frame)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn http1_request_is_rejected_and_counted() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        client.write_all(b"GET /raft/stream/message/1 HTTP/1.1\r\nhost: m0\r\n\r\n").unwrap();
+        client.shutdown(std::net::Shutdown::Write).unwrap();
+        let count = std::cell::Cell::new(0);
+        reject(listener.accept().unwrap().0, || count.set(count.get() + 1)).unwrap();
+        assert_eq!((io::read_to_string(client).unwrap().as_bytes(), count.get()), (HTTP1_FORBIDDEN, 1));
+    }
 }
