@@ -1,11 +1,16 @@
 //! The result types that checkers return and reports display.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 use crate::history::stream::Stream;
 
-/// Maximum number of anomalies kept per checker. Further ones are only counted.
+/// Maximum number of anomalies kept per checker, apart from the first of each type. Further ones
+/// are only counted.
 const ANOMALIES_MAX: usize = 50;
+/// Number of anomalies printed per checker, unless there are more types.
+const PRINTED: usize = 3;
 
 /// A checker's verdict, like Jepsen's `:valid?`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -64,7 +69,7 @@ pub struct Finding {
     pub checked: u64,
     /// Descriptions of the checks that could not be decided.
     pub undecided: Vec<String>,
-    /// The first anomalies found, up to `ANOMALIES_MAX`.
+    /// The first anomaly of each type, followed by repetitions up to `ANOMALIES_MAX`.
     pub anomalies: Vec<Anomaly>,
     /// Total number of anomalies.
     pub anomaly_count: u64,
@@ -92,9 +97,16 @@ impl Finding {
     pub fn add(&mut self, anomaly: Anomaly) {
         self.judgement = Judgement::Invalid;
         self.anomaly_count += 1;
-        if self.anomalies.len() < ANOMALIES_MAX {
+        if !self.has(&anomaly.name) {
+            // A frequent anomaly must not hide a rare one.
+            self.anomalies.insert(self.type_count(), anomaly);
+        } else if self.anomalies.len() < ANOMALIES_MAX {
             self.anomalies.push(anomaly);
         }
+    }
+
+    fn type_count(&self) -> usize {
+        self.anomalies.iter().map(|anomaly| &anomaly.name).collect::<BTreeSet<_>>().len()
     }
 
     /// Records an undecided check. The result becomes unknown unless it is already invalid.
@@ -153,8 +165,11 @@ impl std::fmt::Display for Finding {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let model = self.model().unwrap_or_default();
         write!(to, "{:<12} {model:<31} {}, {} checked", self.checker, self.label(), self.checked)?;
-        for anomaly in self.anomalies.iter().take(3) {
-            write!(to, "\n    {} {:?}: {}", anomaly.name, anomaly.operations, anomaly.text)?;
+        for anomaly in self.anomalies.iter().take(self.type_count().max(PRINTED)) {
+            match anomaly.streams.first().filter(|_| anomaly.operations.is_empty()) {
+                Some(stream) => write!(to, "\n    {} [stream {stream}]: {}", anomaly.name, anomaly.text)?,
+                None => write!(to, "\n    {} {:?}: {}", anomaly.name, anomaly.operations, anomaly.text)?,
+            }
         }
         for why in self.undecided.iter().take(3) {
             // The result stays valid if an exact checker covers the same property. See `judge`.
@@ -183,6 +198,14 @@ mod tests {
         assert_eq!(finding.label(), "unknown");
         finding.wrong("no-progress", "no request succeeded", []);
         assert_eq!(finding.label(), "INVALID");
+    }
+
+    #[test]
+    fn frequent_anomaly_does_not_hide_a_rare_one() {
+        let mut finding = Finding::new("watch");
+        (0..2 * ANOMALIES_MAX).for_each(|_| finding.wrong_stream("false-progress", "", 1));
+        finding.wrong_stream("skipped-event", "", 2);
+        assert!(finding.to_string().contains("skipped-event [stream 2]"), "{finding}");
     }
 
     #[test]

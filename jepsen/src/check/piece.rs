@@ -29,17 +29,25 @@ const PIECE_MAX: usize = 60;
 pub fn find(ops: &[Op], finding: &mut Finding, check: impl Fn(&[Op]) -> Finding) {
     let Some(anomaly) = finding.anomalies.iter_mut().find(|anomaly| !anomaly.operations.is_empty()) else { return };
     let started = Instant::now();
-    let mut part: Vec<Op> = ops.iter().filter(|op| !matches!(op.request, Request::Status)).cloned().collect();
+    // Candidates hold references, because `greedy` keeps building them after the time limit.
+    let mut part: Vec<&Op> = ops.iter().filter(|op| !matches!(op.request, Request::Status)).collect();
     let named: BTreeSet<u64> = anomaly.operations.iter().copied().collect();
     // Keep the Status samples only if the anomaly is about them.
     if !part.iter().any(|op| named.contains(&op.id)) {
-        part = ops.to_vec();
+        part = ops.iter().collect();
     }
-    let fails = |part: &[Op]| {
+    let fails = |part: &[&Op]| {
+        if started.elapsed() >= TIME_MAX {
+            return false;
+        }
         // Skip the checker if the anomaly's own operations have been removed.
         let there: BTreeSet<u64> = part.iter().map(|op| op.id).filter(|id| named.contains(id)).collect();
         let enough = if anomaly.cycle.is_empty() { !there.is_empty() } else { there.len() == named.len() };
-        enough && started.elapsed() < TIME_MAX && check(part).anomalies.iter().any(|other| is_same(anomaly, other))
+        enough
+            && check(&part.iter().copied().cloned().collect::<Vec<_>>())
+                .anomalies
+                .iter()
+                .any(|other| is_same(anomaly, other))
     };
     let piece = match fails(&part) {
         true => greedy(&part, QUESTIONS_MAX, fails),
@@ -73,7 +81,7 @@ pub fn find_watched(streams: &[Stream], finding: &mut Finding, check: impl Fn(&[
     let Some(part) = [&alone[..], &readers, streams].into_iter().find(|part| fails(part)) else { return };
     let part = greedy(part, QUESTIONS_MAX, fails);
     let sent: Vec<Sent> = (0..).zip(&part).flat_map(|(place, stream)| sent(place, stream)).collect();
-    let left = greedy(&sent, QUESTIONS_MAX, |sent| fails(&only(&part, sent)));
+    let left = greedy(&sent, QUESTIONS_MAX, |sent| started.elapsed() < TIME_MAX && fails(&only(&part, sent)));
     if left.len() <= PIECE_MAX {
         anomaly.watched = only(&part, &left);
     }
