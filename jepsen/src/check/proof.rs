@@ -166,7 +166,7 @@ fn with_events(stream: &mut Stream, at_least: usize, rng: &mut Rng) -> Option<us
 }
 
 /// Watch stream mutations: a description, the expected anomaly (empty for any) and the mutation.
-const MUTATIONS: [(&str, &str, Mutation); 14] = [
+const MUTATIONS: [(&str, &str, Mutation); 15] = [
     ("duplicated event", "duplicate-event", |stream, rng| {
         let Some(at) = with_events(stream, 1, rng) else { return false };
         let again =
@@ -225,6 +225,11 @@ const MUTATIONS: [(&str, &str, Mutation); 14] = [
         let rev = stream.messages[at].events[0].kv.mod_revision - 1;
         stream.messages.insert(at + 1, Message { rev, ..Message::default() });
         true
+    }),
+    ("progress notification before the start", "early-progress", |stream, _| {
+        let rev = stream.watch.start_revision - 2;
+        stream.messages.insert(1, Message { rev, ..Message::default() });
+        rev > 0
     }),
     ("events before the start", "early-event", |stream, _| {
         let late = stream.messages.iter().flat_map(|message| &message.events).map(|event| event.kv.mod_revision).max();

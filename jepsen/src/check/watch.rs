@@ -3,7 +3,7 @@
 //! - Events are ordered, unique and complete from the start revision, including on a resumed watch.
 //! - Each revision is delivered atomically, and none precedes the start revision.
 //! - Key ranges and filters are respected, and `prev_kv` is correct.
-//! - Progress notifications are accurate and never go backward.
+//! - Progress notifications are accurate and never go backward, not even from the start revision.
 //! - A watcher that needs a compacted revision is cancelled instead of skipping it.
 
 use std::collections::HashMap;
@@ -184,6 +184,13 @@ impl Run<'_> {
         if at > self.cursor {
             let missed = self.expected[self.cursor].rev;
             self.wrong("skipped-event", format!("received revision {revision} but skipped revision {missed}"));
+            if let Some(compacted) =
+                self.ops.iter().filter_map(compaction).find(|at| (missed + 1..=revision).contains(at))
+            {
+                let text =
+                    format!("skipped from revision {missed} to {revision}, across the compaction at {compacted}");
+                self.wrong("not-canceled", text);
+            }
         }
         (self.cursor, self.last) = (at, revision);
         let Some(entry) = self.expected.get(at).filter(|entry| entry.rev == revision) else {
@@ -235,6 +242,12 @@ impl Run<'_> {
             );
             // Reported once here. `promised` later distinguishes a late revision from a
             // skipped one.
+        }
+        let start = self.stream.watch.start_revision;
+        if revision + 1 < start {
+            // A client that resumes after this revision receives events that it did not request.
+            let text = format!("progress notification for revision {revision}, before the start revision {start}");
+            self.wrong("early-progress", text);
         }
         if revision < self.last {
             self.wrong(

@@ -107,6 +107,16 @@ impl Client {
         Ok(Self::on(channel, credentials, deadline))
     }
 
+    /// Like [`Client::connect`], but an unread stream blocks the server after 64 KiB.
+    pub async fn connect_with_small_window(
+        url: &str,
+        credentials: Option<&Credentials>,
+        deadline: Duration,
+    ) -> Result<Self, Error> {
+        let endpoint = Self::endpoint(url, credentials, deadline)?.initial_stream_window_size(64 << 10);
+        Ok(Self::on(endpoint.connect().await?, credentials, deadline))
+    }
+
     /// Like [`Client::connect`], but connects on first use, so the server may be down.
     pub fn connect_lazy(url: &str, credentials: Option<&Credentials>, deadline: Duration) -> Result<Self, Error> {
         Ok(Self::on(Self::channel(url, credentials, deadline)?, credentials, deadline))

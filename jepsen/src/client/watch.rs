@@ -1,5 +1,7 @@
 //! The watch client. Each watcher has its own gRPC stream and never resumes automatically.
 
+use std::time::Duration;
+
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
@@ -12,6 +14,12 @@ use crate::proto::mvccpb;
 
 /// Capacity of a stream's queue of create and progress requests.
 const REQUESTS_MAX: usize = 8;
+/// IDs of the watches that congest a stream. Their responses are discarded.
+const BALLAST_IDS: std::ops::Range<i64> = 1000..1003;
+/// Time for their events to fill the server's buffers.
+const FILL_TIME: Duration = Duration::from_secs(3);
+/// Time for which the stream stays unread after the checked watch was requested.
+const CONGESTED_TIME: Duration = Duration::from_millis(500);
 
 /// An open watch.
 pub struct Watcher {
@@ -25,15 +33,32 @@ impl Client {
     /// progress request directly follows the create request, before the server can have sent any
     /// events.
     pub async fn watch(&self, watch: &Watch, asks: bool) -> Result<Watcher, Error> {
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        requests
-            .try_send(create_of(watch))
-            .map_err(|_| Error::Contract("the new watch request queue is full".into()))?;
-        if asks {
-            requests
-                .try_send(progress_request())
-                .map_err(|_| Error::Contract("the new watch request queue is full".into()))?;
+        self.open_stream([create_of(watch)].into_iter().chain(asks.then(progress_request))).await
+    }
+
+    /// Opens a watch while the server cannot send on its stream, as happens to a slow client that
+    /// multiplexes watches. Takes seconds, and needs [`Client::connect_with_small_window`].
+    pub async fn watch_congested(&self, watch: &Watch) -> Result<Watcher, Error> {
+        use pb::watch_request::RequestUnion;
+        let ballast = |watch_id| {
+            let (key, range_end) = (bytes_of("\0"), bytes_of("\0"));
+            let create = pb::WatchCreateRequest { key, range_end, watch_id, ..Default::default() };
+            pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+        };
+        let watcher = self.open_stream(BALLAST_IDS.map(ballast)).await?;
+        tokio::time::sleep(FILL_TIME).await;
+        enqueue(&watcher.requests, create_of(watch))?;
+        tokio::time::sleep(CONGESTED_TIME).await;
+        for watch_id in BALLAST_IDS {
+            let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
+            enqueue(&watcher.requests, pb::WatchRequest { request_union: Some(cancel) })?;
         }
+        Ok(watcher)
+    }
+
+    async fn open_stream(&self, mut first: impl Iterator<Item = pb::WatchRequest>) -> Result<Watcher, Error> {
+        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+        first.try_for_each(|request| enqueue(&requests, request))?;
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let answers = self.within(client.watch(stream)).await?.into_inner();
@@ -45,9 +70,13 @@ impl Watcher {
     /// Waits, without a timeout, for the next response. Its timestamp is left unset. Returns `None`
     /// when the stream closes.
     pub async fn next(&mut self) -> Result<Option<Message>, Error> {
-        let Some(answer) = self.answers.message().await? else { return Ok(None) };
-        self.login.discard_if_rejected(&answer.cancel_reason);
-        Ok(Some(message_of(answer)))
+        while let Some(answer) = self.answers.message().await? {
+            self.login.discard_if_rejected(&answer.cancel_reason);
+            if !BALLAST_IDS.contains(&answer.watch_id) {
+                return Ok(Some(message_of(answer)));
+            }
+        }
+        Ok(None)
     }
 
     /// Requests a progress notification. The request is dropped if the queue is full, and the
@@ -57,6 +86,10 @@ impl Watcher {
         // read.
         drop(self.requests.try_send(progress_request()));
     }
+}
+
+fn enqueue(requests: &mpsc::Sender<pb::WatchRequest>, request: pb::WatchRequest) -> Result<(), Error> {
+    requests.try_send(request).map_err(|error| Error::Contract(format!("cannot queue a watch request: {error}")))
 }
 
 fn progress_request() -> pb::WatchRequest {

@@ -203,7 +203,11 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     let mut readers = JoinSet::new();
     let plans = reader::readers(options.kind, &mut rng.fork(2), options.readers);
     for (number, plan) in (0..).zip(plans) {
-        let (client, node, run_state) = (own(number % nodes).await?, number % nodes, run_state.clone());
+        let (node, run_state) = (number % nodes, run_state.clone());
+        let client = match plan.is_congested {
+            true => Client::connect_with_small_window(&options.endpoints[node as usize], credentials, DEADLINE).await?,
+            false => own(node).await?,
+        };
         readers.spawn(async move {
             tokio::time::sleep(READER_STAGGER * number).await;
             read(client, node, number, plan, run_state).await

@@ -136,7 +136,11 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
         let mut stream =
             Stream { id, process, node, opened: run_state.now(), watch, resumes, listing, ..Stream::default() };
         let mut is_done = false;
-        match client.watch(&stream.watch, reader.ask_every_ms > 0).await {
+        let opened = match reader.is_congested && !run_state.stopped() {
+            true => client.watch_congested(&stream.watch).await,
+            false => client.watch(&stream.watch, reader.ask_every_ms > 0).await,
+        };
+        match opened {
             Ok(watcher) => is_done = follow(watcher, &reader, &mut stream, &run_state).await,
             Err(error) => stream.ended = Ended::Broken(error.to_string()),
         }

@@ -7,6 +7,13 @@ use crate::rng::Rng;
 
 /// Default reconnect interval, in milliseconds, of a reader that starts at a compacted revision.
 const DROPPED_MS: u64 = 700;
+/// The readers whose start revision stays in the future through all faults. Consecutive readers use
+/// different members.
+const WAITING: std::ops::Range<usize> = 24..27;
+/// More revisions than any run writes.
+const FAR_AHEAD: i64 = 1_000_000_000;
+/// The reader with congested streams. It watches all keys from a compacted revision.
+const CONGESTED: usize = 16;
 
 /// The start revision of a reader's first stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +43,8 @@ pub struct Reader {
     pub ask_every_ms: u64,
     /// Milliseconds to sleep between messages, to model a slow consumer.
     pub slow_ms: u64,
+    /// True to create each watch on a stream that is full of other watches' unread events.
+    pub is_congested: bool,
 }
 
 /// Generates the readers of a workload.
@@ -67,6 +76,7 @@ fn any(n: usize, rng: &mut Rng) -> Reader {
         no_delete: n % 10 == 9,
     };
     let from = match n % 6 {
+        _ if WAITING.contains(&n) => From::Future(FAR_AHEAD),
         0 => From::Now,
         1 | 2 => From::Past(rng.between(0, 50) as i64),
         3 => From::Future(rng.between(2, 60) as i64),
@@ -77,9 +87,14 @@ fn any(n: usize, rng: &mut Rng) -> Reader {
     Reader {
         watch,
         from,
-        drop_after_ms: if from == From::Compacted && dropped_ms == 0 { DROPPED_MS } else { dropped_ms },
+        drop_after_ms: match from {
+            From::Compacted if dropped_ms == 0 => DROPPED_MS,
+            From::Future(FAR_AHEAD) => 0,
+            _ => dropped_ms,
+        },
         ask_every_ms: if rng.chance(0.6) { rng.between(50, 500) } else { 0 },
         slow_ms: if n % 9 == 5 { rng.between(5, 40) } else { 0 },
+        is_congested: n == CONGESTED,
     }
 }
 
@@ -91,5 +106,12 @@ fn reflector(n: usize, rng: &mut Rng) -> Reader {
     let watch =
         Watch { end: Some(prefix_end(&prefix)), key: prefix, prev_kv: true, progress_notify: true, ..Watch::default() };
     let drop_after_ms = if rng.chance(0.6) { rng.between(200, 4000) } else { 0 };
-    Reader { watch, from: From::List, drop_after_ms, ask_every_ms: 100, slow_ms: if n % 5 == 4 { 30 } else { 0 } }
+    Reader {
+        watch,
+        from: From::List,
+        drop_after_ms,
+        ask_every_ms: 100,
+        slow_ms: if n % 5 == 4 { 30 } else { 0 },
+        is_congested: false,
+    }
 }
