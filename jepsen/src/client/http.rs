@@ -15,9 +15,13 @@ use tonic::codegen::{Body as _, Service};
 use super::Client;
 
 impl Client {
-    /// Returns true if `/readyz` succeeds in time.
+    /// Returns true if `/readyz` succeeds in time, or `/health` on a server without `/readyz`.
     pub async fn is_ready(&self, plaintext: Option<SocketAddr>) -> bool {
-        self.http_get("/readyz", plaintext).await.is_ok_and(|(status, _)| status == StatusCode::OK)
+        let response = match self.http_get("/readyz", plaintext).await {
+            Ok((StatusCode::NOT_FOUND, _)) => self.http_get("/health", plaintext).await,
+            response => response,
+        };
+        response.is_ok_and(|(status, _)| status == StatusCode::OK)
     }
 
     /// Returns the IDs of the promoted voters. `MemberList` cannot tell, because it shows a joining
