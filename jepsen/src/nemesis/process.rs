@@ -25,6 +25,11 @@ const FAILED_MAX: Duration = Duration::from_secs(5);
 const HOLD_SYNCS_MS: (u64, u64) = (5, 300);
 /// Range of latencies of a slow fsync, in milliseconds.
 const SLOW_SYNC_MS: (u64, u64) = (20, 800);
+/// Share of the kills that follow a defragmentation request. Independent faults would rarely hit
+/// the moment in which a member rewrites its files.
+const DEFRAG_SHARE: f64 = 0.3;
+/// Range of times to wait for that request, in milliseconds.
+const DEFRAG_MS: (u64, u64) = (5, 100);
 /// Clock offsets, in seconds.
 const JUMP_SECONDS: [i64; 6] = [1, -1, 30, -30, 3600, -86_400];
 
@@ -41,6 +46,12 @@ impl Fault<'_> {
 
     async fn kill(&mut self) -> anyhow::Result<Outcome> {
         let members = self.whom().await;
+        let mut when = "";
+        if let Some(member) = members.first().filter(|_| self.rng.chance(DEFRAG_SHARE)) {
+            let timeout = Duration::from_millis(self.rng.between(DEFRAG_MS.0, DEFRAG_MS.1));
+            let is_done = self.cluster.client(*member, timeout)?.defragment().await.is_ok();
+            when = if is_done { " just after a defrag" } else { " with a defrag requested" };
+        }
         let mut gone = Vec::new();
         for member in &members {
             gone.extend(self.cluster.kill(*member)?);
@@ -49,7 +60,7 @@ impl Fault<'_> {
         for member in &members {
             self.cluster.start(*member)?;
         }
-        let evidence = format!("{:?}: {} killed, down for {} ms", self.step.whom, gone.len(), self.step.hold_ms);
+        let evidence = format!("{:?}: {} killed{when}, down for {} ms", self.step.whom, gone.len(), self.step.hold_ms);
         Ok(Outcome { evidence, effect: gone.len() as u64 })
     }
 

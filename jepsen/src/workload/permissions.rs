@@ -77,7 +77,10 @@ impl Script for Admin {
             (self.prefix, self.rights, self.is_lost) = (prefix, Rights::default(), false);
         }
         self.rests = !self.rests;
-        if self.rests || self.is_lost {
+        // Every other prefix keeps its first permissions. A change rebuilds a server's caches, so
+        // constant changes would hide a cache that a restart or a snapshot install left stale.
+        let is_steady = now / PREFIX_LIFETIME % 2 == 1 && self.rights != Rights::default();
+        if self.rests || self.is_lost || is_steady {
             return Step::Wait(self.rng.between(PAUSE_MS.0, PAUSE_MS.1) * MILLISECOND);
         }
         let Rights { reads, writes } = self.rights;
