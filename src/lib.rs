@@ -78,38 +78,45 @@
 
 #![deny(unsafe_code)]
 
-mod api;
-mod autopilot;
-mod backup;
-mod base;
-mod bootstrap;
-pub mod client;
-mod compat;
-pub mod config;
-mod embed;
-#[doc(hidden)]
-pub mod internal;
-mod lease;
-mod logging;
-mod maintenance;
-mod metrics;
-mod net;
-mod offline;
-mod persist;
-#[doc(hidden)]
-pub mod proto;
-mod state;
-pub mod testing;
-mod watch;
+cfg_if::cfg_if! {
+    if #[cfg(feature = "mutants")] {
+        // The same modules, from a copy that build.rs has patched.
+        include!(concat!(env!("OUT_DIR"), "/patched/src/modules.rs"));
+    } else {
+        mod api;
+        mod autopilot;
+        mod backup;
+        mod base;
+        mod bootstrap;
+        pub mod client;
+        mod compat;
+        pub mod config;
+        mod embed;
+        #[doc(hidden)]
+        pub mod internal;
+        mod lease;
+        mod logging;
+        mod maintenance;
+        mod metrics;
+        mod net;
+        mod offline;
+        mod persist;
+        #[doc(hidden)]
+        pub mod proto;
+        mod state;
+        pub mod testing;
+        mod watch;
 
-// These three are public only because `Error` wraps their error types.
-#[doc(hidden)]
-pub mod raft;
-#[doc(hidden)]
-pub mod storage;
-#[cfg_attr(not(feature = "full"), path = "tls/absent.rs")]
-#[doc(hidden)]
-pub mod tls;
+        // These three are public only because `Error` wraps their error types.
+        #[doc(hidden)]
+        pub mod raft;
+        #[doc(hidden)]
+        pub mod storage;
+        #[cfg_attr(not(feature = "full"), path = "tls/absent.rs")]
+        #[doc(hidden)]
+        pub mod tls;
+    }
+}
 
 #[doc(hidden)]
 pub use bootstrap::restore;

@@ -6,7 +6,6 @@ use std::path::Path;
 use super::client::Refusal;
 use super::profile::Profile;
 use super::view::{Member, Role, View};
-use crate::base::mutants::{Mutant, planted};
 use crate::base::shell::shell_quote;
 use crate::config::Url;
 use crate::proto::etcdserverpb as pb;
@@ -178,7 +177,7 @@ fn check_token(context: &Context, claim: Claim<'_>, request: &JoinRequest) -> Re
     // The flags that `etcdctl member add` prints include no token.
     let was_just_added = matches!(claim, Claim::Member(member) if member.role != Role::Voter && member.name.is_empty());
     let is_known = token == 0 || former_token == Some(token) || context.cluster_tokens.contains(&token);
-    if is_known || was_just_added && former_token.is_none() || planted(Mutant::AnyClusterJoined) {
+    if is_known || was_just_added && former_token.is_none() {
         return Ok(());
     }
     Err(Refusal::temporary(format!(
@@ -190,7 +189,7 @@ fn check_token(context: &Context, claim: Claim<'_>, request: &JoinRequest) -> Re
 /// Rejects a sender whose directory is a bare mount point. A repair would write to the file system
 /// underneath, and the returning volume would hide a voter's data.
 fn check_mounts(claim: Claim<'_>, request: &JoinRequest) -> Result<(), Refusal> {
-    let Some(profile) = claim.profile().filter(|_| !planted(Mutant::MissingIsLost)) else { return Ok(()) };
+    let Some(profile) = claim.profile() else { return Ok(()) };
     for current in &request.mounts {
         if let Some(former) = profile.mounts.get(&current.dir)
             && *former != current.mount_point

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use super::view::{Member, Role, View, is_much_slower};
-use crate::base::mutants::{Mutant, planted};
 
 /// Rounds for which the leader's disk must be much slower than its successor's.
 const SLOW_ROUNDS: u32 = 10;
@@ -64,7 +63,7 @@ fn place_leader(view: &View) -> Option<Action<'_>> {
     let (to, cause) = view
         .with_role(Role::Voter)
         .filter(|voter| voter.id != leader.id && voter.health.is_ready && !voter.health.report.is_low_on_space)
-        .filter(|voter| is_well_connected(view, voter) || planted(Mutant::TransferUnchecked))
+        .filter(|voter| is_well_connected(view, voter))
         .filter_map(|voter| Some((voter, transfer_cause(view, leader, voter)?)))
         .max_by_key(|(voter, _)| (voter.priority(), Reverse(voter.health.report.fsync_micros.unwrap_or(u64::MAX))))?;
     Some(Action::Transfer { to, cause })

@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use crate::base::mutants::{Mutant, planted};
-
 /// Rounds for which a new leader keeps its leadership.
 const TENURE_ROUNDS: u32 = 10;
 /// Rounds after the first failed attempt. Each further failure doubles them.
@@ -39,7 +37,7 @@ impl TransferLimit {
         self.term_age = if is_new_term { elapsed } else { self.term_age + elapsed };
         self.backoff = self.backoff.saturating_sub(elapsed);
         let has_succeeded = leader == self.target && self.term_age >= self.round * SUCCESS_ROUNDS;
-        if has_succeeded || is_new_term && planted(Mutant::TransferUnchecked) {
+        if has_succeeded {
             (self.attempts, self.backoff) = (0, Duration::ZERO);
         }
     }

@@ -1,9 +1,8 @@
-//! Deliberately planted bugs, which show that the harness in `jepsen/` detects real ones. Without
-//! the `mutants` feature, every check here is `false` at compile time.
+//! Names and switches of the planted bugs, which show that the harness in `jepsen/` detects real
+//! ones. The bugs are patches in `mutants/`, which only a build with the `mutants` feature applies.
 //!
-//! With the feature, a bug is active if its environment variable, such as
-//! `KELSON_MUTANT_NO_LOG_SYNC`, is `1` at the first check. Each bug is a single `if` at the place
-//! where a real bug of its kind would be. `jepsen prove` has a case for each.
+//! In that build, a bug is active if its environment variable, such as `KELSON_MUTANT_NO_LOG_SYNC`,
+//! is `1` at the first check. `jepsen prove` has a case for each.
 
 /// Generates the enum, its list of variants and their names from one table.
 macro_rules! mutants {

@@ -13,7 +13,6 @@ use futures_util::future::join_all;
 
 use super::identity;
 use super::recover::MemberStorage;
-use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::persist::raft_types::MemberInfo;
@@ -51,7 +50,7 @@ pub async fn apply_if_requested(
     }
     if storage.applied_state.log_id.is_none() && storage.recovered.last.is_none() {
         warn_ignored("there is no data yet");
-        data_dir.set_forced_by(Some(&*config.name).filter(|_| !planted(Mutant::ForceRepeated)))?;
+        data_dir.set_forced_by(Some(&config.name))?;
         return Ok(Some(storage));
     }
     let Some((own_id, cluster_id)) = identity::load_ids(data_dir)? else {

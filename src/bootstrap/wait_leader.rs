@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::base::mutants::{Mutant, planted};
 use crate::config::{Config, ids};
 use crate::raft::Node;
 use crate::raft::transport::Peer;
@@ -23,7 +22,7 @@ pub async fn log_missing_peers(node: &Node, config: &Config) -> Infallible {
     loop {
         tokio::time::sleep(INTERVAL).await;
         waited += INTERVAL;
-        if node.leadership().leader.is_some() || planted(Mutant::MissingUnnamed) {
+        if node.leadership().leader.is_some() {
             continue;
         }
         let peers = node.peers().all();

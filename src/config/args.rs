@@ -13,7 +13,6 @@ use super::flag::Flag;
 use super::mistakes::{characters, protections, variables};
 use super::text::{excerpt, stray_character};
 use super::{Config, file, flags, gates, help, suggest};
-use crate::base::mutants::{Mutant, planted};
 
 /// The action that the command line requests.
 #[derive(Debug)]
@@ -251,9 +250,8 @@ fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result
     for (name, value) in env.iter().filter(|(name, _)| !NON_FLAG_VARIABLES.contains(&name.as_str())) {
         let Some(flag) = flags::all().find(|flag| flag.env_var() == *name && flags::find(flag.name).is_some()) else {
             // Never log the value: container images pass passwords in such variables.
-            let logged = if planted(Mutant::ValuesLogged) { &format!("{name}={value}") } else { name };
             if !variables::is_service_link(name, value) {
-                builder.warn(format!("unrecognized environment variable {}{}", excerpt(logged), prefix_hint(name)));
+                builder.warn(format!("unrecognized environment variable {}{}", excerpt(name), prefix_hint(name)));
             }
             continue;
         };

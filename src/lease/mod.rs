@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 
 use crate::base::blocking::drop_later;
 use crate::base::clock::Clock;
-use crate::base::mutants::{Mutant, planted};
 use crate::config::Config;
 use crate::state::{LeaseChange, TTL_SECONDS_MAX};
 use wheel::{Position, Wheel};
@@ -101,9 +100,6 @@ impl Lessor {
     }
 
     fn now(&self) -> Duration {
-        if planted(Mutant::LeaseByWallClock) {
-            return Duration::from_millis(self.clock.unix_millis());
-        }
         self.clock.now()
     }
 
@@ -164,9 +160,6 @@ impl Lessor {
         let now = self.now();
         let mut timers = self.timers.lock();
         match change {
-            LeaseChange::Granted { id, ttl } if timers.is_leader && planted(Mutant::LeaseExpiresEarly) => {
-                timers.start(id, clamp_ttl(ttl), now.saturating_sub(Duration::from_secs(1)));
-            }
             LeaseChange::Granted { id, ttl } if timers.is_leader => timers.start(id, clamp_ttl(ttl), now),
             LeaseChange::Granted { .. } => {}
             LeaseChange::Revoked { id } => timers.stop(id),
@@ -190,9 +183,7 @@ impl Lessor {
         }
         let Some(lease) = timers.get_or_start(id, now).filter(|lease| lease.deadline() > now) else { return Ok(None) };
         // Leave the wheel alone. The lease is rescheduled when its old entry comes due.
-        if !planted(Mutant::RenewForgotten) {
-            lease.deadline_nanos = lease.deadline_nanos.max(nanos_after(now, lease.ttl_seconds));
-        }
+        lease.deadline_nanos = lease.deadline_nanos.max(nanos_after(now, lease.ttl_seconds));
         Ok(Some(lease.ttl_seconds as i64))
     }
 
@@ -291,8 +282,7 @@ impl Timers {
 /// Clamps a TTL to the valid range. The store may hold leases that were granted elsewhere, so the
 /// TTL may even be negative.
 fn clamp_ttl(ttl: i64) -> u64 {
-    let limit = if planted(Mutant::TtlUnbounded) { i64::MAX } else { TTL_SECONDS_MAX };
-    ttl.clamp(0, limit) as u64
+    ttl.clamp(0, TTL_SECONDS_MAX) as u64
 }
 
 /// Returns `time` plus `seconds` in nanoseconds, saturating on overflow.

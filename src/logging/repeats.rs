@@ -14,7 +14,6 @@ use tracing::callsite::Identifier;
 use tracing::{Level, Metadata};
 
 use super::{Fields, LogLine};
-use crate::base::mutants::{Mutant, planted};
 
 /// Time for which repeats of a written message are suppressed.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -62,7 +61,7 @@ impl RepeatFilter {
     /// Returns the lines to write for a new event: any summaries that are due, and the event itself
     /// unless it is a repeat.
     pub fn filter(&self, metadata: &Metadata<'_>, line: LogLine) -> Vec<LogLine> {
-        if *metadata.level() > Level::INFO || planted(Mutant::RepeatsWritten) {
+        if *metadata.level() > Level::INFO {
             return vec![line];
         }
         let now = (self.now)();

@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::key_rotation::KeyRotation;
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::Storage;
 use crate::persist::snapshot::StateView;
 use crate::raft::Node;
@@ -301,10 +300,6 @@ impl Retention {
 
     /// Writes a snapshot of the current state and hands it to Raft. Returns its last index.
     async fn write_snapshot(&self) -> io::Result<u64> {
-        if planted(Mutant::SnapshotErrorFatal) {
-            self.node.adopt_snapshot().await?;
-            return Ok(self.storage.state.applied_index());
-        }
         let storage = self.storage.clone();
         let bytes = self.storage.state.record_bytes();
         let write = move || {

@@ -18,7 +18,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::io_threads::IoThreads;
 use super::overflow::Overflow;
 use crate::api::grpc::peer::PeerAuthFlag;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::{member_scope, mmap};
 use crate::config::{Config, QUOTA_BYTES_DEFAULT};
 use crate::storage::wal::SEGMENT_BYTES;
@@ -180,7 +179,6 @@ impl ConnLimits {
     /// Derives the limits from `--max-connections` and the open-file and memory limits.
     pub fn new(config: &Config) -> Self {
         let files_max = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-        let files_max = if planted(Mutant::FilesNotKept) { usize::MAX } else { files_max };
         let [clients, peers, probes, overflow] = split_descriptors(files_max, config);
         let clients = clients.min(match config.max_connections {
             // The host program needs descriptors too.

@@ -34,7 +34,6 @@ use super::send_limit::SendMonitor;
 use super::write_queue::WriteQueue;
 use crate::api::middleware::conn_stats::ConnCounters;
 use crate::base::clock::Clock;
-use crate::base::mutants::{Mutant, planted};
 
 /// Time for which a connection may read in one turn. Data already read is still processed.
 const TURN_MAX: Duration = Duration::from_micros(500);
@@ -219,9 +218,6 @@ impl<S: AsyncRead + Unpin> Inner<S> {
     /// Adapts the read limit to the processing time of the last read. Returns true if the turn is
     /// used up.
     fn record_read_cost(&mut self, now: Duration) -> bool {
-        if planted(Mutant::EndlessTurns) {
-            return false;
-        }
         if let Some((read_at, bytes)) = self.turn.last_read.take() {
             let elapsed = now.saturating_sub(read_at);
             if elapsed > READ_COST_MAX {

@@ -11,7 +11,6 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::raft_types::{Entry, LogId, StoredMembership};
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::wal_entry::from_wal_entry;
 use crate::state::{Command, Store};
 use crate::storage::wal::{INDEX_MAX, LogEntry};
@@ -136,8 +135,7 @@ impl AppliedState {
     /// Records a batch. Returns false if the session has already applied this or a later batch.
     fn record_batch(&mut self, session: u64, sequence: u64, index: u64) -> bool {
         let last = self.batches.get(&session);
-        let is_overtaken = last.is_some_and(|last| sequence < last.sequence) && !planted(Mutant::OvertakenBatch);
-        if is_overtaken || last.is_some_and(|last| sequence == last.sequence) {
+        if last.is_some_and(|last| sequence <= last.sequence) {
             return false;
         }
         if last.is_none() && self.batches.len() >= SESSIONS_MAX {

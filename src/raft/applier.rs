@@ -21,7 +21,6 @@ use super::change_logging::{self, Members};
 use super::metrics::Meter;
 use super::quota::Quota;
 use crate::base::member_scope;
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::LiveState;
 use crate::persist::applied_state::{AppliedState, ClusterMembers, LoadedState};
 use crate::persist::raft_types::{Entry, LogId, MemberInfo, Proposal, StoredMembership};
@@ -203,7 +202,7 @@ impl Applier {
         }
         match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Normal(proposal) if is_new || planted(Mutant::BatchTwice) => {
+            EntryPayload::Normal(proposal) if is_new => {
                 // Record a panic under the lock, so that half an entry is never persisted.
                 member_scope::supervise(|| self.apply_proposal(entry.log_id.index, proposal, commands));
             }

@@ -12,7 +12,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Node;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::rounds;
 
 /// Maximum number of yields before a round starts.
@@ -49,9 +48,6 @@ impl Node {
         }
         if !self.is_leader() {
             return None;
-        }
-        if planted(Mutant::RenewedUnproven) {
-            return Some(self.meter().clock.now());
         }
         let (waiter, started_at) = oneshot::channel();
         self.leader_checks.0.try_send(((), waiter)).ok()?;

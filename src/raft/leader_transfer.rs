@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use super::membership::{AppliedChange, ChangeError, Error, HEALTH_INTERVAL};
 use super::{Node, error};
-use crate::base::mutants::{Mutant, planted};
 
 /// Time limit for a transfer, in election timeouts.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 3;
@@ -37,7 +36,7 @@ impl Node {
             return Err(error::Error::Timeout.into());
         }
         let term = self.leadership().term;
-        let is_reelected = || self.is_leader() && self.leadership().term != term && !planted(Mutant::TransferUnchecked);
+        let is_reelected = || self.is_leader() && self.leadership().term != term;
         let transfer = async {
             loop {
                 match self.request_transfer(to).await? {

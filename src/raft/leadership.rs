@@ -13,7 +13,6 @@ use tokio::sync::watch as channel;
 use super::transport::REMOVED;
 use super::{Node, POLL_INTERVAL};
 use crate::base::member_scope;
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::Membership;
 
 /// This member's view of the current leader. A leader that has been silent for an election timeout,
@@ -295,7 +294,6 @@ impl Node {
     fn has_quorum(&self) -> bool {
         let acknowledged = self.raft.data_metrics().borrow_watched().last_quorum_acked;
         self.applier.sole_voter.load(Ordering::Acquire)
-            || planted(Mutant::ReadIndexUnconfirmed)
             || acknowledged.is_some_and(|at| at.elapsed() < self.election_timeout())
     }
 

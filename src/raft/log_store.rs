@@ -18,7 +18,6 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::base::mutants::{Mutant, planted};
 use crate::base::pending_io::PendingIo;
 use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
@@ -253,7 +252,7 @@ impl LogStore {
             return Ok(entries);
         }
         let start = start.max(self.wal.first_index());
-        let entries = if self.wal.is_cached(start) || planted(Mutant::CatchUpInPlace) {
+        let entries = if self.wal.is_cached(start) {
             self.wal.read(start, end, READ_BYTES_MAX)
         } else {
             let wal = self.wal.clone();
@@ -290,9 +289,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Update the cache before the vote is durable. openraft sends the vote as soon as this
         // returns, and a peer that queries it must not see an older vote.
         self.cache.lock().vote = Some(*vote);
-        if planted(Mutant::VoteNotKept) {
-            return Ok(());
-        }
         let ((saving, saved), (hold, released)) = (oneshot::channel(), oneshot::channel());
         let pending = PendingVote { vote: *vote, saved, hold };
         // Without an interceptor, this drops the hold.
@@ -341,11 +337,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         #[cfg(feature = "simulation")]
         if let Some(observer) = &self.observer {
             observer.appended(&entries);
-        }
-        if planted(Mutant::AckBeforeSync) {
-            self.wal.append(entries, Box::new(|_| ()));
-            callback.io_completed(Ok(()));
-            return Ok(());
         }
         self.wal.append(entries, Box::new(move |result| callback.io_completed(result)));
         Ok(())

@@ -27,7 +27,6 @@ use openraft::{ChangeMembers, Precondition};
 
 use super::transport::CallError;
 use super::{Leadership, Node, error};
-use crate::base::mutants::{Mutant, planted};
 use crate::config::{Url, ids};
 use crate::logging::field_list;
 use crate::metrics::AutopilotAction;
@@ -623,9 +622,7 @@ impl Node {
         let now = i64::try_from(self.meter().clock.unix_millis() / 1000).unwrap_or(i64::MAX);
         let mut ids =
             (0..).map(|offset| ids::member_id(&urls, &self.options.cluster_token, Some(now.saturating_add(offset))));
-        let is_free = |id: &u64| {
-            planted(Mutant::MemberIdTaken) || !self.is_removed(*id) && members.iter().all(|member| member.id != *id)
-        };
+        let is_free = |id: &u64| !self.is_removed(*id) && members.iter().all(|member| member.id != *id);
         ids.find(is_free).expect("the sequence of IDs is unbounded")
     }
 

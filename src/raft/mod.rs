@@ -42,7 +42,6 @@ use tokio::sync::watch as channel;
 
 use crate::base::clock::Clock;
 use crate::base::member_scope;
-use crate::base::mutants::{Mutant, planted, triggers_once_in};
 use crate::base::task::{self, Task};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::AppliedState;
@@ -167,7 +166,7 @@ impl Identity {
     /// Fails if the term is too far ahead of this member's term.
     pub fn check_term(&self, vote: Option<&crate::proto::peer::Ballot>) -> Result<(), codec::Malformed> {
         let local_term = self.term.load(Ordering::Acquire);
-        match vote.filter(|_| !planted(Mutant::TermUnbounded)) {
+        match vote {
             Some(vote) if vote.term > local_term.max(PLAUSIBLE_TERM_MAX).saturating_add(TERM_JUMP_MAX) => {
                 Err(codec::Malformed(format!(
                     "a vote in term {} is too far ahead of the local term {local_term}",
@@ -566,8 +565,7 @@ impl Node {
     /// [`Error::Timeout`] if no leader confirms its leadership in time, [`Error::TooManyRequests`]
     /// or [`Error::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
-        let skips_read_index = planted(Mutant::ReadWithoutIndex) || triggers_once_in(5000, Mutant::SeldomStale);
-        if self.can_skip_read_index() || skips_read_index {
+        if self.can_skip_read_index() {
             return Ok(());
         }
         let started = self.meter().clock.now();

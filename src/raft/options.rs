@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::MemberInfo;
 
 /// Maximum entries in one AppendEntries request. The log store's read limit bounds their size.
@@ -70,7 +69,7 @@ pub(super) fn raft_config(options: &Options, cluster_id: u64) -> openraft::Confi
         // With parallel writes, followers may hold entries that a crashed leader has lost. If the
         // leader resumed its term after a restart, it would reuse their term and index for
         // different entries, and the logs would diverge undetected.
-        enable_leader_restore: Some(planted(Mutant::LeaderRestored)),
+        enable_leader_restore: Some(false),
         max_payload_entries: ENTRIES_PER_REQUEST_MAX,
         backoff: BACKOFF.to_owned(),
         // A lagging follower catches up from the log whenever the entries still exist.
@@ -78,11 +77,7 @@ pub(super) fn raft_config(options: &Options, cluster_id: u64) -> openraft::Confi
         // `maintenance::retention` schedules snapshots and purges. openraft's own policy must be
         // off, because it overrides a requested purge that is still waiting for a follower.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: if planted(Mutant::PurgedTwice) {
-            30 * options.snapshot_catchup_entries
-        } else {
-            u64::MAX
-        },
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(options.pre_vote),
         ..openraft::Config::default()
     }

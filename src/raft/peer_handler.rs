@@ -10,8 +10,6 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 
 use super::error::Error;
 use super::membership::{self, from_wire};
@@ -19,7 +17,6 @@ use super::network::CHUNK_TIMEOUT;
 use super::transport::codec::{self, Malformed};
 use super::{Leadership, Node};
 use crate::base::blocking::DeferredDrop;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::task;
 use crate::persist::raft_types::{LogId, Proposal, TypeConfig, Vote};
 use crate::persist::snapshot::Snapshot;
@@ -27,9 +24,6 @@ use crate::proto::peer;
 use crate::state::command::ENTRY_FORMAT;
 
 pub use super::guards::rejection::Rejection;
-
-/// Queue size for the premature acknowledgements of `Mutant::AckOnReceipt`.
-const EARLY_ACKS_MAX: usize = 64;
 
 /// The reason why a peer's request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,18 +87,6 @@ impl Node {
             std::future::ready(request.is_ok())
         });
         let requests = Box::pin(requests.filter_map(|request| std::future::ready(request.ok())));
-        if planted(Mutant::AckOnReceipt) {
-            let (ack_sender, ack_receiver) = mpsc::channel(EARLY_ACKS_MAX);
-            let requests = requests.inspect(move |request| {
-                if let Some(last) = request.entries.last() {
-                    // If the queue is full, the next acknowledgement covers this one.
-                    ack_sender.try_send(last.log_id).ok();
-                }
-            });
-            let early = ReceiverStream::new(ack_receiver).map(|last| Ok(codec::encode_append_response(Ok(Some(last)))));
-            let late = self.stream_append(Box::pin(requests)).filter(|_| std::future::ready(false));
-            return futures_util::stream::select(early, late).boxed();
-        }
         self.stream_append(requests)
     }
 
@@ -145,8 +127,7 @@ impl Node {
         // Stay well below the heartbeat interval, which is how long the leader waits.
         let disk_wait = Duration::from_millis(self.options.heartbeat_interval_ms) / 4;
         let mut result = tokio::time::timeout(disk_wait, results.next()).await.ok();
-        let may_respond_early = is_heartbeat && !planted(Mutant::HeartbeatBehindDisk);
-        if result.is_none() && may_respond_early && self.has_durable_log(vote, previous).await {
+        if result.is_none() && is_heartbeat && self.has_durable_log(vote, previous).await {
             result = Some(Some(Ok(Ok(previous))));
         }
         let result = match result {

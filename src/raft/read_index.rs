@@ -64,11 +64,10 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::vote::RaftLeaderId as _;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 use super::error::Error;
 use super::{Leadership, Node};
-use crate::base::mutants::{Mutant, planted};
 use crate::base::rounds;
 use crate::persist::raft_types::{Membership, StoredMembership, Vote};
 use crate::proto::peer;
@@ -140,21 +139,12 @@ impl ReadIndex {
 impl Node {
     /// Runs rounds while reads are waiting. Runs once per member.
     pub(super) async fn run_read_rounds(self: Arc<Self>, receiver: mpsc::Receiver<ReadWaiter>) {
-        let finished = planted(Mutant::EarlierRound).then(|| watch::Sender::new(None));
-        rounds::run(&self.meter().clock, receiver, 0, |reads| self.serve_reads(reads, finished.as_ref())).await;
+        rounds::run(&self.meter().clock, receiver, 0, |reads| self.serve_reads(reads)).await;
     }
 
-    /// Runs one round for `reads`. `finished` is set only for `Mutant::EarlierRound`.
-    async fn serve_reads(
-        &self,
-        reads: Vec<ReadWaiter>,
-        finished: Option<&watch::Sender<Option<ReadRound>>>,
-    ) -> rounds::Outcome<(), ReadRound> {
-        let round = match finished {
-            Some(finished) => Box::pin(self.first_finished_round(finished)).await,
-            None => self.read_round().await,
-        };
-        let Some(round) = round else {
+    /// Runs one round for `reads`.
+    async fn serve_reads(&self, reads: Vec<ReadWaiter>) -> rounds::Outcome<(), ReadRound> {
+        let Some(round) = self.read_round().await else {
             self.await_leader_change(RETRY_INTERVAL).await;
             return Err(reads);
         };
@@ -163,17 +153,6 @@ impl Node {
             read.send(round).ok();
         }
         Ok(())
-    }
-
-    /// Implements `Mutant::EarlierRound`: takes the result of the first round in flight to finish.
-    async fn first_finished_round(&self, finished: &watch::Sender<Option<ReadRound>>) -> Option<ReadRound> {
-        let mut others = finished.subscribe();
-        tokio::select! {
-            biased;
-            round = self.read_round() => finished.send_modify(|last| *last = round),
-            _ = others.changed() => {}
-        }
-        *finished.borrow()
     }
 
     /// Runs one round. Returns `None` if no leader could confirm its leadership.
@@ -249,7 +228,6 @@ impl Node {
         let LeaderState { term, committed, membership } = self.leader_state().await?;
         let is_confirmed =
             is_vote_for(vote?, me, term) && is_quorum(membership.membership(), &BTreeSet::from([me, from]));
-        let is_confirmed = is_confirmed || planted(Mutant::ReadIndexUnconfirmed);
         is_confirmed.then_some(committed)
     }
 
@@ -260,7 +238,7 @@ impl Node {
         let LeaderState { term, committed, membership } = self.leader_state().await?;
         let membership = membership.membership();
         let mut confirmed = BTreeSet::from([me]);
-        if is_quorum(membership, &confirmed) || planted(Mutant::ReadIndexUnconfirmed) {
+        if is_quorum(membership, &confirmed) {
             return Some(committed);
         }
         let now = self.meter().clock.now();

@@ -11,7 +11,6 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::applier::Applier;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::{memory_budget, mmap};
 use crate::persist::checkpoint::Checkpoint;
 use crate::persist::flush_policy;
@@ -131,7 +130,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 .fold(0, u64::saturating_add);
             let work_max = if mmap::is_oversubscribed() { COLD_INLINE_WORK_MAX } else { INLINE_WORK_MAX };
             let is_cheap = work <= work_max && !self.applier.is_widely_watched(&commands);
-            if is_cheap || planted(Mutant::LongWorkInPlace) {
+            if is_cheap {
                 self.applier.apply(entry, &commands)?;
             } else {
                 // Wake the waiters of earlier entries before the slow apply.
@@ -152,8 +151,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// Offers openraft the latest finished snapshot. openraft sets `force` only at startup, if the
     /// log has been purged and there is no snapshot file.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let must_build = force || planted(Mutant::SnapshotErrorFatal);
-        let finished = if must_build { None } else { Some(self.snapshots.finished()?) };
+        let finished = if force { None } else { Some(self.snapshots.finished()?) };
         Some(SnapshotBuilder::new(self.applier.state.clone(), self.snapshots.clone(), finished))
     }
 

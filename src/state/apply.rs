@@ -12,7 +12,6 @@ use super::mvcc::txn;
 use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
 use super::store::{Store, StoreData};
 use super::{lease, permission};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Record, etcdserverpb as pb};
 
 /// A command that costs more than this modifies a copy of the index and swaps it in, so that it
@@ -242,7 +241,7 @@ impl Store {
 
     fn grant(&self, request: &pb::LeaseGrantRequest) -> (ApplyResult, Effects) {
         let pb::LeaseGrantRequest { id, ttl } = *request;
-        let ttl = if planted(Mutant::TtlUnbounded) { ttl } else { ttl.min(lease::TTL_SECONDS_MAX) };
+        let ttl = ttl.min(lease::TTL_SECONDS_MAX);
         let (mut applied, mut effects) = self.write_metadata(|data| {
             data.check_alarms(AlarmCheck { no_space: true })?;
             Ok(Response::LeaseGrant(pb::LeaseGrantResponse { id, ttl, ..pb::LeaseGrantResponse::default() }))
@@ -271,8 +270,7 @@ impl Store {
             leases.contains(id).then(|| leases.keys(id).map(Box::from).collect())
         };
         let (applied, mut effects) = self.write_keys(AlarmCheck { no_space: false }, cost, |write_txn| {
-            let skipped = usize::from(planted(Mutant::LeaseLeavesKey));
-            for key in keys.as_ref().ok_or(Error::LeaseNotFound)?.iter().skip(skipped) {
+            for key in keys.as_ref().ok_or(Error::LeaseNotFound)? {
                 write_txn.delete(KeyRange::One(key));
             }
             Ok(Response::LeaseRevoke)

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use super::fs::{Disk, Space};
-use crate::base::mutants::{Mutant, planted};
 use crate::config::DiskReserve;
 
 /// Default reserve. On a small file system it is capped at `1 / RESERVE_DIVISOR` of the capacity.
@@ -40,9 +39,6 @@ pub struct Shortage {
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if planted(Mutant::FullUnsaid) {
-            return f.write_str("when Write Log");
-        }
         let (free, needed) = (format_mib(self.free_bytes), format_mib(self.needed_bytes));
         write!(f, "disk full: the file system of {} has {free} left, {needed} are needed", self.dir.display())
     }

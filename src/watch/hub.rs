@@ -19,7 +19,6 @@ use super::change_index::ChangeIndex;
 use super::group::{Counters, Entry, Group, Inbox};
 use super::range_index::{KeyRange, RangeIndex};
 use super::{History, Options, WatchStream};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::state::EventBatch;
 
@@ -172,9 +171,6 @@ impl Hub {
         let mut registry = self.registry.lock();
         let mut published = self.published.load(Ordering::Relaxed);
         let is_prune_due = revision / REVISIONS_PER_PRUNE > published / REVISIONS_PER_PRUNE;
-        if planted(Mutant::PublishedEarly) {
-            self.published.store(revision, Ordering::Release);
-        }
         for batch in batches {
             if batch.revision <= published {
                 continue;
@@ -191,7 +187,7 @@ impl Hub {
         }
         if revision > published {
             registry.reset(&(published + 1..=revision), &self.counters, &mut wakers);
-            published = revision + i64::from(planted(Mutant::InstallSkips));
+            published = revision;
         }
         self.published.store(published, Ordering::Release);
         registry.notify_revision_waiters(published, &mut wakers);

@@ -14,7 +14,6 @@ use super::hub::Hub;
 use super::range_index::KeyRange;
 use super::{CompactedAt, SLICE_REVISIONS_MAX};
 use crate::base::mmap;
-use crate::base::mutants::{Mutant, planted};
 use crate::state::SharedBatch;
 
 /// The most segments of the change index that one slice covers.
@@ -144,9 +143,7 @@ impl Reader<'_> {
         let batches = match prev_kv {
             true => history.history(from - 1, to, SLICE_REVISIONS_MAX, bytes_max),
             false => history.history_without_previous(from - 1, to, SLICE_REVISIONS_MAX, bytes_max),
-        };
-        let batches =
-            batches.or_else(|compacted| if planted(Mutant::SlowSkips) { Ok(Vec::new()) } else { Err(compacted) })?;
+        }?;
         self.charge(batches.iter().map(|batch| batch.changes.len()).sum());
         Ok((batches.last().map_or(to, |last| last.revision), batches))
     }

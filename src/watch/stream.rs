@@ -26,7 +26,6 @@ use super::synced::{self, SyncedDispatcher};
 use super::unsynced::{self, UnsyncedQueue};
 use super::watch_set::WatchSet;
 use super::watcher::{Progress, Watcher};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::Event;
@@ -482,7 +481,7 @@ impl StreamState {
             self.pending_progress = None;
             return true;
         }
-        let can_respond = (self.set.is_synced() || planted(Mutant::EarlyProgress))
+        let can_respond = self.set.is_synced()
             && delivered_revision >= pending.revision_min
             && self.set.progress_from() <= delivered_revision;
         if !can_respond {

@@ -13,11 +13,8 @@ use super::group::{GroupSlice, Inbox};
 use super::hub::Hub;
 use super::unsynced::UnsyncedQueue;
 use super::watch_set::WatchSet;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::mvccpb::Event;
 
-/// Number of revisions that [`Mutant::InstallReplays`] delivers twice.
-const MUTANT_REPLAY_REVISIONS: i64 = 20;
 /// Maximum number of watchers that one step scans without finding events to send.
 const WATCHERS_PER_STEP: usize = 64;
 
@@ -117,9 +114,6 @@ impl SyncedDispatcher {
                 watcher.synced = false;
                 // Earlier revisions have no events for this watcher and may have been compacted.
                 watcher.next_revision = watcher.next_revision.max(delivery.slice.first);
-                if planted(Mutant::InstallReplays) {
-                    watcher.next_revision = (watcher.next_revision - MUTANT_REPLAY_REVISIONS).max(1);
-                }
                 unsynced.push(watcher.id, watcher.serial);
                 newly_unsynced += 1;
                 continue;

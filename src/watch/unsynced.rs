@@ -11,7 +11,6 @@ use super::group::CursorStatus;
 use super::hub::Hub;
 use super::slice::{self, Query, Slice};
 use super::watch_set::WatchSet;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::mvccpb::Event;
 
 /// Number of stale queue entries that is too small to justify pruning.
@@ -93,9 +92,6 @@ impl UnsyncedQueue {
             changes += batch.changes.len();
         }
         watcher.next_revision = slice.to + 1;
-        if planted(Mutant::DuplicateEvent) && watcher.progress_from == from && from < slice.to {
-            watcher.next_revision = slice.to;
-        }
         let revision = slice.published_revision;
         let status = if watcher.next_revision > slice.published_revision {
             subscription.group.sync_cursor(subscription.slot, watcher.next_revision)

@@ -7,7 +7,6 @@ use std::ops::{Deref, DerefMut};
 use prost::Message;
 
 use super::group::Entry;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
@@ -142,15 +141,13 @@ impl Watcher {
         prev_kvs: &mut PrevKvCache<'a>,
     ) -> Option<Event> {
         let kind = match change.kind {
-            ChangeKind::Put if self.has_flag(NO_PUT) && !planted(Mutant::FilterForgotten) => return None,
-            ChangeKind::Delete if self.has_flag(NO_DELETE) && !planted(Mutant::FilterForgotten) => return None,
+            ChangeKind::Put if self.has_flag(NO_PUT) => return None,
+            ChangeKind::Delete if self.has_flag(NO_DELETE) => return None,
             ChangeKind::Put => EventType::Put,
             ChangeKind::Delete => EventType::Delete,
         };
         let previous = change.previous.as_ref().filter(|_| self.has_flag(PREV_KV) && prev_kv_available);
-        let previous = previous.and_then(|previous| prev_kvs.resolve(batch, previous));
-        let prev_kv =
-            previous.map(|previous| if planted(Mutant::WrongPrev) { &change.record } else { previous }).cloned();
+        let prev_kv = previous.and_then(|previous| prev_kvs.resolve(batch, previous)).cloned();
         Some(Event { r#type: kind.into(), kv: Some(change.record.clone()), prev_kv })
     }
 

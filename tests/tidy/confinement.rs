@@ -8,15 +8,8 @@ const NONDETERMINISTIC: [&str; 7] = ["std::time", "tokio", "getrandom", "HashMap
 
 /// The modules that `state` may use. It does no I/O: `proto::Record` and `Block` tell it where a
 /// record is and what reading it costs.
-const STATE_DEPENDENCIES: [&[&str]; 7] = [
-    &["state"],
-    &["config"],
-    &["proto"],
-    &["base", "mutants"],
-    &["base", "member_scope"],
-    &["base", "memory_budget"],
-    &["base", "tunable"],
-];
+const STATE_DEPENDENCIES: [&[&str]; 6] =
+    [&["state"], &["config"], &["proto"], &["base", "member_scope"], &["base", "memory_budget"], &["base", "tunable"]];
 
 fn nondeterminism_in_state(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
@@ -108,7 +101,7 @@ fn only_tunables_differ_under_test() {
 
 #[test]
 fn detects_nondeterminism_and_io_in_state() {
-    let text = "use std::time::Instant;\nuse crate::base::{clock, mutants};\nuse crate::storage;\nuse super::b;";
+    let text = "use std::time::Instant;\nuse crate::base::{clock, tunable};\nuse crate::storage;\nuse super::b;";
     let sources = ["src/state/a.rs", "src/raft/a.rs"].map(|path| Source::new(path, text));
     assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/state/a.rs:1"]);
     assert_eq!(locations(&foreign_imports_in_state(&sources)), ["src/state/a.rs:2", "src/state/a.rs:3"]);

@@ -7,6 +7,7 @@ mod confinement;
 mod files;
 mod host;
 mod layers;
+mod mutants;
 mod paths;
 mod portability;
 mod source;

@@ -17,7 +17,6 @@ use super::limits::request_size;
 use super::service_impl::service_impl;
 use super::{Error, header, validate};
 use crate::base::blocking::Pool;
-use crate::base::mutants::{Mutant, planted};
 use crate::lease::Lessor;
 use crate::proto::{etcdserverpb as pb, peer};
 use crate::raft::{self, Node};
@@ -228,7 +227,7 @@ impl Lease {
             Some(ttl) => ttl,
             None => self.renew_at_leader(lease).await?,
         };
-        if ttl > 0 || planted(Mutant::GoneByClock) {
+        if ttl > 0 {
             return Some(ttl);
         }
         // An expired or missing timer is only this leader's view; the next leader may revive the

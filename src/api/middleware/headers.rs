@@ -10,7 +10,6 @@ use tonic::{Code, Status};
 
 use crate::api::grpc::authn;
 use crate::api::grpc::validate::HAS_LEADER;
-use crate::base::mutants::{Mutant, planted};
 
 /// Header size above which unused headers are dropped at the start of a call.
 const RETAINED_HEADER_BYTES_MAX: usize = 1024;
@@ -50,7 +49,6 @@ impl GrpcHeaders {
             let text = format!("invalid gRPC request content-type \"{content_type}\"");
             return Err(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text));
         }
-        let timeout = timeout.filter(|_| !planted(Mutant::TimeoutIgnored));
         let timeout = header_text(timeout).map(|text| parse_timeout(&text)).transpose().map_err(|error| {
             error_response(StatusCode::BAD_REQUEST, Code::Internal, format!("malformed grpc-timeout: {error}"))
         })?;
@@ -63,7 +61,7 @@ impl GrpcHeaders {
         }
         let is_gzip = match header_text(encoding).as_deref() {
             None | Some("" | "identity") => false,
-            Some("gzip") if !planted(Mutant::GzipRefused) => true,
+            Some("gzip") => true,
             Some(other) => {
                 let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{other}\"");
                 return Err(error_response(StatusCode::OK, Code::Unimplemented, text));

@@ -2,18 +2,25 @@
 
 #![deny(unsafe_code)]
 
-mod args;
-mod client;
-mod cmd;
-mod common;
-mod console;
-mod etcdctl;
-mod etcdutl;
-mod printable;
-mod process;
-mod snapshot;
-mod table;
-mod terminal;
+cfg_if::cfg_if! {
+    if #[cfg(feature = "mutants")] {
+        // The same modules, from a copy that build.rs has patched.
+        include!(concat!(env!("OUT_DIR"), "/patched/src/bin/kelson/modules.rs"));
+    } else {
+        mod args;
+        mod client;
+        mod cmd;
+        mod common;
+        mod console;
+        mod etcdctl;
+        mod etcdutl;
+        mod printable;
+        mod process;
+        mod snapshot;
+        mod table;
+        mod terminal;
+    }
+}
 
 use std::ffi::OsString;
 use std::process::ExitCode;

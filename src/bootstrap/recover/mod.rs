@@ -36,7 +36,6 @@ use self::span::{Span, index_of};
 use super::etcd_lineage;
 use crate::base::clock::Clock;
 use crate::base::member_scope;
-use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::Error;
 use crate::config::{Config, DiskReserve};
 use crate::metrics::Metrics;
@@ -353,8 +352,9 @@ fn load_checkpoint(
         let index = stale.applied_state.log_id.map_or(0, |id| id.index);
         tracing::info!(index, snapshot_index, "ignoring the checkpoint, which is older than the installed snapshot");
     }
-    let proves_wal_loss = |state| span.has_lost_entries(state) && !planted(Mutant::LostWalTailAccepted);
-    if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state).filter(|state| !proves_wal_loss(state)) {
+    if let Some(state) = loaded.as_ref().map(|loaded| &loaded.applied_state)
+        && !span.has_lost_entries(state)
+    {
         span.check_continues(state).map_err(io::Error::other)?;
     }
     Ok(loaded)

@@ -3,7 +3,6 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::Error;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::LogId;
@@ -74,7 +73,7 @@ impl Span {
     /// error.
     pub fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
         let (Some(applied), Some(wal)) = (state.log_id, self.wal.upgrade()) else { return Ok(()) };
-        if !self.has_lost_entries(state) || planted(Mutant::LostWalTailAccepted) {
+        if !self.has_lost_entries(state) {
             return Ok(());
         }
         let reason = format!(

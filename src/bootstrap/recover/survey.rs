@@ -21,7 +21,6 @@ use crate::persist::index_image::{IndexImage, read_header};
 use crate::persist::snapshot::Snapshots;
 use crate::storage::blob_store::BlobStore;
 use crate::storage::data_dir::DataDir;
-use crate::storage::fs::for_wal;
 use crate::storage::wal::{Repair, Wal, WalOptions, WalState};
 
 /// A checkpoint from an older release has no applied-index hint. If there is a usable index image,
@@ -84,7 +83,7 @@ pub fn survey(
     let options = WalOptions { must_exist: !data_dir.is_new(), cipher: data_dir.cipher().cloned(), ..options };
     let blobs = Arc::new(open_blobs(data_dir)?);
     let (scanned, image) = image::read_during(uses_blob_files(data_dir).then_some(&*blobs), || {
-        Wal::scan(for_wal(disk.clone()), data_dir.wal_dir(), options)
+        Wal::scan(disk.clone(), data_dir.wal_dir(), options)
     });
     let (wal, recovered, repair) = scanned?;
     let wal = Arc::new(wal);

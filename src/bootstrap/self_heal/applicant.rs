@@ -13,7 +13,6 @@ use super::candidates::{self, FormerIds, Running};
 use super::initial_record::{self, Round};
 use super::{Cause, WAITING, lifecycle, quarantine};
 use crate::autopilot::{self, Refusal};
-use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::cluster_guards::stored_lineage;
 use crate::bootstrap::identity::url_strings;
 use crate::bootstrap::{Error, commands};
@@ -160,11 +159,6 @@ impl Applicant {
                     Identity::new(self.config.member_id(), initial_record::cluster_id(&self.config, &founders));
                 break (identity, Stage::Empty { token: self.token, founders });
             }
-            if planted(Mutant::OldIdVotes)
-                && let Some(identity) = self.listed_identity(&survey).await
-            {
-                break (identity, Stage::Joining);
-            }
             match self.join(&survey).await {
                 Ok(identity) => break (identity, Stage::Joining),
                 Err(Refusal { reason, .. }) => self.wait(&survey, reason).await,
@@ -256,7 +250,7 @@ impl Applicant {
     }
 
     fn is_current(&self) -> bool {
-        self.dir.volumes().fingerprint() == self.fingerprint || planted(Mutant::DiskReadOnce)
+        self.dir.volumes().fingerprint() == self.fingerprint
     }
 
     fn missing_files(&self) -> Option<Error> {
@@ -346,14 +340,6 @@ impl Applicant {
         Err(Refusal { reason, is_final: false })
     }
 
-    /// Returns the ID that the cluster lists at this member's URLs. Only a mutant takes it.
-    async fn listed_identity(&self, survey: &Survey) -> Option<Identity> {
-        let (urls, timeout) = (survey.running.first()?.urls.clone(), first_response_timeout(&*self.dial));
-        let list = fetch_members(self.dial.clone(), urls, false, timeout).await.ok()?;
-        let member = list.members.iter().find(|member| member.peer_ur_ls == self.unlisted_urls())?;
-        Some(Identity::new(member.id, list.cluster_id))
-    }
-
     /// Returns this member's advertised URLs, and its URLs in `--initial-cluster`. They differ in
     /// spelling, or after `etcdctl member update`.
     fn own_urls(&self) -> [Vec<String>; 2] {
@@ -416,7 +402,7 @@ impl Applicant {
     }
 
     fn may_bootstrap(&self) -> bool {
-        self.is_empty && (!self.progress.lock().has_seen_cluster || planted(Mutant::SecondCluster))
+        self.is_empty && !self.progress.lock().has_seen_cluster
     }
 
     /// Responds to a `Probe`. Returns `None` once the member has an ID.

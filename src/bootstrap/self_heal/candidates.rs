@@ -5,7 +5,6 @@
 
 use super::initial_record;
 use crate::autopilot::token_digest;
-use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::commands;
 use crate::config::Config;
 use crate::proto::peer::ProbeResponse;
@@ -63,8 +62,8 @@ pub(super) fn choose<'a>(
     former: FormerIds,
     running: &'a [Running],
 ) -> Result<Vec<&'a Running>, String> {
-    if running.is_empty() || planted(Mutant::AnyClusterJoined) {
-        return Ok(running.iter().collect());
+    if running.is_empty() {
+        return Ok(Vec::new());
     }
     let chosen: Vec<&Running> = running.iter().filter(|member| member.is_plausible(config, former)).collect();
     let responses = || running.iter().map(Running::describe).collect::<Vec<_>>().join(", ");
@@ -74,9 +73,6 @@ pub(super) fn choose<'a>(
              join that cluster without data, run etcdctl member add there",
             responses()
         ));
-    }
-    if planted(Mutant::HistoryUnchecked) {
-        return Ok(chosen);
     }
     if chosen.iter().any(|one| chosen.iter().any(|other| one.conflicts_with(other))) {
         return Err(format!(

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::mutants::{Mutant, planted};
 use crate::bootstrap::identity::initial_members;
 use crate::config::{Config, ids};
 use crate::persist::raft_types::MemberInfo;
@@ -28,7 +27,6 @@ pub(super) fn propose(config: &Config, previous: &Round, current: &Round) -> Opt
         Some(response) if agrees(config, id, response) && previous.get(&id) == Some(response) => {
             Some(if response.spare { 0 } else { response.token })
         }
-        None if planted(Mutant::SecondCluster) => Some(id),
         Some(_) | None => None,
     };
     initial_members(config).into_keys().map(entry).collect()

@@ -55,7 +55,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Error, identity};
-use crate::base::mutants::{Mutant, planted};
 use crate::config::{Config, ids};
 use crate::persist::raft_types::MemberInfo;
 use crate::raft::{Identity, Node};
@@ -155,9 +154,6 @@ impl Cause {
     pub fn of(error: &Error) -> Option<Self> {
         use data_dir::Error::{BadIdentity, BadVersion, EmptyLog, Foreign, HalfRemoved, NoLog, OrphanWal, Unpaired};
         match error {
-            Error::DataDir(EmptyLog(_) | NoLog { .. } | OrphanWal { .. }) if planted(Mutant::MissingIsLost) => {
-                Some(Self::Unusable)
-            }
             Error::DataDir(EmptyLog(_) | Foreign { .. } | NoLog { .. } | OrphanWal { .. } | Unpaired(_)) => {
                 Some(Self::Incomplete)
             }
@@ -171,7 +167,7 @@ impl Cause {
 /// Returns true if the stopped `node` failed in a way that a new member ID repairs. A diverged
 /// member may hold the only copy of acknowledged writes, and a restore is an operator's decision.
 pub fn needs_new_id(node: &Node, identity: &Identity) -> bool {
-    let is_restored = !identity.restore_guard.is_disarmed() && !planted(Mutant::HistoryUnchecked);
+    let is_restored = !identity.restore_guard.is_disarmed();
     (node.was_removed() || node.is_rolled_back()) && !node.has_diverged() && !is_restored
 }
 

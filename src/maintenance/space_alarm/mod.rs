@@ -19,7 +19,6 @@ use std::time::Duration;
 use pb::alarm_request::AlarmAction;
 
 use self::memory::MemoryGuard;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{Error, Node};
 use crate::state::Command;
@@ -79,7 +78,7 @@ impl AlarmMarker {
 pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
     let mut owns_alarm = marker.exists();
     loop {
-        let disk = node.storage().disk_space.poll().filter(|_| !planted(Mutant::FullDiskFatal));
+        let disk = node.storage().disk_space.poll();
         let ram = memory.poll(|| node.meter().metrics.accounted_bytes());
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         node.storage().disk_space.set_memory_low(ram.is_some());

@@ -7,8 +7,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::base::mutants::{Mutant, planted};
-
 /// The default size of the dynamic table, which the server never changes.
 const TABLE_BYTES_MAX: usize = 4096;
 /// Per-entry overhead in the table size (RFC 7541, section 4.1).
@@ -193,7 +191,7 @@ impl HeaderRewriter {
     /// Updates the table from a header block. Returns the rewritten block, or `None` if the
     /// original can pass unchanged.
     pub fn process(&mut self, block: &[u8]) -> Result<Option<Vec<u8>>, DecodeError> {
-        self.is_rewriting = self.is_rewriting || (has_invalid_authority(block)? && !planted(Mutant::AuthorityRefused));
+        self.is_rewriting = self.is_rewriting || has_invalid_authority(block)?;
         let mut rewritten = self.is_rewriting.then(RewrittenBlock::default);
         let mut rest = block;
         while let Some(field) = next_field(&mut rest)? {

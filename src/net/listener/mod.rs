@@ -47,7 +47,6 @@ use crate::api::middleware::conn_stats::{ConnStats, Registration};
 use crate::api::middleware::recv_backlog::{BIDI_METHODS, RecvBacklog};
 use crate::api::router::{Handler, ResponseFuture, format_remote_addr};
 use crate::base::clock::Clock;
-use crate::base::mutants::{Mutant, planted};
 use crate::config::tls::Side;
 use crate::raft::transport::Io;
 use crate::raft::transport::connection::progress::{self, ReceivedBytes};
@@ -487,9 +486,7 @@ fn serve(stream: Stream, encrypted: Option<Option<ClientIdentity>>, context: Con
         if is_established.load(Ordering::Relaxed) {
             preface_deadline = None;
         }
-        if preface_deadline.as_mut().is_some_and(|preface_deadline| preface_deadline.as_mut().poll(cx).is_ready())
-            && !planted(Mutant::SilentKept)
-        {
+        if preface_deadline.as_mut().is_some_and(|preface_deadline| preface_deadline.as_mut().poll(cx).is_ready()) {
             return Poll::Ready(Err("timed out waiting for the client to start HTTP".into()));
         }
         // End of the turn: flush the coalesced writes. A full socket wakes this task when it is

@@ -12,7 +12,6 @@ use super::{
     write_buffered,
 };
 use crate::base::member_scope;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::flush_policy::{self, BacklogFlusher, blob_file_bytes};
@@ -134,9 +133,7 @@ impl Writer {
         }
         let Some(backend) = self.backend.as_deref_mut() else { return Err(backend::Error::Failed) };
         self.groups.drain_into(&mut self.batch);
-        if !planted(Mutant::AppliedStateApart) {
-            self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &target.applied_state.encode());
-        }
+        self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &target.applied_state.encode());
         self.batch.put(&backend::meta_key(META_KEY), &target.meta.encode());
         let removals = self.removals + u64::from(target.base.is_some());
         self.batch.put(&backend::meta_key(REMOVALS_KEY), &removals.to_le_bytes());
@@ -146,11 +143,6 @@ impl Writer {
         backend.flush()?;
         self.removals = removals;
         (inner.observe_flush)(inner.clock.now() - started);
-        if planted(Mutant::AppliedStateApart) {
-            self.batch.clear();
-            self.batch.put(&backend::meta_key(APPLIED_STATE_KEY), &target.applied_state.encode());
-            backend.write(&self.batch)?;
-        }
         backend.trim_cache(memory_budget_bytes())?;
         self.needs_rebuild = false;
         backend.size_on_disk().map(Some)

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::{APPLIED_STATE_KEY, BackendOpener, COMMIT_INTERVAL, Inner, META_KEY, Writer, read_removals};
 use crate::base::member_scope;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
 use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::LogId;
@@ -28,9 +27,6 @@ impl Writer {
     /// Opens the backend if it is closed. An unusable backend is replaced by an empty one, which
     /// resets the durable position.
     pub(super) fn open(&mut self, inner: &Inner) -> Result<(), backend::Error> {
-        if planted(Mutant::CheckpointNotReopened) && inner.failures.load(Ordering::Relaxed) > 0 {
-            return Err(backend::Error::Failed);
-        }
         if self.needs_rekey(inner) {
             // The last commit flushed the old backend. `reopen` returns an empty one.
             drop(self.backend.take());

@@ -10,7 +10,6 @@ use openraft::storage::RaftSnapshotBuilder;
 
 use super::files::SnapshotFile;
 use super::{Snapshot, Snapshots, StateView};
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::LiveState;
 use crate::persist::raft_types::TypeConfig;
 
@@ -42,9 +41,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let build = move || {
             let state = StateView::capture(&live);
             snapshots.save(&state).or_else(|error| {
-                if planted(Mutant::SnapshotErrorFatal) {
-                    return Err(error);
-                }
                 if error.kind() != io::ErrorKind::Interrupted {
                     tracing::warn!(%error, "cannot write a snapshot; will retry");
                 }

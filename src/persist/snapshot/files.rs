@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use super::throttle::{Throttle, check_snapshot_space};
 use super::{ClientSnapshot, Snapshot, SnapshotContent, SnapshotProducer, StateView, load, read_applied_state, verify};
 use crate::base::clock::Clock;
-use crate::base::mutants::{Mutant, planted};
 use crate::config::DiskReserve;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::flush_policy::blob_sink;
@@ -125,9 +124,6 @@ impl SnapshotFile {
     /// # Errors
     /// Fails on corruption or an I/O error.
     pub async fn open_verified(&self, disk: &crate::base::pending_io::PendingIo) -> io::Result<Arc<dyn File>> {
-        if planted(Mutant::SnapshotUnchecked) {
-            return self.open();
-        }
         let file = self.clone();
         let checked = disk.spawn(move || file.verify().and_then(|()| file.open()));
         checked.await.map_err(io::Error::other)?
@@ -428,7 +424,7 @@ impl Snapshots {
             let Some(path) = self.newest() else { return Ok(None) };
             match read(&*self.dir()?.disk, &path) {
                 Ok(found) => return Ok(Some((path, found))),
-                Err(error) if fs::is_transient(&error) || planted(Mutant::DamagedSnapshotFatal) => return Err(error),
+                Err(error) if fs::is_transient(&error) => return Err(error),
                 Err(error) => {
                     let mut files = self.0.files.lock();
                     files.inherited.pop();
@@ -896,8 +892,7 @@ fn read_and_check_name(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState>
 
 /// Returns true if `name` is a temporary file from writing, receiving or sending a snapshot.
 fn is_leftover(name: &str) -> bool {
-    let was_sent = name.starts_with(SENDING_PREFIX) && !planted(Mutant::SendingKept);
-    was_sent || name.starts_with(RECEIVING_PREFIX) || name.ends_with(WRITING_SUFFIX)
+    name.starts_with(SENDING_PREFIX) || name.starts_with(RECEIVING_PREFIX) || name.ends_with(WRITING_SUFFIX)
 }
 
 /// Removes a file, or a directory and the files in it.

@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 use super::applied_state::{AppliedState, LoadedState};
 use super::raft_types::TypeConfig;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
 use crate::persist::LiveState;
 use crate::proto::{Record, leasepb};
@@ -72,10 +71,7 @@ impl StateView {
     /// time.
     pub fn capture(live: &LiveState) -> Self {
         let applied_state = live.applied_state.lock();
-        let mut meta = live.store.meta();
-        if planted(Mutant::SnapshotWithoutLeases) {
-            meta.leases.clear();
-        }
+        let meta = live.store.meta();
         Self { applied_state: applied_state.clone(), meta, view: live.store.view() }
     }
 

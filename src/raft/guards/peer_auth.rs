@@ -40,7 +40,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::rejection::Rejection;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::task;
 use crate::proto::peer::{Envelope, MembersResponse};
 use crate::raft::Node;
@@ -61,9 +60,6 @@ impl Node {
     /// Returns the [`Rejection`] for the first check that fails.
     pub async fn admit(&self, envelope: Option<&Envelope>) -> Result<(), Rejection> {
         let envelope = self.check_envelope(envelope)?;
-        if planted(Mutant::StrangerBelieved) {
-            return Ok(());
-        }
         let sender = self.authenticate(envelope).await?;
         if sender.has_other_origin() {
             return Err(Rejection::OriginMismatch);
@@ -126,7 +122,7 @@ impl Node {
             // A member never sends to itself, and must not register itself as a peer.
             return Err(Rejection::Unauthenticated(envelope.from));
         }
-        if self.is_removed(envelope.from) && !planted(Mutant::RemovedReturns) {
+        if self.is_removed(envelope.from) {
             return Err(Rejection::Removed);
         }
         Ok(envelope)

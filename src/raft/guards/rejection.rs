@@ -1,7 +1,6 @@
 //! [`Rejection`]: the reasons for which a member rejects a peer's message.
 
 use super::divergence::Divergence;
-use crate::base::mutants::{Mutant, planted};
 use crate::raft::transport;
 use crate::raft::transport::codec::Malformed;
 
@@ -13,7 +12,7 @@ const CLUSTER_MISMATCH_HINT: &str = "the two members were not started with the s
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The sender belongs to another cluster.
-    #[error("cluster ID mismatch: {}", if planted(Mutant::TokenUnnamed) { "refused" } else { CLUSTER_MISMATCH_HINT })]
+    #[error("cluster ID mismatch: {CLUSTER_MISMATCH_HINT}")]
     ClusterMismatch,
     /// The message is addressed to a different member.
     #[error("member ID mismatch: this is member {actual:x}, not {expected:x}")]

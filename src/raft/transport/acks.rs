@@ -9,7 +9,6 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::LogId;
 use crate::proto::peer;
 use crate::raft::transport::codec;
@@ -116,7 +115,7 @@ impl Acks {
     /// `matching`.
     pub fn record(&self, member: u64, term: u64, matching: Option<LogId>) {
         let mut state = self.state.lock();
-        if !state.tracked.contains(&member) || planted(Mutant::RollbackUndetected) || planted(Mutant::OldIdVotes) {
+        if !state.tracked.contains(&member) {
             return;
         }
         let ack = state.by_member.entry(member).or_default();

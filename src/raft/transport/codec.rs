@@ -7,7 +7,6 @@ use openraft::raft::{
 };
 use openraft::vote::RaftLeaderId as _;
 
-use crate::base::mutants::{Mutant, planted};
 use crate::persist::raft_types::{Entry, LogId, TypeConfig, Vote, log_id};
 use crate::persist::wal_entry::{from_wal_entry, to_wal_entry};
 use crate::proto::peer;
@@ -27,7 +26,7 @@ pub fn encode_vote(vote: &Vote) -> peer::Ballot {
 /// Decodes a vote. Fails if it is missing or its term is out of range.
 pub fn decode_vote(ballot: Option<peer::Ballot>) -> Result<Vote, Malformed> {
     let ballot = ballot.ok_or_else(|| Malformed("no vote".to_owned()))?;
-    if ballot.term > INDEX_MAX && !planted(Mutant::TermUnbounded) {
+    if ballot.term > INDEX_MAX {
         return Err(Malformed(format!("a vote in term {} is out of range", ballot.term)));
     }
     Ok(if ballot.committed {

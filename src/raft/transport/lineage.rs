@@ -8,16 +8,11 @@
 //! `1` is the format. The next four fields have 16 hexadecimal digits each, and `crc` is the
 //! CRC-32C of the text before its space, in 8 hexadecimal digits.
 
-use crate::base::mutants::{Mutant, planted};
-
 pub use crate::proto::peer::Lineage;
 
 impl Lineage {
     /// Returns true if the two members provably hold different histories.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        if planted(Mutant::HistoryUnchecked) {
-            return false;
-        }
         match (self.id, other.id) {
             (0, 0) => false,
             (0, _) => self.lacks_record_of(other),

@@ -32,7 +32,6 @@ use tonic::Code;
 
 use super::Identity;
 use crate::base::clock::Clock;
-use crate::base::mutants::{Mutant, planted};
 use crate::metrics::Metrics;
 use crate::persist::raft_types::{MemberInfo, Membership};
 use crate::proto::peer::{ConfirmRequest, ConfirmResponse, MembersResponse};
@@ -145,7 +144,7 @@ impl Peers {
 
     /// Returns true once enough peers have confirmed that this member was removed from the cluster.
     pub fn is_removal_confirmed(&self) -> bool {
-        self.removal_confirmed.load(Ordering::Acquire) && !planted(Mutant::RemovedReturns)
+        self.removal_confirmed.load(Ordering::Acquire)
     }
 
     /// Asks every peer whether this member still belongs to the cluster. Called while there is no
@@ -166,11 +165,7 @@ impl Peers {
         let lists: Vec<&MembersResponse> = responses.iter().flatten().filter(is_confirmed).collect();
         let removal_reports = lists.iter().filter(|list| list.members.iter().all(|member| member.id != me)).count();
         let is_removed = removal_reports > others.len() / 2 && (!is_new || removal_reports == lists.len());
-        let is_denied = |response: &Result<MembersResponse, CallError>| match response {
-            Err(CallError::Unknown(status)) => status.code() == Code::PermissionDenied,
-            _ => false,
-        };
-        if is_removed || planted(Mutant::RemovedByAnyone) && responses.iter().any(is_denied) {
+        if is_removed {
             self.removal_confirmed.store(true, Ordering::Release);
         } else if removal_reports > 0 {
             tracing::warn!(

@@ -9,7 +9,6 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use super::{Auth, Error, ROOT, User};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::{authpb, etcdserverpb as pb};
 
 /// Generates [`Change`] from a table of variant, request type and tag. Tags are persisted and must
@@ -242,9 +241,7 @@ impl Auth {
         if permissions.len() == old_len {
             return Err(Error::PermissionNotGranted);
         }
-        if !planted(Mutant::RevokedStays) {
-            self.refresh_permissions(&request.role);
-        }
+        self.refresh_permissions(&request.role);
         Ok(true)
     }
 }

@@ -19,7 +19,6 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use super::key_index::{KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::compare_steps;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Fields, Record, etcdserverpb as pb};
 
 /// All comparison targets.
@@ -137,7 +136,7 @@ fn accepts(compare: &pb::Compare, order: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => order.is_eq(),
         Ok(CompareResult::NotEqual) => order.is_ne(),
-        Ok(CompareResult::Greater) => order.is_gt() || planted(Mutant::GreaterOrEqual) && order.is_eq(),
+        Ok(CompareResult::Greater) => order.is_gt(),
         Ok(CompareResult::Less) => order.is_lt(),
         Err(_) => true,
     }

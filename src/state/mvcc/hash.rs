@@ -3,7 +3,6 @@
 
 use super::key_index::{KeyIndex, KeyRange, VersionRef};
 use super::revision_iter::{RecordAccess, VersionedRecord, iter_by_revision};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::Record;
 use crate::state::event::Revision;
 
@@ -26,7 +25,7 @@ pub struct HashKv {
 /// compacted revision. If no key exists at `at_rev`, etcd treats its empty keep set as no filter,
 /// so everything that the compaction retained is included.
 pub fn hash_kv(index: &KeyIndex, compact_revision: i64, at_rev: i64) -> u32 {
-    let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0 && !planted(Mutant::HashOfEmpty);
+    let is_empty = index.count(KeyRange::new(&[], &[0]), at_rev) == 0;
     hash(index, compact_revision, at_rev, if is_empty { compact_revision } else { at_rev })
 }
 
@@ -44,7 +43,7 @@ fn hash(index: &KeyIndex, compact_revision: i64, at_rev: i64, visible_at: i64) -
             let revision = version.revision();
             let is_retained =
                 revision.main > compact_revision || (Some(revision) == current && !version.is_tombstone());
-            (revision.main <= at_rev || planted(Mutant::HashOfLater)) && is_retained
+            revision.main <= at_rev && is_retained
         }
     });
     versions.fold(crc32c::crc32c(b"key"), |hash, (revision, tombstone, record)| {

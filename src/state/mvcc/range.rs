@@ -9,7 +9,6 @@ use pb::range_request::{SortOrder, SortTarget};
 
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::read_budget::{self, LOOKUP_STEPS, ReadBudget};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::error::Error;
 
@@ -43,7 +42,7 @@ impl Reader<'_> {
             ..=0 => Ok(NEWEST),
             revision if revision > self.revision => Err(Error::FutureRevision),
             revision if revision < self.compact_revision => Err(Error::Compacted),
-            revision if revision == self.revision || planted(Mutant::PageMoves) => Ok(NEWEST),
+            revision if revision == self.revision => Ok(NEWEST),
             revision => Ok(revision),
         }
     }

@@ -9,7 +9,6 @@ use parking_lot::RwLock;
 use super::key_index::{KeyIndex, KeyRange, NEWEST, Version};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
-use crate::base::mutants::{Mutant, planted};
 use crate::base::tunable::Tunable;
 use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::error::Error;
@@ -223,9 +222,6 @@ impl<'a> WriteTxn<'a> {
                 put.value = if request.ignore_value { &old.as_bytes()[fields.value.clone()] } else { put.value };
                 put.lease = if request.ignore_lease { fields.lease } else { put.lease };
                 lease_change = (fields.lease, put.lease);
-            } else if planted(Mutant::VersionGoesOn) {
-                let deleted = entry.and_then(|entry| entry.versions().find(|version| !version.is_tombstone()));
-                put.version += deleted.map_or(0, |version| version.record().version());
             }
             let record = Record::put(put);
             written = Some(record.clone());

@@ -3,7 +3,6 @@
 //! `persist::checkpoint`, and by the backup and standby code for their own stores.
 
 use super::Store;
-use crate::base::mutants::{Mutant, planted};
 use crate::state::event::Revision;
 use crate::state::mvcc::compaction_cursor::CompactionPass;
 use crate::state::mvcc::history;
@@ -38,8 +37,7 @@ impl Store {
         let mut garbage = Garbage::default();
         let mut data = self.data.write();
         // A watcher may start at the compacted revision itself, so the batch there stays.
-        let first_kept = data.compact_revision + i64::from(planted(Mutant::CompactionOffByOne));
-        let before = first_kept.min(up_to.saturating_add(1));
+        let before = data.compact_revision.min(up_to.saturating_add(1));
         let (batches, blob_files) = data.history.drop_before(before, keys_max.max(1));
         let compacted = data.compact_revision;
         let target = compacted.min(up_to);

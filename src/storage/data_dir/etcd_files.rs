@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use super::error::io_error;
 use super::{ETCD_DB, ETCD_SNAP, Error, IDENTITY, IMPORTED, Paths, kind, list, set_marker};
-use crate::base::mutants::{Mutant, planted};
 use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::{self, Tail};
 use crate::storage::fs::{self, Disk, OpenMode};
@@ -164,9 +163,6 @@ pub(super) fn record_import(disk: &dyn Disk, paths: &Paths) -> Result<(), Error>
 /// With one it recovers from that file, as after a crash while it installed a leader's snapshot,
 /// but only if `db` exists; so an empty file takes that name.
 pub(super) fn freeze(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
-    if planted(Mutant::MovedMemberReimported) {
-        return Ok(());
-    }
     let (snap, db) = (paths.root.join(ETCD_SNAP), paths.root.join(ETCD_DB));
     let inventory = EtcdInventory::find(disk, paths)?;
     let mut record = read_record(disk, paths)?;

@@ -14,7 +14,6 @@ use super::{
     RESYNCING, UNSTARTED, VERSION, check_paths, checkpoint_path, identity, is_same_dir, is_segment, kind, list,
     snapshot_path, wal_path,
 };
-use crate::base::mutants::{Mutant, planted};
 use crate::storage::fs::{self, Disk, Kind, OpenMode};
 
 /// Bytes at the start of a segment that hold its number and its random epoch.
@@ -140,16 +139,10 @@ impl<'a> Survey<'a> {
 
     fn classify(&self, purpose: Purpose) -> Result<Contents, Error> {
         let Paths { root, member, .. } = self.paths;
-        if self.is_restoring()?
-            && !(purpose == Purpose::Salvage && self.has_state)
-            && !planted(Mutant::HalfRestoredStarts)
-        {
+        if self.is_restoring()? && !(purpose == Purpose::Salvage && self.has_state) {
             return Err(Error::Restoring(root.clone()));
         }
         if self.is_importing() {
-            return Ok(Contents::Etcd);
-        }
-        if planted(Mutant::MovedMemberReimported) && !self.has_outer_version && self.etcd.has_database() {
             return Ok(Contents::Etcd);
         }
         // Without a WAL or state, leftover metadata files protect no data.
@@ -257,7 +250,6 @@ impl<'a> Survey<'a> {
 
     fn check_etcd(&self) -> Result<(), Error> {
         let reason = match &self.comparison {
-            _ if planted(Mutant::EtcdRerunIgnored) => return Ok(()),
             Comparison::Changed(reason) => reason.clone(),
             // With `version` inside `member/`, an import has been recorded and its database
             // renamed.

@@ -10,8 +10,6 @@
 pub mod compressed;
 mod direct_writer;
 pub mod encrypted;
-#[cfg(feature = "mutants")]
-mod fake_sync;
 pub mod progress;
 mod read_only;
 mod real;
@@ -58,14 +56,6 @@ pub enum OpenMode {
     /// Opens a file for reading and writing. Creates it with mode 0600, or truncates it if it
     /// exists.
     Create,
-}
-
-/// Returns the disk for the WAL to use. A build with the `mutants` feature wraps it to inject fsync
-/// bugs.
-pub fn for_wal(disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
-    #[cfg(feature = "mutants")]
-    let disk = Arc::new(fake_sync::FakeSyncDisk(disk));
-    disk
 }
 
 /// Returns true if `error` reports a temporary lack of resources, such as memory or file

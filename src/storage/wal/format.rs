@@ -47,7 +47,6 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::base::mutants::{Mutant, planted};
 use crate::storage::fs::PAGE_BYTES;
 
 /// Format version of records.
@@ -341,7 +340,7 @@ impl<'a> Record<'a> {
         let kind = Kind::from_number(header[9])?;
         let payload = bytes.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + u32_at(header, 4) as usize)?;
         let crc = crc32fast::hash(&bytes[4..RECORD_HEADER_BYTES + payload.len()]);
-        if crc != u32_at(header, 0) && !planted(Mutant::CrcUnchecked) {
+        if crc != u32_at(header, 0) {
             return None;
         }
         let record = Self { kind, tag: header[10], index: u64_at(header, 24), term: u64_at(header, 32), payload };

@@ -34,7 +34,6 @@ use super::segment_buf::SegmentBuf;
 use super::segment_index::{IndexOp, SegmentIndex, SegmentIndexBuilder};
 use super::watermark::Watermark;
 use super::{Error, INDEX_MAX, LogEntry, WalOptions, io_error, read_error};
-use crate::base::mutants::{Mutant, planted};
 use crate::storage::encryption::{self, Cipher};
 use crate::storage::fs::{Disk, File, PAGE_BYTES, parent_of};
 use crate::storage::wal::format::{
@@ -155,10 +154,8 @@ pub(super) fn scan(disk: &dyn Disk, dir: &Path, options: &WalOptions) -> Result<
     let newest = segments.last().expect("the first segment was read").clone();
     let trailing = segments.split_off(used);
     let (contents, has_records) = replay.check_tail(&segments, &trailing)?;
-    if !planted(Mutant::LostWalTailAccepted) {
-        check_successor(&newest, &files.indexed)?;
-        watermark.map_or(Ok(()), |watermark| replay.check_watermark(&segments, watermark))?;
-    }
+    check_successor(&newest, &files.indexed)?;
+    watermark.map_or(Ok(()), |watermark| replay.check_watermark(&segments, watermark))?;
     let (new_indexes, mut patches) = (std::mem::take(&mut replay.new_indexes), std::mem::take(&mut replay.patches));
     let verified_from = replay.last_skipped;
     let (index, tail) = replay.finish(&segments, inventory)?;

@@ -10,10 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::preallocate::SegmentInventory;
-use super::recover::{Patch, RepairPlan, ResumeState, TailContents, TrailingSegments, corrupt_at};
+use super::recover::{Patch, RepairPlan, ResumeState, TailContents, TrailingSegments};
 use super::segment::{self, FIRST_OFFSET, Segment, SegmentBuilder};
 use super::{Error, io_error, segment_index};
-use crate::base::mutants::{Mutant, planted};
 use crate::storage::encryption::Cipher;
 use crate::storage::fs::{Disk, PAGE_BYTES, PageBuffer};
 use crate::storage::wal::format::{Kind, Position, RECORD_HEADER_BYTES, Record, TAIL_PAGES, TailPage};
@@ -84,9 +83,6 @@ fn repair_tail(
     let segment = tail.segment.clone();
     let end = tail.end.offset() as usize;
     if is_torn {
-        if planted(Mutant::TornTailFatal) {
-            return Err(corrupt_at(&segment.path, end as u64, "invalid record".to_owned()));
-        }
         tracing::warn!(file = %segment.path.display(), offset = end, "discarding the torn tail of the WAL");
     }
     bytes.truncate(end);

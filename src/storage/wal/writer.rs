@@ -17,7 +17,6 @@ use super::segment::{self, FIRST_OFFSET, Segment, SegmentBuilder};
 use super::segment_index::SegmentIndexBuilder;
 use super::watermark::{Watermark, WatermarkFile};
 use super::{Error, QueuedRequest, Request, Shared, WalOptions};
-use crate::base::mutants::{Mutant, planted};
 use crate::base::os;
 use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::{self, Disk, File, PAGE_BYTES, PageBuffer};
@@ -299,9 +298,7 @@ impl Writer {
             }
             Request::Truncate(from) => {
                 if *from < self.stream.next_index {
-                    if !planted(Mutant::TruncationNotKept) {
-                        self.put(&Record { index: *from, ..Record::plain(Kind::Truncate, &[]) })?;
-                    }
+                    self.put(&Record { index: *from, ..Record::plain(Kind::Truncate, &[]) })?;
                     self.stream.next_index = *from;
                     // Truncated entries must not keep older segments alive.
                     self.starts.iter_mut().for_each(|(_, start)| *start = (*start).min(*from));
@@ -420,11 +417,7 @@ impl Writer {
         let mut has_logged = false;
         loop {
             match self.preallocator.take(number, bytes_min, self.key.as_ref()) {
-                Err(error)
-                    if error.kind() == io::ErrorKind::StorageFull
-                        && !planted(Mutant::FullDiskFatal)
-                        && self.wait_for_space() =>
-                {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && self.wait_for_space() => {
                     if !has_logged {
                         tracing::error!(%error, "the WAL disk is full; writes are blocked until space is freed");
                         has_logged = true;
@@ -534,7 +527,7 @@ impl Writer {
         }
         self.shared.fsyncs.fetch_add(1, Ordering::Relaxed);
         self.durable = self.end();
-        if std::mem::take(&mut self.is_tail_page_dirty) && !planted(Mutant::StubInPlace) {
+        if std::mem::take(&mut self.is_tail_page_dirty) {
             self.next_tail_page = (self.next_tail_page + 1) % TAIL_PAGES;
         }
         self.advance_watermark();

@@ -17,7 +17,6 @@ use super::limits::response_budget::ResponseBudget;
 use super::service_impl::service_impl;
 use super::{Error, Limits, header, validate};
 use crate::base::blocking::Pool;
-use crate::base::mutants::{Mutant, planted};
 use crate::metrics::Op as Kind;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{self, Node};
@@ -112,15 +111,10 @@ impl Kv {
         if !request.serializable && crate::autopilot::rejects_clients(&self.node) {
             return Err(Error::Learner);
         }
-        let authorized_early = planted(Mutant::LetInEarly) && self.is_permitted_locally(credentials, request);
         let view = self.view(request.serializable).await?;
         // Authorize after taking the view, so that the client sees nothing written after its
         // permission was revoked.
-        let caller = if authorized_early {
-            None
-        } else {
-            self.access.require_read(credentials, |guard| guard.check_range(request)).await?
-        };
+        let caller = self.access.require_read(credentials, |guard| guard.check_range(request)).await?;
         *scan_started = Some(self.node.meter().clock.now());
         let budget = self.inline_budget();
         let result = view.range_with_budget(request, &budget);
@@ -137,14 +131,8 @@ impl Kv {
             (view.revision(), result)
         };
         let mut response = result?;
-        response.header = header::at(&self.node, revision - i64::from(planted(Mutant::HeaderOffByOne)));
+        response.header = header::at(&self.node, revision);
         Ok(response)
-    }
-
-    /// Checks the read against the local auth state, which may be stale. Used only by a mutant.
-    fn is_permitted_locally(&self, credentials: &Credentials, request: &pb::RangeRequest) -> bool {
-        let Ok(caller) = self.access.identify(credentials) else { return false };
-        self.node.store().authorize_with(caller.as_ref(), |guard| guard.check_range(request)).is_ok()
     }
 
     /// Streams a range of keys in chunks.
@@ -213,15 +201,9 @@ impl Kv {
     /// # Errors
     /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
     /// not committed in time.
-    pub async fn txn(&self, credentials: &Credentials, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    pub async fn txn(&self, credentials: &Credentials, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.quota.admit(quota::txn_cost(&request)).await?;
         validate::txn(&request, &self.limits)?;
-        if planted(Mutant::CompareBeforePropose) {
-            let compare_only = pb::TxnRequest { compare: std::mem::take(&mut request.compare), ..Default::default() };
-            if !self.view(false).await?.txn(&compare_only)?.succeeded {
-                request.compare = vec![always_false()];
-            }
-        }
         let (revision, mut response) = if let Some(serializable) = read_only_mode(&request) {
             let view = self.view(serializable).await?;
             let to_rpc_error = |error| self.access.map_denial(credentials, error);
@@ -305,9 +287,6 @@ impl Kv {
 
     /// Returns the budget for a read on the current thread.
     fn inline_budget(&self) -> ReadBudget {
-        if planted(Mutant::LongReadsInPlace) {
-            return ReadBudget::new(u64::MAX);
-        }
         ReadBudget::new(if self.response_budget.is_full() { THROTTLED_STEPS } else { INLINE_STEPS })
     }
 
@@ -344,13 +323,6 @@ impl Kv {
         }
         Ok(self.node.store().view())
     }
-}
-
-/// Returns a comparison that always fails, because versions are never negative.
-fn always_false() -> pb::Compare {
-    use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-    let (result, target) = (CompareResult::Less.into(), CompareTarget::Version.into());
-    pb::Compare { result, target, target_union: Some(TargetUnion::Version(0)), ..Default::default() }
 }
 
 fn records_max(store: &Store) -> u64 {

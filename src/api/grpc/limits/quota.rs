@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::api::faults::Faults;
 use crate::api::grpc::Error;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
 use crate::raft::quota::used_bytes;
@@ -51,7 +50,7 @@ impl Quota {
         if self.node.is_learner() {
             return Ok(());
         }
-        if cost > 0 && self.node.storage().disk_space.is_low() && !planted(Mutant::FullDiskFatal) {
+        if cost > 0 && self.node.storage().disk_space.is_low() {
             return Err(state::Error::NoSpace.into());
         }
         if cost == 0 || self.fits(cost) {

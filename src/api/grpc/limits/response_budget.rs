@@ -10,8 +10,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::base::mutants::{Mutant, planted};
-
 /// Memory budget for responses. Clones share state.
 #[derive(Clone, Debug)]
 pub struct ResponseBudget(Arc<Shared>);
@@ -39,7 +37,6 @@ impl ResponseBudget {
 
     /// Charges `bytes`, even if that exceeds the limit.
     pub fn charge(&self, bytes: usize) -> Charge {
-        let bytes = if planted(Mutant::UnreadUncounted) { 0 } else { bytes };
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
         Charge { shared: self.0.clone(), bytes }
     }

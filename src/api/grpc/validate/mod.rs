@@ -9,7 +9,6 @@ use prost::Message;
 use prost::encoding::encoded_len_varint;
 
 use super::Limits;
-use crate::base::mutants::{Mutant, planted};
 use crate::config::Url;
 use crate::proto::etcdserverpb as pb;
 use crate::state::TTL_SECONDS_MAX;
@@ -185,7 +184,7 @@ pub fn name(name: &str) -> Result<(), Error> {
 /// # Errors
 /// Returns [`Error::LeaseTtlTooLarge`].
 pub fn lease_ttl(seconds: i64) -> Result<(), Error> {
-    if seconds > TTL_SECONDS_MAX && !planted(Mutant::TtlUnbounded) { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
+    if seconds > TTL_SECONDS_MAX { Err(Error::LeaseTtlTooLarge) } else { Ok(()) }
 }
 
 /// Validates peer URLs and returns them sorted, as etcd does.

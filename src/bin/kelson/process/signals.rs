@@ -9,7 +9,6 @@ use std::io;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use kelson::internal::base::mutants::{Mutant, planted};
 use kelson::internal::base::{log_backlog, task};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -40,9 +39,6 @@ fn extension() -> Duration {
 /// The watchdog does not wait for the log. Call this after [`shutdown_requested`]; otherwise a
 /// signal between the two calls would reach only the watchdog.
 pub fn spawn_watchdog() {
-    if planted(Mutant::DeafUntilReady) {
-        return;
-    }
     let warn = |error: io::Error| {
         tracing::warn!(%error, "failed to start the shutdown watchdog; shutdown may take longer than two seconds");
     };
@@ -104,7 +100,7 @@ pub fn shutdown_requested() -> impl Future<Output = &'static str> {
 pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, start: impl Future<Output = T>) -> T {
     tokio::select! {
         outcome = start => outcome,
-        reason = shutdown, if !planted(Mutant::DeafUntilReady) => {
+        reason = shutdown => {
             tracing::info!(reason, "stopping before the member was ready");
             notify_service_manager("STOPPING=1");
             std::process::exit(0);

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::block_table::BlockTable;
 use super::list::{HasRevision, List, RemovedItems};
 use super::packed::{DroppedVersions, PackedVersion, PackedVersions};
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::{Block, Record};
 use crate::state::event::Revision;
 use crate::state::image_codec::{ImageReader, ImageWriter};
@@ -250,8 +249,7 @@ impl Versions {
             packed.remove_old(|_| true, &mut garbage.packed);
             return newest.as_ref().is_tombstone_before(at_rev);
         }
-        let is_kept =
-            |survivor: VersionRef<'_>| !survivor.is_tombstone_before(at_rev) && !planted(Mutant::CompactionTooMuch);
+        let is_kept = |survivor: VersionRef<'_>| !survivor.is_tombstone_before(at_rev);
         if loose.find_newest(|version| version.main <= at_rev).is_some() {
             garbage.add_loose(loose.remove_up_to(at_rev, |survivor| is_kept(survivor.as_ref())));
             packed.remove_old(|_| true, &mut garbage.packed);

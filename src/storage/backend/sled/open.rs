@@ -17,7 +17,6 @@ use super::quarantine::{
 use super::sync::{io_error, sync_dir, sync_tree};
 use super::write::Change;
 use super::{Db, FANOUT, Quarantine, SledBackend, SledConfig, catch_panic, check_free_space, sled_dir};
-use crate::base::mutants::{Mutant, planted};
 use crate::base::{member_scope, os};
 use crate::storage::backend::{Backend, Error, RESERVED};
 use crate::storage::encryption::{Cipher, DataKey};
@@ -327,7 +326,6 @@ fn is_absent(dir: &Path) -> Result<bool, Error> {
     wait_for_creation(&dir.join(UNFINISHED))?;
     match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
         Ok(true) => Ok(true),
-        Ok(false) if planted(Mutant::UnfinishedIsBad) => Ok(false),
         Ok(false) if dir.join(UNFINISHED).exists() && !dir.join(manifest::MANIFEST).exists() => {
             fs::remove_dir_all(dir).map_err(io_error("remove", dir))?;
             Ok(true)

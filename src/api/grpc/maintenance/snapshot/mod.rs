@@ -33,7 +33,6 @@ use super::Error;
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
 use crate::base::mmap;
-use crate::base::mutants::{Mutant, planted};
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
@@ -154,13 +153,8 @@ impl SnapshotExporter {
     /// Fails with "too many requests" if `READERS_MAX` downloads are in progress.
     pub fn send(self: &Arc<Self>) -> Result<ChunkStream, Error> {
         let permit = self.reader_slots.clone().try_acquire_owned().map_err(|_| Error::from(PoolError::Full))?;
-        let unshared = planted(Mutant::CopyForEach).then(|| Arc::new(Self::new(self.source.clone(), self.timeouts)));
-        let (export, read_pool, timeouts, waiters) = (
-            unshared.as_ref().unwrap_or(self).join_next_export(),
-            self.read_pool.clone(),
-            self.timeouts,
-            Arc::downgrade(&self.waiters),
-        );
+        let (export, read_pool, timeouts, waiters) =
+            (self.join_next_export(), self.read_pool.clone(), self.timeouts, Arc::downgrade(&self.waiters));
         let start = async move {
             Ok::<_, Error>(Reader::new(export.await?, read_pool, permit, timeouts.stall_timeout, waiters))
         };

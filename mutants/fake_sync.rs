@@ -1,11 +1,11 @@
 //! A [`Disk`] that can skip fsync or ignore its errors, to show that the tests in `jepsen/` detect
-//! such bugs. Compiled only with the `mutants` feature.
+//! such bugs. `bootstrap.patch` puts it under the WAL.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
+use crate::storage::fs::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 use crate::base::mutants::{Mutant, planted};
 
 /// Wraps the WAL's disk and applies the enabled fsync mutant, if any.
