@@ -4,7 +4,14 @@
 //! The server keeps key-value pairs in encoded form. The harness uses plain generated messages, so
 //! the two share no decoding code.
 
-const PROTOS: [&str; 4] = ["etcd/kv.proto", "etcd/lease.proto", "etcd/rpc.proto", "kelson/peer.proto"];
+const PROTOS: [&str; 6] = [
+    "etcd/election.proto",
+    "etcd/kv.proto",
+    "etcd/lease.proto",
+    "etcd/lock.proto",
+    "etcd/rpc.proto",
+    "kelson/peer.proto",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=../proto");

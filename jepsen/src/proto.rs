@@ -15,6 +15,12 @@ pub mod authpb {
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
+pub mod v3electionpb {
+    tonic::include_proto!("v3electionpb");
+}
+pub mod v3lockpb {
+    tonic::include_proto!("v3lockpb");
+}
 pub mod kelson_peer {
     tonic::include_proto!("kelson_peer");
 }

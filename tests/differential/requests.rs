@@ -257,7 +257,8 @@ impl Requests {
         }
     }
 
-    fn compare(&mut self) -> pb::Compare {
+    /// Returns a random comparison.
+    pub fn compare(&mut self) -> pb::Compare {
         let (key, end) = if self.random.percent(70) { (self.key(), Bytes::new()) } else { self.range_bounds() };
         let target = self.random.pick(&[0, 1, 2, 3, 4, 0, 1, 2, 3, 4, 0, 1, 2, 3, 4, 5, -1]);
         let number = match self.random.below(4) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jepsen::api::{Call, Checker, Driver, HORIZON};
+use jepsen::api::{Call, Checker, Driver, HORIZON, Record};
 use jepsen::check::finding::Finding;
 use kelson::internal::api::grpc::authn::Authenticator;
 use kelson::internal::api::grpc::{self, Limits};
@@ -41,6 +41,8 @@ pub struct Api {
     pub voters: Vec<u32>,
     /// Numbers of all, successful and indeterminate requests.
     pub counts: [u64; 3],
+    /// The steps so far.
+    pub history: Vec<Vec<Record>>,
     /// The result, once the driver has finished.
     pub finding: Option<Finding>,
 }
@@ -73,15 +75,16 @@ pub async fn drive(api: Arc<Mutex<Api>>, plan: Arc<Plan>, witness: Arc<Witness>)
     api.lock().finding = Some(finding);
 }
 
-/// Moves the driver's history into the trace and the counts.
+/// Moves the driver's history into the trace and the shared state.
 fn record(driver: &mut Driver, api: &Mutex<Api>, witness: &Witness) {
-    for op in jepsen::history::api::operations(&std::mem::take(&mut driver.history)) {
+    for op in jepsen::history::api::operations(&driver.history) {
         witness.trace.note(format_args!("{op:?}"));
         let [all, ok, indeterminate] = &mut api.lock().counts;
         *all += 1;
         *ok += u64::from(op.reply().is_some());
         *indeterminate += u64::from(op.is_unknown());
     }
+    api.lock().history.append(&mut driver.history);
 }
 
 /// Serves the driver's calls until the member's process ends.

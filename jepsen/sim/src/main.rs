@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use jepsen::report::coverage::Gaps;
 use sim::operator::{self, Fault, Schedule};
 use sim::plan::{Kind, Mutant, Plan};
 use sim::run::{Outcome, note_panics, run};
@@ -213,6 +214,7 @@ fn print(outcome: &Outcome, list: &[(Duration, String)]) {
             outcome.overtaken
         );
     }
+    outcome.not_exercised.iter().for_each(Gaps::print);
     println!("trace hash {} ({} events)", outcome.trace_hash, outcome.events);
     outcome.failures.iter().for_each(|failure| println!("FAILED {failure}"));
     outcome.inconclusive.iter().for_each(|why| println!("inconclusive: {why}"));
@@ -251,6 +253,7 @@ fn main() -> anyhow::Result<ExitCode> {
             let options =
                 many::Options { seeds: seeds.clone(), jobs: args.jobs, twice: args.twice, arguments: passed_on(&args) };
             let summary = many::run(&options)?;
+            summary.not_exercised.iter().for_each(Gaps::print);
             println!("{}", summary.line());
             if let Some(path) = &args.out {
                 std::fs::write(path, serde_json::to_string_pretty(&summary)?)?;

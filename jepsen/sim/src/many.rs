@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use jepsen::report::coverage::Gaps;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -85,6 +86,8 @@ pub struct Summary {
     pub faults: BTreeMap<String, u64>,
     /// With `--operator`: the schedules that were recovered from, without and with `--self-heal`.
     pub recovered: Option<[u64; 2]>,
+    /// The parts of the API that no seed exercised.
+    pub not_exercised: Option<Gaps>,
     /// Seeds that failed.
     pub failed: Vec<Failed>,
     /// Seeds whose run was inconclusive.
@@ -112,6 +115,9 @@ impl Summary {
             for (total, has_recovered) in self.recovered.get_or_insert_default().iter_mut().zip(recovered) {
                 *total += u64::from(has_recovered);
             }
+        }
+        if let Some(gaps) = outcome.not_exercised.clone() {
+            gaps.merge_into(&mut self.not_exercised);
         }
         for (kind, count) in &outcome.faults {
             *self.faults.entry(kind.clone()).or_default() += count;

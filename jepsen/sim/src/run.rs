@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use jepsen::check::finding::{Finding, Judgement};
 use jepsen::check::{lease, revisions, watch};
-use jepsen::history::files::Fault;
+use jepsen::history::files::{Fault, History};
+use jepsen::report::coverage::Gaps;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -90,6 +91,8 @@ pub struct Outcome {
     pub faults: BTreeMap<String, u64>,
     /// With `--operator`: true if the cluster recovered, without and with `--self-heal`.
     pub recovered: Option<[bool; 2]>,
+    /// The parts of the API that the clients did not exercise. `None` with `--operator`.
+    pub not_exercised: Option<Gaps>,
 }
 
 /// Runs a plan and returns its outcome and the nemesis log. Call at most once per process; see
@@ -119,7 +122,8 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     let mut failures: Vec<String> = cluster.world.witness.broken().iter().map(describe).collect();
     failures.extend(panics());
     let mut inconclusive = Vec::new();
-    for finding in judge(&cluster, healed) {
+    let (findings, gaps) = judge(&cluster, healed);
+    for finding in findings {
         let anomalies = finding.anomalies.iter().map(|one| format!("{} {}: {}", finding.checker, one.name, one.text));
         failures.extend(anomalies.take(3));
         if finding.judgement == Judgement::Unknown {
@@ -154,6 +158,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
         copies,
         faults: nemesis.counts.iter().map(|(kind, count)| (kind.name().to_owned(), *count)).collect(),
         recovered: None,
+        not_exercised: Some(gaps),
     };
     (outcome, nemesis.list)
 }
@@ -284,9 +289,11 @@ fn agree(cluster: &Cluster, seats: &[usize]) -> bool {
 }
 
 /// Checks the client history with the checkers that the harness uses for real clusters.
-fn judge(cluster: &Cluster, healed: Duration) -> Vec<Finding> {
+fn judge(cluster: &Cluster, healed: Duration) -> (Vec<Finding>, Gaps) {
     if cluster.world.plan.is_api {
-        return cluster.world.api.lock().finding.take().into_iter().collect();
+        let mut api = cluster.world.api.lock();
+        let gaps = Gaps::of(&History { api: std::mem::take(&mut api.history), ..History::default() });
+        return (api.finding.take().into_iter().collect(), gaps);
     }
     let (ops, streams, log) = cluster.world.witness.history();
     let mut findings = vec![revisions::check(&ops, &log), watch::check(&streams, &ops, &log)];
@@ -297,5 +304,5 @@ fn judge(cluster: &Cluster, healed: Duration) -> Vec<Finding> {
         let faults = [Fault { name: "all".into(), nodes, start, end, ..Fault::default() }];
         findings.push(lease::check(&ops, &log, &faults));
     }
-    findings
+    (findings, Gaps::of(&History { ops, streams, ..History::default() }))
 }

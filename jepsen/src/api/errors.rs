@@ -19,6 +19,11 @@ errors! {
     COMPACTED = "OutOfRange: etcdserver: mvcc: required revision has been compacted",
     FUTURE_REVISION = "OutOfRange: etcdserver: mvcc: required revision is a future revision",
     NO_SPACE = "ResourceExhausted: etcdserver: mvcc: database space exceeded",
+    CORRUPT = "DataLoss: etcdserver: corrupt cluster",
+    TOO_LARGE = "InvalidArgument: etcdserver: request is too large",
+    INVALID_TOKEN = "Unauthenticated: etcdserver: invalid auth token",
+    NO_LEADER = "Unknown: election: no leader",
+    NOT_LEADER = "Unknown: election: not leader",
     LEASE_NOT_FOUND = "NotFound: etcdserver: requested lease not found",
     LEASE_EXISTS = "FailedPrecondition: etcdserver: lease already exists",
     TTL_TOO_LARGE = "OutOfRange: etcdserver: too large lease TTL",
@@ -41,5 +46,6 @@ errors! {
     STREAM_FILTERS = "Unimplemented: RangeStream does not support revision filters",
     // A watch is rejected with a cancel reason, which may lack a code.
     WATCH_NEGATIVE = "etcdserver: mvcc: required revision has been compacted",
+    WATCH_DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream",
     WATCH_EMPTY = "mvcc: watcher range is empty",
 }

@@ -2,14 +2,16 @@
 //! adds the mix and adapts requests to the model's state.
 
 use bytes::Bytes;
+use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
 
 use super::auth_requests::{ROOT, USERS, auth_request};
 use super::message::Request;
-use super::model::{Model, PREHASHED, TTL_MAX_SECONDS, is_inverted, needs_space};
+use super::model::{Model, PREHASHED, TTL_MAX_SECONDS, is_inverted};
 use super::random::Random;
 use super::requests::{COLD, LEASES, Now, Requests, cold};
+use super::{bulk, values};
 use crate::proto::{authpb, etcdserverpb as pb};
 
 /// The password of root. It never changes, because nemeses also log in.
@@ -28,12 +30,19 @@ const STABLE_RANGES: [(&str, &str); 3] = [("k/", "k/100"), ("k/050", "k0"), ("a"
 const CHANGING_ROLE: &str = "r1";
 /// Maximum number of revisions between compactions, which bounds the size of a read-back.
 const HISTORY_MAX: i64 = 600;
+/// Maximum number of keys that a random request deletes from the large state.
+const DELETED_KEYS_MAX: usize = 150;
+/// Maximum number of leases with server-chosen IDs.
+const CHOSEN_LEASES_MAX: usize = 2;
 
 /// Settings that last for seconds, so that faults meet state that is no longer in the Raft log.
 #[derive(Clone, Copy, Default)]
 pub struct Phase {
     pub has_auth: bool,
+    /// Raises NOSPACE.
     pub has_alarm: bool,
+    /// Raises CORRUPT.
+    pub is_corrupt: bool,
     pub changes_leases: bool,
     pub changes_users: bool,
     pub compacts: bool,
@@ -42,11 +51,17 @@ pub struct Phase {
 pub struct Generator {
     requests: Requests,
     pub phase: Phase,
+    /// True while the store holds the large state of [`bulk`].
+    pub is_large: bool,
 }
 
 impl Generator {
     pub fn new(seed: u64) -> Self {
-        Self { requests: Requests { random: Random::new(seed), now: Now::default() }, phase: Phase::default() }
+        Self {
+            requests: Requests { random: Random::new(seed), now: Now::default() },
+            phase: Phase::default(),
+            is_large: false,
+        }
     }
 
     pub fn random(&mut self) -> &mut Random {
@@ -57,19 +72,25 @@ impl Generator {
         let random = &mut self.requests.random;
         self.phase = Phase {
             has_auth: random.percent(if self.phase.has_auth { 25 } else { 65 }),
-            has_alarm: !self.phase.has_alarm && random.percent(15),
+            has_alarm: !self.phase.has_alarm && random.percent(12),
+            is_corrupt: !self.phase.is_corrupt && random.percent(5),
             changes_leases: random.percent(70),
             changes_users: random.percent(70),
-            compacts: random.percent(60),
+            compacts: random.percent(60) && !self.is_large,
         };
     }
 
     /// Returns root's next request towards the state that the phase needs, if one is missing.
     pub fn setup(&mut self, model: &Model) -> Option<Request> {
         let (store, auth) = (&model.store, &model.auth);
-        if let Some(&member) = model.alarms.first().filter(|_| !self.phase.has_alarm) {
-            return Some(alarm(AlarmAction::Deactivate, member));
+        let is_wanted = |kind| if kind == AlarmType::Corrupt { self.phase.is_corrupt } else { self.phase.has_alarm };
+        if let Some(&(kind, member)) = model.alarms.iter().find(|(kind, _)| !is_wanted(*kind)) {
+            return Some(alarm(AlarmAction::Deactivate, kind, member));
         }
+        let missing_alarm = [AlarmType::Nospace, AlarmType::Corrupt]
+            .into_iter()
+            .find(|kind| is_wanted(*kind) && !model.has_alarm(*kind));
+        let may_compact = !self.is_large && !model.has_alarm(AlarmType::Corrupt);
         let has_space = model.alarms.is_empty();
         let granted = auth.roles.get(STABLE_NAME).map_or(0, |role| role.len());
         let mut needed = [STABLE_NAME].into_iter().chain(self.phase.has_auth.then_some(ROOT));
@@ -77,7 +98,7 @@ impl Generator {
             Request::LeaseGrant(pb::LeaseGrantRequest { id: STABLE_LEASE, ttl: TTL_SECONDS })
         } else if has_space && store.attached(STABLE_LEASE).is_empty() {
             self.fill()
-        } else if store.compacted < 0 || store.revision() - store.compacted > HISTORY_MAX {
+        } else if may_compact && (store.compacted < 0 || store.revision() - store.compacted > HISTORY_MAX) {
             Request::Compact(pb::CompactionRequest {
                 revision: (store.revision() - HISTORY_MAX / 4).max(2),
                 physical: false,
@@ -106,10 +127,8 @@ impl Generator {
             }
         } else if self.phase.has_auth != auth.is_enabled {
             set_auth(self.phase.has_auth)
-        } else if self.phase.has_alarm && has_space {
-            alarm(AlarmAction::Activate, ALARM_MEMBERS[0])
         } else {
-            return None;
+            alarm(AlarmAction::Activate, missing_alarm?, ALARM_MEMBERS[0])
         })
     }
 
@@ -131,7 +150,7 @@ impl Generator {
     pub fn next(&mut self, model: &Model) -> Request {
         self.requests.now = Now { revision: model.store.revision(), compacted: model.store.oldest() };
         match self.random().below(100) {
-            0..10 => self.lease(),
+            0..10 => self.lease(model),
             10..24 if self.phase.changes_users => self.auth(),
             24 if self.phase.compacts => Request::Compact(pb::CompactionRequest {
                 revision: self.requests.revision(),
@@ -145,7 +164,8 @@ impl Generator {
             32 => Request::HashKv(pb::HashKvRequest { revision: self.requests.revision().max(0) }),
             33 => {
                 let action = self.random().pick(&[AlarmAction::Get, AlarmAction::Activate, AlarmAction::Deactivate]);
-                alarm(action, self.random().pick(&ALARM_MEMBERS))
+                let kind = self.random().pick(&[AlarmType::None, AlarmType::Nospace, AlarmType::Corrupt]);
+                alarm(action, kind, self.random().pick(&ALARM_MEMBERS))
             }
             34 => {
                 let name = self.random().pick(&USERS);
@@ -155,26 +175,66 @@ impl Generator {
         }
     }
 
+    /// Returns a further watch for a stream, often for the same keys as its `first`.
+    pub fn added_watch(&mut self, first: &pb::WatchCreateRequest) -> pb::WatchCreateRequest {
+        let mut create = self.requests.watch();
+        if is_inverted(&create.key, &create.range_end) || self.random().percent(35) {
+            (create.key, create.range_end) = (first.key.clone(), first.range_end.clone());
+        }
+        create
+    }
+
+    /// Returns a request to send while watches are open.
+    pub fn watched(&mut self, model: &Model) -> Request {
+        if self.random().percent(10) { self.lease(model) } else { self.kv(model) }
+    }
+
     /// Returns a random range, put, delete or transaction.
     pub fn kv(&mut self, model: &Model) -> Request {
         self.requests.now = Now { revision: model.store.revision(), compacted: model.store.oldest() };
+        let mut request =
+            if self.is_large && self.random().percent(60) { bulk::request(&mut self.requests) } else { self.any_kv() };
+        if let Request::Txn(txn) = &mut request {
+            self.aim_all(txn, model);
+        }
+        let mut after = model.clone();
+        // An alarm may be gone by the time that the request is applied.
+        after.alarms.clear();
+        if request.may_write() && after.apply(ROOT, &request, None).is_ok() {
+            let is_purge = self.is_large && after.store.kvs().len() + DELETED_KEYS_MAX < model.store.kvs().len();
+            // etcd accepts a put and a delete of one key in sibling transactions, and can then
+            // crash in a read of that revision.
+            if is_purge || after.store.changed_a_key_twice() {
+                return self.fill();
+            }
+        }
+        request
+    }
+
+    fn any_kv(&mut self) -> Request {
         match self.random().below(100) {
             0..25 => Request::Range(self.requests.range()),
             25..45 => Request::Put(self.requests.put()),
             45..52 => {
-                // A unique value, sometimes of several kilobytes.
-                let value = format!("{:x}", self.random().next()).repeat(self.random().pick(&[1, 1, 1, 1, 1, 20, 300]));
-                Request::Put(pb::PutRequest { value: value.into(), ignore_value: false, ..self.requests.put() })
+                // A unique value, often next to a size at which a length needs another byte.
+                let bytes = self.random().pick(&[32, 32, 32, 128, 128, 256, 256, 1024, 4096, 4096, 16_384, 65_536]);
+                let bytes = bytes - 2 + self.random().below(4);
+                let value = values::placeholder(self.random(), bytes);
+                Request::Put(pb::PutRequest { value, ignore_value: false, ..self.requests.put() })
             }
             52..60 => Request::DeleteRange(self.requests.delete()),
-            _ => {
-                let mut txn = self.requests.txn();
-                txn.compare.iter_mut().for_each(|compare| self.aim(compare, model));
-                let (request, mut after) = (Request::Txn(txn), model.clone());
-                // etcd accepts a put and a delete of one key in sibling transactions, and can then
-                // crash in a read of that revision.
-                let is_unsafe = after.apply(ROOT, &request, None).is_ok() && after.store.changed_a_key_twice();
-                if is_unsafe { self.fill() } else { request }
+            _ => Request::Txn(self.requests.txn()),
+        }
+    }
+
+    fn aim_all(&mut self, txn: &mut pb::TxnRequest, model: &Model) {
+        // Long lists repeat one comparison, to reach a limit or a cost.
+        if txn.compare.len() <= 3 {
+            txn.compare.iter_mut().for_each(|compare| self.aim(compare, model));
+        }
+        for op in txn.success.iter_mut().chain(&mut txn.failure) {
+            if let Some(Op::RequestTxn(nested)) = &mut op.request {
+                self.aim_all(nested, model);
             }
         }
     }
@@ -189,21 +249,27 @@ impl Generator {
             Some(TargetUnion::Version(version)) => *version = kv.version + offset,
             Some(TargetUnion::CreateRevision(revision)) => *revision = kv.create_revision + offset,
             Some(TargetUnion::ModRevision(revision)) => *revision = kv.mod_revision + offset,
-            Some(TargetUnion::Value(value)) => *value = kv.value.clone(),
+            // Several larger operands could exceed the request limit.
+            Some(TargetUnion::Value(value)) if values::padded_len(&kv.value) < 20_000 => *value = kv.value.clone(),
             Some(TargetUnion::Lease(lease)) => *lease = kv.lease,
-            None => {}
+            _ => {}
         }
     }
 
-    fn lease(&mut self) -> Request {
+    fn lease(&mut self, model: &Model) -> Request {
         let random = &mut self.requests.random;
-        let id = random.pick(&LEASES);
+        let is_chosen = |id: &i64| !LEASES.contains(id) && ![STABLE_LEASE, bulk::LEASE].contains(id);
+        let chosen: Vec<i64> = model.leases.keys().copied().filter(is_chosen).collect();
+        let id = random.pick(&[&LEASES[..], &chosen].concat());
         match random.below(if self.phase.changes_leases { 12 } else { 5 }) {
             0 => Request::LeaseLeases(pb::LeaseLeasesRequest {}),
             1 => Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
             2..5 => Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: random.percent(80) }),
             5 | 6 => Request::LeaseRevoke(pb::LeaseRevokeRequest { id }),
             7 => Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: TTL_MAX_SECONDS + random.pick(&[0, 1]) }),
+            8 if chosen.len() < CHOSEN_LEASES_MAX => {
+                Request::LeaseGrant(pb::LeaseGrantRequest { id: 0, ttl: TTL_SECONDS })
+            }
             _ => Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: TTL_SECONDS + random.below(100_000) as i64 }),
         }
     }
@@ -238,10 +304,15 @@ impl Generator {
         let get = Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
         let put = Request::Put(pb::PutRequest { key: key.clone(), prev_kv, ..Default::default() });
         let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: key.clone(), prev_kv, ..Default::default() });
-        let change = match self.random().below(9) {
+        let change = match self.random().below(10) {
             0 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role }),
             1 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: STABLE_NAME.into(), role }),
             2 => Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end }),
+            3 => Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                name: STABLE_NAME.into(),
+                password: self.password(STABLE_NAME),
+                ..Default::default()
+            }),
             number => {
                 let perm = Some(authpb::Permission { perm_type: number as i32 % 3, key, range_end });
                 Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role, perm })
@@ -251,7 +322,7 @@ impl Generator {
     }
 
     /// Chooses who sends a request while auth is enabled. An empty name means no token.
-    pub fn user(&mut self, model: &Model, request: &Request, may_have_alarm: bool) -> String {
+    pub fn user(&mut self, model: &Model, request: &Request) -> String {
         // etcd's permission check of an inverted range depends on the shape of its interval tree.
         let needs_root = match request {
             Request::Range(range) | Request::RangeStream(range) => is_inverted(&range.key, &range.range_end),
@@ -260,9 +331,7 @@ impl Generator {
             Request::Txn(txn) => has_inverted_range(txn),
             _ => false,
         };
-        // The API does not define whether an alarm or a missing permission is reported first.
-        let is_blocked = may_have_alarm && needs_space(request);
-        if needs_root || is_blocked || self.random().percent(if request.changes_auth() { 80 } else { 35 }) {
+        if needs_root || self.random().percent(if request.changes_auth() { 80 } else { 35 }) {
             return ROOT.into();
         }
         let users = model.auth.users.iter().filter(|(_, user)| user.password.is_some()).map(|(name, _)| name.as_str());
@@ -281,7 +350,8 @@ impl Generator {
             key: all(),
             range_end: all(),
             start_revision: oldest,
-            prev_kv: true,
+            // The previous values would double the cost for the large state.
+            prev_kv: !self.is_large,
             ..Default::default()
         };
         reads.extend([
@@ -290,6 +360,7 @@ impl Generator {
             Request::HashKv(Default::default()),
             Request::Alarm(Default::default()),
             Request::LeaseLeases(Default::default()),
+            Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: STABLE_LEASE }),
         ]);
         reads.extend(
             model.leases.keys().map(|&id| Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys: true })),
@@ -300,6 +371,7 @@ impl Generator {
         if !model.alarms.is_empty() {
             // The alarm must be enforced, not only listed.
             reads.push(Request::Put(pb::PutRequest { key: cold(1), ..Default::default() }));
+            reads.push(Request::DeleteRange(pb::DeleteRangeRequest { key: "absent".into(), ..Default::default() }));
         }
         let mut reads: Vec<_> = reads.into_iter().map(|request| (ROOT.to_owned(), request)).collect();
         for (name, user) in model.auth.users.iter().filter(|_| model.auth.is_enabled) {
@@ -320,8 +392,8 @@ impl Generator {
     }
 }
 
-fn alarm(action: AlarmAction, member_id: u64) -> Request {
-    Request::Alarm(pb::AlarmRequest { action: action.into(), member_id, alarm: pb::AlarmType::Nospace.into() })
+fn alarm(action: AlarmAction, kind: AlarmType, member_id: u64) -> Request {
+    Request::Alarm(pb::AlarmRequest { action: action.into(), member_id, alarm: kind.into() })
 }
 
 fn set_auth(is_enabled: bool) -> Request {

@@ -3,7 +3,12 @@
 use prost::{DecodeError, Message};
 use serde::{Deserialize, Serialize};
 
-use crate::proto::etcdserverpb as pb;
+/// The messages of all services.
+mod pb {
+    pub use crate::proto::etcdserverpb::*;
+    pub use crate::proto::v3electionpb::*;
+    pub use crate::proto::v3lockpb::*;
+}
 
 macro_rules! rpcs {
     ($($name:ident = $method:literal: $request:ident => $response:ident,)*) => {
@@ -88,7 +93,17 @@ rpcs! {
     RoleDelete = "Auth/RoleDelete": AuthRoleDeleteRequest => AuthRoleDeleteResponse,
     RoleGrantPermission = "Auth/RoleGrantPermission": AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse,
     RoleRevokePermission = "Auth/RoleRevokePermission": AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse,
+    Lock = "Lock/Lock": LockRequest => LockResponse,
+    Unlock = "Lock/Unlock": UnlockRequest => UnlockResponse,
+    Campaign = "Election/Campaign": CampaignRequest => CampaignResponse,
+    Proclaim = "Election/Proclaim": ProclaimRequest => ProclaimResponse,
+    Resign = "Election/Resign": ResignRequest => ResignResponse,
+    Leader = "Election/Leader": LeaderRequest => LeaderResponse,
+    // The stream's next message.
+    Observe = "Election/Observe": LeaderRequest => LeaderResponse,
     WatchCreate = "Watch/Watch": WatchCreateRequest => WatchResponse,
+    // A further watch on the stream of the last `WatchCreate`.
+    WatchAdd = "Watch/Watch": WatchCreateRequest => WatchResponse,
     WatchCancel = "Watch/Watch": WatchCancelRequest => WatchResponse,
     // All events of an open watch, up to a progress notification.
     WatchEvents = "Watch/Watch": WatchCreateRequest => WatchResponse,
@@ -103,7 +118,7 @@ impl Request {
     pub fn encode(&self) -> Vec<u8> {
         use pb::watch_request::RequestUnion;
         let union = match self {
-            Self::WatchCreate(create) => RequestUnion::CreateRequest(create.clone()),
+            Self::WatchCreate(create) | Self::WatchAdd(create) => RequestUnion::CreateRequest(create.clone()),
             Self::WatchEvents(_) => RequestUnion::ProgressRequest(pb::WatchProgressRequest {}),
             Self::WatchCancel(cancel) => RequestUnion::CancelRequest(*cancel),
             _ => return self.encode_inner(),
@@ -117,6 +132,7 @@ impl Request {
             Self::Txn(txn) => leaves(txn).iter().any(|op| !matches!(op, pb::request_op::Request::RequestRange(_))),
             Self::Alarm(alarm) => alarm.action() != pb::alarm_request::AlarmAction::Get,
             Self::Put(_) | Self::DeleteRange(_) | Self::Compact(_) | Self::LeaseGrant(_) | Self::LeaseRevoke(_) => true,
+            Self::Lock(_) | Self::Unlock(_) | Self::Campaign(_) | Self::Proclaim(_) | Self::Resign(_) => true,
             _ => self.changes_auth(),
         }
     }
@@ -146,7 +162,8 @@ impl Request {
     /// Returns true if the response's header has the revision at which the request took effect.
     pub(super) fn has_exact_revision(&self) -> bool {
         !self.is_served_by_leader()
-            && !matches!(self, Self::MemberList(_) | Self::WatchCreate(_) | Self::WatchEvents(_) | Self::WatchCancel(_))
+            && self.method() != "Watch/Watch"
+            && !matches!(self, Self::MemberList(_) | Self::Campaign(_) | Self::Observe(_))
     }
 }
 

@@ -6,10 +6,12 @@
 
 #[path = "../../../tests/differential/auth_requests.rs"]
 mod auth_requests;
+mod bulk;
 mod checker;
 mod driver;
 pub mod errors;
 mod generator;
+mod inbox;
 mod members;
 mod message;
 mod model;
@@ -20,9 +22,10 @@ mod requests;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod values;
 
 pub use self::checker::{Checker, Failure, HORIZON};
-pub use self::driver::Driver;
+pub use self::driver::{Driver, Scenario};
 pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
 pub use self::message::{Outcome, Record, Request, Response};
 pub use self::transport::{Call, Transport, over_channels};

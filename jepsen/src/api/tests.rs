@@ -32,7 +32,9 @@ impl Server {
 
     /// Applies a request without telling the checker.
     fn apply(&mut self, request: &Request) -> Record {
-        let result = self.model.apply("root", request, None);
+        // A grant without an ID gets this one.
+        let chosen = Response::LeaseGrant(pb::LeaseGrantResponse { id: self.now as i64, ..Default::default() });
+        let result = self.model.apply("root", request, matches!(request, Request::LeaseGrant(_)).then_some(&chosen));
         self.record(request, result.map_or_else(|error| Outcome::Rejected(error.into()), Outcome::Ok))
     }
 
@@ -77,6 +79,26 @@ fn observed_indeterminate_write_cannot_disappear() {
     assert!(server.passes_read_back());
     server.model.leases.clear();
     assert!(!server.passes_read_back());
+}
+
+#[test]
+fn indeterminate_grant_explains_one_unknown_lease() {
+    let (mut server, grant) = (Server::new(), Request::LeaseGrant(pb::LeaseGrantRequest { id: 0, ttl: 100 }));
+    server.time_out(&grant);
+    server.apply(&grant);
+    assert!(server.passes_read_back());
+    server.apply(&grant);
+    assert!(!server.passes_read_back());
+}
+
+#[test]
+fn lock_has_one_owner() {
+    let mut server = Server::new();
+    for lease in [1, 2] {
+        server.serve(&Request::LeaseGrant(pb::LeaseGrantRequest { id: lease, ttl: 100 }));
+        server.serve(&Request::Lock(crate::proto::v3lockpb::LockRequest { name: "n".into(), lease }));
+        assert_eq!(server.passes_read_back(), lease == 1);
+    }
 }
 
 #[test]

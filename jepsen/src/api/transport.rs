@@ -13,8 +13,9 @@ use tonic::codegen::{Body, StdError};
 use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Status};
 
-use super::errors;
+use super::inbox::Inbox;
 use super::message::{Outcome, Request, Response};
+use super::{errors, values};
 use crate::proto::etcdserverpb as pb;
 
 /// Capacity of a stream's queue in each direction.
@@ -23,14 +24,13 @@ const QUEUED_MAX: usize = 16;
 const RESPONSE_BYTES_MAX: usize = 1 << 28;
 /// Interval between progress requests, which etcd drops while a watch catches up.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
+/// The watch ID of a progress notification for a whole stream.
+const ALL_WATCHES: i64 = -1;
+/// The rejections of a simple token and of a JWT that are no longer valid.
+pub const STALE_TOKEN: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
 /// Rejections that depend on a member's role, load or token cache.
-const TRANSIENT: [&str; 5] = [
-    "invalid auth token",
-    "revision of auth store is old",
-    "too many requests",
-    "not supported for learner",
-    "not capable",
-];
+const TRANSIENT: [&str; 5] =
+    [STALE_TOKEN[0], STALE_TOKEN[1], "too many requests", "not supported for learner", "not capable"];
 
 /// Starts a call on the member with the given index. Dropping the call breaks its stream.
 pub type Transport = Box<dyn Fn(u32, Call) + Send + Sync>;
@@ -67,7 +67,12 @@ impl Call {
             }
             let mut grpc = Grpc::new(service).max_decoding_message_size(RESPONSE_BYTES_MAX);
             grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-            let path = format!("/etcdserverpb.{method}").parse().expect("method names are valid paths");
+            let package = match method.split('/').next() {
+                Some("Lock") => "v3lockpb",
+                Some("Election") => "v3electionpb",
+                _ => "etcdserverpb",
+            };
+            let path = format!("/{package}.{method}").parse().expect("method names are valid paths");
             let mut stream = grpc.streaming(request, path, Raw).await?.into_inner();
             while let Some(message) = stream.message().await? {
                 responses.send(Ok(Some(message))).await.map_err(|_| broken())?;
@@ -87,20 +92,25 @@ pub struct Stream {
     /// Only a watch keeps its request stream open.
     requests: Option<mpsc::Sender<Bytes>>,
     responses: mpsc::Receiver<Result<Option<Bytes>, Status>>,
+    inbox: Inbox,
 }
 
 impl Stream {
     pub fn open(transport: &Transport, node: u32, token: Option<String>, request: &Request) -> Self {
         let ((sender, requests), (responses, receiver)) = (mpsc::channel(QUEUED_MAX), mpsc::channel(QUEUED_MAX));
-        sender.try_send(request.encode().into()).expect("a new queue has room");
+        sender.try_send(values::pad_request(request.clone()).encode().into()).expect("a new queue has room");
         transport(node, Call { method: request.method(), token, requests, responses });
-        Self { requests: matches!(request, Request::WatchCreate(_)).then_some(sender), responses: receiver }
+        Self {
+            requests: matches!(request, Request::WatchCreate(_)).then_some(sender),
+            responses: receiver,
+            inbox: Inbox::default(),
+        }
     }
 
     /// Waits for the outcome of `request`. A watch's events are read up to `revision`.
     pub async fn outcome(&mut self, request: &Request, revision: i64, timeout: Duration) -> Outcome {
         match tokio::time::timeout(timeout, self.response(request, revision)).await {
-            Ok(Ok(Response::WatchCreate(response))) if response.canceled => {
+            Ok(Ok(Response::WatchCreate(response) | Response::WatchAdd(response))) if response.canceled => {
                 rejection(response.cancel_reason.replace("rpc error: code = ", "").replace(" desc = ", ": "))
             }
             Ok(Ok(response)) => Outcome::Ok(normalize(response)),
@@ -111,6 +121,51 @@ impl Stream {
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.responses.recv().await.ok_or_else(broken)?
+    }
+
+    async fn send(&self, request: &Request) -> Result<(), Status> {
+        self.requests.as_ref().ok_or_else(broken)?.send(request.encode().into()).await.map_err(|_| broken())
+    }
+
+    /// Passes the next message of a watch stream to the inbox. Returns it unless it had events.
+    async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
+        let mut message = pb::WatchResponse::decode(self.next().await?.ok_or_else(broken)?).map_err(malformed)?;
+        let is_control = message.events.is_empty();
+        self.inbox.receive(&mut message).map_err(Status::data_loss)?;
+        Ok(is_control.then_some(message))
+    }
+
+    async fn created(&mut self) -> Result<pb::WatchResponse, Status> {
+        loop {
+            if let Some(message) = self.receive().await?.filter(|message| message.created) {
+                return Ok(message);
+            }
+        }
+    }
+
+    /// Returns a watch's events up to its cancellation, or up to a progress notification for
+    /// `revision`, which `request` asks for.
+    async fn events(&mut self, request: &Request, id: i64, revision: i64) -> Result<pb::WatchResponse, Status> {
+        let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
+        let requests = self.requests.clone().ok_or_else(broken)?;
+        while !self.inbox.is_canceled(id) {
+            let message = tokio::select! {
+                biased;
+                message = self.receive() => message?,
+                _ = interval.tick() => {
+                    // A full queue already holds progress requests.
+                    drop(requests.try_send(request.encode().into()));
+                    continue;
+                }
+            };
+            if let Some(pb::WatchResponse { header, watch_id, canceled: false, .. }) = message
+                && [id, ALL_WATCHES].contains(&watch_id)
+                && header.is_some_and(|header| header.revision >= revision)
+            {
+                return Ok(pb::WatchResponse { header, ..self.inbox.take(id) });
+            }
+        }
+        Ok(self.inbox.take(id))
     }
 
     async fn response(&mut self, request: &Request, revision: i64) -> Result<Response, Status> {
@@ -126,44 +181,24 @@ impl Stream {
                     .map(Response::RangeStream)
                     .ok_or_else(broken)
             }
-            Request::WatchEvents(create) => {
-                let mut merged = pb::WatchResponse { watch_id: create.watch_id, ..Default::default() };
-                let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
-                let requests = self.requests.clone().ok_or_else(broken)?;
-                loop {
-                    let message = tokio::select! {
-                        biased;
-                        message = self.next() => message?.ok_or_else(broken)?,
-                        _ = interval.tick() => {
-                            // A full queue already holds progress requests.
-                            drop(requests.try_send(request.encode().into()));
-                            continue;
-                        }
-                    };
-                    let part = pb::WatchResponse::decode(message).map_err(malformed)?;
-                    if part.canceled {
-                        merged.events.extend(part.events);
-                        return Ok(Response::WatchEvents(pb::WatchResponse { events: merged.events, ..part }));
-                    } else if !part.events.is_empty() {
-                        merged.watch_id = part.watch_id;
-                        merged.events.extend(part.events);
-                    } else if part.header.is_some_and(|header| header.revision >= revision) {
-                        return Ok(Response::WatchEvents(pb::WatchResponse { header: part.header, ..merged }));
-                    }
-                }
+            Request::WatchCreate(_) => self.created().await.map(Response::WatchCreate),
+            Request::WatchAdd(_) => {
+                self.send(request).await?;
+                self.created().await.map(Response::WatchAdd)
             }
-            Request::WatchCancel(_) => {
-                self.requests.as_ref().ok_or_else(broken)?.send(request.encode().into()).await.map_err(|_| broken())?;
-                loop {
-                    let part = pb::WatchResponse::decode(self.next().await?.ok_or_else(broken)?).map_err(malformed)?;
-                    if part.canceled {
-                        return Ok(Response::WatchCancel(part));
-                    }
+            Request::WatchEvents(create) => {
+                self.events(request, create.watch_id, revision).await.map(Response::WatchEvents)
+            }
+            Request::WatchCancel(cancel) => {
+                self.send(request).await?;
+                while !self.inbox.is_canceled(cancel.watch_id) {
+                    self.receive().await?;
                 }
+                Ok(Response::WatchCancel(self.inbox.close(cancel.watch_id)))
             }
             _ => {
                 let message = self.next().await?.ok_or_else(broken)?;
-                if self.requests.is_none() {
+                if !matches!(request, Request::Observe(_)) {
                     // Wait for the trailers. Servers close a connection that resets many streams.
                     self.next().await?;
                 }
@@ -184,10 +219,11 @@ fn malformed(error: prost::DecodeError) -> Status {
 /// Removes the member's identity from the header, and sorts the lists that have no defined order.
 fn normalize(mut response: Response) -> Response {
     response.set_header(response.revision());
+    values::strip_response(&mut response);
     match &mut response {
         Response::LeaseLeases(list) => list.leases.sort_by_key(|lease| lease.id),
         Response::LeaseTimeToLive(lease) => lease.keys.sort(),
-        Response::Alarm(list) => list.alarms.sort_by_key(|alarm| alarm.member_id),
+        Response::Alarm(list) => list.alarms.sort_by_key(|alarm| (alarm.alarm, alarm.member_id)),
         _ => {}
     }
     response

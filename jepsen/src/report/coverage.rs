@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_types::{DescriptorProto, FileDescriptorSet};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::api::{self, errors};
 use crate::client::{call, create_of};
@@ -20,7 +20,7 @@ use crate::run_dir::RunDir;
 const AFTER_FAULT_NANOS: u64 = 5_000_000_000;
 
 /// The parts of the API that no served request of a history exercised.
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Gaps {
     /// RPCs, such as `KV/Put`.
     pub methods: BTreeSet<String>,
@@ -69,9 +69,48 @@ impl Gaps {
             exercise("Watch/Watch", &create_of(&stream.watch).encode_to_vec(), stream.node, stream.opened);
         }
         for record in history.api.iter().flatten().filter(|record| record.is_served()) {
+            if let api::Outcome::Rejected(error) = &record.outcome {
+                gaps.errors.remove(error);
+            }
             exercise(record.request.method(), &record.request.encode(), record.node, record.end);
         }
         Self { fields: schema.unset.into_values().flat_map(BTreeMap::into_values).collect(), ..gaps }
+    }
+
+    /// Returns the gaps of served requests, which all followed `fault` if there is one.
+    pub fn of_requests(requests: impl Iterator<Item = api::Request>, fault: Option<&str>) -> Self {
+        let mut schema = Schema::load();
+        let (mut methods, mut modelled): (BTreeSet<_>, _) =
+            (schema.inputs.keys().cloned().collect(), owned(api::Request::METHODS));
+        for request in requests {
+            methods.remove(request.method());
+            modelled.remove(request.method());
+            mark(&schema.messages, &schema.inputs[request.method()], &request.encode(), &mut schema.unset);
+        }
+        Self {
+            methods,
+            fields: schema.unset.into_values().flat_map(BTreeMap::into_values).collect(),
+            errors: owned(errors::ALL),
+            after_faults: fault.map(|name| (name.to_owned(), modelled)).into_iter().collect(),
+        }
+    }
+
+    /// Reduces `total`, the gaps of earlier histories, to those that this history has too.
+    pub fn merge_into(self, total: &mut Option<Self>) {
+        let total = total.get_or_insert_with(|| self.clone());
+        total.methods = &total.methods & &self.methods;
+        total.fields = &total.fields & &self.fields;
+        total.errors = &total.errors & &self.errors;
+        for (fault, methods) in self.after_faults {
+            total.after_faults.entry(fault).and_modify(|known| *known = &*known & &methods).or_insert(methods);
+        }
+    }
+
+    /// Prints the RPCs, fields and errors, for runs that have no report directory.
+    pub fn print(&self) {
+        for (kind, names) in [("RPCs", &self.methods), ("fields", &self.fields), ("errors", &self.errors)] {
+            println!("{kind} not exercised: {names:?}");
+        }
     }
 
     /// Writes `coverage.json` and prints the counts.
@@ -128,7 +167,7 @@ impl Schema {
             for message in &file.message_type {
                 schema.messages.insert(format!(".{}.{}", file.package(), message.name()), message.clone());
             }
-            for service in file.service.iter().filter(|_| file.package() == "etcdserverpb") {
+            for service in file.service.iter().filter(|_| file.package() != "kelson_peer") {
                 for method in &service.method {
                     schema.inputs.insert(format!("{}/{}", service.name(), method.name()), method.input_type().into());
                 }
@@ -167,6 +206,16 @@ mod tests {
     use super::*;
     use crate::history::files::Fault;
     use crate::history::op::{Failure, Op, Txn};
+
+    #[test]
+    fn merged_gaps_are_those_of_every_history() {
+        let mut total = None;
+        Gaps::of_requests([api::Request::Put(Default::default())].into_iter(), None).merge_into(&mut total);
+        Gaps::of_requests([api::Request::Txn(Default::default())].into_iter(), Some("kill")).merge_into(&mut total);
+        let (total, names) = (total.unwrap(), ["KV/Put", "KV/Txn", "Lock/Lock"]);
+        assert_eq!(names.map(|name| total.methods.contains(name)), [false, false, true]);
+        assert_eq!(names.map(|name| total.after_faults["kill"].contains(name)), [true, false, true]);
+    }
 
     #[test]
     fn lists_only_what_no_served_request_exercised() {

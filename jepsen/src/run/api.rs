@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio::sync::watch;
 
-use crate::api::Driver;
+use crate::api::{Driver, Outcome, Response, Scenario};
 use crate::cluster::Cluster;
 use crate::nemesis::schedule::Kind;
 use crate::nemesis::{SUSPECT, Windows};
@@ -61,20 +61,43 @@ impl Run {
             self.driver.session(self.rate).await;
             is_healthy = self.driver.checker.failure.is_none();
         }
-        if let Some(cluster) = self.cluster.clone() {
-            for is_restricted in [true, false] {
-                is_healthy = is_healthy && (self.nodes < 3 || self.install_snapshot(&cluster, is_restricted).await?);
-                is_healthy = is_healthy && self.restart_all(&cluster, Kind::Rolling, is_restricted).await?;
-            }
-            if is_healthy {
-                self.restart_all(&cluster, Kind::Kill, true).await?;
-            }
+        is_healthy = is_healthy && self.play(Scenario::Contend).await && self.play(Scenario::Expire).await;
+        is_healthy = is_healthy
+            && match self.cluster.clone() {
+                Some(cluster) => self.restarts(&cluster).await?,
+                None => self.play(Scenario::Grow).await && self.play(Scenario::Churn).await,
+            };
+        if is_healthy && self.play(Scenario::Shrink).await {
+            self.verify_all("deleting the large state").await;
         }
         self.driver.set_restricted(false, WAIT_MAX).await;
         Ok(())
     }
 
-    /// Changes the state while a member is down, until the others have truncated their logs.
+    /// Restarts the members with a small state, and then with the large one.
+    async fn restarts(&mut self, cluster: &Cluster) -> anyhow::Result<bool> {
+        let has_spare_voter = self.nodes >= 3;
+        Ok((!has_spare_voter || self.install_snapshot(cluster, true).await?)
+            && self.restart_all(cluster, Kind::Rolling, true).await?
+            && self.restart_all(cluster, Kind::Rolling, false).await?
+            && if has_spare_voter {
+                self.install_snapshot(cluster, false).await?
+            } else {
+                self.play(Scenario::Grow).await
+            }
+            && self.play(Scenario::Churn).await
+            && self.restart_all(cluster, Kind::Kill, true).await?
+            && self.restart_all(cluster, Kind::Rolling, true).await?)
+    }
+
+    async fn play(&mut self, scenario: Scenario) -> bool {
+        let window = self.windows.open(format!("{SUSPECT}scenario {scenario:?} did not complete"), &[]);
+        let is_done = self.driver.play(scenario, WAIT_MAX).await;
+        self.conclude(window, is_done)
+    }
+
+    /// Changes the state while a member is down, until the others have truncated their logs. Without
+    /// restrictions, the change includes the large state.
     async fn install_snapshot(&mut self, cluster: &Cluster, is_restricted: bool) -> anyhow::Result<bool> {
         self.driver.set_restricted(!is_restricted, WAIT_MAX).await;
         let member = cluster.leader().await.map_or(0, |(leader, _)| (leader + 1) % self.nodes);
@@ -82,6 +105,7 @@ impl Run {
         cluster.kill(member)?;
         let is_changed = self.change_state(is_restricted).await;
         let started = Instant::now();
+        let is_changed = is_changed && (is_restricted || self.play(Scenario::Grow).await);
         while is_changed && started.elapsed() < SNAPSHOT_TIME {
             self.driver.pad_log(PADDING_ENTRIES).await;
             tokio::time::sleep(SNAPSHOT_TIME / 10).await;
@@ -140,7 +164,26 @@ impl Run {
                 return false;
             }
         }
+        self.check_member_list();
         true
+    }
+
+    /// Compares the last member list with the members that the harness runs, which all just served.
+    fn check_member_list(&self) {
+        let last = self.driver.history.iter().flatten().rev().find_map(|record| match &record.outcome {
+            Outcome::Ok(Response::MemberList(list)) => Some((record.node, &list.members)),
+            _ => None,
+        });
+        let Some((cluster, (node, members))) = self.cluster.as_ref().zip(last) else { return };
+        let spares: Vec<_> = (self.nodes..cluster.machines()).map(|spare| cluster.peer_url(spare)).collect();
+        let mut listed: Vec<_> =
+            members.iter().map(|member| member.peer_ur_ls.join(",")).filter(|url| !spares.contains(url)).collect();
+        let mut running: Vec<_> = (0..self.nodes).map(|member| cluster.peer_url(member)).collect();
+        listed.sort();
+        running.sort();
+        if listed != running {
+            self.windows.broken("wrong member list", node, format!("got {listed:?}, expected {running:?}"));
+        }
     }
 
     async fn verify(&mut self, node: u32, after: &str) -> bool {

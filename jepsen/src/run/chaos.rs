@@ -94,22 +94,18 @@ impl Options {
 /// Starts a cluster, runs the workload under faults, heals the cluster and checks the history.
 pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let has_users = options.load.kind.has_users();
-    if has_users {
-        // Hostile clients do not authenticate, so the server would just reject them.
-        options.kinds.retain(|kind| !kind.is_hostile_client());
-        // Constant permission changes can starve probe puts with "revision of auth store is old".
-        options.kinds.retain(|kind| !Kind::DEGRADED.contains(kind));
-    }
     let is_api = options.load.kind == crate::workload::Kind::Api;
-    if is_api {
-        // The workload's model must see every compaction and alarm, so it causes them itself.
-        options.kinds.retain(|kind| !matches!(kind, Kind::Compact | Kind::DiskFull));
-    }
-    if options.members < 3 {
-        for kind in options.kinds.extract_if(.., |kind| Kind::DEGRADED.contains(kind)) {
-            eprintln!("jepsen: skipping nemesis {}: it needs 3 or more members", kind.name());
-        }
-    }
+    options.kinds.retain(|kind| {
+        let reason = match kind {
+            _ if has_users && kind.is_hostile_client() => "its clients do not authenticate",
+            _ if has_users && Kind::DEGRADED.contains(kind) => "the workload's auth changes can starve its probes",
+            Kind::Compact | Kind::DiskFull if is_api => "the api workload must cause all compactions and alarms itself",
+            _ if options.members < 3 && Kind::DEGRADED.contains(kind) => "it needs 3 or more members",
+            _ => return true,
+        };
+        eprintln!("jepsen: skipping nemesis {}: {reason}", kind.name());
+        false
+    });
     let name = format!("{}-{}", options.load.kind.name(), options.members);
     let dir = RunDir::begin(options.load.out.as_deref(), &name, options.load.seed)?;
     let arguments = options.arguments(&dir);

@@ -1,6 +1,6 @@
 //! The model's permission checks, after etcd's `apply/auth.go`.
 
-use super::{Model, Op, Predicted, Request, contains, ensure, errors, pb, watch_key};
+use super::{Model, Op, Predicted, REVOKED, Request, contains, ensure, errors, pb, watch_key};
 use crate::api::auth_requests::ROOT;
 use crate::proto::authpb::permission::Type::{self, Read, Readwrite, Write};
 
@@ -10,6 +10,7 @@ impl Model {
         if !self.auth.is_enabled || self.auth.has_role(user, ROOT) {
             return Ok(());
         }
+        ensure(user != REVOKED, errors::INVALID_TOKEN)?;
         let caller = Caller { model: self, user };
         match request {
             Request::AuthStatus(_) | Request::Authenticate(_) | Request::WatchEvents(_) | Request::WatchCancel(_) => {
@@ -21,7 +22,9 @@ impl Model {
             Request::Range(range) | Request::RangeStream(range) => caller.may(Read, &range.key, &range.range_end),
             Request::Put(put) => caller.put(put),
             Request::DeleteRange(delete) => caller.delete(delete),
-            Request::WatchCreate(create) => caller.may(Read, &watch_key(create), &create.range_end),
+            Request::WatchCreate(create) | Request::WatchAdd(create) => {
+                caller.may(Read, &watch_key(create), &create.range_end)
+            }
             Request::LeaseRevoke(pb::LeaseRevokeRequest { id })
             | Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }) => caller.lease(Write, *id),
             Request::LeaseTimeToLive(request) if request.keys => caller.lease(Read, request.id),

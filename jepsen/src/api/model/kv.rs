@@ -64,6 +64,10 @@ impl Store {
         &self.current().kvs
     }
 
+    pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
+        self.kvs().binary_search_by(|kv| kv.key[..].cmp(key)).ok().map(|at| &*self.kvs()[at])
+    }
+
     /// Returns true if the current revision has two events for one key.
     pub fn changed_a_key_twice(&self) -> bool {
         let keys = self.current().events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| &kv.key);
@@ -158,7 +162,8 @@ impl Txn<'_> {
         let seen = seen.map_or(&[][..], |seen| &seen.kvs);
         if request.sort_target() != SortTarget::Key {
             // Ties may come in any order, so the stable sort below starts from the server's.
-            kvs.sort_by_cached_key(|kv| seen.iter().position(|other| other.key == kv.key).unwrap_or(usize::MAX));
+            let positions: BTreeMap<_, _> = seen.iter().map(|kv| &kv.key).zip(0..).collect();
+            kvs.sort_by_cached_key(|kv| positions.get(&kv.key).copied().unwrap_or(usize::MAX));
         }
         kvs.sort_by(|a, b| {
             let order = match request.sort_target() {

@@ -3,6 +3,7 @@
 
 mod access;
 mod auth;
+mod concurrency;
 mod kv;
 mod validate;
 
@@ -13,6 +14,8 @@ use bytes::Bytes;
 use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as Op;
 
+pub use self::concurrency::waiter_key;
+pub use self::validate::REQUEST_BYTES_MAX;
 use super::errors;
 use super::message::{Request, Response, leaves};
 use crate::proto::etcdserverpb as pb;
@@ -24,16 +27,27 @@ pub const TTL_MAX_SECONDS: i64 = 9_000_000_000;
 pub const PREHASHED: (&str, &str) =
     ("prehashed", "JDJhJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXVSMHJWWG5NTVlLY2hlUnlHU1kzNkpoTmxIeUpYTXZT");
 
+/// A server may raise a shorter TTL, depending on its election timeout.
+const TTL_EXACT_SECONDS_MIN: i64 = 30;
+
+/// The user of a request whose token the server must have invalidated.
+pub const REVOKED: &str = "(revoked token)";
+
 /// A value, or one of [`errors::ALL`].
 pub type Predicted<T> = Result<T, &'static str>;
 
-/// The replicated state of a cluster, except for its members. Leases never expire.
+/// The replicated state of a cluster, except for its members. It has no clock: the driver
+/// records an expiry as an indeterminate revocation.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Model {
     /// Granted TTLs in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
-    /// The member IDs with a NOSPACE alarm.
-    pub alarms: BTreeSet<u64>,
+    /// The TTLs of leases whose server-chosen IDs no response has shown yet.
+    unnamed_leases: Vec<i64>,
+    /// The active alarms, each with its member ID.
+    pub alarms: BTreeSet<(pb::AlarmType, u64)>,
+    /// The IDs that the newest watch stream has used. The driver reuses none after canceling it.
+    watch_ids: BTreeSet<i64>,
     pub auth: Arc<auth::Auth>,
     pub store: kv::Store,
 }
@@ -43,11 +57,37 @@ impl Model {
     /// API leaves a choice, such as the order of ties, the prediction follows `seen`.
     pub fn apply(&mut self, user: &str, request: &Request, seen: Option<&Response>) -> Predicted<Response> {
         validate::request(request)?;
-        self.authorize(user, request)?;
+        // etcd checks key permissions after the alarms, and other permissions before them.
+        let is_authorized_first = matches!(request, Request::Compact(_) | Request::LeaseGrant(_))
+            || matches!(request, Request::LeaseRevoke(_)) && user.is_empty();
+        let (access, alarms) = (self.authorize(user, request), self.check_alarms(request));
+        if is_authorized_first {
+            access.and(alarms)?
+        } else {
+            alarms.and(access)?
+        }
         let mut response = self.execute(request, seen)?;
         let is_exact = request.has_exact_revision();
         response.set_header(if is_exact { self.store.revision() } else { seen.map_or(0, Response::revision) });
         Ok(response)
+    }
+
+    pub fn has_alarm(&self, kind: pb::AlarmType) -> bool {
+        self.alarms.iter().any(|(active, _)| *active == kind)
+    }
+
+    fn check_alarms(&self, request: &Request) -> Predicted<()> {
+        let (is_replicated, needs_space) = match request {
+            Request::Txn(txn) => (
+                txn.success.iter().chain(&txn.failure).any(|op| !matches!(op.request, Some(Op::RequestRange(_)))),
+                leaves(txn).iter().any(|op| matches!(op, Op::RequestPut(_))),
+            ),
+            Request::Put(_) | Request::LeaseGrant(_) => (true, true),
+            Request::DeleteRange(_) | Request::Compact(_) | Request::LeaseRevoke(_) => (true, false),
+            _ => return Ok(()),
+        };
+        ensure(!is_replicated || !self.has_alarm(pb::AlarmType::Corrupt), errors::CORRUPT)?;
+        ensure(!needs_space || !self.has_alarm(pb::AlarmType::Nospace), errors::NO_SPACE)
     }
 
     fn execute(&mut self, request: &Request, seen: Option<&Response>) -> Predicted<Response> {
@@ -56,7 +96,6 @@ impl Model {
                 if let Some(Response::$name(seen)) = seen { Some(seen) } else { None }
             };
         }
-        ensure(self.alarms.is_empty() || !needs_space(request), errors::NO_SPACE)?;
         let store = &mut self.store;
         Ok(match request {
             Request::Range(range) => Response::Range(store.begin().range(range, seen!(Range))?),
@@ -68,12 +107,7 @@ impl Model {
                 store.compact(compact.revision)?;
                 Response::Compact(Default::default())
             }
-            Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl }) => {
-                ensure(*ttl <= TTL_MAX_SECONDS, errors::TTL_TOO_LARGE)?;
-                ensure(!self.leases.contains_key(id), errors::LEASE_EXISTS)?;
-                self.leases.insert(*id, *ttl);
-                Response::LeaseGrant(pb::LeaseGrantResponse { id: *id, ttl: *ttl, ..Default::default() })
-            }
+            Request::LeaseGrant(grant) => Response::LeaseGrant(self.grant(grant, seen!(LeaseGrant))?),
             Request::LeaseRevoke(revoke) => {
                 self.leases.remove(&revoke.id).ok_or(errors::LEASE_NOT_FOUND)?;
                 let keys = store.attached(revoke.id);
@@ -92,6 +126,11 @@ impl Model {
                 Response::LeaseTimeToLive(self.time_to_live(request, seen!(LeaseTimeToLive)))
             }
             Request::LeaseLeases(_) => {
+                for lease in seen!(LeaseLeases).iter().flat_map(|seen| &seen.leases) {
+                    if !self.leases.contains_key(&lease.id) {
+                        self.leases.extend(self.unnamed_leases.pop().map(|ttl| (lease.id, ttl)));
+                    }
+                }
                 let leases = self.leases.keys().map(|&id| pb::LeaseStatus { id }).collect();
                 Response::LeaseLeases(pb::LeaseLeasesResponse { header: None, leases })
             }
@@ -116,13 +155,10 @@ impl Model {
             }),
             Request::MemberList(_) => Response::MemberList(seen!(MemberList).cloned().unwrap_or_default()),
             Request::WatchCreate(create) => {
-                ensure(!is_inverted(&create.key, &create.range_end), errors::WATCH_EMPTY)?;
-                Response::WatchCreate(pb::WatchResponse {
-                    created: true,
-                    watch_id: create.watch_id,
-                    ..Default::default()
-                })
+                self.watch_ids.clear();
+                Response::WatchCreate(self.add_watch(create)?)
             }
+            Request::WatchAdd(create) => Response::WatchAdd(self.add_watch(create)?),
             Request::WatchEvents(create) => {
                 Response::WatchEvents(store.events(create, seen.map_or(i64::MAX, Response::revision)))
             }
@@ -135,8 +171,39 @@ impl Model {
                 Arc::make_mut(&mut self.auth).change(request)?;
                 request.decode_response(&[]).expect("an empty message is valid")
             }
-            _ => self.auth.read(request, seen)?,
+            _ if request.method().starts_with("Auth/") => self.auth.read(request, seen)?,
+            _ => self.coordinate(request, seen.is_some())?,
         })
+    }
+
+    fn add_watch(&mut self, create: &pb::WatchCreateRequest) -> Predicted<pb::WatchResponse> {
+        ensure(!is_inverted(&create.key, &create.range_end), errors::WATCH_EMPTY)?;
+        let mut watch_id = create.watch_id;
+        while !self.watch_ids.insert(watch_id) {
+            ensure(create.watch_id == 0, errors::WATCH_DUPLICATE)?;
+            watch_id += 1;
+        }
+        Ok(pb::WatchResponse { created: true, watch_id, ..Default::default() })
+    }
+
+    fn grant(
+        &mut self,
+        request: &pb::LeaseGrantRequest,
+        seen: Option<&pb::LeaseGrantResponse>,
+    ) -> Predicted<pb::LeaseGrantResponse> {
+        let pb::LeaseGrantRequest { mut id, mut ttl } = *request;
+        ensure(ttl <= TTL_MAX_SECONDS, errors::TTL_TOO_LARGE)?;
+        if let Some(seen) = seen {
+            id = if id == 0 { seen.id.max(1) } else { id };
+            ttl = ttl.max(seen.ttl.min(TTL_EXACT_SECONDS_MIN));
+        }
+        ensure(!self.leases.contains_key(&id), errors::LEASE_EXISTS)?;
+        if id == 0 {
+            self.unnamed_leases.push(ttl);
+        } else {
+            self.leases.insert(id, ttl);
+        }
+        Ok(pb::LeaseGrantResponse { id, ttl, ..Default::default() })
     }
 
     fn time_to_live(
@@ -153,29 +220,21 @@ impl Model {
     }
 
     fn alarm(&mut self, request: &pb::AlarmRequest) -> pb::AlarmResponse {
-        let id = request.member_id;
-        let ids = match (request.action(), request.alarm()) {
-            (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => self.alarms.iter().copied().collect(),
-            (AlarmAction::Activate, pb::AlarmType::Nospace) => {
-                self.alarms.insert(id);
-                vec![id]
+        let (kind, any) = (request.alarm(), pb::AlarmType::None);
+        let alarm = (kind, request.member_id);
+        let listed = match request.action() {
+            AlarmAction::Get => {
+                self.alarms.iter().copied().filter(|(active, _)| [any, *active].contains(&kind)).collect()
             }
-            (AlarmAction::Deactivate, pb::AlarmType::Nospace) => self.alarms.take(&id).into_iter().collect(),
-            _ => Vec::new(),
+            AlarmAction::Activate if kind == any => Vec::new(),
+            AlarmAction::Activate => {
+                self.alarms.insert(alarm);
+                vec![alarm]
+            }
+            AlarmAction::Deactivate => self.alarms.take(&alarm).into_iter().collect(),
         };
-        let alarm = pb::AlarmType::Nospace.into();
-        pb::AlarmResponse {
-            header: None,
-            alarms: ids.into_iter().map(|member_id| pb::AlarmMember { member_id, alarm }).collect(),
-        }
-    }
-}
-
-/// Returns true if a NOSPACE alarm rejects the request.
-pub fn needs_space(request: &Request) -> bool {
-    match request {
-        Request::Txn(txn) => leaves(txn).iter().any(|op| matches!(op, Op::RequestPut(_))),
-        _ => matches!(request, Request::Put(_) | Request::LeaseGrant(_)),
+        let alarms = listed.into_iter().map(|(kind, member_id)| pb::AlarmMember { member_id, alarm: kind.into() });
+        pb::AlarmResponse { header: None, alarms: alarms.collect() }
     }
 }
 

@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Op, Predicted, Request, contains, ensure, errors, pb};
+use super::{Op, Predicted, Request, contains, ensure, errors, leaves, pb};
+use crate::api::values::padded_len;
 
 /// The default of `--max-txn-ops`.
 const TXN_OPS_MAX: usize = 128;
+/// The default of `--max-request-bytes`.
+pub const REQUEST_BYTES_MAX: usize = 1536 << 10;
 
 pub fn request(request: &Request) -> Predicted<()> {
     match request {
@@ -22,16 +25,24 @@ pub fn request(request: &Request) -> Predicted<()> {
             ];
             ensure(filters == [0; 4], errors::STREAM_FILTERS)
         }
-        Request::Put(request) => put(request),
+        Request::Put(request) => put(request).and_then(|()| size(request)),
         Request::DeleteRange(request) => key(&request.key),
         Request::Txn(request) => {
             txn(request, TXN_OPS_MAX)?;
             disjoint_writes(&request.success)?;
-            disjoint_writes(&request.failure).map(drop)
+            disjoint_writes(&request.failure)?;
+            leaves(request).iter().try_for_each(|op| if let Op::RequestPut(put) = op { size(put) } else { Ok(()) })
         }
-        Request::WatchCreate(create) => ensure(create.start_revision >= 0, errors::WATCH_NEGATIVE),
+        Request::WatchCreate(create) | Request::WatchAdd(create) => {
+            ensure(create.start_revision >= 0, errors::WATCH_NEGATIVE)
+        }
         _ => Ok(()),
     }
+}
+
+/// Counts only the value, because the workload sends no request whose other bytes would decide.
+fn size(request: &pb::PutRequest) -> Predicted<()> {
+    ensure(padded_len(&request.value) <= REQUEST_BYTES_MAX, errors::TOO_LARGE)
 }
 
 fn key(key: &[u8]) -> Predicted<()> {

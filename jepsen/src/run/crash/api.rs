@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Medium, REQUEST_DEADLINE, Run, millis};
-use crate::api::{Checker, Driver, Failure, over_channels};
+use crate::api::{Checker, Driver, Failure, Scenario, over_channels};
 use crate::check::{Kind, Violation};
 use crate::client::Client;
 use crate::cluster::CHEAP_PASSWORDS;
@@ -16,6 +16,8 @@ use crate::target::{NotReady, Server};
 
 /// Replaces [`crate::api::HORIZON`]. A single member forwards nothing, so no link delays a write.
 const HORIZON: Duration = Duration::from_secs(5);
+/// The number of last rounds that have the large state, if at least as many precede them.
+const LARGE_ROUNDS: usize = 3;
 
 impl Run {
     pub(super) async fn api_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
@@ -27,7 +29,10 @@ impl Run {
         for round in 0..=cuts.len() {
             let started = Instant::now();
             let mut server = self.options.template.start(&medium.data_dir(), &self.dir.join("server.log"))?;
-            if !driver.verify(0, self.options.start_limit).await && driver.checker.failure.is_none() {
+            let (limit, grows) =
+                (self.options.start_limit, round >= LARGE_ROUNDS && round + LARGE_ROUNDS == cuts.len());
+            let is_served = driver.verify(0, limit).await && (!grows || driver.play(Scenario::Grow, limit).await);
+            if !is_served && driver.checker.failure.is_none() {
                 let silent = NotReady::Silent(self.options.start_limit, "the read-back did not complete".into());
                 let error = server.ended()?.map_or(silent, NotReady::Ended);
                 return self.not_ready(&medium, &server, &error);
@@ -52,7 +57,7 @@ impl Run {
         let history =
             History { ops: operations(&driver.history).collect(), api: driver.history, faults, ..History::default() };
         self.api_writes = history.ops.iter().filter(|op| op.request.may_put() && op.reply().is_some()).count() as u64;
-        Gaps::of(&history).store(&self.dir)?;
+        Gaps::of(&history).merge_into(&mut self.gaps);
         match driver.checker.failure {
             Some(Failure::Anomaly(_, text)) => self.violations.push(Violation::new(Kind::ModelMismatch, text)),
             Some(Failure::Undecided(why)) => anyhow::bail!(why),

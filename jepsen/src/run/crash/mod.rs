@@ -5,6 +5,7 @@
 //! first violation ends the run, and the evidence is saved in the run directory.
 
 mod api;
+mod coverage;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -23,6 +24,7 @@ use crate::history::Operation;
 use crate::history::op::Op;
 use crate::observe::observe;
 use crate::plan::{Plan, PlannedCut};
+use crate::report::coverage::Gaps;
 use crate::report::{CutReport, RunDir, Summary, Verdict, command_line};
 use crate::rng::Rng;
 use crate::target::{NotReady, Server, Template};
@@ -157,6 +159,8 @@ struct Run {
     compacted: i64,
     /// Acknowledged puts of the `api` workload.
     api_writes: u64,
+    /// The parts of the API that no round has exercised.
+    gaps: Option<Gaps>,
 }
 
 /// Runs a plan to completion or to the first violation. An error means that the harness failed.
@@ -184,6 +188,7 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         violations: Vec::new(),
         compacted: 0,
         api_writes: 0,
+        gaps: None,
         options,
     };
     let failure = run.rounds().await.err();
@@ -201,7 +206,7 @@ impl Run {
         if self.violations.is_empty() && !api.is_empty() {
             self.api_rounds(api).await?;
         }
-        Ok(())
+        self.gaps.as_ref().map_or(Ok(()), |gaps| gaps.store(&self.dir))
     }
 
     fn medium(&self) -> anyhow::Result<Medium> {
@@ -243,6 +248,7 @@ impl Run {
             let Some(cut) = cuts.get(number) else { break };
             let died;
             (epoch, died) = self.load(&mut server, medium.power(), cut).await?;
+            coverage::gaps(&epoch, (number > 0).then(|| self.options.name())).merge_into(&mut self.gaps);
             if let Some(status) = died {
                 let text = format!("the server exited unexpectedly under load ({status}): {}", server.log_tail());
                 self.violations.push(Violation::new(Kind::Died, text));

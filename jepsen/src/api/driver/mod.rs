@@ -4,20 +4,28 @@
 //! first request that is not served. Because there is no other writer, the member is current
 //! throughout, so even serializable reads, watches and permission checks have one right answer.
 
+mod scenarios;
+mod watches;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
+pub use self::scenarios::Scenario;
 use super::auth_requests::ROOT;
 use super::checker::Checker;
+use super::errors;
 use super::generator::{Generator, Phase};
 use super::message::{Outcome, Record, Request, Response};
-use super::transport::{Stream, Transport};
+use super::model::REVOKED;
+use super::transport::{STALE_TOKEN, Stream, Transport};
 use crate::proto::etcdserverpb as pb;
 
 /// Request timeout.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// Request timeout while the state is large.
+const LARGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of the read that opens a session. It is short, because other members may be available.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum delay before a member is tried again.
@@ -90,14 +98,16 @@ impl Driver {
     /// Enables or disables both auth and an alarm, and reads the state back. Returns false if no
     /// member did so within `limit`.
     pub async fn set_restricted(&mut self, is_restricted: bool, limit: Duration) -> bool {
-        self.generator.phase = Phase { has_auth: is_restricted, has_alarm: is_restricted, ..Phase::default() };
+        let is_corrupt = is_restricted && self.generator.random().percent(50);
+        self.generator.phase =
+            Phase { has_auth: is_restricted, has_alarm: is_restricted, is_corrupt, ..Phase::default() };
         self.phase_ends = Instant::now();
         while self.phase_ends.elapsed() < limit && self.checker.failure.is_none() {
             self.next_node().await;
-            if self.barrier().await.is_some() && self.set_up().await.is_some() && self.read_back().await.is_some()
-// The read-back may reveal that an indeterminate write undid the setup.
- && self.generator.setup(self.checker.model()).is_none()
-            {
+            let is_read =
+                self.barrier().await.is_some() && self.set_up().await.is_some() && self.read_back().await.is_some();
+            // The read-back may reveal that an indeterminate write undid the setup.
+            if is_read && self.generator.setup(self.checker.model()).is_none() {
                 return true;
             }
         }
@@ -149,6 +159,8 @@ impl Driver {
     }
 
     async fn random_requests(&mut self) -> Option<()> {
+        // An etcd member that learns of a change from a snapshot keeps its tokens.
+        self.tokens.remove(REVOKED);
         self.barrier().await?;
         if self.unverified.contains(&self.node) {
             let started = Instant::now();
@@ -158,11 +170,11 @@ impl Driver {
         }
         for _ in 0..SESSION_REQUESTS {
             self.set_up().await?;
+            self.try_revoked_token().await?;
             if self.checker.indeterminate().count() < INDETERMINATE_MAX && self.generator.random().percent(5) {
                 self.burst().await?;
             }
-            let Phase { has_auth, has_alarm, .. } = self.generator.phase;
-            if has_auth && !has_alarm && self.unrevisioned_writes() == 0 && self.generator.random().percent(5) {
+            if self.generator.phase.has_auth && self.unrevisioned_writes() == 0 && self.generator.random().percent(5) {
                 for (user, request) in self.generator.access_change() {
                     self.send(user, request).await?;
                 }
@@ -172,13 +184,26 @@ impl Driver {
             if request.may_write() && self.unrevisioned_writes() >= INDETERMINATE_MAX {
                 request = self.generator.kv(model);
             }
-            let may_have_alarm = !model.alarms.is_empty()
-                || self.checker.indeterminate().any(|write| matches!(write, Request::Alarm(_)));
-            let user = self.generator.user(model, &request, may_have_alarm);
+            let user = self.generator.user(model, &request);
             let watched = self.generator.random().below(WATCHED_REQUESTS_MAX);
             self.perform(&user, request, watched).await?;
         }
         Some(())
+    }
+
+    /// Reads with the token that an earlier request of this session invalidated, if any.
+    async fn try_revoked_token(&mut self) -> Option<()> {
+        if !self.tokens.contains_key(REVOKED) || !self.checker.model().auth.is_enabled || self.unrevisioned_writes() > 0
+        {
+            return Some(());
+        }
+        let read = Request::Range(pb::RangeRequest { key: "a".into(), ..Default::default() });
+        let (mut record, _) = self.call(REVOKED, read, TIMEOUT).await;
+        if matches!(&record.outcome, Outcome::Unserved(text) if STALE_TOKEN.iter().any(|part| text.contains(part))) {
+            record.outcome = Outcome::Rejected(errors::INVALID_TOKEN.into());
+        }
+        self.tokens.remove(REVOKED);
+        self.commit(vec![record])
     }
 
     /// Counts the indeterminate writes that can apply without a new revision.
@@ -215,7 +240,7 @@ impl Driver {
     async fn burst(&mut self) -> Option<()> {
         let user = self.log_in(ROOT).await?;
         let requests: [_; BURST_REQUESTS] = std::array::from_fn(|_| self.generator.kv(self.checker.model()));
-        let [a, b, c] = requests.map(|request| self.call(user, request, TIMEOUT));
+        let [a, b, c] = requests.map(|request| self.call(user, request, self.timeout()));
         let (a, b, c) = tokio::join!(a, b, c);
         self.commit(vec![a.0, b.0, c.0])?;
         self.barrier().await
@@ -223,40 +248,15 @@ impl Driver {
 
     /// Sends any request. A watch stays open for `watched` further requests.
     async fn perform(&mut self, user: &str, request: Request, watched: usize) -> Option<()> {
-        let Request::WatchCreate(mut create) = request.clone() else { return self.send(user, request).await };
-        let user = self.log_in(user).await?;
-        let (record, mut stream) = self.call(user, request, TIMEOUT).await;
-        self.commit(vec![record.clone()])?;
-        let Outcome::Ok(created) = &record.outcome else { return Some(()) };
-        if create.start_revision == 0 {
-            create.start_revision = created.revision() + 1;
+        match request {
+            Request::WatchCreate(create) => self.watch(user, create, watched).await,
+            _ => self.send(user, request).await,
         }
-        // A late compaction or permission change would race with the delivery of events.
-        if self.unrevisioned_writes() == 0 {
-            for _ in 0..watched {
-                let request = self.generator.kv(self.checker.model());
-                self.send(ROOT, request).await?;
-            }
-        }
-        let revision = self.checker.model().store.revision();
-        let cancel = Request::WatchCancel(pb::WatchCancelRequest { watch_id: create.watch_id });
-        // A watch that starts in the future gets no progress notification.
-        let events = (create.start_revision <= revision).then_some(Request::WatchEvents(create));
-        for request in events.into_iter().chain([cancel]) {
-            let start = self.now();
-            let outcome = stream.outcome(&request, revision, TIMEOUT).await;
-            let is_canceled = matches!(&outcome, Outcome::Ok(Response::WatchEvents(events)) if events.canceled);
-            self.commit(vec![Record { start, end: self.now(), request, outcome, ..record.clone() }])?;
-            if is_canceled || self.unrevisioned_writes() > 0 {
-                break;
-            }
-        }
-        Some(())
     }
 
     async fn send(&mut self, user: &str, request: Request) -> Option<()> {
         let user = self.log_in(user).await?;
-        let (mut record, _) = self.call(user, request.clone(), TIMEOUT).await;
+        let (mut record, _) = self.call(user, request.clone(), self.timeout()).await;
         for _ in 0..LEASE_RETRIES {
             if request.is_served_by_leader() && record.is_served() && !self.checker.predicts(&record) {
                 sleep(BACKOFF).await;
@@ -287,21 +287,27 @@ impl Driver {
         let start = self.now();
         let mut stream = Stream::open(&self.transport, self.node, self.tokens.get(user).cloned(), &request);
         let outcome = stream.outcome(&request, 0, timeout).await;
-        (Record { id: 0, node: self.node, start, end: self.now(), user: user.into(), request, outcome }, stream)
+        (Record { start, ..self.record(user, request, outcome) }, stream)
     }
 
-    /// Numbers, checks and stores a step.
-    fn commit(&mut self, mut step: Vec<Record>) -> Option<()> {
-        for record in &mut step {
-            record.id = self.next_id;
-            self.next_id += 1;
+    fn record(&self, user: &str, request: Request, outcome: Outcome) -> Record {
+        Record { id: 0, node: self.node, start: self.now(), end: self.now(), user: user.into(), request, outcome }
+    }
+
+    fn timeout(&self) -> Duration {
+        if self.generator.is_large { LARGE_TIMEOUT } else { TIMEOUT }
+    }
+
+    /// Updates the session's state from a step, and checks the step.
+    fn commit(&mut self, step: Vec<Record>) -> Option<()> {
+        for record in &step {
             match (&record.request, &record.outcome) {
                 (Request::Authenticate(login), Outcome::Ok(Response::Authenticate(response))) => {
                     self.tokens.insert(login.name.clone(), response.token.clone());
                 }
-                (Request::AuthDisable(_) | Request::UserDelete(_) | Request::UserChangePassword(_), Outcome::Ok(_)) => {
-                    self.tokens.clear()
-                }
+                (Request::AuthDisable(_), Outcome::Ok(_)) => self.revoke_token(&record.user),
+                (Request::UserDelete(delete), Outcome::Ok(_)) => self.revoke_token(&delete.name),
+                (Request::UserChangePassword(change), Outcome::Ok(_)) => self.revoke_token(&change.name),
                 _ if record.is_served() => {}
                 _ => {
                     if !record.user.is_empty() {
@@ -313,10 +319,24 @@ impl Driver {
                 }
             }
         }
+        let is_served = step.iter().all(Record::is_served);
+        self.check(step);
+        (is_served && self.checker.failure.is_none()).then_some(())
+    }
+
+    /// Keeps only the token of `user`, as the revoked one.
+    fn revoke_token(&mut self, user: &str) {
+        self.tokens = self.tokens.remove(user).map(|token| (REVOKED.to_owned(), token)).into_iter().collect();
+    }
+
+    /// Numbers, checks and stores a step.
+    fn check(&mut self, mut step: Vec<Record>) {
+        for record in &mut step {
+            record.id = self.next_id;
+            self.next_id += 1;
+        }
         self.checker.push(&step);
-        let is_open = self.checker.failure.is_none() && step.iter().all(Record::is_served);
         self.history.push(step);
-        is_open.then_some(())
     }
 
     fn now(&self) -> u64 {

@@ -1,0 +1,201 @@
+//! Request sequences for a cluster without faults, because they are too large, too slow or too
+//! ambiguous to interrupt. The checker judges their outcomes like any others.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::{BACKOFF, Driver, Outcome, Phase, ROOT, Request, Response, Stream, pb};
+use crate::api::bulk;
+use crate::api::model::{TTL_MAX_SECONDS, waiter_key};
+use crate::proto::{v3electionpb as election, v3lockpb as lock};
+
+/// The time for which a second session must stay blocked.
+const BLOCKED_TIME: Duration = Duration::from_millis(100);
+/// The shortest TTL that etcd grants with its default election timeout.
+const EXPIRY_TTL_SECONDS: i64 = 2;
+/// Random requests in [`Scenario::Churn`].
+const CHURN_REQUESTS: usize = 120;
+
+/// A fixed part of the workload.
+#[derive(Clone, Copy, Debug)]
+pub enum Scenario {
+    /// Builds the large state, and keeps random requests from deleting or compacting it.
+    Grow,
+    /// Reads, changes and watches the large state, and compacts half of its version chain.
+    Churn,
+    /// Deletes and compacts the large state in stages.
+    Shrink,
+    /// Two sessions compete for a lock and in an election.
+    Contend,
+    /// A lease expires while auth is enabled.
+    Expire,
+}
+
+impl Driver {
+    /// Runs a scenario, again if a request is not served. Returns false if no attempt that started
+    /// within `limit` completed.
+    pub async fn play(&mut self, scenario: Scenario, limit: Duration) -> bool {
+        self.generator.phase = Phase { has_auth: matches!(scenario, Scenario::Expire), ..Phase::default() };
+        self.phase_ends = Instant::now();
+        let mut deadline = Instant::now() + limit;
+        let is_growing = matches!(scenario, Scenario::Grow);
+        let mut unsent = if is_growing { bulk::grow(self.generator.random()) } else { Vec::new() }.into_iter();
+        while Instant::now() < deadline && self.checker.failure.is_none() {
+            self.next_node().await;
+            if self.barrier().await.is_none() || self.set_up().await.is_none() {
+                continue;
+            }
+            let done = match scenario {
+                Scenario::Grow => {
+                    self.generator.is_large = true;
+                    let before = unsent.len();
+                    let done = self.send_all(&mut unsent).await;
+                    if unsent.len() + 1 < before {
+                        // Slow links need more time, which is no failure while writes succeed.
+                        deadline = Instant::now() + limit;
+                    }
+                    done
+                }
+                Scenario::Churn => self.churn().await,
+                Scenario::Shrink => self.shrink().await,
+                Scenario::Contend => self.contend().await,
+                Scenario::Expire => self.expire(deadline).await,
+            };
+            if done.is_some() {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn send_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Option<()> {
+        for request in requests {
+            self.send(ROOT, request).await?;
+        }
+        Some(())
+    }
+
+    async fn compact(&mut self, retained: usize) -> Option<()> {
+        let revision = self.checker.model().store.revision() - retained as i64;
+        self.send(ROOT, Request::Compact(pb::CompactionRequest { revision, physical: true })).await
+    }
+
+    async fn churn(&mut self) -> Option<()> {
+        for (key, range_end) in [("k/020", "k/022"), ("k/020/", "k/021"), ("m/", "m0")] {
+            let create = pb::WatchCreateRequest {
+                key: key.into(),
+                range_end: range_end.into(),
+                start_revision: self.checker.model().store.oldest() + 1,
+                prev_kv: true,
+                fragment: true,
+                ..Default::default()
+            };
+            self.watch(ROOT, create, usize::from(key != "m/")).await?;
+        }
+        for count in 0..CHURN_REQUESTS {
+            if count == CHURN_REQUESTS / 2 {
+                self.compact(bulk::VERSIONS / 2).await?;
+            }
+            let request = self.generator.kv(self.checker.model());
+            self.send(ROOT, request).await?;
+        }
+        let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        self.send(ROOT, Request::RangeStream(all)).await
+    }
+
+    async fn shrink(&mut self) -> Option<()> {
+        for stage in bulk::shrink() {
+            self.send_all(stage).await?;
+            self.compact(0).await?;
+            self.read_back().await?;
+        }
+        self.generator.is_large = false;
+        Some(())
+    }
+
+    /// Grants a lease with an ID that no earlier attempt has used.
+    async fn grant(&mut self, ttl: i64) -> Option<i64> {
+        let id = self.next_id as i64;
+        self.send(ROOT, Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).await.map(|()| id)
+    }
+
+    /// Tells the checker that the server may apply `request` by itself from now on.
+    fn allow(&mut self, request: Request) {
+        let outcome = Outcome::Indeterminate("implicit: the server may do this by itself".into());
+        self.check(vec![self.record("", request, outcome)]);
+    }
+
+    /// Waits only for the expiry. The `lease` workload checks its time.
+    async fn expire(&mut self, deadline: Instant) -> Option<()> {
+        let id = self.grant(TTL_MAX_SECONDS).await?;
+        let (revoke, key) = (Request::LeaseRevoke(pb::LeaseRevokeRequest { id }), waiter_key(b"expiring", id));
+        // The second grant of an ID must not inherit the deadline of the first.
+        self.send(ROOT, revoke.clone()).await?;
+        let granted = self.send(ROOT, Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: EXPIRY_TTL_SECONDS })).await;
+        self.allow(revoke);
+        granted?;
+        self.send(ROOT, Request::Put(pb::PutRequest { key: key.clone(), lease: id, ..Default::default() })).await?;
+        while self.checker.model().store.get(&key).is_some() {
+            (Instant::now() < deadline).then_some(())?;
+            sleep(BACKOFF).await;
+            self.send(ROOT, Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() })).await?;
+        }
+        self.barrier().await
+    }
+
+    async fn contend(&mut self) -> Option<()> {
+        // The later session has the smaller key, so that key order differs from queue order.
+        let (second, first) = (self.grant(TTL_MAX_SECONDS).await?, self.grant(TTL_MAX_SECONDS).await?);
+        let name = Bytes::from(format!("queue-{first}"));
+        let lock = |lease| Request::Lock(lock::LockRequest { name: name.clone(), lease });
+        let unlock = |lease| Request::Unlock(lock::UnlockRequest { key: waiter_key(&name, lease) });
+        let attempt = async {
+            self.send_all([lock(first), lock(first)]).await?;
+            let mut waiting = self.start_blocked(lock(second)).await?;
+            self.send(ROOT, unlock(first)).await?;
+            self.continue_stream("", &mut waiting, lock(second)).await?;
+            self.send_all([unlock(first), unlock(second)]).await?;
+            self.elect(&name, first, second).await
+        };
+        let done = attempt.await;
+        if done.is_none() {
+            // A server removes the key of a call that is canceled.
+            self.allow(unlock(first));
+            self.allow(unlock(second));
+        }
+        done
+    }
+
+    async fn elect(&mut self, name: &Bytes, first: i64, second: i64) -> Option<()> {
+        let campaign = |lease, value: &'static str| {
+            Request::Campaign(election::CampaignRequest { name: name.clone(), lease, value: value.into() })
+        };
+        let query = election::LeaderRequest { name: name.clone() };
+        let (get, observe) = (Request::Leader(query.clone()), Request::Observe(query));
+        self.send_all([get.clone(), campaign(first, "1"), campaign(first, "2")]).await?;
+        let Outcome::Ok(Response::Campaign(won)) = &self.history.last()?[0].outcome else { return None };
+        let leader = won.leader.clone();
+        let stale = leader.clone().map(|leader| election::LeaderKey { rev: leader.rev - 1, ..leader });
+        let proclaim = |leader| Request::Proclaim(election::ProclaimRequest { leader, value: "3".into() });
+        let resign = |leader| Request::Resign(election::ResignRequest { leader });
+        let mut observer = Stream::open(&self.transport, self.node, None, &observe);
+        self.continue_stream("", &mut observer, observe.clone()).await?;
+        let mut waiting = self.start_blocked(campaign(second, "4")).await?;
+        self.send_all([proclaim(stale.clone()), resign(stale), proclaim(leader.clone()), get.clone()]).await?;
+        self.continue_stream("", &mut observer, observe.clone()).await?;
+        self.send(ROOT, resign(leader.clone())).await?;
+        self.continue_stream("", &mut waiting, campaign(second, "4")).await?;
+        self.continue_stream("", &mut observer, observe).await?;
+        let revoke = |id| Request::LeaseRevoke(pb::LeaseRevokeRequest { id });
+        self.send_all([proclaim(leader), revoke(second), get, revoke(first)]).await
+    }
+
+    /// Starts a call that must wait. The model rejects any response at this point.
+    async fn start_blocked(&mut self, request: Request) -> Option<Stream> {
+        let (record, stream) = self.call("", request, BLOCKED_TIME).await;
+        self.check(vec![record]);
+        self.barrier().await.map(|()| stream)
+    }
+}
