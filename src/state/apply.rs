@@ -6,12 +6,12 @@ use pb::AlarmType;
 use super::auth::{self, Change, Login};
 use super::command::{ApplyResult, Command, Effects, LeaseChange, Response};
 use super::error::Error;
+use super::lease;
 use super::mvcc::key_index::{KeyRange, NEWEST};
 use super::mvcc::response::{DeferredTxn, ResponseMode};
 use super::mvcc::txn;
 use super::mvcc::write_txn::{WriteOutcome, WriteTxn};
 use super::store::{Store, StoreData};
-use super::{lease, permission};
 use crate::proto::{Record, etcdserverpb as pb};
 
 /// A command that costs more than this modifies a copy of the index and swaps it in, so that it
@@ -45,9 +45,9 @@ impl Store {
         let _writer = self.writer.lock();
         let (caller, command) = command.split_caller();
         if self.auth.is_enabled()
-            && let Err(error) = permission::check(&self.auth.load(), caller, command, &self.leases)
+            && let Err(error) = self.authorize(caller, command)
         {
-            return self.write_metadata(|_| Err(error.into()));
+            return self.write_metadata(|_| Err(error));
         }
         match command {
             Command::Put(request) => self.write_keys(AlarmCheck { no_space: true }, cost, |write_txn| {
@@ -85,6 +85,20 @@ impl Store {
             Command::Login(login) => self.log_in(login),
             Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
         }
+    }
+
+    /// Returns the error for a command that its caller may not run. etcd checks alarms before key
+    /// permissions. The command has no effect with either error.
+    pub(super) fn denial_error(&self, command: &Command, denial: auth::Error) -> Error {
+        let no_space = match command {
+            Command::Put(_) => true,
+            Command::Txn(request) => txn::has_put(request),
+            Command::DeleteRange(_) => false,
+            // etcd rejects an anonymous revocation before proposing it.
+            Command::LeaseRevoke(_) if denial != auth::Error::UserEmpty => false,
+            _ => return denial.into(),
+        };
+        self.data.read().check_alarms(AlarmCheck { no_space }).err().unwrap_or(denial.into())
     }
 
     /// Estimates an upper bound on the cost of a command. One unit is writing or deleting a key (a

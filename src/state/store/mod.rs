@@ -297,9 +297,11 @@ impl Store {
     /// command is applied.
     ///
     /// # Errors
-    /// Returns [`Error::Auth`] if the caller is not authenticated or lacks a permission.
+    /// Returns [`Error::Auth`] if the caller is not authenticated or lacks a permission, unless an
+    /// alarm rejects the command too.
     pub fn authorize(&self, caller: Option<&Caller>, command: &Command) -> Result<(), Error> {
-        Ok(permission::check(&self.auth.load(), caller, command, &self.leases)?)
+        permission::check(&self.auth.load(), caller, command, &self.leases)
+            .map_err(|denial| self.denial_error(command, denial))
     }
 
     /// Like [`Store::authorize`], for a read-only transaction.

@@ -6,7 +6,7 @@ use super::*;
 use crate::proto::authpb;
 use crate::state::auth::{Access, Auth, Caller, Change, Error, Login, ROOT};
 
-fn add_user(name: &str) -> Change {
+pub fn add_user(name: &str) -> Change {
     Change::UserAdd(pb::AuthUserAddRequest {
         name: name.into(),
         hashed_password: "JDJhJA==".into(),
@@ -14,45 +14,45 @@ fn add_user(name: &str) -> Change {
     })
 }
 
-fn add_role(name: &str) -> Change {
+pub fn add_role(name: &str) -> Change {
     Change::RoleAdd(pb::AuthRoleAddRequest { name: name.into() })
 }
 
-fn grant_role(user: &str, role: &str) -> Change {
+pub fn grant_role(user: &str, role: &str) -> Change {
     Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
 }
 
-fn revoke_role(user: &str, role: &str) -> Change {
+pub fn revoke_role(user: &str, role: &str) -> Change {
     Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() })
 }
 
-fn grant_permission(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
+pub fn grant_permission(role: &str, kind: Type, key: &str, range_end: &str) -> Change {
     let perm = authpb::Permission { perm_type: kind.into(), key: bytes(key), range_end: bytes(range_end) };
     Change::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) })
 }
 
-fn revoke_permission(role: &str, key: &str, range_end: &str) -> Change {
+pub fn revoke_permission(role: &str, key: &str, range_end: &str) -> Change {
     let (key, range_end) = (bytes(key), bytes(range_end));
     Change::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end })
 }
 
-fn enable() -> Change {
+pub fn enable() -> Change {
     Change::Enable(pb::AuthEnableRequest {})
 }
 
-fn disable() -> Change {
+pub fn disable() -> Change {
     Change::Disable(pb::AuthDisableRequest {})
 }
 
-fn delete_user(name: &str) -> Change {
+pub fn delete_user(name: &str) -> Change {
     Change::UserDelete(pb::AuthUserDeleteRequest { name: name.into() })
 }
 
-fn delete_role(role: &str) -> Change {
+pub fn delete_role(role: &str) -> Change {
     Change::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() })
 }
 
-fn change_password(name: &str) -> Change {
+pub fn change_password(name: &str) -> Change {
     let hashed_password = "JDJiJA==".into();
     Change::UserChangePassword(pb::AuthUserChangePasswordRequest {
         name: name.into(),
@@ -160,6 +160,29 @@ fn store_with_auth() -> Store {
         apply_ok(&store, &Command::Auth(change));
     }
     store
+}
+
+#[test]
+fn alarms_are_reported_before_key_permissions() {
+    use crate::state::Error::{Auth, Corrupt, NoSpace};
+    let store = store_with_auth();
+    let caller = Caller::user("u".into(), store.auth().load().revision()).unwrap();
+    let denied = || Auth(Error::Denied);
+    for (alarm, errors) in [
+        (pb::AlarmType::Nospace, [NoSpace, denied(), denied(), denied()]),
+        (pb::AlarmType::Corrupt, [Corrupt, Corrupt, Corrupt, denied()]),
+    ] {
+        apply_ok(&store, &Command::Alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: alarm.into() }));
+        let before = store.meta();
+        for (command, error) in
+            [put("c", ""), delete("c", ""), revoke(5), Command::Auth(disable())].into_iter().zip(errors)
+        {
+            assert_eq!(store.authorize(Some(&caller), &command).as_ref(), Err(&error));
+            assert_eq!(store.apply(&Command::WithCaller(Box::new((caller.clone(), command)))).0.response, Err(error));
+        }
+        assert_eq!(store.authorize(None, &revoke(5)), Err(Auth(Error::UserEmpty)));
+        assert_eq!(store.meta(), before);
+    }
 }
 
 #[test]
