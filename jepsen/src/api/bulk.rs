@@ -19,6 +19,8 @@ const KEYS: usize = 4800;
 const BATCH_KEYS: usize = 120;
 /// Versions of one key. etcd sends at most 1,000 revisions per watch response.
 pub const VERSIONS: usize = 1100;
+/// The number of equal puts in a row, which the driver sends at once.
+const CONCURRENT_PUTS: usize = 8;
 /// Writes of about 1 MiB, which push the older records out of a server's memory.
 const LARGE_WRITES: usize = 14;
 /// The lease of a quarter of the keys.
@@ -47,7 +49,7 @@ fn delete(key: Bytes, range_end: Bytes) -> Request {
 /// Returns the requests that build the large state.
 pub fn grow(random: &mut Random) -> Vec<Request> {
     let mut requests = vec![Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: TTL_MAX_SECONDS })];
-    requests.extend((0..VERSIONS).map(|version| Request::Put(put("a".into(), cold(version), 0))));
+    requests.extend((0..VERSIONS).map(|version| Request::Put(put("a".into(), cold(version / CONCURRENT_PUTS), 0))));
     // Ascending inserts and random inserts split nodes differently.
     let mut order: Vec<usize> = (0..KEYS).collect();
     order[KEYS / 4..].sort_by_cached_key(|_| random.next());

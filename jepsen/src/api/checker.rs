@@ -146,7 +146,8 @@ impl Checker {
             }
             let bounds = candidate.remaining.iter().map(|&at| step[at].revision().unwrap_or(revision_max));
             let Some(bound) = bounds.min() else { continue };
-            for &at in &candidate.remaining {
+            let lowest = candidate.remaining.iter().filter_map(|&at| step[at].revision()).min();
+            for &at in candidate.remaining.iter().filter(|&&at| step[at].revision() <= lowest) {
                 let mut next = candidate.clone();
                 next.remaining.retain(|other| *other != at);
                 if predict(&mut next.model, step[at]) == step[at].outcome {
@@ -164,7 +165,7 @@ impl Checker {
             }
         }
         found.sort_by_key(|candidate| (candidate.remaining.len(), std::cmp::Reverse(candidate.unapplied.len())));
-        if let Some(record) = found[0].remaining.first().map(|&at| step[at]) {
+        if let Some(record) = found[0].remaining.iter().map(|&at| step[at]).min_by_key(|record| record.revision()) {
             return Err(anomaly(record, &difference(&record.outcome, &predict(&mut found[0].model, record))));
         }
         found.retain(|candidate| candidate.remaining.is_empty());

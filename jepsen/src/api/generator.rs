@@ -34,6 +34,8 @@ const HISTORY_MAX: i64 = 600;
 const DELETED_KEYS_MAX: usize = 150;
 /// Maximum number of leases with server-chosen IDs.
 const CHOSEN_LEASES_MAX: usize = 2;
+/// The number of choices for [`Generator::access_change`].
+pub const ACCESS_CHANGES: usize = 10;
 
 /// Settings that last for seconds, so that faults meet state that is no longer in the Raft log.
 #[derive(Clone, Copy, Default)]
@@ -186,7 +188,15 @@ impl Generator {
 
     /// Returns a request to send while watches are open.
     pub fn watched(&mut self, model: &Model) -> Request {
-        if self.random().percent(10) { self.lease(model) } else { self.kv(model) }
+        match self.random().below(20) {
+            0 | 1 => self.lease(model),
+            // This removes no permission, so all watches must continue.
+            2 if self.phase.changes_users => {
+                let perm = Some(authpb::Permission { key: "z".into(), ..Default::default() });
+                Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: CHANGING_ROLE.into(), perm })
+            }
+            _ => self.kv(model),
+        }
     }
 
     /// Returns a random range, put, delete or transaction.
@@ -298,13 +308,13 @@ impl Generator {
 
     /// Returns a change to a user's access to one key, and that user's requests for the key. Random
     /// requests would rarely hit both the user and the key.
-    pub fn access_change(&mut self) -> [(&'static str, Request); 4] {
+    pub fn access_change(&mut self, choice: usize) -> [(&'static str, Request); 4] {
         let (role, key, range_end) = (CHANGING_ROLE.to_owned(), Bytes::from("d"), Bytes::from("e"));
         let prev_kv = self.random().percent(50);
         let get = Request::Range(pb::RangeRequest { key: key.clone(), ..Default::default() });
         let put = Request::Put(pb::PutRequest { key: key.clone(), prev_kv, ..Default::default() });
         let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: key.clone(), prev_kv, ..Default::default() });
-        let change = match self.random().below(10) {
+        let change = match choice {
             0 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role }),
             1 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: STABLE_NAME.into(), role }),
             2 => Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end }),
@@ -319,6 +329,30 @@ impl Generator {
             }
         };
         [(ROOT, change), (STABLE_NAME, get), (STABLE_NAME, put), (STABLE_NAME, delete)]
+    }
+
+    /// Returns root's requests for rules that a short run can miss. They need auth to be enabled.
+    pub fn rare_requests(model: &Model) -> Vec<Request> {
+        let (root, store) = (|| ROOT.to_owned(), &model.store);
+        let grant = Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: root(), role: root() });
+        let revoke = Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: root(), role: root() });
+        let compact = |revision| Request::Compact(pb::CompactionRequest { revision, physical: false });
+        vec![
+            compact(store.revision() + 1),
+            compact(store.oldest()),
+            Request::LeaseGrant(pb::LeaseGrantRequest { id: 0, ttl: TTL_SECONDS }),
+            Request::UserDelete(pb::AuthUserDeleteRequest { name: root() }),
+            Request::RoleDelete(pb::AuthRoleDeleteRequest { role: root() }),
+            Request::RoleAdd(Default::default()),
+            Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: STABLE_NAME.into(), perm: None }),
+            grant.clone(),
+            revoke.clone(),
+            set_auth(false),
+            revoke,
+            set_auth(true),
+            grant,
+            set_auth(true),
+        ]
     }
 
     /// Chooses who sends a request while auth is enabled. An empty name means no token.
@@ -371,6 +405,12 @@ impl Generator {
         if !model.alarms.is_empty() {
             // The alarm must be enforced, not only listed.
             reads.push(Request::Put(pb::PutRequest { key: cold(1), ..Default::default() }));
+            // The branch that is not taken makes this transaction expensive.
+            let put = Op::RequestPut(pb::PutRequest { key: cold(1), ..Default::default() });
+            let purge =
+                Op::RequestDeleteRange(pb::DeleteRangeRequest { key: cold(0), range_end: cold(COLD), prev_kv: false });
+            let [success, failure] = [put, purge].map(|op| vec![pb::RequestOp { request: Some(op) }]);
+            reads.push(Request::Txn(pb::TxnRequest { compare: Vec::new(), success, failure }));
             reads.push(Request::DeleteRange(pb::DeleteRangeRequest { key: "absent".into(), ..Default::default() }));
         }
         let mut reads: Vec<_> = reads.into_iter().map(|request| (ROOT.to_owned(), request)).collect();

@@ -14,6 +14,8 @@ use crate::cluster::Cluster;
 use crate::nemesis::schedule::Kind;
 use crate::nemesis::{SUSPECT, Windows};
 
+/// Makes periodic progress notifications frequent enough for the workload's short watches.
+pub const FREQUENT_PROGRESS: &str = "--watch-progress-notify-interval=100ms";
 /// Time limit for a member to exit or to serve a read-back.
 const WAIT_MAX: Duration = Duration::from_secs(40);
 /// The load continues after healing until this many responses are checked, because faults or a
@@ -27,6 +29,8 @@ const LOAD_TIME: Duration = Duration::from_millis(700);
 const SNAPSHOT_TIME: Duration = Duration::from_millis(2500);
 /// Raft entries appended at a time meanwhile.
 const PADDING_ENTRIES: usize = 70;
+/// Attempts to find the leader. The first often fails, because the token is stale.
+const STATUS_ATTEMPTS: usize = 3;
 
 /// A run of the workload.
 pub struct Run {
@@ -61,7 +65,9 @@ impl Run {
             self.driver.session(self.rate).await;
             is_healthy = self.driver.checker.failure.is_none();
         }
-        is_healthy = is_healthy && self.play(Scenario::Contend).await && self.play(Scenario::Expire).await;
+        for scenario in [Scenario::Contend, Scenario::Access, Scenario::Expire] {
+            is_healthy = is_healthy && self.play(scenario).await;
+        }
         is_healthy = is_healthy
             && match self.cluster.clone() {
                 Some(cluster) => self.restarts(&cluster).await?,
@@ -113,9 +119,10 @@ impl Run {
         cluster.start(member)?;
         let is_healthy = is_changed && self.verify(member, Kind::Kill.name()).await;
         self.windows.close(window, "killed, and restarted far behind the leader");
-        if let (true, Some((leader, _)), Some(status)) =
-            (is_healthy, cluster.leader().await, cluster.member_status(member).await)
-        {
+        for _ in (0..STATUS_ATTEMPTS).filter(|_| is_healthy) {
+            let Some(((leader, _), status)) = cluster.leader().await.zip(cluster.member_status(member).await) else {
+                continue;
+            };
             // Only a leader shows the TTLs and keys of its own leases.
             let window = self.windows.open(Kind::MoveLeader.name(), &[leader, member]);
             let moved = cluster.client(leader, WAIT_MAX)?.move_leader(status.member).await;

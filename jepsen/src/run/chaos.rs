@@ -111,6 +111,9 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let arguments = options.arguments(&dir);
     let Options { mut template, members, kinds, schedule: given, directories, mut load } = options;
     load.arguments = arguments;
+    if is_api && template.is_kelson() {
+        template.arguments.insert(0, super::api::FREQUENT_PROGRESS.into());
+    }
     if is_api && members >= 3 {
         template = template.with_installs();
     }

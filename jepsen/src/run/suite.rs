@@ -33,7 +33,7 @@ const PIPELINED_CLIENTS: u32 = 8;
 /// A fixed suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
-    /// Thirteen runs of 40 s and one of 20 s.
+    /// Fourteen runs of 20 to 40 s.
     Smoke,
     /// Every workload with five seeds, on three and five members, with random subsets of the
     /// faults. Four more runs have only a degraded environment.
@@ -142,7 +142,7 @@ impl Suite {
                 Entry { installs: true, ..entry(Kind::Watch, 3, &[Pause, Kill, Compact], 40, 11) },
                 entry(Kind::Register, 3, &[LongWork, Unread, Flood], 40, 12),
                 degraded(Kind::Register, 3, 20, 13),
-                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 40, 14),
+                entry(Kind::Api, 3, &[Kill, PowerCut, Member, Partition], 25, 14),
             ],
             Self::Nightly => {
                 let mut all = Vec::new();

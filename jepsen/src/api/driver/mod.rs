@@ -16,7 +16,7 @@ pub use self::scenarios::Scenario;
 use super::auth_requests::ROOT;
 use super::checker::Checker;
 use super::errors;
-use super::generator::{Generator, Phase};
+use super::generator::{ACCESS_CHANGES, Generator, Phase};
 use super::message::{Outcome, Record, Request, Response};
 use super::model::REVOKED;
 use super::transport::{STALE_TOKEN, Stream, Transport};
@@ -155,12 +155,12 @@ impl Driver {
         let (node, at) =
             (0..).zip(self.available_at.iter().copied()).min_by_key(|(_, at)| *at).expect("a cluster has members");
         sleep_until(at).await;
+        // An etcd member that learns of a change from a snapshot keeps its tokens.
+        self.tokens.remove(REVOKED);
         (self.node, self.available_at[node as usize]) = (node, Instant::now());
     }
 
     async fn random_requests(&mut self) -> Option<()> {
-        // An etcd member that learns of a change from a snapshot keeps its tokens.
-        self.tokens.remove(REVOKED);
         self.barrier().await?;
         if self.unverified.contains(&self.node) {
             let started = Instant::now();
@@ -175,9 +175,8 @@ impl Driver {
                 self.burst().await?;
             }
             if self.generator.phase.has_auth && self.unrevisioned_writes() == 0 && self.generator.random().percent(5) {
-                for (user, request) in self.generator.access_change() {
-                    self.send(user, request).await?;
-                }
+                let choice = self.generator.random().below(ACCESS_CHANGES);
+                self.change_access(choice).await?;
             }
             let model = self.checker.model();
             let mut request = self.generator.next(model);
@@ -189,6 +188,13 @@ impl Driver {
             self.perform(&user, request, watched).await?;
         }
         Some(())
+    }
+
+    async fn change_access(&mut self, choice: usize) -> Option<()> {
+        for (user, request) in self.generator.access_change(choice) {
+            self.send(user, request).await?;
+        }
+        self.try_revoked_token().await
     }
 
     /// Reads with the token that an earlier request of this session invalidated, if any.
@@ -240,10 +246,19 @@ impl Driver {
     async fn burst(&mut self) -> Option<()> {
         let user = self.log_in(ROOT).await?;
         let requests: [_; BURST_REQUESTS] = std::array::from_fn(|_| self.generator.kv(self.checker.model()));
-        let [a, b, c] = requests.map(|request| self.call(user, request, self.timeout()));
-        let (a, b, c) = tokio::join!(a, b, c);
-        self.commit(vec![a.0, b.0, c.0])?;
+        self.send_concurrently(user, &requests).await?;
         self.barrier().await
+    }
+
+    async fn send_concurrently(&mut self, user: &str, requests: &[Request]) -> Option<()> {
+        let (start, deadline, mut step) = (self.now(), Instant::now() + self.timeout(), Vec::new());
+        let open = |request| Stream::open(&self.transport, self.node, self.tokens.get(user).cloned(), request);
+        let streams: Vec<_> = requests.iter().map(open).collect();
+        for (request, mut stream) in requests.iter().zip(streams) {
+            let outcome = stream.outcome(request, 0, deadline - Instant::now()).await;
+            step.push(Record { start, ..self.record(user, request.clone(), outcome) });
+        }
+        self.commit(step)
     }
 
     /// Sends any request. A watch stays open for `watched` further requests.

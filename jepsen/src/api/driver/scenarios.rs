@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{BACKOFF, Driver, Outcome, Phase, ROOT, Request, Response, Stream, pb};
+use super::{BACKOFF, Driver, Generator, Outcome, Phase, ROOT, Request, Response, Stream, pb};
 use crate::api::bulk;
 use crate::api::model::{TTL_MAX_SECONDS, waiter_key};
 use crate::proto::{v3electionpb as election, v3lockpb as lock};
@@ -16,7 +16,7 @@ const BLOCKED_TIME: Duration = Duration::from_millis(100);
 /// The shortest TTL that etcd grants with its default election timeout.
 const EXPIRY_TTL_SECONDS: i64 = 2;
 /// Random requests in [`Scenario::Churn`].
-const CHURN_REQUESTS: usize = 120;
+const CHURN_REQUESTS: usize = 80;
 
 /// A fixed part of the workload.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +29,8 @@ pub enum Scenario {
     Shrink,
     /// Two sessions compete for a lock and in an election.
     Contend,
+    /// Each kind of access change takes effect, and root cannot be locked out.
+    Access,
     /// A lease expires while auth is enabled.
     Expire,
 }
@@ -37,11 +39,13 @@ impl Driver {
     /// Runs a scenario, again if a request is not served. Returns false if no attempt that started
     /// within `limit` completed.
     pub async fn play(&mut self, scenario: Scenario, limit: Duration) -> bool {
-        self.generator.phase = Phase { has_auth: matches!(scenario, Scenario::Expire), ..Phase::default() };
+        self.generator.phase =
+            Phase { has_auth: matches!(scenario, Scenario::Access | Scenario::Expire), ..Phase::default() };
         self.phase_ends = Instant::now();
         let mut deadline = Instant::now() + limit;
         let is_growing = matches!(scenario, Scenario::Grow);
-        let mut unsent = if is_growing { bulk::grow(self.generator.random()) } else { Vec::new() }.into_iter();
+        let growth = if is_growing { bulk::grow(self.generator.random()) } else { Vec::new() };
+        let mut unsent = growth.chunk_by(PartialEq::eq).collect::<Vec<_>>().into_iter();
         while Instant::now() < deadline && self.checker.failure.is_none() {
             self.next_node().await;
             if self.barrier().await.is_none() || self.set_up().await.is_none() {
@@ -51,7 +55,7 @@ impl Driver {
                 Scenario::Grow => {
                     self.generator.is_large = true;
                     let before = unsent.len();
-                    let done = self.send_all(&mut unsent).await;
+                    let done = self.grow(&mut unsent).await;
                     if unsent.len() + 1 < before {
                         // Slow links need more time, which is no failure while writes succeed.
                         deadline = Instant::now() + limit;
@@ -60,6 +64,7 @@ impl Driver {
                 }
                 Scenario::Churn => self.churn().await,
                 Scenario::Shrink => self.shrink().await,
+                Scenario::Access => self.access().await,
                 Scenario::Contend => self.contend().await,
                 Scenario::Expire => self.expire(deadline).await,
             };
@@ -80,6 +85,35 @@ impl Driver {
     async fn compact(&mut self, retained: usize) -> Option<()> {
         let revision = self.checker.model().store.revision() - retained as i64;
         self.send(ROOT, Request::Compact(pb::CompactionRequest { revision, physical: true })).await
+    }
+
+    /// Sends the steps while a watch is left unread, so that it falls behind.
+    async fn grow(&mut self, steps: &mut std::vec::IntoIter<&[Request]>) -> Option<()> {
+        let start_revision = self.checker.model().store.revision();
+        let create = pb::WatchCreateRequest {
+            range_end: "\0".into(),
+            start_revision,
+            progress_notify: true,
+            ..Default::default()
+        };
+        let (record, mut stream) = self.call("", Request::WatchCreate(create.clone()), self.timeout()).await;
+        self.commit(vec![record])?;
+        for step in steps {
+            self.send_concurrently("", step).await?;
+        }
+        self.barrier().await?;
+        self.continue_stream("", &mut stream, Request::WatchEvents(create)).await.map(drop)
+    }
+
+    async fn access(&mut self) -> Option<()> {
+        // Choice 5 grants full access, which each of the others then changes.
+        for choice in [0, 1, 2, 3, 4, 6] {
+            self.change_access(5).await?;
+            self.change_access(choice).await?;
+            self.set_up().await?;
+        }
+        self.send_all(Generator::rare_requests(self.checker.model())).await?;
+        self.try_revoked_token().await
     }
 
     async fn churn(&mut self) -> Option<()> {

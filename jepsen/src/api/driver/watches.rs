@@ -3,8 +3,8 @@
 
 use super::{Driver, Outcome, ROOT, Record, Request, Response, Stream, pb};
 
-/// Maximum number of further watches on a stream.
-const ADDED_MAX: usize = 5;
+/// The numbers of further watches on a stream.
+const ADDED: [usize; 12] = [0, 0, 0, 0, 1, 1, 1, 2, 2, 3, 5, 16];
 
 impl Driver {
     /// Runs one stream, which stays open for about `watched` other requests.
@@ -16,7 +16,7 @@ impl Driver {
         // A late compaction or permission change would race with the delivery of events.
         let is_certain = self.unrevisioned_writes() == 0;
         if is_certain && watched > 0 && !open.is_empty() {
-            for _ in 0..self.generator.random().below(ADDED_MAX + 1) {
+            for _ in 0..self.generator.random().pick(&ADDED) {
                 self.watched_requests(1).await?;
                 let create = self.generator.added_watch(&first);
                 let outcome = self.continue_stream(user, &mut stream, Request::WatchAdd(create.clone())).await?;

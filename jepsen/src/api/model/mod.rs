@@ -131,7 +131,8 @@ impl Model {
                         self.leases.extend(self.unnamed_leases.pop().map(|ttl| (lease.id, ttl)));
                     }
                 }
-                let leases = self.leases.keys().map(|&id| pb::LeaseStatus { id }).collect();
+                let unlisted = self.unnamed_leases.iter().map(|_| &0);
+                let leases = self.leases.keys().chain(unlisted).map(|&id| pb::LeaseStatus { id }).collect();
                 Response::LeaseLeases(pb::LeaseLeasesResponse { header: None, leases })
             }
             Request::Alarm(alarm) => Response::Alarm(self.alarm(alarm)),
