@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio::sync::watch;
 
-use crate::api::Driver;
+use crate::api::{Driver, Outcome, Response, Scenario};
 use crate::cluster::Cluster;
 use crate::nemesis::schedule::Kind;
 use crate::nemesis::{SUSPECT, Windows};
 
+/// Makes periodic progress notifications frequent enough for the workload's short watches.
+pub const FREQUENT_PROGRESS: &str = "--watch-progress-notify-interval=100ms";
 /// Time limit for a member to exit or to serve a read-back.
 const WAIT_MAX: Duration = Duration::from_secs(40);
 /// The load continues after healing until this many responses are checked, because faults or a
@@ -27,6 +29,8 @@ const LOAD_TIME: Duration = Duration::from_millis(700);
 const SNAPSHOT_TIME: Duration = Duration::from_millis(2500);
 /// Raft entries appended at a time meanwhile.
 const PADDING_ENTRIES: usize = 70;
+/// Attempts to find the leader. The first often fails, because the token is stale.
+const STATUS_ATTEMPTS: usize = 3;
 
 /// A run of the workload.
 pub struct Run {
@@ -61,20 +65,45 @@ impl Run {
             self.driver.session(self.rate).await;
             is_healthy = self.driver.checker.failure.is_none();
         }
-        if let Some(cluster) = self.cluster.clone() {
-            for is_restricted in [true, false] {
-                is_healthy = is_healthy && (self.nodes < 3 || self.install_snapshot(&cluster, is_restricted).await?);
-                is_healthy = is_healthy && self.restart_all(&cluster, Kind::Rolling, is_restricted).await?;
-            }
-            if is_healthy {
-                self.restart_all(&cluster, Kind::Kill, true).await?;
-            }
+        for scenario in [Scenario::Contend, Scenario::Access, Scenario::Expire] {
+            is_healthy = is_healthy && self.play(scenario).await;
+        }
+        is_healthy = is_healthy
+            && match self.cluster.clone() {
+                Some(cluster) => self.restarts(&cluster).await?,
+                None => self.play(Scenario::Grow).await && self.play(Scenario::Churn).await,
+            };
+        if is_healthy && self.play(Scenario::Shrink).await {
+            self.verify_all("deleting the large state").await;
         }
         self.driver.set_restricted(false, WAIT_MAX).await;
         Ok(())
     }
 
-    /// Changes the state while a member is down, until the others have truncated their logs.
+    /// Restarts the members with a small state, and then with the large one.
+    async fn restarts(&mut self, cluster: &Cluster) -> anyhow::Result<bool> {
+        let has_spare_voter = self.nodes >= 3;
+        Ok((!has_spare_voter || self.install_snapshot(cluster, true).await?)
+            && self.restart_all(cluster, Kind::Rolling, true).await?
+            && self.restart_all(cluster, Kind::Rolling, false).await?
+            && if has_spare_voter {
+                self.install_snapshot(cluster, false).await?
+            } else {
+                self.play(Scenario::Grow).await
+            }
+            && self.play(Scenario::Churn).await
+            && self.restart_all(cluster, Kind::Kill, true).await?
+            && self.restart_all(cluster, Kind::Rolling, true).await?)
+    }
+
+    async fn play(&mut self, scenario: Scenario) -> bool {
+        let window = self.windows.open(format!("{SUSPECT}scenario {scenario:?} did not complete"), &[]);
+        let is_done = self.driver.play(scenario, WAIT_MAX).await;
+        self.conclude(window, is_done)
+    }
+
+    /// Changes the state while a member is down, until the others have truncated their logs. Without
+    /// restrictions, the change includes the large state.
     async fn install_snapshot(&mut self, cluster: &Cluster, is_restricted: bool) -> anyhow::Result<bool> {
         self.driver.set_restricted(!is_restricted, WAIT_MAX).await;
         let member = cluster.leader().await.map_or(0, |(leader, _)| (leader + 1) % self.nodes);
@@ -82,6 +111,7 @@ impl Run {
         cluster.kill(member)?;
         let is_changed = self.change_state(is_restricted).await;
         let started = Instant::now();
+        let is_changed = is_changed && (is_restricted || self.play(Scenario::Grow).await);
         while is_changed && started.elapsed() < SNAPSHOT_TIME {
             self.driver.pad_log(PADDING_ENTRIES).await;
             tokio::time::sleep(SNAPSHOT_TIME / 10).await;
@@ -89,9 +119,10 @@ impl Run {
         cluster.start(member)?;
         let is_healthy = is_changed && self.verify(member, Kind::Kill.name()).await;
         self.windows.close(window, "killed, and restarted far behind the leader");
-        if let (true, Some((leader, _)), Some(status)) =
-            (is_healthy, cluster.leader().await, cluster.member_status(member).await)
-        {
+        for _ in (0..STATUS_ATTEMPTS).filter(|_| is_healthy) {
+            let Some(((leader, _), status)) = cluster.leader().await.zip(cluster.member_status(member).await) else {
+                continue;
+            };
             // Only a leader shows the TTLs and keys of its own leases.
             let window = self.windows.open(Kind::MoveLeader.name(), &[leader, member]);
             let moved = cluster.client(leader, WAIT_MAX)?.move_leader(status.member).await;
@@ -140,7 +171,26 @@ impl Run {
                 return false;
             }
         }
+        self.check_member_list();
         true
+    }
+
+    /// Compares the last member list with the members that the harness runs, which all just served.
+    fn check_member_list(&self) {
+        let last = self.driver.history.iter().flatten().rev().find_map(|record| match &record.outcome {
+            Outcome::Ok(Response::MemberList(list)) => Some((record.node, &list.members)),
+            _ => None,
+        });
+        let Some((cluster, (node, members))) = self.cluster.as_ref().zip(last) else { return };
+        let spares: Vec<_> = (self.nodes..cluster.machines()).map(|spare| cluster.peer_url(spare)).collect();
+        let mut listed: Vec<_> =
+            members.iter().map(|member| member.peer_ur_ls.join(",")).filter(|url| !spares.contains(url)).collect();
+        let mut running: Vec<_> = (0..self.nodes).map(|member| cluster.peer_url(member)).collect();
+        listed.sort();
+        running.sort();
+        if listed != running {
+            self.windows.broken("wrong member list", node, format!("got {listed:?}, expected {running:?}"));
+        }
     }
 
     async fn verify(&mut self, node: u32, after: &str) -> bool {
