@@ -596,6 +596,8 @@ async fn shrink_run(
         readers: args.readers,
         keys: args.keys,
         schedule: Some(args.schedule()?.ok_or_else(|| anyhow::anyhow!("{}: schedule.json not found", dir.display()))?),
+        deadline: Duration::from_millis(args.deadline_ms),
+        serializable: args.serializable_reads,
         // Any snapshot flags of the original run are already in its stored arguments.
         installs: false,
         link_delay_ms: args.link_delay_ms.unwrap_or(0),

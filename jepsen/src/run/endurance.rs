@@ -93,6 +93,8 @@ impl Options {
             readers: self.readers,
             keys: None,
             schedule: None,
+            deadline: super::load::DEADLINE,
+            serializable: false,
             installs: Rng::new(seed).fork(12).chance(INSTALLS),
             link_delay_ms: 0,
         };

@@ -298,6 +298,8 @@ mod tests {
             readers: 0,
             keys: None,
             schedule: Some(schedule(&Nemesis::ALL, 1, time)),
+            deadline: crate::run::load::DEADLINE,
+            serializable: false,
             installs: false,
             link_delay_ms: 0,
         }

@@ -67,6 +67,10 @@ pub struct Entry {
     pub installs: bool,
     /// Steady one-way delay between members.
     pub link_delay_ms: u64,
+    /// Client request timeout.
+    pub deadline: Duration,
+    /// Sends serializable reads but checks them as linearizable, as a negative control.
+    pub serializable: bool,
 }
 
 impl Entry {
@@ -119,6 +123,8 @@ impl Suite {
             keys: None,
             schedule: None,
             installs: false,
+            deadline: load::DEADLINE,
+            serializable: false,
             link_delay_ms: 0,
         };
         // These runs have no other faults, which would excuse a failed failover.
@@ -304,8 +310,8 @@ pub(super) async fn one(
         rate: entry.rate,
         readers: entry.readers,
         keys: entry.keys,
-        deadline: load::DEADLINE,
-        serializable: false,
+        deadline: entry.deadline,
+        serializable: entry.serializable,
         nemeses: Vec::new(),
         kinds: Vec::new(),
         arguments: Vec::new(),
