@@ -63,6 +63,9 @@ pub struct Checker {
     pub checked: u64,
     /// The first failure.
     pub failure: Option<Failure>,
+    is_tolerant: bool,
+    /// The ID and description of each method's first anomaly that did not stop the checker.
+    pub differences: BTreeMap<&'static str, (u64, String)>,
 }
 
 impl Checker {
@@ -77,7 +80,16 @@ impl Checker {
             members: Members::default(),
             checked: 0,
             failure: None,
+            is_tolerant: false,
+            differences: BTreeMap::new(),
         }
+    }
+
+    /// Makes the checker continue after a wrong read or rejection, so that a missing RPC or field
+    /// does not hide later anomalies. The caller must report [`Checker::differences`].
+    #[must_use]
+    pub fn tolerant(self) -> Self {
+        Self { is_tolerant: true, ..self }
     }
 
     /// Returns the state that assumes the fewest indeterminate writes.
@@ -119,8 +131,18 @@ impl Checker {
                 self.candidates.iter_mut().for_each(|candidate| candidate.unapplied.extend([record.id]));
             }
         }
-        let served: Vec<&Record> = step.iter().filter(|record| record.is_served()).collect();
-        self.candidates = self.linearize(&served, revision_max)?;
+        let mut served: Vec<&Record> = step.iter().filter(|record| record.is_served()).collect();
+        self.candidates = loop {
+            match self.linearize(&served, revision_max) {
+                Err(Failure::Anomaly(id, text)) if self.is_tolerant => {
+                    let Some(at) = served.iter().position(|record| record.id == id && is_skippable(record)) else {
+                        return Err(Failure::Anomaly(id, text));
+                    };
+                    self.differences.entry(served.remove(at).request.method()).or_insert((id, text));
+                }
+                result => break result?,
+            }
+        };
         for record in served {
             self.compare_with_earlier(record).map_err(|text| anomaly(record, &text))?;
             self.forget_lost_writes(record);
@@ -194,6 +216,13 @@ impl Checker {
             candidate.unapplied.retain(|id| self.indeterminate.contains_key(id));
         }
     }
+}
+
+/// Returns true if the model stays usable without this record. A wrong `AuthStatus`, which opens
+/// every session, means that the revisions have diverged.
+fn is_skippable(record: &Record) -> bool {
+    let has_effect = record.request.may_write() && matches!(record.outcome, Outcome::Ok(_));
+    !has_effect && !matches!(record.request, Request::AuthStatus(_))
 }
 
 fn insert(found: &mut Vec<Candidate>, candidate: Candidate) {

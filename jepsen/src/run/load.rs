@@ -186,7 +186,7 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     if is_api {
         let channels = options.endpoints.iter().map(|url| Client::channel(url, credentials, DEADLINE));
         let transport = over_channels(channels.collect::<Result<_, _>>()?);
-        let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON));
+        let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON).tolerant());
         driver.needs_tokens = options.endpoints.iter().any(|url| url.starts_with("https:"));
         let run = super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster };
         api = Some(tokio::spawn(run.load(stop)));
