@@ -1,6 +1,7 @@
 //! Tests of the whole state machine, driven only by commands and requests, and their shared
 //! helpers.
 
+mod access_model;
 mod auth;
 mod features;
 mod model;
@@ -80,7 +81,8 @@ fn restart_gracefully(store: &Store) -> Store {
 fn restart_after_crash(store: &Store) -> Store {
     let mut image = store.image();
     let pending = Some(store.prepare_flush_after(0, store.revision() / 2, 100)).filter(|builder| !builder.is_empty());
-    assert!(store.apply(&put("later", "")).0.response.is_ok());
+    let later = Command::WithCaller(Box::new((super::auth::Caller::Cluster, put("later", ""))));
+    assert_eq!(store.apply(&later).0.response.is_ok(), store.alarms().is_empty());
     let mut flush = |builder: BlobBuilder| Ok::<_, ()>(builder.finish_in_memory());
     image.flush_heap_records(store, pending.map(BlobBuilder::finish_in_memory).iter(), 200, &mut flush).unwrap();
     from_image(&image)

@@ -8,6 +8,7 @@ use pb::compare::TargetUnion;
 use pb::request_op::Request;
 use pb::response_op::Response as OpResponse;
 
+use super::access_model::AccessModel;
 use super::*;
 
 type Map = BTreeMap<Vec<u8>, Kv>;
@@ -31,6 +32,9 @@ pub struct Model {
     pub events: BTreeMap<i64, Vec<ModelEvent>>,
     pub compact_revision: i64,
     pub leases: BTreeMap<i64, i64>,
+    pub access: AccessModel,
+    pub members: BTreeMap<u64, pb::Member>,
+    pub downgrade: Option<String>,
 }
 
 /// The working state of a command in progress.
@@ -48,6 +52,9 @@ impl Model {
             events: BTreeMap::new(),
             compact_revision: 0,
             leases: BTreeMap::new(),
+            access: AccessModel::default(),
+            members: BTreeMap::new(),
+            downgrade: None,
         }
     }
 
@@ -64,6 +71,16 @@ impl Model {
     }
 
     pub fn apply(&mut self, command: &Command) -> Result<Response, Error> {
+        let (caller, command) = command.split_caller();
+        self.admit(caller, command)?;
+        self.execute(command)
+    }
+
+    pub fn cluster_version(&self) -> String {
+        self.downgrade.clone().unwrap_or_else(|| "3.7.0".into())
+    }
+
+    fn execute(&mut self, command: &Command) -> Result<Response, Error> {
         let mut pending =
             PendingWrite { map: self.newest().clone(), base_revision: self.revision(), events: Vec::new() };
         let response = match command {
@@ -103,14 +120,19 @@ impl Model {
                 }
                 Response::LeaseRevoke
             }
-            Command::Alarm(_)
-            | Command::Publish(_)
-            | Command::Auth(_)
-            | Command::Login(_)
-            | Command::Downgrade(_)
-            | Command::WithCaller(_) => {
-                unreachable!("the property tests do not generate these commands")
+            Command::Alarm(request) => Response::Alarm(self.access.alarm(request)),
+            Command::Auth(change) => self.access.change(change).map(|()| Response::Auth)?,
+            Command::Login(login) => self.access.log_in(login).map(|()| Response::LoggedIn)?,
+            Command::Publish(member) => {
+                self.members.insert(member.id, member.clone());
+                Response::Published
             }
+            Command::Downgrade(info) => {
+                let from = self.cluster_version();
+                self.downgrade = info.enabled.then(|| info.target_version.clone());
+                Response::Downgraded { from, to: self.cluster_version() }
+            }
+            Command::WithCaller(_) => unreachable!("caller wrappers are never nested"),
         };
         if !pending.events.is_empty() {
             self.states.push(Rc::new(pending.map));
@@ -194,10 +216,33 @@ impl Model {
     }
 
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        match self.clone().apply(&Command::Txn(request.clone()))? {
+        match self.clone().execute(&Command::Txn(request.clone()))? {
             Response::Txn(response) => Ok(response),
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Computes etcd's `HashKV` up to a readable revision.
+    pub fn hash(&self, at: i64) -> u32 {
+        let visible = &self.states[at as usize];
+        let visible = if visible.is_empty() { &self.states[self.compact_revision as usize] } else { visible };
+        let mut hashed = b"key".to_vec();
+        for (main, events) in self.events.range(..=at) {
+            for (sub, (_, key, kv, _)) in events.iter().enumerate() {
+                let is_visible = kv.is_some()
+                    && visible.get(key) == kv.as_ref()
+                    && events[sub + 1..].iter().all(|later| later.1 != *key);
+                if *main > self.compact_revision || is_visible {
+                    let (mark, value) =
+                        kv.as_ref().map_or(("t", Record::tombstone(key, 0)), |kv| ("", record(key, kv)));
+                    hashed.extend(
+                        [&main.to_be_bytes()[..], b"_", &(sub as u64).to_be_bytes(), mark.as_bytes(), value.as_bytes()]
+                            .concat(),
+                    );
+                }
+            }
+        }
+        crc32c::crc32c(&hashed)
     }
 
     /// Returns the main revision and key of every version that compaction must retain, including

@@ -10,6 +10,7 @@ use proptest::test_runner::TestRunner;
 use super::model::{Model, ModelEvent, in_range, record};
 use super::*;
 use crate::base::tunable::test_size;
+use crate::state::auth::Caller;
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
 /// prefixes of others, some contain zero bytes, and some are long.
@@ -33,6 +34,10 @@ fn key(number: u8) -> Bytes {
 #[derive(Clone, Debug)]
 enum Op {
     Command(Command),
+    /// Applies a command as a user, whose auth revision may be old. An empty name is anonymous.
+    As(&'static str, bool, Command),
+    /// Runs operations while an alarm is active.
+    Alarmed(pb::AlarmRequest, Vec<Op>),
     /// Compacts at a percentage of the current revision.
     Compact(u8),
     /// Runs a compaction slice with the checkpoint at a percentage of the history, and with a key
@@ -170,6 +175,49 @@ fn any_read_txn() -> impl Strategy<Value = pb::TxnRequest> {
         .prop_map(|(compare, success, failure)| pb::TxnRequest { compare, success, failure })
 }
 
+fn any_write() -> impl Strategy<Value = Command> {
+    prop_oneof![
+        3 => any_put().prop_map(Command::Put),
+        1 => any_delete().prop_map(Command::DeleteRange),
+        2 => any_txn().prop_map(Command::Txn),
+        1 => (1..4_i64, 1..99_i64).prop_map(|(id, ttl)| grant(id, ttl)),
+        1 => (1..4_i64).prop_map(revoke),
+        1 => (1..9_i64).prop_map(compact),
+        1 => access_model::any_command(),
+    ]
+}
+
+/// Returns an operation that involves users, alarms or members.
+fn any_metadata_op() -> impl Strategy<Value = Op> {
+    let name = prop_oneof![Just("u"), prop::sample::select(&access_model::NAMES[..])];
+    let as_user = (name, prop::bool::weighted(0.1), any_write())
+        .prop_map(|(name, is_old, write)| Op::As(name, is_old, write))
+        .boxed();
+    let alarm = || {
+        (0..3_i32, 1..3_u64, 0..3_i32).prop_map(|(action, member_id, alarm)| pb::AlarmRequest {
+            action,
+            member_id,
+            alarm,
+        })
+    };
+    let alarmed = prop_oneof![
+        5 => as_user.clone(),
+        2 => alarm().prop_map(|alarm| Op::Command(Command::Alarm(alarm))),
+        1 => prop::sample::select(vec![Op::Restore, Op::Replace, Op::Restart]),
+    ];
+    prop_oneof![
+        8 => as_user,
+        10 => access_model::any_command().prop_map(Op::Command),
+        1 => (alarm(), vec(alarmed, 1..6)).prop_map(|(alarm, ops)| Op::Alarmed(alarm, ops)),
+        1 => (1..3_u64, 0..9_u8).prop_map(|(id, name)| {
+            Op::Command(Command::Publish(pb::Member { id, name: name.to_string(), ..Default::default() }))
+        }),
+        1 => any::<bool>().prop_map(|enabled| {
+            Op::Command(Command::Downgrade(pb::DowngradeInfo { enabled, target_version: "3.6.0".into() }))
+        }),
+    ]
+}
+
 fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
         30 => any_put().prop_map(|put| Op::Command(Command::Put(put))),
@@ -218,7 +266,21 @@ impl Harness {
 
     fn step(&mut self, op: Op) {
         match op {
-            Op::Command(command) => self.apply(&command),
+            Op::Command(command) => self.apply(&Command::WithCaller(Box::new((Caller::Cluster, command)))),
+            Op::As("", _, command) => self.apply(&command),
+            Op::As(name, is_old, command) => {
+                let caller =
+                    Caller::User { name: name.into(), revision: self.model.access.revision() - u64::from(is_old) };
+                self.apply(&Command::WithCaller(Box::new((caller, command))));
+            }
+            Op::Alarmed(alarm, ops) => {
+                self.apply(&Command::Alarm(pb::AlarmRequest { action: 1, ..alarm }));
+                ops.into_iter().for_each(|op| self.step(op));
+                self.model.access.check(&self.store);
+                for pb::AlarmMember { member_id, alarm } in self.store.alarms() {
+                    self.apply(&Command::Alarm(pb::AlarmRequest { action: 2, member_id, alarm }));
+                }
+            }
             Op::Compact(percent) => {
                 let revision = self.model.revision() * i64::from(percent) / 100;
                 self.apply(&compact(revision));
@@ -241,13 +303,19 @@ impl Harness {
             }
             Op::Range(mut range, percent) => {
                 range.revision = self.revision_at(percent);
-                assert_eq!(self.store.view().range(&range), self.model.range(&range), "{range:?}");
+                let (view, expected) = (self.store.view(), self.model.range(&range));
+                assert_eq!(view.range(&range), expected, "{range:?}");
+                assert_budgeted(|budget| view.range_with_budget(&range, budget) == expected);
             }
             Op::Page(key, end, percent, keys_max, keys_only) => {
                 let at = self.revision_at(percent);
                 self.check_paging(&key, &end, at, keys_max, keys_only);
             }
-            Op::ReadTxn(txn) => assert_eq!(self.store.view().txn(&txn), self.model.txn(&txn)),
+            Op::ReadTxn(txn) => {
+                let (view, expected) = (self.store.view(), self.model.txn(&txn));
+                assert_eq!(view.txn(&txn), expected);
+                assert_budgeted(|budget| view.txn_with_budget(&txn, budget) == expected);
+            }
             Op::Pin => self.pins.push((self.store.view(), self.model.clone())),
             Op::Restore => {
                 self.store = restore_from_snapshot(&self.store);
@@ -287,8 +355,15 @@ impl Harness {
         let before = self.model.revision();
         let response = self.model.apply(command);
         let expected = ApplyResult { revision: self.model.revision(), response };
-        let (applied, effects) = self.store.apply(command);
+        let (applied, effects) = self.store.apply(&through_the_log(command));
         assert_eq!(applied, expected, "{command:?}");
+        let lease_change = match (command.split_caller().1, &applied.response) {
+            (&Command::LeaseGrant(pb::LeaseGrantRequest { id, ttl }), Ok(_)) => Some(LeaseChange::Granted { id, ttl }),
+            (Command::LeaseRevoke(request), Ok(_)) => Some(LeaseChange::Revoked { id: request.id }),
+            _ => None,
+        };
+        assert_eq!(effects.lease, lease_change);
+        assert_eq!(self.store.auth().take_logins().len(), usize::from(applied.response == Ok(Response::LoggedIn)));
         // The second store alternates between the two partial response modes.
         let mode = if before % 2 == 0 { ResponseMode::Deferred } else { ResponseMode::StatusOnly };
         let (other_result, other_effects) = self.uncompacted.apply_with_mode(command, mode);
@@ -354,15 +429,25 @@ impl Harness {
         self.check_blob_files();
         self.check_history();
         self.check_counts();
+        self.check_prefixes();
+        model.access.check(store);
+        assert!(store.members().iter().eq(model.members.values()));
+        assert_eq!(store.member(1).as_ref(), model.members.get(&1));
+        assert_eq!((store.downgrade(), store.cluster_version()), (model.downgrade.clone(), model.cluster_version()));
         let leases: Vec<_> = model.leases.iter().map(|(id, ttl)| (*id, *ttl)).collect();
         assert_eq!(store.leases(), leases);
+        assert_eq!((store.lease_count(), store.lease_ttl(2)), (leases.len(), model.leases.get(&2).copied()));
+        assert_eq!(store.leases_from(2, 1), Vec::from_iter(leases.iter().copied().find(|(id, _)| *id >= 2)));
         assert_eq!(store.attached_key_count(), leases.iter().map(|(id, _)| store.lease_key_count(*id)).sum::<usize>());
         for id in model.leases.keys() {
             let keys: Vec<Vec<u8>> = store.lease(*id).unwrap().keys.iter().map(|key| key.to_vec()).collect();
             assert_eq!(keys, model.lease_keys(*id), "keys of lease {id}");
         }
         for revision in [0, model.compact_revision, i64::midpoint(model.compact_revision, model.revision())] {
-            assert_eq!(store.hash_kv(revision), self.uncompacted.hash_kv(revision), "hash at {revision}");
+            let at = if revision == 0 { model.revision() } else { revision };
+            let compact_revision = if model.compact_revision == 0 { -1 } else { model.compact_revision };
+            let expected = HashKv { hash: model.hash(at), compact_revision, revision: at };
+            assert_eq!([store.hash_kv(revision), self.uncompacted.hash_kv(revision)], [Ok(expected), Ok(expected)]);
         }
         for (view, model) in &self.pins {
             view.index.check_invariants();
@@ -370,6 +455,18 @@ impl Harness {
             assert_eq!(view.range(&range("\0", "\0")), model.range(&range("\0", "\0")), "a pinned view is unaffected");
             assert_eq!(view.count(b"\0", b"\0"), model.newest().len() as i64);
         }
+    }
+
+    fn check_prefixes(&self) {
+        let mut expected = std::collections::BTreeMap::<&[u8], (u64, u64)>::new();
+        for (key, kv) in self.model.newest() {
+            let prefix = if key.starts_with(b"/") { "/registry/pods" } else { "" }.as_bytes();
+            assert_eq!(prefix_of(key), prefix);
+            let sum = expected.entry(prefix).or_default();
+            *sum = (sum.0 + 1, sum.1 + record(key, kv).as_bytes().len() as u64);
+        }
+        let actual = self.store.view().prefix_stats();
+        assert!(actual.iter().map(|prefix| (&prefix.name[..], (prefix.keys, prefix.bytes))).eq(expected), "{actual:?}");
     }
 
     fn check_sizes(&self) {
@@ -425,6 +522,7 @@ impl Harness {
         let all = self.history((compacted - 1).max(0));
         let expected: Vec<_> = self.model.events.range(compacted..).collect();
         assert_eq!(all.len(), expected.len());
+        assert_eq!(self.store.backlog((compacted - 1).max(0), 1, usize::MAX).first(), all.first());
         for (batch, (revision, events)) in all.iter().zip(expected) {
             assert_eq!(batch.revision, *revision);
             if batch.revision > compacted {
@@ -508,6 +606,26 @@ impl Harness {
     }
 }
 
+/// Encodes and decodes a command, as the Raft log does.
+fn through_the_log(command: &Command) -> Command {
+    let mut batch = bytes::BytesMut::new();
+    Command::begin_batch(&mut batch);
+    command.encode(&mut batch);
+    command.encode(&mut batch);
+    let mut decoded = Command::decode_batch(batch.freeze()).unwrap();
+    assert_eq!(decoded, [command.clone(), command.clone()]);
+    decoded.remove(0)
+}
+
+/// Asserts that a read is correct unless it exhausts its budget, and that a large budget suffices.
+fn assert_budgeted(is_correct: impl Fn(&ReadBudget) -> bool) {
+    for steps in [3, 20, 50, 1_000_000] {
+        let budget = ReadBudget::new(steps).allow_blocking();
+        let is_correct = is_correct(&budget);
+        assert!(if budget.is_exhausted() { steps < 1_000_000 } else { is_correct }, "{steps} steps");
+    }
+}
+
 fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {
     let expected = expected.iter().map(|(is_put, key, after, before)| Change {
         kind: if *is_put { ChangeKind::Put } else { ChangeKind::Delete },
@@ -545,8 +663,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: test_size(100, 400), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn store_matches_the_model(ops in vec(any_op(), 1..160)) {
+    fn store_matches_the_model(
+        has_auth in prop::bool::weighted(0.7),
+        ops in vec(prop_oneof![4 => any_op(), 1 => any_metadata_op()], 1..200),
+    ) {
         let mut harness = Harness::new();
+        if has_auth {
+            access_model::setup().iter().for_each(|command| harness.apply(command));
+        }
         for (step, op) in ops.into_iter().enumerate() {
             harness.step(op);
             if step % 16 == 0 {
