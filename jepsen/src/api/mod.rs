@@ -15,8 +15,6 @@ mod inbox;
 mod members;
 mod message;
 mod model;
-#[path = "../../../tests/support/random.rs"]
-mod random;
 #[path = "../../../tests/differential/requests.rs"]
 mod requests;
 #[cfg(test)]
@@ -29,5 +27,5 @@ pub use self::driver::{Driver, Scenario};
 pub use self::generator::{ALARM_MEMBERS, ROOT_PASSWORD};
 pub use self::message::{Outcome, Record, Request, Response};
 pub use self::transport::{Call, Transport, over_channels};
-// The files shared with the differential test import this from their parent.
-use crate::proto;
+// The files shared with the differential test import these from their parent.
+use crate::{operator::random, proto};
