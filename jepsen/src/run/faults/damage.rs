@@ -40,8 +40,12 @@ pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Find
     let mut stage = Stage::new(template, log, false)?;
     let client = stage.start_healthy().await?;
     stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
+    // kelson advances its watermark after each fsync, which a torn write never completes.
+    let watermark_path = stage.data_dir().join("member/state/wal-watermark");
+    let watermark = watermark_path.exists().then(|| std::fs::read(&watermark_path)).transpose()?;
     stage.put_acknowledged(&client, 1, TORN_BYTES).await?;
     stage.kill()?;
+    watermark.map_or(Ok(()), |bytes| std::fs::write(watermark_path, bytes))?;
     let mut files = stage.log_files()?;
     let last = files.last_mut().expect("log_files returns at least one");
     // Simulate a disk that persisted all but the final sector of the last write.
