@@ -14,8 +14,8 @@ use crate::target::{NotReady, Template};
 /// Number of writes before the corruption.
 const PUTS: usize = 300;
 const PUT_BYTES: u32 = 300;
-/// The last write spans several sectors, so that it can be torn.
-const TORN_BYTES: u32 = 3000;
+/// The last write spans more than a page, so that its start survives the loss of a tail page.
+const TORN_BYTES: u32 = 6000;
 /// Number of single-bit flips, each applied to a pristine directory.
 const ROT_TRIALS: usize = 40;
 /// Time for background writes to finish before the process is killed.
@@ -43,13 +43,17 @@ pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Find
     // kelson advances its watermark after each fsync, which a torn write never completes.
     let watermark_path = stage.data_dir().join("member/state/wal-watermark");
     let watermark = watermark_path.exists().then(|| std::fs::read(&watermark_path)).transpose()?;
+    let before = stage.log_files()?.pop().expect("log_files returns at least one").bytes;
     stage.put_acknowledged(&client, 1, TORN_BYTES).await?;
     stage.kill()?;
     watermark.map_or(Ok(()), |bytes| std::fs::write(watermark_path, bytes))?;
     let mut files = stage.log_files()?;
     let last = files.last_mut().expect("log_files returns at least one");
-    // Simulate a disk that persisted all but the final sector of the last write.
-    let (end, from) = (last.used, (last.used - 1) / SECTOR * SECTOR);
+    // Simulate a disk that persisted all but the final sector of the last write. That is not always
+    // the last used sector, because kelson alternates between two tail pages.
+    let changed = (0..last.used).rfind(|&at| before.get(at) != Some(&last.bytes[at]) && last.bytes[at] != 0);
+    let changed = changed.ok_or_else(|| anyhow::anyhow!("the last write is not in {}", last.name()))?;
+    let (from, end) = (changed / SECTOR * SECTOR, changed + 1);
     last.bytes[from..end].fill(0);
     last.write()?;
     let damage = format!("{} torn at {from}..{end}", last.name());
