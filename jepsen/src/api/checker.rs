@@ -232,6 +232,9 @@ fn insert(found: &mut Vec<Candidate>, candidate: Candidate) {
 }
 
 fn predict(model: &mut Model, record: &Record) -> Outcome {
+    if matches!(&record.outcome, Outcome::Rejected(error) if model.is_alarm_error(&record.request, error)) {
+        return record.outcome.clone();
+    }
     let seen = if let Outcome::Ok(response) = &record.outcome { Some(response) } else { None };
     model.apply(&record.user, &record.request, seen).map_or_else(|error| Outcome::Rejected(error.into()), Outcome::Ok)
 }

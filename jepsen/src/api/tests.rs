@@ -174,3 +174,19 @@ fn record_round_trips_through_json() {
     let record = Server::new().apply(&put("\0\u{ff}"));
     assert_eq!(serde_json::from_str::<Record>(&serde_json::to_string(&record).unwrap()).unwrap(), record);
 }
+
+#[test]
+fn alarm_and_denial_may_be_reported_in_either_order() {
+    let accepts = |has_alarm: bool, error: &str| {
+        let (mut server, mut generator) = (Server::new(), Generator::new(1));
+        (generator.phase.has_auth, generator.phase.has_alarm) = (true, has_alarm);
+        while let Some(request) = generator.setup(&server.model) {
+            server.serve(&request);
+        }
+        let record = Record { user: "stable".into(), ..server.record(&put("z"), Outcome::Rejected(error.into())) };
+        server.checker.push(&[record]);
+        server.passes_read_back()
+    };
+    assert!(accepts(true, errors::DENIED) && accepts(true, errors::NO_SPACE));
+    assert!(!accepts(false, errors::NO_SPACE) && !accepts(true, errors::CORRUPT));
+}

@@ -57,19 +57,18 @@ impl Model {
     /// API leaves a choice, such as the order of ties, the prediction follows `seen`.
     pub fn apply(&mut self, user: &str, request: &Request, seen: Option<&Response>) -> Predicted<Response> {
         validate::request(request)?;
-        // etcd checks key permissions after the alarms, and other permissions before them.
-        let is_authorized_first = matches!(request, Request::Compact(_) | Request::LeaseGrant(_))
-            || matches!(request, Request::LeaseRevoke(_)) && user.is_empty();
-        let (access, alarms) = (self.authorize(user, request), self.check_alarms(request));
-        if is_authorized_first {
-            access.and(alarms)?
-        } else {
-            alarms.and(access)?
-        }
+        self.authorize(user, request)?;
+        self.check_alarms(request)?;
         let mut response = self.execute(request, seen)?;
         let is_exact = request.has_exact_revision();
         response.set_header(if is_exact { self.store.revision() } else { seen.map_or(0, Response::revision) });
         Ok(response)
+    }
+
+    /// Returns true if an active alarm explains `error`. The API leaves open whether an alarm or a
+    /// missing permission is reported first.
+    pub fn is_alarm_error(&self, request: &Request, error: &str) -> bool {
+        validate::request(request).is_ok() && self.check_alarms(request) == Err(error)
     }
 
     pub fn has_alarm(&self, kind: pb::AlarmType) -> bool {
