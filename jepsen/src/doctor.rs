@@ -14,7 +14,7 @@ use crate::verdict::Verdict;
 /// A prerequisite and the result of checking it.
 struct Prerequisite {
     name: &'static str,
-    there: Result<String, String>,
+    status: Result<String, String>,
     without: &'static str,
     /// Instructions for satisfying the prerequisite.
     install: &'static str,
@@ -25,62 +25,62 @@ pub fn run() -> Verdict {
     let abilities = [
         Prerequisite {
             name: "root",
-            there: root(),
+            status: root(),
             without: "mounts and namespaces are unavailable; `kill` and `faults --only torn-tail …` still work",
             install: "run jepsen as root",
         },
         Prerequisite {
             name: "fuse",
-            there: fuse(),
+            status: fuse(),
             without: "`power-cut` and disk faults are unavailable; `kill` still works on a real directory",
             install: "modprobe fuse; in a container: --device /dev/fuse --cap-add SYS_ADMIN",
         },
         Prerequisite {
             name: "setpriv",
-            there: file("/usr/bin/setpriv"),
+            status: file("/usr/bin/setpriv"),
             without: "servers keep running if the harness is killed with SIGKILL",
             install: "apt-get install util-linux",
         },
         Prerequisite {
             name: "network namespaces",
-            there: namespaces(),
+            status: namespaces(),
             without: "members run on 127.0.0.0/8 behind proxies, which delay traffic but cannot drop packets",
             install: "apt-get install iproute2 nftables util-linux, and run as root",
         },
         Prerequisite {
             name: "netem",
-            there: netem(),
+            status: netem(),
             without: "`slow` only limits bandwidth (tc tbf), without duplication or reordering; `loss` still works \
                  through nftables",
             install: "apt-get install iproute2; modprobe sch_netem, if the kernel provides it",
         },
         Prerequisite {
             name: "cgroup",
-            there: cgroup(),
+            status: cgroup(),
             without: "memory limits, CPU quotas and I/O throttling are unavailable",
             install: "mount -t cgroup2 none /sys/fs/cgroup",
         },
         Prerequisite {
             name: "faketime",
-            there: faketime(),
+            status: faketime(),
             without: "the `clock` fault is unavailable (it affects only dynamically linked servers, so not etcd)",
             install: "apt-get install libfaketime",
         },
         Prerequisite {
             name: "cc",
-            there: resolver(),
+            status: resolver(),
             without: "the `slow-resolver` fault is unavailable (it affects only dynamically linked servers)",
             install: "apt-get install build-essential",
         },
         Prerequisite {
             name: "etcd",
-            there: binary_of("etcd").map(|path| path.display().to_string()).map_err(|error| error.to_string()),
+            status: binary_of("etcd").map(|path| path.display().to_string()).map_err(|error| error.to_string()),
             without: "`--target etcd` and comparisons with etcd are unavailable",
             install: "see the error above",
         },
     ];
     for ability in &abilities {
-        match &ability.there {
+        match &ability.status {
             Ok(detail) => println!("yes  {:<20} {detail}", ability.name),
             Err(why) => {
                 println!("no   {:<20} {why}", ability.name);
@@ -89,7 +89,7 @@ pub fn run() -> Verdict {
             }
         }
     }
-    let power_cuts = abilities.iter().take(2).all(|ability| ability.there.is_ok());
+    let power_cuts = abilities.iter().take(2).all(|ability| ability.status.is_ok());
     if power_cuts { Verdict::Valid } else { Verdict::Inconclusive }
 }
 
@@ -186,12 +186,12 @@ pub fn resolver() -> Result<String, String> {
 
 /// Returns the path of libfaketime if it is installed.
 pub fn faketime() -> Result<String, String> {
-    const PLACES: [&str; 3] = [
+    const LIBRARY_PATHS: [&str; 3] = [
         "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",
         "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
         "/usr/lib/faketime/libfaketime.so.1",
     ];
-    PLACES
+    LIBRARY_PATHS
         .into_iter()
         .find(|path| Path::new(path).exists())
         .map(Into::into)

@@ -17,9 +17,9 @@ pub mod nemesis;
 pub mod observe;
 #[path = "../../tests/support/operator/mod.rs"]
 pub mod operator;
+pub mod overload;
 pub mod plan;
 pub mod proto;
-pub mod pulse;
 pub mod report;
 pub mod resolver;
 pub mod rng;

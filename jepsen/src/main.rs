@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use jepsen::chaosfs::Directories;
-use jepsen::cluster::space;
+use jepsen::cluster::namespaces;
 use jepsen::doctor;
 use jepsen::export;
 use jepsen::history::files::History;
@@ -17,8 +17,8 @@ use jepsen::nemesis::schedule::{self, Kind as Nemesis, Schedule};
 use jepsen::operator::{self, Action};
 use jepsen::plan::Plan;
 use jepsen::report::{RunDir, Verdict, campaign, overview};
-use jepsen::run::faults::Situation;
-use jepsen::run::{alone, chaos, crash, endurance, faults, load, prove, repair, shrink, suite};
+use jepsen::run::faults::FaultScenario;
+use jepsen::run::{chaos, crash, endurance, faults, load, prove, repair, shrink, single_member, suite};
 use jepsen::siege::{self, Attack};
 use jepsen::target::Template;
 use jepsen::tls::Credentials;
@@ -64,7 +64,7 @@ enum Command {
         target: TargetArgs,
         /// Run only this scenario; may be repeated
         #[arg(long, value_parser = situation)]
-        only: Vec<Situation>,
+        only: Vec<FaultScenario>,
         /// Output directory [default: a new one in jepsen/runs]
         #[arg(long)]
         out: Option<PathBuf>,
@@ -617,20 +617,20 @@ fn variable(text: &str) -> Result<(String, String), String> {
 /// Re-executes this binary in a new network namespace, unless it is already in one. On a host
 /// without namespaces, the harness falls back to proxies on 127.0.0.0/8.
 fn move_into_namespace() -> anyhow::Result<()> {
-    let possible = doctor::namespaces();
-    if let Err(why) = &possible {
+    let supported = doctor::namespaces();
+    if let Err(why) = &supported {
         eprintln!("jepsen: {why}; using proxies on 127.0.0.0/8 instead of network namespaces");
     }
-    if !space::moved() && possible.is_ok() {
+    if !namespaces::is_in_namespace() && supported.is_ok() {
         // Only returns on failure.
-        space::enter().map_err(|error| anyhow::anyhow!("cannot create a network namespace: {error}"))?;
+        namespaces::enter().map_err(|error| anyhow::anyhow!("cannot create a network namespace: {error}"))?;
     }
     Ok(())
 }
 
 /// Returns the entries of `kinds` that this host or the target does not support, each with the
 /// reason.
-fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> {
+fn unsupported(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> {
     let chaosfs = if kinds.iter().any(|kind| kind.needs_chaosfs()) { doctor::chaosfs() } else { Ok(()) };
     let lacks = |kind: Nemesis| match kind {
         Nemesis::Clock | Nemesis::SlowResolver if !template.loads_libraries() => {
@@ -646,7 +646,7 @@ fn impossible(kinds: &[Nemesis], template: &Template) -> Vec<(Nemesis, String)> 
 
 /// Returns the fault kinds that this host and the target support. Prints each skipped kind, unless
 /// it only applies to other targets.
-fn possible(template: &Template) -> Vec<Nemesis> {
+fn supported(template: &Template) -> Vec<Nemesis> {
     // Rogue peers speak kelson's peer protocol and have no certificate. Hostile clients use
     // plaintext, and they test resource limits that only kelson guarantees.
     let is_kelson = template.is_kelson();
@@ -656,7 +656,7 @@ fn possible(template: &Template) -> Vec<Nemesis> {
     kinds.retain(|kind| is_kelson || *kind != Nemesis::BlockedLog);
     // etcd takes any 403 from a peer's address as proof of its own removal, and exits.
     kinds.retain(|kind| is_kelson || *kind != Nemesis::Impostor);
-    let lacking = impossible(&kinds, template);
+    let lacking = unsupported(&kinds, template);
     for (kind, why) in &lacking {
         eprintln!("jepsen: skipping nemesis {}: {why} (see `jepsen doctor`)", kind.name());
     }
@@ -682,8 +682,8 @@ async fn replay(dir: &std::path::Path, times: usize) -> anyhow::Result<Verdict> 
 /// Resolves the values of `--nemesis`.
 fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<Vec<Nemesis>> {
     match names {
-        [one] if one == "all" => Ok(possible(template)),
-        [one] if one == "swarm" => Ok(schedule::swarm(&possible(template), seed)),
+        [one] if one == "all" => Ok(supported(template)),
+        [one] if one == "swarm" => Ok(schedule::swarm(&supported(template), seed)),
         names => {
             let known =
                 || Nemesis::ALL.into_iter().chain(Nemesis::SELF_HEAL).map(Nemesis::name).collect::<Vec<_>>().join(", ");
@@ -693,7 +693,7 @@ fn nemeses(names: &[String], seed: u64, template: &Template) -> anyhow::Result<V
             };
             let kinds = names.iter().map(of).collect::<anyhow::Result<Vec<_>>>()?;
             // A nemesis that was requested by name must not be skipped.
-            if let Some((kind, why)) = impossible(&kinds, template).first() {
+            if let Some((kind, why)) = unsupported(&kinds, template).first() {
                 anyhow::bail!("nemesis {} is unavailable: {why} (see `jepsen doctor`)", kind.name());
             }
             Ok(kinds)
@@ -719,7 +719,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Prints the error that aborted a run and returns the verdict it implies.
-fn told(error: &anyhow::Error) -> Verdict {
+fn report_abort(error: &anyhow::Error) -> Verdict {
     eprintln!("jepsen: {error:#}");
     Verdict::of_error(error)
 }
@@ -781,11 +781,11 @@ async fn run_workloads(args: RunArgs) -> anyhow::Result<Verdict> {
                 let (template, kinds, schedule) = (template.clone(), faults.clone(), schedule.clone());
                 chaos::run(chaos::Options { template, members, kinds, schedule, directories, load: options }).await
             }
-            (Some(template), None) => alone::run(&template.on_other_ports()?, options).await,
+            (Some(template), None) => single_member::run(&template.on_other_ports()?, options).await,
             (None, _) => load::run(options).await,
         };
         // One aborted workload must not discard the verdicts of the others.
-        let verdict = done.unwrap_or_else(|error| told(&error));
+        let verdict = done.unwrap_or_else(|error| report_abort(&error));
         worst = worst.worse(verdict);
     }
     Ok(worst)
@@ -852,9 +852,9 @@ fn attack(name: &str) -> Result<Attack, String> {
     Attack::of(name).ok_or_else(|| format!("expected one of: {}", names()))
 }
 
-fn situation(name: &str) -> Result<Situation, String> {
-    let names = || Situation::ALL.map(Situation::name).join(", ");
-    Situation::ALL.into_iter().find(|one| one.name() == name).ok_or_else(|| format!("expected one of: {}", names()))
+fn situation(name: &str) -> Result<FaultScenario, String> {
+    let names = || FaultScenario::ALL.map(FaultScenario::name).join(", ");
+    FaultScenario::ALL.into_iter().find(|one| one.name() == name).ok_or_else(|| format!("expected one of: {}", names()))
 }
 
 #[derive(Args)]
@@ -966,7 +966,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Kill { crash, kills } => crash::run(crash.options(kills)?).await,
         Command::Faults { target, only, out } => {
             let template = target.template()?;
-            let situations = if only.is_empty() { Situation::ALL.to_vec() } else { only };
+            let situations = if only.is_empty() { FaultScenario::ALL.to_vec() } else { only };
             faults::run(template, &situations, out).await
         }
         Command::Operator { args } => {
@@ -981,7 +981,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Suite { suite, target, only, tls, seed, dirs, out, each, endurance } => {
             move_into_namespace()?;
             let template = Template { tls, ..target.template()? };
-            let (directories, mut possible) = (rules(dirs, &template), possible(&template));
+            let (directories, mut supported) = (rules(dirs, &template), supported(&template));
             let suite = match suite {
                 SuiteName::Smoke => suite::Suite::Smoke,
                 SuiteName::Nightly => suite::Suite::Nightly,
@@ -990,8 +990,8 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
                     let EnduranceArgs { time, members, clients, rate, self_heal } = endurance;
                     if self_heal {
                         // These two do by hand what the leader now does, and would race with it.
-                        possible.retain(|kind| !matches!(kind, Nemesis::Member | Nemesis::Ghost));
-                        possible.extend(Nemesis::SELF_HEAL);
+                        supported.retain(|kind| !matches!(kind, Nemesis::Member | Nemesis::Ghost));
+                        supported.extend(Nemesis::SELF_HEAL);
                     }
                     let time =
                         time.ok_or_else(|| anyhow::anyhow!("the endurance suite requires --time, such as --time 90m"))?;
@@ -1007,13 +1007,13 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
                         rate,
                         readers,
                         directories,
-                        possible,
+                        supported,
                         out,
                     })
                     .await;
                 }
             };
-            suite::run(suite::Options { suite, only, template, seed, directories, possible, each, out }).await
+            suite::run(suite::Options { suite, only, template, seed, directories, supported, each, out }).await
         }
         Command::Prove { only, binary, etcd, etcd_3_5_0, etcd_3_5_1, good, bad, out, list } => {
             let mutants = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/mutants/debug/kelson");
@@ -1088,7 +1088,7 @@ async fn main() -> ExitCode {
     };
     match result {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
-        Err(error) => ExitCode::from(told(&error).exit_code()),
+        Err(error) => ExitCode::from(report_abort(&error).exit_code()),
     }
 }
 

@@ -20,7 +20,7 @@ type Version = (i64, Option<Kv>);
 pub struct Store {
     /// Maps a key to its index in `versions`. Most requests name one key, and a hash lookup is
     /// several times faster than the tree.
-    places: HashMap<Arc<str>, usize>,
+    key_indexes: HashMap<Arc<str>, usize>,
     order: BTreeMap<Arc<str>, usize>,
     versions: Vec<Vec<Version>>,
     revision: i64,
@@ -55,7 +55,7 @@ impl Store {
 
     /// Returns `key` as of revision `at`.
     pub fn get(&self, key: &str, at: i64) -> Option<&Kv> {
-        at_revision(&self.versions[*self.places.get(key)?], at)
+        at_revision(&self.versions[*self.key_indexes.get(key)?], at)
     }
 
     /// Returns the keys in `key..end` as of revision `at`, in key order. Without `end`, only `key`
@@ -75,11 +75,11 @@ impl Store {
     pub fn commit(&mut self, revision: i64, events: &[Event]) {
         self.revision = revision;
         for event in events {
-            let place = match self.places.get(event.kv.key.as_str()) {
+            let place = match self.key_indexes.get(event.kv.key.as_str()) {
                 Some(place) => *place,
                 None => {
                     let key: Arc<str> = event.kv.key.as_str().into();
-                    self.places.insert(key.clone(), self.versions.len());
+                    self.key_indexes.insert(key.clone(), self.versions.len());
                     self.order.insert(key, self.versions.len());
                     self.versions.push(Vec::new());
                     self.versions.len() - 1
@@ -99,7 +99,7 @@ impl Store {
     }
 
     /// Returns the delete events for all keys attached to `lease` at `base`.
-    pub fn end_of_lease(&self, lease: i64, base: i64, revision: i64) -> Vec<Event> {
+    pub fn lease_deletions(&self, lease: i64, base: i64, revision: i64) -> Vec<Event> {
         let attached =
             |versions: &&usize| at_revision(&self.versions[**versions], base).is_some_and(|kv| kv.lease == lease);
         self.order.iter().filter(|(_, place)| attached(place)).map(|(key, _)| deletion(key, revision)).collect()

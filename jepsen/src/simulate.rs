@@ -18,9 +18,9 @@ use crate::workload::script::{MILLISECOND, SECOND, Script, Step};
 use crate::workload::{Kind, permissions};
 
 /// Range of one-way request latencies, in nanoseconds.
-const TAKES: (u64, u64) = (MILLISECOND / 5, 4 * MILLISECOND);
+const LATENCY_NANOS: (u64, u64) = (MILLISECOND / 5, 4 * MILLISECOND);
 /// Request timeout.
-const GIVES_UP: u64 = 50 * MILLISECOND;
+const REQUEST_TIMEOUT: u64 = 50 * MILLISECOND;
 /// Interval between scans for expired leases.
 const LEASES_EVERY: u64 = 100 * MILLISECOND;
 /// The store's revision before the first request.
@@ -54,9 +54,9 @@ pub enum Bug {
     /// Expires a lease ten seconds late.
     LateLease,
     /// Deletes a lease's keys in two revisions instead of one.
-    LeaseInParts,
+    NonAtomicRevoke,
     /// Renews a revoked lease.
-    LeaseBack,
+    ResurrectedLease,
     /// Reports the granted TTL as the remaining TTL.
     FrozenTtl,
     /// Executes a request that the user has no permission for.
@@ -91,7 +91,7 @@ impl Options {
 pub fn simulate(options: Options) -> (History, u64) {
     let mut server = Server::new(options);
     server.run();
-    let struck = server.struck;
+    let trigger_count = server.trigger_count;
     let plan = Plan {
         workload: options.kind.name().into(),
         seed: options.seed,
@@ -104,7 +104,7 @@ pub fn simulate(options: Options) -> (History, u64) {
     let mut history = History { plan, ops: server.ops, entries: server.entries, ..History::default() };
     history.ops.sort_by_key(|op| (op.end, op.id));
     history.streams = streams(&history, options);
-    (history, struck)
+    (history, trigger_count)
 }
 
 struct Lease {
@@ -127,7 +127,7 @@ struct Server {
     options: Options,
     rng: Rng,
     scripts: Vec<Box<dyn Script>>,
-    agenda: BTreeMap<(u64, u64), ScheduledEvent>,
+    event_queue: BTreeMap<(u64, u64), ScheduledEvent>,
     tie: u64,
     now: u64,
     ids: u64,
@@ -138,7 +138,7 @@ struct Server {
     compacted: i64,
     ops: Vec<Op>,
     entries: Vec<Entry>,
-    struck: u64,
+    trigger_count: u64,
 }
 
 impl Server {
@@ -150,7 +150,7 @@ impl Server {
             options,
             rng: rng.fork(1),
             scripts,
-            agenda: BTreeMap::new(),
+            event_queue: BTreeMap::new(),
             tie: 0,
             now: 0,
             ids: 1,
@@ -160,7 +160,7 @@ impl Server {
             compacted: 0,
             ops: Vec::new(),
             entries: Vec::new(),
-            struck: 0,
+            trigger_count: 0,
         };
         (0..options.clients as usize).for_each(|client| server.at(0, ScheduledEvent::Free(client)));
         server.at(LEASES_EVERY, ScheduledEvent::Leases);
@@ -169,18 +169,18 @@ impl Server {
 
     fn at(&mut self, moment: u64, event: ScheduledEvent) {
         self.tie += 1;
-        self.agenda.insert((moment, self.tie), event);
+        self.event_queue.insert((moment, self.tie), event);
     }
 
     fn run(&mut self) {
-        while let Some(((now, _), event)) = self.agenda.pop_first() {
+        while let Some(((now, _), event)) = self.event_queue.pop_first() {
             self.now = now;
             match event {
                 ScheduledEvent::Free(_) if self.ops.len() >= self.options.ops => {}
                 ScheduledEvent::Free(client) => self.free(client),
                 ScheduledEvent::Effect { client, id, sent, request } => self.effect(client, id, sent, request),
                 ScheduledEvent::Leases => {
-                    self.end_leases();
+                    self.expire_leases();
                     if self.ops.len() < self.options.ops {
                         self.at(now + LEASES_EVERY, ScheduledEvent::Leases);
                     }
@@ -209,19 +209,19 @@ impl Server {
                 self.at(self.now + 1, ScheduledEvent::Free(client));
             }
             Step::Send(request) => {
-                let effect = self.now + self.rng.between(TAKES.0, TAKES.1);
+                let effect = self.now + self.rng.between(LATENCY_NANOS.0, LATENCY_NANOS.1);
                 self.at(effect, ScheduledEvent::Effect { client, id, sent: self.now, request });
             }
         }
     }
 
     fn effect(&mut self, client: usize, id: u64, start: u64, request: Request) {
-        let mut end = self.now + self.rng.between(TAKES.0, TAKES.1);
+        let mut end = self.now + self.rng.between(LATENCY_NANOS.0, LATENCY_NANOS.1);
         let fate = self.rng.below(1000);
         let (unknown, per_mille) = (fate, self.options.unknown_per_mille);
         let failure = |code: &str, definite| Failure { code: code.into(), msg: "simulated".into(), definite };
         let outcome = if unknown < per_mille {
-            end = start + GIVES_UP;
+            end = start + REQUEST_TIMEOUT;
             if self.rng.chance(0.5) && self.is_authorized(client, &request) {
                 self.answer(&request);
             }
@@ -230,7 +230,7 @@ impl Server {
             if self.triggers(Bug::RefusedButApplied) && request.may_write() {
                 let before = self.store.revision();
                 self.answer(&request);
-                self.struck += u64::from(self.store.revision() > before);
+                self.trigger_count += u64::from(self.store.revision() > before);
             }
             Outcome::Fail { err: failure("ResourceExhausted", true) }
         } else if matches!(&request, Request::Range(range) if (1..self.compacted).contains(&range.revision)) {
@@ -256,11 +256,11 @@ impl Server {
             return true;
         }
         let triggers = self.triggers(Bug::SkippedPermissionCheck);
-        self.struck += u64::from(triggers);
+        self.trigger_count += u64::from(triggers);
         triggers
     }
 
-    /// Returns true if `bug` is planted and triggers now. The caller increments `struck` if it had
+    /// Returns true if `bug` is planted and triggers now. The caller increments `trigger_count` if it had
     /// an effect.
     fn triggers(&mut self, bug: Bug) -> bool {
         self.options.bug == Some(bug) && self.rng.below(if bug == Bug::RefusedButApplied { 1 } else { 12 }) == 0
@@ -281,7 +281,7 @@ impl Server {
                 Reply { rev: head, ttl, ..Reply::default() }
             }
             Request::KeepAlive(id) => {
-                let back = self.triggers(Bug::LeaseBack);
+                let back = self.triggers(Bug::ResurrectedLease);
                 let Some(lease) = self.leases.get_mut(id).filter(|lease| !lease.revoked || back) else {
                     return Reply { rev: head, ..Reply::default() };
                 };
@@ -290,7 +290,7 @@ impl Server {
             }
             Request::TimeToLive(id) => self.time_to_live(*id),
             Request::Revoke(id) => {
-                self.end_lease(*id);
+                self.remove_lease(*id);
                 Reply { rev: self.store.revision(), ..Reply::default() }
             }
             Request::Status | Request::HashKv(_) => {
@@ -310,14 +310,16 @@ impl Server {
     }
 
     fn time_to_live(&mut self, id: i64) -> Reply {
-        let (rev, frozen, back) = (self.store.revision(), self.triggers(Bug::FrozenTtl), self.triggers(Bug::LeaseBack));
-        let keys: Vec<String> = self.store.end_of_lease(id, rev, rev).into_iter().map(|event| event.kv.key).collect();
+        let (rev, frozen, back) =
+            (self.store.revision(), self.triggers(Bug::FrozenTtl), self.triggers(Bug::ResurrectedLease));
+        let keys: Vec<String> =
+            self.store.lease_deletions(id, rev, rev).into_iter().map(|event| event.kv.key).collect();
         match self.leases.get(&id) {
             Some(lease) if !lease.revoked || back => {
-                self.struck += u64::from(lease.revoked);
+                self.trigger_count += u64::from(lease.revoked);
                 let left = lease.ends.saturating_sub(self.now) / SECOND;
                 // TTLs have a resolution of one second, so a small difference is not detectable.
-                self.struck += u64::from(frozen && lease.ttl - left as i64 > 2);
+                self.trigger_count += u64::from(frozen && lease.ttl - left as i64 > 2);
                 let ttl = if frozen { lease.ttl } else { left as i64 };
                 Reply { rev, ttl, granted: lease.ttl, keys, ..Reply::default() }
             }
@@ -332,7 +334,7 @@ impl Server {
             let guarded = !txn.compare.is_empty() && request_would_fail(&self.store, txn);
             if guarded && txn.success.iter().any(Request::may_write) && self.triggers(Bug::IgnoredGuard) {
                 txn.compare.clear();
-                self.struck += 1;
+                self.trigger_count += 1;
             }
         }
         let effect = self.store.evaluate(&request, head, head + 1);
@@ -341,11 +343,11 @@ impl Server {
         }
         let mut reply = effect.reply;
         if self.triggers(Bug::LostWrite) {
-            self.struck += 1;
+            self.trigger_count += 1;
             return reply;
         }
         let half = effect.events.len() > 1 && self.triggers(Bug::HalfTransaction);
-        self.struck += u64::from(half);
+        self.trigger_count += u64::from(half);
         let events = if half { &effect.events[..effect.events.len() / 2] } else { &effect.events[..] };
         self.commit(events);
         if self.triggers(Bug::AppliedTwice) {
@@ -355,17 +357,17 @@ impl Server {
                 head + 2,
             );
             self.commit(&again.events);
-            self.struck += 1;
+            self.trigger_count += 1;
         }
         if self.triggers(Bug::Phantom) {
             let event = Event { kv: Kv { value: "999999999".into(), ..events[0].kv.clone() }, ..Event::default() };
             let again = self.store.evaluate(&Request::put(event.kv.key, event.kv.value), head + 1, head + 2);
             self.commit(&again.events);
-            self.struck += 1;
+            self.trigger_count += 1;
         }
         if head > BASE && self.triggers(Bug::RevisionReused) {
             reply.rev = head;
-            self.struck += 1;
+            self.trigger_count += 1;
         }
         reply
     }
@@ -376,18 +378,18 @@ impl Server {
         // The old state must predate a write that was acknowledged before this read was invoked.
         if differs && !request.may_write() && !request.may_be_stale() {
             if self.triggers(Bug::StaleRead) {
-                self.struck += 1;
+                self.trigger_count += 1;
                 return old;
             }
             if self.triggers(Bug::WrongRead) {
-                self.struck += 1;
+                self.trigger_count += 1;
                 return Reply { rev: reply.rev, ..old };
             }
         }
         reply
     }
 
-    fn end_leases(&mut self) {
+    fn expire_leases(&mut self) {
         let shift = match self.options.bug {
             Some(Bug::EarlyLease) => -(SECOND as i64),
             Some(Bug::LateLease) => 10 * SECOND as i64,
@@ -397,18 +399,18 @@ impl Server {
         let ended: Vec<i64> = self.leases.iter().filter(|(_, lease)| over(lease)).map(|(id, _)| *id).collect();
         for id in ended {
             let before = self.store.revision();
-            self.end_lease(id);
-            self.struck += u64::from(shift != 0 && self.store.revision() > before);
+            self.remove_lease(id);
+            self.trigger_count += u64::from(shift != 0 && self.store.revision() > before);
         }
     }
 
-    fn end_lease(&mut self, id: i64) {
+    fn remove_lease(&mut self, id: i64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.revoked = true;
         let head = self.store.revision();
-        let events = self.store.end_of_lease(id, head, head + 1);
-        if events.len() > 1 && self.triggers(Bug::LeaseInParts) {
-            self.struck += 1;
+        let events = self.store.lease_deletions(id, head, head + 1);
+        if events.len() > 1 && self.triggers(Bug::NonAtomicRevoke) {
+            self.trigger_count += 1;
             let rest = events.len() / 2;
             self.commit(&events[..rest]);
             let mut later = events[rest..].to_vec();

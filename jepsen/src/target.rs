@@ -42,10 +42,10 @@ const TAIL_LINES: usize = 8;
 const TAIL_BYTES: u64 = 16_384;
 
 /// Number of bytes read from a binary to find its ELF program headers.
-const ELF_HEAD_BYTES: u64 = 4096;
+const ELF_HEADER_BYTES: u64 = 4096;
 /// Log fragments that show that an exit was not the server's fault: its port was taken, a wrapper
 /// command failed, or it was given an unknown flag.
-const NOT_ITS_OWN: [&str; 5] = ["address already in use", "nsenter: ", "setpriv: ", "prlimit: ", UNKNOWN_FLAG];
+const ENVIRONMENT_ERRORS: [&str; 5] = ["address already in use", "nsenter: ", "setpriv: ", "prlimit: ", UNKNOWN_FLAG];
 /// The error of Go's flag parser. A usage text follows it.
 const UNKNOWN_FLAG: &str = "flag provided but not defined";
 /// Prefixes of the line that explains an exit, if a long stack trace or usage text follows.
@@ -119,9 +119,9 @@ pub struct ServerFailed(pub String);
 impl ServerFailed {
     /// Builds the error for a server that exited or is unresponsive. It is a harness failure if the
     /// log shows an external cause.
-    pub fn by_log(text: String, log: &str) -> anyhow::Error {
+    pub fn from_log(text: String, log: &str) -> anyhow::Error {
         let log = log.to_lowercase();
-        match NOT_ITS_OWN.iter().any(|words| log.contains(words)) {
+        match ENVIRONMENT_ERRORS.iter().any(|words| log.contains(words)) {
             true => anyhow::Error::msg(text),
             false => Self(text).into(),
         }
@@ -129,7 +129,7 @@ impl ServerFailed {
 }
 
 /// Returns the expected path of a target's binary, and a hint for when it is missing.
-fn place_of(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'static str) {
+fn binary_path(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'static str) {
     match target {
         "etcd" => (peers.unwrap_or_else(|| home.join(".cache/kelson-peers")).join("etcd"), GET_ETCD),
         "kelson" => (
@@ -147,7 +147,7 @@ fn place_of(target: &str, home: &Path, peers: Option<PathBuf>) -> (PathBuf, &'st
 /// or a path.
 pub fn binary_of(target: &str) -> io::Result<PathBuf> {
     let variable = |name: &str| std::env::var_os(name).map(PathBuf::from);
-    let (binary, how) = place_of(target, &variable("HOME").unwrap_or_default(), variable("KELSON_PEERS"));
+    let (binary, how) = binary_path(target, &variable("HOME").unwrap_or_default(), variable("KELSON_PEERS"));
     std::fs::canonicalize(&binary)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}{how}", binary.display())))
 }
@@ -175,7 +175,7 @@ impl Template {
     /// is assumed for non-ELF files such as scripts.
     pub fn loads_libraries(&self) -> bool {
         let mut head = Vec::new();
-        let read = File::open(&self.binary).and_then(|file| file.take(ELF_HEAD_BYTES).read_to_end(&mut head));
+        let read = File::open(&self.binary).and_then(|file| file.take(ELF_HEADER_BYTES).read_to_end(&mut head));
         read.is_err() || has_interpreter(&head).unwrap_or(true)
     }
 
@@ -259,7 +259,7 @@ impl Template {
     }
 
     /// Returns the launch settings of a single-member cluster on 127.0.0.1.
-    pub fn alone(&self) -> Launch {
+    pub fn single_member(&self) -> Launch {
         let peer_url = format!("http://127.0.0.1:{}", self.port + 1);
         Launch {
             name: "default".into(),
@@ -297,7 +297,7 @@ impl Template {
 
     /// Starts a single-member cluster on `data_dir`, appending its output to `log`.
     pub fn start(&self, data_dir: &Path, log: &Path) -> io::Result<Server> {
-        self.start_as(&self.alone(), data_dir, log)
+        self.start_as(&self.single_member(), data_dir, log)
     }
 
     /// Starts a cluster member. The calling thread must outlive the server, because the kernel
@@ -525,13 +525,13 @@ mod tests {
     fn unknown_flag_is_named_and_is_not_a_server_failure() {
         let log = excerpt(&format!("{UNKNOWN_FLAG}: -spare\n{}", "usage\n".repeat(20)));
         assert!(log.contains("-spare"), "{log}");
-        assert!(!ServerFailed::by_log(String::new(), &log).is::<ServerFailed>());
+        assert!(!ServerFailed::from_log(String::new(), &log).is::<ServerFailed>());
     }
 
     #[test]
     fn binary_path_honours_kelson_peers_and_home() {
         let of =
-            |target: &str, peers: Option<&str>| place_of(target, Path::new("/home/me"), peers.map(PathBuf::from)).0;
+            |target: &str, peers: Option<&str>| binary_path(target, Path::new("/home/me"), peers.map(PathBuf::from)).0;
         assert_eq!(of("etcd", Some("/opt/peers")), Path::new("/opt/peers/etcd"));
         assert_eq!(of("etcd", None), Path::new("/home/me/.cache/kelson-peers/etcd"));
         assert_eq!((of("~/mine", None), of("/x", None)), (PathBuf::from("/home/me/mine"), PathBuf::from("/x")));

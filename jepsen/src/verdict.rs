@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn aborted_run_is_invalid_only_if_server_failed() {
-        let ended = |log: &str| ServerFailed::by_log("member 0 ended".into(), log).context("a run");
+        let ended = |log: &str| ServerFailed::from_log("member 0 ended".into(), log).context("a run");
         assert_eq!(Verdict::of_error(&ended("fatal: the log has a hole")), Verdict::Invalid);
         assert_eq!(Verdict::of_error(&ended("bind: Address already in use (os error 98)")), Verdict::Inconclusive);
         assert_eq!(Verdict::of_error(&anyhow::anyhow!("no such file")), Verdict::Inconclusive);

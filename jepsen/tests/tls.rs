@@ -12,7 +12,7 @@ use jepsen::target::{Launch, Template};
 use jepsen::tls::{self, Credentials};
 
 /// Startup timeout, allowing for a busy host.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn kelson() -> Option<PathBuf> {
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/debug/kelson");
@@ -74,7 +74,7 @@ async fn tls_endpoints_require_a_client_certificate() {
     let started = std::time::Instant::now();
     let knows = Client::connect_lazy(&url, Some(&credentials), Duration::from_secs(2)).unwrap();
     while let Err(error) = knows.head().await {
-        assert!(started.elapsed() < PATIENCE, "{error}");
+        assert!(started.elapsed() < STARTUP_TIMEOUT, "{error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let nobody = Credentials::read(&files[0].ca, None).unwrap();

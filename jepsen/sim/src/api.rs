@@ -13,9 +13,9 @@ use kelson::proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::live::Live;
+use crate::monitor::Monitor;
 use crate::plan::Plan;
-use crate::witness::Witness;
+use crate::services::Services;
 
 /// Maximum requests per simulated second.
 const RATE: u64 = 200;
@@ -48,18 +48,18 @@ pub struct Api {
 }
 
 /// Runs the workload until the faults are healed, and then reads every voter back.
-pub async fn drive(api: Arc<Mutex<Api>>, plan: Arc<Plan>, witness: Arc<Witness>) {
+pub async fn drive(api: Arc<Mutex<Api>>, plan: Arc<Plan>, monitor: Arc<Monitor>) {
     let shared = api.clone();
     let transport = Box::new(move |node, call| drop(shared.lock().queues.get(&node).map(|queue| queue.try_send(call))));
     let mut driver = Driver::new(transport, plan.slots as u32, plan.seed, Checker::new(HORIZON));
     let mut loads = 0;
     while !api.lock().is_healed && driver.checker.failure.is_none() {
-        let count = api.lock().starts + witness.counts().installs;
+        let count = api.lock().starts + monitor.counts().installs;
         if std::mem::replace(&mut loads, count) != count {
             driver.request_read_backs();
         }
         driver.session(RATE).await;
-        record(&mut driver, &api, &witness);
+        record(&mut driver, &api, &monitor);
     }
     let mut is_complete = driver.set_restricted(false, READ_BACK_MAX).await;
     for node in 0..plan.slots as u32 {
@@ -67,18 +67,18 @@ pub async fn drive(api: Arc<Mutex<Api>>, plan: Arc<Plan>, witness: Arc<Witness>)
         // A removal may commit during the read-back.
         is_complete &= !is_voter() || driver.verify(node, READ_BACK_MAX).await || !is_voter();
     }
-    record(&mut driver, &api, &witness);
+    record(&mut driver, &api, &monitor);
     let mut finding = jepsen::check::api::finding(&driver.checker);
     if !is_complete && driver.checker.failure.is_none() {
-        finding.wrong("no-read-back", format!("a voter served no read-back within {READ_BACK_MAX:?}"), []);
+        finding.add_anomaly("no-read-back", format!("a voter served no read-back within {READ_BACK_MAX:?}"), []);
     }
     api.lock().finding = Some(finding);
 }
 
 /// Moves the driver's history into the trace and the shared state.
-fn record(driver: &mut Driver, api: &Mutex<Api>, witness: &Witness) {
+fn record(driver: &mut Driver, api: &Mutex<Api>, monitor: &Monitor) {
     for op in jepsen::history::api::operations(&driver.history) {
-        witness.trace.note(format_args!("{op:?}"));
+        monitor.trace.note(format_args!("{op:?}"));
         let [all, ok, indeterminate] = &mut api.lock().counts;
         *all += 1;
         *ok += u64::from(op.reply().is_some());
@@ -88,7 +88,7 @@ fn record(driver: &mut Driver, api: &Mutex<Api>, witness: &Witness) {
 }
 
 /// Serves the driver's calls until the member's process ends.
-pub async fn serve(api: Arc<Mutex<Api>>, slot: usize, live: Live, access: Arc<Authenticator>, limits: Limits) {
+pub async fn serve(api: Arc<Mutex<Api>>, slot: usize, live: Services, access: Arc<Authenticator>, limits: Limits) {
     let (queue, mut calls) = mpsc::channel(CALLS_MAX);
     api.lock().queues.insert(slot as u32, queue);
     api.lock().starts += 1;

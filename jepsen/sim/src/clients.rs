@@ -17,9 +17,9 @@ use prost::Message;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::live::Live;
+use crate::monitor::{Monitor, indeterminate};
 use crate::plan::Plan;
-use crate::witness::{Witness, indeterminate};
+use crate::services::Services;
 
 /// Client request timeout.
 const DEADLINE: Duration = Duration::from_secs(4);
@@ -34,12 +34,12 @@ const LEASES_MAX: usize = 3;
 
 /// Client state that survives member restarts.
 pub struct Clients {
-    memory: Mutex<Memory>,
+    shared: Mutex<SharedState>,
     /// Notified when a leader acknowledges a client's put.
     written: Notify,
 }
 
-struct Memory {
+struct SharedState {
     /// Per-client state, indexed by slot and client number.
     states: Vec<Vec<ClientState>>,
     processes: u32,
@@ -77,22 +77,22 @@ impl Clients {
         let states =
             (0..plan.slots).map(|slot| (0..plan.clients).map(|number| state(slot, number)).collect()).collect();
         let watched = vec![(FIRST_REVISION, None); plan.slots];
-        let memory = Mutex::new(Memory { states, processes, values: 0, stopped: false, watched });
-        Self { memory, written: Notify::new() }
+        let shared = Mutex::new(SharedState { states, processes, values: 0, stopped: false, watched });
+        Self { shared, written: Notify::new() }
     }
 
     /// Stops all clients from sending further requests.
     pub fn stop(&self) {
-        self.memory.lock().stopped = true;
+        self.shared.lock().stopped = true;
     }
 
     /// Records that `slot` has a new member, whose watch does not resume the previous stream.
-    pub fn reseat(&self, slot: usize) {
-        self.memory.lock().watched[slot].1 = None;
+    pub fn reset_slot(&self, slot: usize) {
+        self.shared.lock().watched[slot].1 = None;
     }
 
     fn is_stopped(&self) -> bool {
-        self.memory.lock().stopped
+        self.shared.lock().stopped
     }
 }
 
@@ -102,23 +102,23 @@ pub struct Context {
     /// The run's plan.
     pub plan: Arc<Plan>,
     /// Records the history.
-    pub witness: Arc<Witness>,
+    pub monitor: Arc<Monitor>,
     /// Client state that survives member restarts.
     pub clients: Arc<Clients>,
 }
 
 /// Runs one client until its member exits or the workload stops.
-pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
+pub async fn run(context: Context, slot: usize, number: usize, live: Services) {
     loop {
-        let now = context.witness.trace.now();
-        let pause = pause_ms(&context.plan, now, &mut context.clients.memory.lock().states[slot][number].rng);
+        let now = context.monitor.trace.now();
+        let pause = pause_ms(&context.plan, now, &mut context.clients.shared.lock().states[slot][number].rng);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if context.clients.is_stopped() {
             return;
         }
-        let request = context.clients.memory.lock().request(slot, number, &context.plan);
+        let request = context.clients.shared.lock().request(slot, number, &context.plan);
         let outcome = perform(&context, slot, number, &live, request.clone()).await;
-        context.clients.memory.lock().learn(slot, number, &request, &outcome);
+        context.clients.shared.lock().learn(slot, number, &request, &outcome);
         if matches!((&request, &outcome), (Request::Put(_), Outcome::Ok { .. })) && live.node.is_leader() {
             context.clients.written.notify_waiters();
         }
@@ -127,7 +127,7 @@ pub async fn run(context: Context, slot: usize, number: usize, live: Live) {
 
 /// Reads at a follower as soon as the leader acknowledges a put, until the member exits. The
 /// follower has not applied the put yet, so an outdated read index causes a stale read.
-pub async fn read_after_writes(context: Context, slot: usize, live: Live) {
+pub async fn read_after_writes(context: Context, slot: usize, live: Services) {
     loop {
         context.clients.written.notified().await;
         if !live.node.is_leader() {
@@ -149,42 +149,42 @@ fn pause_ms(plan: &Plan, now: Duration, rng: &mut Rng) -> u64 {
 }
 
 /// Sends a request to a member, without retries, and records the outcome.
-pub async fn perform(context: &Context, slot: usize, number: usize, live: &Live, request: Request) -> Outcome {
+pub async fn perform(context: &Context, slot: usize, number: usize, live: &Services, request: Request) -> Outcome {
     let process = {
-        let mut memory = context.clients.memory.lock();
+        let mut shared = context.clients.shared.lock();
         if number == PROBE {
-            memory.processes += 1;
-            memory.processes
+            shared.processes += 1;
+            shared.processes
         } else {
-            memory.states[slot][number].process
+            shared.states[slot][number].process
         }
     };
-    let op = context.witness.sends(process, slot as u32, &request);
+    let op = context.monitor.sends(process, slot as u32, &request);
     let outcome = match tokio::time::timeout(DEADLINE, send(live, &request)).await {
         Ok(Ok(out)) => Outcome::Ok { out },
         Ok(Err(status)) => call::outcome_of_error(&status),
         Err(_) => indeterminate("request timed out"),
     };
-    context.witness.ends(op, outcome.clone());
+    context.monitor.ends(op, outcome.clone());
     outcome
 }
 
 /// Converts a protobuf message between the harness's and the server's generated types.
-fn recode<A: Message, B: Message + Default>(message: &A) -> B {
+fn transcode<A: Message, B: Message + Default>(message: &A) -> B {
     B::decode(&message.encode_to_vec()[..]).expect("both types are generated from the same .proto file")
 }
 
-async fn send(live: &Live, request: &Request) -> Result<Reply, Status> {
+async fn send(live: &Services, request: &Request) -> Result<Reply, Status> {
     let anonymous = Credentials::default();
     Ok(match request {
         Request::Range(range) => {
-            call::of_range(recode(&live.kv.range(&anonymous, &recode(&call::range_of(range))).await?))
+            call::of_range(transcode(&live.kv.range(&anonymous, &transcode(&call::range_of(range))).await?))
         }
-        Request::Put(put) => call::of_put(recode(&live.kv.put(&anonymous, recode(&call::put_of(put))).await?)),
+        Request::Put(put) => call::of_put(transcode(&live.kv.put(&anonymous, transcode(&call::put_of(put))).await?)),
         Request::Delete(delete) => {
-            call::of_delete(recode(&live.kv.delete_range(&anonymous, recode(&call::delete_of(delete))).await?))
+            call::of_delete(transcode(&live.kv.delete_range(&anonymous, transcode(&call::delete_of(delete))).await?))
         }
-        Request::Txn(txn) => call::of_txn(recode(&live.kv.txn(&anonymous, recode(&call::txn_of(txn))).await?)),
+        Request::Txn(txn) => call::of_txn(transcode(&live.kv.txn(&anonymous, transcode(&call::txn_of(txn))).await?)),
         Request::Compact(revision) => {
             let request = pb::CompactionRequest { revision: *revision, physical: false };
             at(live.kv.compact(&anonymous, request).await?.header)
@@ -216,7 +216,7 @@ fn at(header: Option<pb::ResponseHeader>) -> Reply {
     Reply { rev: header.map_or(0, |header| header.revision), ..Reply::default() }
 }
 
-impl Memory {
+impl SharedState {
     fn value(&mut self) -> String {
         self.values += 1;
         format!("v{}", self.values)
@@ -298,9 +298,9 @@ impl Memory {
 }
 
 /// Watches all keys until the member exits, resuming where the slot's previous watch stopped.
-pub async fn watch(context: Context, slot: usize, live: Live) {
+pub async fn watch(context: Context, slot: usize, live: Services) {
     loop {
-        let (start, resumes) = context.clients.memory.lock().watched[slot];
+        let (start, resumes) = context.clients.shared.lock().watched[slot];
         let watch = Watch {
             key: "\0".into(),
             end: Some(LAST_KEY.into()),
@@ -308,19 +308,19 @@ pub async fn watch(context: Context, slot: usize, live: Live) {
             progress_notify: true,
             ..Watch::default()
         };
-        let create: pb::WatchRequest = recode(&create_of(&watch));
+        let create: pb::WatchRequest = transcode(&create_of(&watch));
         // Keep the request stream open while reading responses.
         let requests = futures_util::stream::once(async { Ok(create) }).chain(futures_util::stream::pending());
         let mut answers = live.hub.stream(Box::pin(requests), StreamOptions::default());
         let stream = Stream { process: 10_000 + slot as u32, node: slot as u32, watch, resumes, ..Stream::default() };
-        let id = context.witness.opens(stream);
-        context.clients.memory.lock().watched[slot].1 = Some(id);
+        let id = context.monitor.opens(stream);
+        context.clients.shared.lock().watched[slot].1 = Some(id);
         let mut next = start;
         while let Some(answer) = answers.next().await {
             let answer = match answer {
-                Ok(answer) => message_of(recode(&answer)),
+                Ok(answer) => message_of(transcode(&answer)),
                 Err(status) => {
-                    context.witness.stream(id, |stream| stream.ended = Ended::Broken(status.to_string()));
+                    context.monitor.stream(id, |stream| stream.ended = Ended::Broken(status.to_string()));
                     break;
                 }
             };
@@ -330,14 +330,14 @@ pub async fn watch(context: Context, slot: usize, live: Live) {
             } else if answer.is_progress() {
                 next = next.max(answer.rev + 1);
             }
-            context.witness.shows(id, answer);
-            let mut memory = context.clients.memory.lock();
-            memory.watched[slot] = (next, Some(id));
+            context.monitor.on_watch_response(id, answer);
+            let mut shared = context.clients.shared.lock();
+            shared.watched[slot] = (next, Some(id));
             if canceled {
                 // Compacted events cannot be recovered. Start a new watch at the compact revision.
-                memory.watched[slot] = (next.max(compacted), None);
-                drop(memory);
-                context.witness.stream(id, |stream| stream.ended = Ended::Canceled);
+                shared.watched[slot] = (next.max(compacted), None);
+                drop(shared);
+                context.monitor.stream(id, |stream| stream.ended = Ended::Canceled);
                 break;
             }
         }

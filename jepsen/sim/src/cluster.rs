@@ -10,17 +10,17 @@ use kelson::proto::etcdserverpb as pb;
 
 use crate::clients::Clients;
 use crate::determinism::{self, EPOCH_SECONDS};
-use crate::disk::{SharedEngine, TracedDisk};
+use crate::disk::{SharedBackend, TracedDisk};
 use crate::member::{self, MemberIdentity, NOT_STARTED, Slot, World};
+use crate::monitor::Monitor;
 use crate::network::{Connections, host};
 use crate::plan::{DRIFT_PERMILLE_MAX, Mutant, Plan};
 use crate::trace::Trace;
-use crate::witness::Witness;
 
 /// Simulated time per step. Messages are delivered only between steps.
 pub const TICK: Duration = Duration::from_millis(1);
 /// Number of steps between checks of leadership, alarms and WAL failures.
-const LOOK_STEPS: u64 = 4;
+const POLL_STEPS: u64 = 4;
 /// A member must exit within this time of a failed WAL write or sync.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(1);
 /// Lease expiry tolerance on top of the maximum drift, in thousandths. Needed because clocks
@@ -49,13 +49,13 @@ pub struct Cluster {
     /// IDs of members that have had a disk. A member that has lost its disk is never restarted.
     used: BTreeSet<u64>,
     /// The disks that [`Cluster::detach`] took from their slots.
-    detached: Vec<(usize, TracedDisk, SharedEngine, Option<MemberIdentity>)>,
+    detached: Vec<(usize, TracedDisk, SharedBackend, Option<MemberIdentity>)>,
     cluster_id: u64,
 }
 
 /// A process exit that was not caused by a kill or power cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
+pub struct ProcessExit {
     /// The slot of the process.
     pub slot: usize,
     /// The exit reason that the member reported.
@@ -69,13 +69,13 @@ impl Cluster {
     pub fn new(plan: Plan, prints: bool) -> Self {
         let trace = Arc::new(Trace::new(prints));
         let second_permille = 1_000_000 / (1000 + DRIFT_PERMILLE_MAX) - CLOCK_SLACK_PERMILLE;
-        let witness = Witness::new(trace, second_permille);
-        let slots: Vec<Arc<Slot>> = (0..plan.slots).map(|number| Slot::new(number, &plan, &witness)).collect();
+        let monitor = Monitor::new(trace, second_permille);
+        let slots: Vec<Arc<Slot>> = (0..plan.slots).map(|number| Slot::new(number, &plan, &monitor)).collect();
         let clients = Arc::new(Clients::new(&plan));
         let world = World {
             plan: Arc::new(plan),
-            witness,
-            wires: Arc::new(Connections::default()),
+            monitor,
+            connections: Arc::new(Connections::default()),
             clients,
             api: Arc::default(),
         };
@@ -90,39 +90,42 @@ impl Cluster {
             .tcp_capacity(1 << 12)
             .enable_random_order()
             .build();
-        let seats = if plan.self_heals {
+        let member_slots = if plan.self_heals {
             vec![MemberIdentity::default(); plan.slots]
         } else {
-            member::initial_seats(plan.members)
+            member::initial_identities(plan.members)
         };
-        let running: BTreeSet<usize> = (0..seats.len()).collect();
-        let cluster_id = seats[0].cluster_id;
-        for (slot, seat) in slots.iter().zip(seats) {
-            *slot.seat.lock() = Some(seat);
+        let running: BTreeSet<usize> = (0..member_slots.len()).collect();
+        let cluster_id = member_slots[0].cluster_id;
+        for (slot, assigned_member) in slots.iter().zip(member_slots) {
+            *slot.assigned_member.lock() = Some(assigned_member);
         }
         for slot in &slots {
             let (world, slot) = (world.clone(), slot.clone());
             sim.host(host(slot.number), move || {
                 let (world, slot) = (world.clone(), slot.clone());
                 async move {
-                    if slot.seat.lock().is_none() {
+                    if slot.assigned_member.lock().is_none() {
                         return Ok(());
                     }
                     let reason = member::run(world, slot.clone()).await;
-                    *slot.ended.lock() = Some(reason);
+                    *slot.exit_reason.lock() = Some(reason);
                     // Wait for `Cluster::reap` to crash this host.
                     std::future::pending().await
                 }
             });
         }
         if plan.is_api {
-            let driver = crate::api::drive(world.api.clone(), plan.clone(), world.witness.clone());
+            let driver = crate::api::drive(world.api.clone(), plan.clone(), world.monitor.clone());
             sim.client("api", async {
                 driver.await;
                 Ok(())
             });
         }
-        let used = slots.iter().filter_map(|slot| slot.seat.lock().as_ref().map(|seat| seat.member_id)).collect();
+        let used = slots
+            .iter()
+            .filter_map(|slot| slot.assigned_member.lock().as_ref().map(|assigned_member| assigned_member.member_id))
+            .collect();
         let (count, mutant) = (plan.slots, plan.mutant);
         let cluster = Self {
             world,
@@ -155,10 +158,10 @@ impl Cluster {
     }
 
     /// Advances the simulation by one tick. Reaps and returns the processes that exited.
-    pub fn step(&mut self) -> Vec<Ended> {
+    pub fn step(&mut self) -> Vec<ProcessExit> {
         let now = self.sim.elapsed();
         determinism::set_elapsed(now);
-        self.world.witness.trace.set_elapsed(now);
+        self.world.monitor.trace.set_elapsed(now);
         for slot in &self.slots {
             let drift = self.world.plan.drift_permille[slot.number];
             let monotonic = now + now / 1000 * drift.max(0) as u32;
@@ -167,29 +170,29 @@ impl Cluster {
             slot.clock.set(monotonic, wall.max(0) as u64);
         }
         if let Err(error) = self.sim.step() {
-            self.world.witness.breaks("harness", format!("a host failed: {error}"));
+            self.world.monitor.record_violation("harness", format!("a host failed: {error}"));
         }
         self.steps += 1;
-        if self.steps.is_multiple_of(LOOK_STEPS) {
-            self.look();
+        if self.steps.is_multiple_of(POLL_STEPS) {
+            self.poll_members();
         }
         self.reap()
     }
 
-    fn look(&mut self) {
+    fn poll_members(&mut self) {
         let now = self.elapsed();
         for &number in &self.running {
             let slot = &self.slots[number];
             if let Some(node) = &*slot.node.lock() {
                 let role = node.role();
                 if role.is_leader {
-                    self.world.witness.leads(role.term, node.status().member_id);
+                    self.world.monitor.leads(role.term, node.status().member_id);
                 }
                 if self.world.plan.self_heals && role.is_leader {
-                    self.world.witness.votes(node.settled_voters().unwrap_or_default());
+                    self.world.monitor.votes(node.settled_voters().unwrap_or_default());
                 }
                 if node.store().alarms().iter().any(|alarm| !jepsen::api::ALARM_MEMBERS.contains(&alarm.member_id)) {
-                    self.world.witness.breaks("alarm", format!("{:?} on {number}", node.store().alarms()));
+                    self.world.monitor.record_violation("alarm", format!("{:?} on {number}", node.store().alarms()));
                 }
             }
             let failed = slot.disk.lock().log_failures() > 0;
@@ -197,8 +200,8 @@ impl Cluster {
                 None if failed => self.failures[number].1 = Some(now),
                 Some(since) if now > since + STOP_DEADLINE => {
                     self.world
-                        .witness
-                        .breaks("failed-log", format!("node {number} is still running after a WAL failure"));
+                        .monitor
+                        .record_violation("failed-log", format!("node {number} is still running after a WAL failure"));
                     self.failures[number].1 = Some(now);
                 }
                 _ => {}
@@ -206,11 +209,11 @@ impl Cluster {
         }
     }
 
-    fn reap(&mut self) -> Vec<Ended> {
-        let ended: Vec<(usize, String)> =
-            self.running.iter().filter_map(|&slot| Some((slot, self.slots[slot].ended.lock().take()?))).collect();
+    fn reap(&mut self) -> Vec<ProcessExit> {
+        let exit_reason: Vec<(usize, String)> =
+            self.running.iter().filter_map(|&slot| Some((slot, self.slots[slot].exit_reason.lock().take()?))).collect();
         let mut all = Vec::new();
-        for (slot, reason) in ended {
+        for (slot, reason) in exit_reason {
             let disk_failed = {
                 let disk = self.slots[slot].disk.lock();
                 // A full disk is fatal in only two places: at startup, and in the WAL, whose wait
@@ -218,16 +221,16 @@ impl Cluster {
                 let shortages = if reason.starts_with(NOT_STARTED) { disk.shortages() } else { disk.log_shortages() };
                 disk.failures() > self.failures[slot].0 || shortages > 0
             };
-            self.world.witness.trace.note(format_args!("{slot} exited: {reason}"));
+            self.world.monitor.trace.note(format_args!("{slot} exited: {reason}"));
             self.end(slot);
-            all.push(Ended { slot, reason, disk_failed });
+            all.push(ProcessExit { slot, reason, disk_failed });
         }
         all
     }
 
     /// Kills a process, like SIGKILL.
     pub fn kill(&mut self, slot: usize) {
-        self.world.witness.trace.note(format_args!("{slot} is killed"));
+        self.world.monitor.trace.note(format_args!("{slot} is killed"));
         self.end(slot);
     }
 
@@ -236,26 +239,28 @@ impl Cluster {
             return;
         }
         let node = self.slots[slot].node.lock().as_ref().map(Arc::downgrade);
-        self.slots[slot].forget();
+        self.slots[slot].clear_process();
         self.sim.crash(host(slot));
-        self.slots[slot].ended.lock().take();
-        self.world.witness.member_ended(slot as u32);
+        self.slots[slot].exit_reason.lock().take();
+        self.world.monitor.on_member_exit(slot as u32);
         if node.is_some_and(|node| node.strong_count() > 0) {
-            self.world.witness.breaks("harness", format!("node {slot} is still referenced after its process exited"));
+            self.world
+                .monitor
+                .record_violation("harness", format!("node {slot} is still referenced after its process exited"));
         }
     }
 
     /// Cuts a machine's power. The process dies without its peers seeing connections close, and
     /// unsynced data survives with probability `keep`.
     pub fn cut_power(&mut self, slot: usize, keep: f64, seed: u64) {
-        self.world.witness.trace.note(format_args!("{slot} loses power (keep={keep})"));
+        self.world.monitor.trace.note(format_args!("{slot} loses power (keep={keep})"));
         let others: Vec<usize> = (0..self.slots.len()).filter(|&other| other != slot).collect();
         for &other in others.iter().filter(|&&other| !self.is_held(slot, other)) {
             self.sim.partition(host(slot), host(other));
         }
         self.end(slot);
         self.slots[slot].disk.lock().inner.crash(keep, seed);
-        self.slots[slot].engine.lock().crash();
+        self.slots[slot].backend.lock().crash();
         self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
         for &other in others.iter().filter(|&&other| !self.is_held(slot, other)) {
             self.sim.repair(host(slot), host(other));
@@ -269,11 +274,11 @@ impl Cluster {
 
     /// Starts the member in `slot`. Does nothing if the slot is empty or already running.
     pub fn start(&mut self, slot: usize) {
-        if self.slots[slot].seat.lock().is_none() || !self.running.insert(slot) {
+        if self.slots[slot].assigned_member.lock().is_none() || !self.running.insert(slot) {
             return;
         }
-        self.world.witness.trace.note(format_args!("{slot} is started"));
-        self.slots[slot].disk.lock().begin_life();
+        self.world.monitor.trace.note(format_args!("{slot} is started"));
+        self.slots[slot].disk.lock().reset_process_counters();
         self.failures[slot] = (self.slots[slot].disk.lock().failures(), None);
         self.sim.bounce(host(slot));
     }
@@ -281,24 +286,24 @@ impl Cluster {
     /// Stops the member in `slot`, wipes its disk and frees the slot.
     pub fn vacate(&mut self, slot: usize) {
         self.end(slot);
-        *self.slots[slot].seat.lock() = None;
-        *self.slots[slot].disk.lock() = TracedDisk::new(slot as u32, self.world.witness.trace.clone());
-        *self.slots[slot].engine.lock() = SharedEngine::default();
+        *self.slots[slot].assigned_member.lock() = None;
+        *self.slots[slot].disk.lock() = TracedDisk::new(slot as u32, self.world.monitor.trace.clone());
+        *self.slots[slot].backend.lock() = SharedBackend::default();
         self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
-        self.world.clients.reseat(slot);
+        self.world.clients.reset_slot(slot);
     }
 
     /// Stops a self-healing member and wipes its disk. It obtains an ID when it is started.
     pub fn wipe(&mut self, slot: usize) {
         self.vacate(slot);
-        *self.slots[slot].seat.lock() = Some(MemberIdentity::default());
+        *self.slots[slot].assigned_member.lock() = Some(MemberIdentity::default());
     }
 
     /// Like [`Cluster::wipe`], but keeps the disk for [`Cluster::reattach`].
     pub fn detach(&mut self, slot: usize) {
         self.end(slot);
-        let Slot { disk, engine, seat, .. } = &*self.slots[slot];
-        self.detached.push((slot, disk.lock().clone(), engine.lock().clone(), seat.lock().clone()));
+        let Slot { disk, backend, assigned_member, .. } = &*self.slots[slot];
+        self.detached.push((slot, disk.lock().clone(), backend.lock().clone(), assigned_member.lock().clone()));
         self.wipe(slot);
     }
 
@@ -309,11 +314,11 @@ impl Cluster {
 
     /// Restarts the members whose disks were detached, on those disks.
     pub fn reattach(&mut self) {
-        for (slot, disk, engine, seat) in std::mem::take(&mut self.detached) {
+        for (slot, disk, backend, assigned_member) in std::mem::take(&mut self.detached) {
             self.end(slot);
             *self.slots[slot].disk.lock() = disk;
-            *self.slots[slot].engine.lock() = engine;
-            *self.slots[slot].seat.lock() = seat;
+            *self.slots[slot].backend.lock() = backend;
+            *self.slots[slot].assigned_member.lock() = assigned_member;
             self.set_faults(slot, kelson::internal::storage::fs::Faults::default());
             self.start(slot);
         }
@@ -334,9 +339,9 @@ impl Cluster {
             if !self.used.insert(id) {
                 continue;
             }
-            self.world.witness.trace.note(format_args!("{slot} becomes {id:x}"));
+            self.world.monitor.trace.note(format_args!("{slot} becomes {id:x}"));
             self.vacate(slot);
-            *self.slots[slot].seat.lock() =
+            *self.slots[slot].assigned_member.lock() =
                 Some(MemberIdentity { member_id: id, cluster_id: self.cluster_id, is_added: true });
             self.start(slot);
         }
@@ -364,7 +369,7 @@ impl Cluster {
 
     /// Returns the slots whose member is down.
     pub fn down(&self) -> Vec<usize> {
-        let sits = |slot: &usize| self.slots[*slot].seat.lock().is_some();
+        let sits = |slot: &usize| self.slots[*slot].assigned_member.lock().is_some();
         (0..self.slots.len()).filter(|slot| !self.running.contains(slot)).filter(sits).collect()
     }
 
@@ -388,7 +393,7 @@ impl Cluster {
     }
 
     /// Starts dropping all messages from `from` to `to`.
-    pub fn lose(&mut self, from: usize, to: usize) {
+    pub fn drop_messages(&mut self, from: usize, to: usize) {
         if !self.is_held(from, to) && self.cut.insert((from, to)) {
             self.sim.partition_oneway(host(from), host(to));
         }
@@ -426,7 +431,7 @@ impl Cluster {
     pub fn heal(&mut self) {
         for (from, to) in self.cut.clone() {
             self.pass(from, to);
-            self.world.wires.reset(from, to);
+            self.world.connections.reset(from, to);
         }
         for (a, b) in self.held.clone() {
             self.release(a, b);

@@ -14,7 +14,7 @@ use libc::{c_int, c_long, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
 /// Unix time at which every simulation starts. The value is arbitrary.
 pub const EPOCH_SECONDS: u64 = 1_800_000_000;
 
-static BEGUN: AtomicBool = AtomicBool::new(false);
+static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 static SEED: AtomicU64 = AtomicU64::new(0);
 static NANOS: AtomicU64 = AtomicU64::new(0);
 
@@ -27,7 +27,7 @@ thread_local! {
 /// as hash map keys, so the simulation must run on a thread spawned after this call.
 pub fn begin(seed: u64) {
     SEED.store(seed, Ordering::SeqCst);
-    BEGUN.store(true, Ordering::SeqCst);
+    IS_ACTIVE.store(true, Ordering::SeqCst);
 }
 
 /// Sets the simulated time that `clock_gettime` reports.
@@ -50,7 +50,7 @@ fn next() -> u64 {
 /// `buffer` must be valid for writes of `len` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
-    if !BEGUN.load(Ordering::SeqCst) {
+    if !IS_ACTIVE.load(Ordering::SeqCst) {
         // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) as ssize_t };
     }
@@ -68,7 +68,7 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) 
 /// `time` must point to a writable `timespec`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    if !BEGUN.load(Ordering::SeqCst) {
+    if !IS_ACTIVE.load(Ordering::SeqCst) {
         // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock as c_long, time) as c_int };
     }
@@ -85,7 +85,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
 /// Overrides `getpid(2)`, because the PID is written to the data directory's lock file.
 #[unsafe(no_mangle)]
 extern "C" fn getpid() -> libc::pid_t {
-    if BEGUN.load(Ordering::SeqCst) {
+    if IS_ACTIVE.load(Ordering::SeqCst) {
         return 1;
     }
     // SAFETY: the call has no arguments and cannot fail.

@@ -49,12 +49,12 @@ impl TracedDisk {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of failed WAL writes and syncs since [`TracedDisk::begin_life`].
+    /// Returns the number of failed WAL writes and syncs since [`TracedDisk::reset_process_counters`].
     pub fn log_failures(&self) -> u64 {
         self.log_failures.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of `ENOSPC` errors since [`TracedDisk::begin_life`].
+    /// Returns the number of `ENOSPC` errors since [`TracedDisk::reset_process_counters`].
     pub fn shortages(&self) -> u64 {
         self.shortages.load(Ordering::Relaxed)
     }
@@ -66,7 +66,7 @@ impl TracedDisk {
     }
 
     /// Resets the per-process counters. Called at process start.
-    pub fn begin_life(&self) {
+    pub fn reset_process_counters(&self) {
         for count in [&self.log_failures, &self.shortages, &self.log_shortages] {
             count.store(0, Ordering::Relaxed);
         }
@@ -90,7 +90,7 @@ impl TracedDisk {
     }
 
     fn note<T>(&self, what: &str, path: &Path, result: &io::Result<T>) {
-        self.count_failure(is_of_log(path), result);
+        self.count_failure(is_wal_path(path), result);
         self.trace.note(format_args!("{} {what} {} {}", self.node, path.display(), result.is_ok()));
     }
 }
@@ -101,7 +101,7 @@ impl Disk for TracedDisk {
         if how != OpenMode::Read {
             self.note("open", path, &file);
         }
-        Ok(Arc::new(TracedFile { inner: file?, disk: self.clone(), is_log: is_of_log(path) }))
+        Ok(Arc::new(TracedFile { inner: file?, disk: self.clone(), is_log: is_wal_path(path) }))
     }
 
     fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
@@ -151,7 +151,7 @@ impl Disk for TracedDisk {
     }
 }
 
-fn is_of_log(path: &Path) -> bool {
+fn is_wal_path(path: &Path) -> bool {
     path.components().any(|part| part.as_os_str() == "log")
 }
 
@@ -219,16 +219,16 @@ impl File for TracedFile {
 /// sled, which uses its own threads and files and cannot be simulated, and it implements the same
 /// contract.
 #[derive(Clone, Default)]
-pub struct SharedEngine(Arc<Mutex<MemoryBackend>>);
+pub struct SharedBackend(Arc<Mutex<MemoryBackend>>);
 
-impl SharedEngine {
+impl SharedBackend {
     /// Discards unflushed writes.
     pub fn crash(&self) {
         self.0.lock().crash();
     }
 }
 
-impl Backend for SharedEngine {
+impl Backend for SharedBackend {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         self.0.lock().get(key)
     }
@@ -267,7 +267,7 @@ mod tests {
         assert!(write("log/1"));
         assert_eq!((disk.shortages(), disk.log_shortages()), (2, 1));
         assert_eq!((disk.failures(), disk.log_failures()), (0, 0));
-        disk.begin_life();
+        disk.reset_process_counters();
         assert_eq!((disk.shortages(), disk.log_shortages()), (0, 0));
     }
 }

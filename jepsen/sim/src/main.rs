@@ -9,8 +9,8 @@ use clap::Parser;
 use jepsen::report::coverage::Gaps;
 use sim::operator::{self, Fault, Schedule};
 use sim::plan::{Kind, Mutant, Plan};
-use sim::run::{Outcome, note_panics, run};
-use sim::{determinism, many};
+use sim::run::{Outcome, install_panic_hook, run};
+use sim::{determinism, sweep};
 
 /// Deterministic simulation of a kelson cluster, including its network, disks and clocks.
 #[derive(Parser)]
@@ -162,7 +162,7 @@ fn simulate(
     if args.cold {
         kelson::internal::base::mmap::set_hot_bytes_max(0);
     }
-    note_panics();
+    install_panic_hook();
     determinism::begin(seed);
     // Thread-local random state is seeded once per thread, so the run needs a new thread.
     let running = std::thread::Builder::new().name("world".into()).stack_size(16 << 20).spawn(simulation)?;
@@ -229,7 +229,7 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 }
 
 /// Returns the arguments to pass to each child process in addition to its seed.
-fn passed_on(args: &Args) -> Vec<String> {
+fn child_arguments(args: &Args) -> Vec<String> {
     let mut passed = Vec::new();
     for (flag, values) in [("--without", &args.without), ("--only", &args.only)] {
         if !values.is_empty() {
@@ -250,9 +250,13 @@ fn main() -> anyhow::Result<ExitCode> {
     match (args.seed, &args.seeds) {
         (Some(seed), _) => one(&args, seed),
         (None, Some(seeds)) => {
-            let options =
-                many::Options { seeds: seeds.clone(), jobs: args.jobs, twice: args.twice, arguments: passed_on(&args) };
-            let summary = many::run(&options)?;
+            let options = sweep::Options {
+                seeds: seeds.clone(),
+                jobs: args.jobs,
+                twice: args.twice,
+                arguments: child_arguments(&args),
+            };
+            let summary = sweep::run(&options)?;
             summary.not_exercised.iter().for_each(Gaps::print);
             println!("{}", summary.line());
             if let Some(path) = &args.out {

@@ -21,13 +21,13 @@ use kelson::internal::storage::wal::WalOptions;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::copies::Duplicator;
-use crate::disk::{SharedEngine, TracedDisk};
-use crate::live::Live;
+use crate::disk::{SharedBackend, TracedDisk};
+use crate::duplicator::Duplicator;
+use crate::monitor::{Monitor, RaftObserver};
 use crate::network::{Connections, SimDial, host, peer_url, peer_urls, serve};
 use crate::plan::{GRACE, Mutant, Plan};
+use crate::services::Services;
 use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
-use crate::witness::{RaftObserver, Witness};
 use crate::{api, clients};
 
 /// Interval of the periodic corruption check, in which members compare hashes.
@@ -72,17 +72,17 @@ pub struct Slot {
     /// The machine's disk.
     pub disk: Mutex<TracedDisk>,
     /// The backend that stores checkpoints.
-    pub engine: Mutex<SharedEngine>,
+    pub backend: Mutex<SharedBackend>,
     /// The machine's clock.
     pub clock: Clock,
     /// The member assigned to this slot.
-    pub seat: Mutex<Option<MemberIdentity>>,
+    pub assigned_member: Mutex<Option<MemberIdentity>>,
     /// The member's services, set while it is running and ready.
-    pub live: Mutex<Option<Live>>,
+    pub live: Mutex<Option<Services>>,
     /// The running node, which may not be ready yet.
     pub node: Mutex<Option<Arc<Node>>>,
     /// The exit reason, set when the process exits without being killed.
-    pub ended: Mutex<Option<String>>,
+    pub exit_reason: Mutex<Option<String>>,
     /// Minimum and maximum sync latency.
     pub sync_micros: Mutex<(u64, u64)>,
     /// Duplicates incoming peer requests.
@@ -92,73 +92,73 @@ pub struct Slot {
     /// The member ID of the previous process, if that needs a new one.
     removed: Mutex<Option<u64>>,
     /// True if a graceful shutdown has been requested.
-    is_to_stop: Mutex<bool>,
-    told: Notify,
-    asks: Mutex<Vec<(u64, AdminRequest)>>,
-    asked: Notify,
-    answers: Mutex<Vec<(u64, AdminResult)>>,
+    stop_requested: Mutex<bool>,
+    stop_signal: Notify,
+    admin_requests: Mutex<Vec<(u64, AdminRequest)>>,
+    admin_signal: Notify,
+    admin_results: Mutex<Vec<(u64, AdminResult)>>,
     chance: Mutex<jepsen::rng::Rng>,
 }
 
 impl Slot {
     /// Creates an empty slot.
-    pub fn new(number: usize, plan: &Plan, witness: &Arc<Witness>) -> Arc<Self> {
+    pub fn new(number: usize, plan: &Plan, monitor: &Arc<Monitor>) -> Arc<Self> {
         Arc::new(Self {
             number,
-            disk: Mutex::new(TracedDisk::new(number as u32, witness.trace.clone())),
-            engine: Mutex::default(),
+            disk: Mutex::new(TracedDisk::new(number as u32, monitor.trace.clone())),
+            backend: Mutex::default(),
             clock: Clock::simulated(),
-            seat: Mutex::new(None),
+            assigned_member: Mutex::new(None),
             live: Mutex::new(None),
             node: Mutex::new(None),
-            ended: Mutex::new(None),
+            exit_reason: Mutex::new(None),
             sync_micros: Mutex::new(plan.sync_micros),
-            copies: Duplicator::new(number, plan, witness.trace.clone()),
+            copies: Duplicator::new(number, plan, monitor.trace.clone()),
             priority: Mutex::new(None),
             removed: Mutex::new(None),
-            is_to_stop: Mutex::new(false),
-            told: Notify::new(),
-            asks: Mutex::default(),
-            asked: Notify::new(),
-            answers: Mutex::default(),
+            stop_requested: Mutex::new(false),
+            stop_signal: Notify::new(),
+            admin_requests: Mutex::default(),
+            admin_signal: Notify::new(),
+            admin_results: Mutex::default(),
             chance: Mutex::new(jepsen::rng::Rng::new(plan.seed).fork(1000 + number as u64)),
         })
     }
 
     /// Returns the ID of the member whose data is in this slot.
     pub fn member_id(&self) -> Option<u64> {
-        self.seat.lock().as_ref().map(|seat| seat.member_id).filter(|id| *id != 0)
+        self.assigned_member.lock().as_ref().map(|assigned_member| assigned_member.member_id).filter(|id| *id != 0)
     }
 
     /// Queues a request for the member. The result, if there is one, is tagged with `id`.
-    pub fn ask(&self, id: u64, ask: AdminRequest) {
-        self.asks.lock().push((id, ask));
-        self.asked.notify_one();
+    pub fn send_admin(&self, id: u64, admin_request: AdminRequest) {
+        self.admin_requests.lock().push((id, admin_request));
+        self.admin_signal.notify_one();
     }
 
     /// Requests a graceful shutdown.
     pub fn stop(&self) {
-        *self.is_to_stop.lock() = true;
-        self.told.notify_one();
+        *self.stop_requested.lock() = true;
+        self.stop_signal.notify_one();
     }
 
     /// Waits for a shutdown request, ignoring notifications meant for a previous process.
-    async fn is_told_to_stop(&self) {
-        while !*self.is_to_stop.lock() {
-            self.told.notified().await;
+    async fn wait_for_stop(&self) {
+        while !*self.stop_requested.lock() {
+            self.stop_signal.notified().await;
         }
     }
 
     /// Takes the results of completed requests: an error, or the ID of the added member, if any.
-    pub fn answers(&self) -> Vec<(u64, Result<Option<u64>, String>)> {
-        std::mem::take(&mut self.answers.lock())
+    pub fn admin_results(&self) -> Vec<(u64, Result<Option<u64>, String>)> {
+        std::mem::take(&mut self.admin_results.lock())
     }
 
     /// Drops the slot's references to the member. Called before its process is killed.
-    pub fn forget(&self) {
+    pub fn clear_process(&self) {
         self.live.lock().take();
         self.node.lock().take();
-        self.asks.lock().clear();
+        self.admin_requests.lock().clear();
     }
 
     /// Draws the latency of the next sync.
@@ -174,9 +174,9 @@ pub struct World {
     /// The run's plan.
     pub plan: Arc<Plan>,
     /// Records events and checks invariants.
-    pub witness: Arc<Witness>,
+    pub monitor: Arc<Monitor>,
     /// The open peer connections.
-    pub wires: Arc<Connections>,
+    pub connections: Arc<Connections>,
     /// Client state that survives member restarts.
     pub clients: Arc<clients::Clients>,
     /// The state of the `api` workload.
@@ -185,18 +185,18 @@ pub struct World {
 
 impl World {
     fn client_context(&self) -> clients::Context {
-        clients::Context { plan: self.plan.clone(), witness: self.witness.clone(), clients: self.clients.clone() }
+        clients::Context { plan: self.plan.clone(), monitor: self.monitor.clone(), clients: self.clients.clone() }
     }
 }
 
 /// Returns the flags of the member in `slot`.
-fn config(plan: &Plan, slot: &Slot, seat: &MemberIdentity) -> Config {
-    let listed = if plan.self_heals || seat.is_added { plan.slots } else { plan.members };
+fn config(plan: &Plan, slot: &Slot, assigned_member: &MemberIdentity) -> Config {
+    let listed = if plan.self_heals || assigned_member.is_added { plan.slots } else { plan.members };
     let mut config = Config {
         name: host(slot.number),
         data_dir: Some(DATA_DIR.into()),
         initial_cluster: (0..listed).map(|slot| (host(slot), peer_urls(slot))).collect(),
-        initial_cluster_state: if seat.is_added { ClusterState::Existing } else { ClusterState::New },
+        initial_cluster_state: if assigned_member.is_added { ClusterState::Existing } else { ClusterState::New },
         initial_cluster_token: "sim".to_owned(),
         initial_advertise_peer_urls: peer_urls(slot.number),
         heartbeat_interval_ms: plan.timing_ms.0,
@@ -239,21 +239,21 @@ impl Environment for SlotEnvironment<'_> {
         }
     }
 
-    fn engine(&self) -> SharedEngine {
-        self.slot.engine.lock().clone()
+    fn backend(&self) -> SharedBackend {
+        self.slot.backend.lock().clone()
     }
 
     fn on_empty(&self) {
-        *self.slot.engine.lock() = SharedEngine::default();
-        self.world.clients.reseat(self.slot.number);
+        *self.slot.backend.lock() = SharedBackend::default();
+        self.world.clients.reset_slot(self.slot.number);
         if self.world.plan.self_heals {
-            *self.slot.seat.lock() = Some(MemberIdentity::default());
+            *self.slot.assigned_member.lock() = Some(MemberIdentity::default());
         }
     }
 
     fn assigned_identity(&self) -> Option<Identity> {
-        let seat = self.slot.seat.lock().clone()?;
-        seat.is_added.then(|| Identity::new(seat.member_id, seat.cluster_id))
+        let assigned_member = self.slot.assigned_member.lock().clone()?;
+        assigned_member.is_added.then(|| Identity::new(assigned_member.member_id, assigned_member.cluster_id))
     }
 }
 
@@ -266,28 +266,36 @@ pub async fn run(world: World, slot: Arc<Slot>) -> String {
 }
 
 async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box<dyn std::error::Error>> {
-    let seat = slot.seat.lock().clone().ok_or("the slot has no member")?;
-    let (plan, witness, node_number) = (&world.plan, &world.witness, slot.number as u32);
-    *slot.is_to_stop.lock() = false;
-    let acknowledged = witness.acknowledged();
+    let assigned_member = slot.assigned_member.lock().clone().ok_or("the slot has no member")?;
+    let (plan, monitor, node_number) = (&world.plan, &world.monitor, slot.number as u32);
+    *slot.stop_requested.lock() = false;
+    let acknowledged = monitor.acknowledged();
     let startup = Startup {
-        config: Arc::new(config(plan, slot, &seat)),
+        config: Arc::new(config(plan, slot, &assigned_member)),
         disk: Arc::new(slot.disk.lock().clone()),
-        dial: Arc::new(SimDial { slot: slot.number, wires: world.wires.clone(), trace: witness.trace.clone() }),
+        dial: Arc::new(SimDial {
+            slot: slot.number,
+            connections: world.connections.clone(),
+            trace: monitor.trace.clone(),
+        }),
         environment: &SlotEnvironment { world: &world, slot },
     };
-    let needs_new_id = slot.removed.lock().take() == Some(seat.member_id);
+    let needs_new_id = slot.removed.lock().take() == Some(assigned_member.member_id);
     let mut opened = startup.open(needs_new_id).await?;
     // The nemesis may replace all initial members while one of them is down.
     opened.options.contacts = (0..plan.slots).map(|slot| vec![peer_url(slot)]).collect();
-    let seat = MemberIdentity { member_id: opened.identity.member_id, cluster_id: opened.identity.cluster_id, ..seat };
-    *slot.seat.lock() = Some(seat.clone());
+    let assigned_member = MemberIdentity {
+        member_id: opened.identity.member_id,
+        cluster_id: opened.identity.cluster_id,
+        ..assigned_member
+    };
+    *slot.assigned_member.lock() = Some(assigned_member.clone());
     if plan.self_heals {
-        witness.identifies(node_number, seat.member_id, !opened.is_new, &opened.settings.founders);
+        monitor.on_identity(node_number, assigned_member.member_id, !opened.is_new, &opened.settings.founders);
     }
-    witness.starts(node_number, opened.storage.applied_state.log_id.map_or(0, |id| id.index), &opened.storage.store);
+    monitor.starts(node_number, opened.storage.applied_state.log_id.map_or(0, |id| id.index), &opened.storage.store);
     let started =
-        startup.start(opened, Some(Arc::new(RaftObserver { node: node_number, witness: witness.clone() }))).await?;
+        startup.start(opened, Some(Arc::new(RaftObserver { node: node_number, monitor: monitor.clone() }))).await?;
     let Started { node, lessor, .. } = &started;
     *slot.node.lock() = Some(node.clone());
     let serving = serve(PeerService::new(node.clone(), lessor.clone()), slot.copies.clone());
@@ -299,13 +307,13 @@ async fn run_until_failure(world: World, slot: &Arc<Slot>) -> Result<String, Box
         never = lessor.run(node, grace) => match never {},
         never = kelson::internal::maintenance::corrupt::run_periodic(node, CORRUPT_CHECK_INTERVAL) => match never {},
         error = working => error.to_string(),
-        () = slot.is_told_to_stop() => {
+        () = slot.wait_for_stop() => {
             node.shutdown().await;
             STOPPED.to_owned()
         }
     };
-    *slot.removed.lock() = started.needs_new_id().then_some(seat.member_id);
-    slot.forget();
+    *slot.removed.lock() = started.needs_new_id().then_some(assigned_member.member_id);
+    slot.clear_process();
     Ok(reason)
 }
 
@@ -315,13 +323,13 @@ async fn work(world: &World, slot: &Arc<Slot>, started: &Started, config: &Confi
         return error;
     }
     let node = &started.node;
-    world.witness.is_ready(slot.number as u32, node.store().revision(), acknowledged);
+    world.monitor.is_ready(slot.number as u32, node.store().revision(), acknowledged);
     let quota = Arc::new(Quota::new(node.clone(), None));
     let tokens = Tokens::open(config, node.meter().clock.clone()).expect("the default token type needs no key");
     let access = Arc::new(Authenticator::new(node.clone(), tokens, config));
     let kv = Arc::new(Kv::new(access.clone(), quota.clone(), Limits::from(config), ResponseBudget::new(usize::MAX)));
     let lease = Arc::new(Lease::new(access.clone(), started.lessor.clone(), quota));
-    let live = Live { node: node.clone(), kv, lease, hub: node.hub().clone() };
+    let live = Services { node: node.clone(), kv, lease, hub: node.hub().clone() };
     *slot.live.lock() = Some(live.clone());
     for number in 0..world.plan.clients {
         tokio::spawn(clients::run(world.client_context(), slot.number, number, live.clone()));
@@ -336,20 +344,25 @@ async fn work(world: &World, slot: &Arc<Slot>, started: &Started, config: &Confi
     }
     started.publish().await;
     loop {
-        slot.asked.notified().await;
-        for (id, ask) in std::mem::take(&mut *slot.asks.lock()) {
+        slot.admin_signal.notified().await;
+        for (id, admin_request) in std::mem::take(&mut *slot.admin_requests.lock()) {
             let (live, slot, world) = (live.clone(), slot.clone(), world.clone());
             tokio::spawn(async move {
-                let answer = answer(&world, &slot, &live, ask).await;
-                slot.answers.lock().push((id, answer));
+                let answer = handle_admin(&world, &slot, &live, admin_request).await;
+                slot.admin_results.lock().push((id, answer));
             });
         }
     }
 }
 
-async fn answer(world: &World, slot: &Slot, live: &Live, ask: AdminRequest) -> Result<Option<u64>, String> {
-    world.witness.trace.note(format_args!("{} handles {ask:?}", slot.number));
-    match ask {
+async fn handle_admin(
+    world: &World,
+    slot: &Slot,
+    live: &Services,
+    admin_request: AdminRequest,
+) -> Result<Option<u64>, String> {
+    world.monitor.trace.note(format_args!("{} handles {admin_request:?}", slot.number));
+    match admin_request {
         AdminRequest::Change(change) => {
             let changed = live.node.change_membership(change).await.map_err(|error| error.to_string())?;
             Ok(changed.added.map(|member| member.id))
@@ -372,7 +385,7 @@ async fn answer(world: &World, slot: &Slot, live: &Live, ask: AdminRequest) -> R
 }
 
 /// Returns the cluster's initial members, indexed by slot.
-pub fn initial_seats(members: usize) -> Vec<MemberIdentity> {
+pub fn initial_identities(members: usize) -> Vec<MemberIdentity> {
     let member_ids: Vec<u64> = (0..members).map(|slot| ids::member_id(&peer_urls(slot), "sim", None)).collect();
     let cluster_id = ids::cluster_id(&member_ids);
     member_ids.into_iter().map(|member_id| MemberIdentity { member_id, cluster_id, is_added: false }).collect()

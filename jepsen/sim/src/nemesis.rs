@@ -8,7 +8,7 @@ use jepsen::rng::Rng;
 use kelson::internal::raft::membership::Change;
 use kelson::internal::storage::fs::Faults;
 
-use crate::cluster::{Cluster, Ended};
+use crate::cluster::{Cluster, ProcessExit};
 use crate::member::{AdminRequest, STOPPED};
 use crate::network::peer_url;
 use crate::plan::{GRACE, Kind};
@@ -23,12 +23,12 @@ const SLOW_SYNC_MICROS: (u64, u64) = (20_000, 400_000);
 /// Range of maximum message latencies on a slow link.
 const SLOW_MESSAGE_MS: (u64, u64) = (100, 800);
 /// Upper bound on the free space that a `disk-full` fault leaves.
-const ROOM_BYTES: u64 = 40 << 10;
+const FREE_BYTES_MAX: u64 = 40 << 10;
 /// Choices for the fraction of unsynced data that survives a power cut.
-const KEEPS: [f64; 4] = [0.0, 0.3, 0.6, 0.95];
+const SURVIVAL_FRACTIONS: [f64; 4] = [0.0, 0.3, 0.6, 0.95];
 
 /// Choices for the fraction of requests to duplicate.
-const COPIED: [f64; 3] = [0.1, 0.4, 1.0];
+const DUPLICATE_FRACTIONS: [f64; 3] = [0.1, 0.4, 1.0];
 
 /// Time for which a majority runs with empty disks. Enough to wrongly bootstrap a cluster.
 const DETACHED: Duration = Duration::from_secs(9);
@@ -53,7 +53,7 @@ pub struct Nemesis {
     rng: Rng,
     next_at: Duration,
     undo: Vec<(Duration, Undo)>,
-    asks: u64,
+    admin_requests: u64,
     /// Faults by kind.
     pub counts: BTreeMap<Kind, u64>,
     /// Number of processes that were killed or exited.
@@ -69,7 +69,7 @@ impl Nemesis {
             rng: Rng::new(seed).fork(3),
             next_at: Duration::from_millis(300),
             undo: Vec::new(),
-            asks: 0,
+            admin_requests: 0,
             counts: BTreeMap::new(),
             crashes: 0,
             list: Vec::new(),
@@ -77,9 +77,9 @@ impl Nemesis {
     }
 
     /// Handles process exits, heals expired faults and injects the next fault if it is due.
-    pub fn step(&mut self, cluster: &mut Cluster, ended: Vec<Ended>) {
+    pub fn step(&mut self, cluster: &mut Cluster, ended: Vec<ProcessExit>) {
         let now = cluster.elapsed();
-        for Ended { slot, reason, disk_failed } in ended {
+        for ProcessExit { slot, reason, disk_failed } in ended {
             self.crashes += 1;
             self.note(cluster, format!("node {slot} exited: {reason}"));
             let was_removed = reason.contains("removed from the cluster");
@@ -88,10 +88,10 @@ impl Nemesis {
                 continue;
             }
             if !disk_failed && !was_removed && reason != STOPPED {
-                cluster.world.witness.breaks("member", format!("node {slot} exited unexpectedly: {reason}"));
+                cluster.world.monitor.record_violation("member", format!("node {slot} exited unexpectedly: {reason}"));
             }
             if reason == STOPPED && self.rng.chance(0.4) {
-                let (keep, seed) = (*self.rng.pick(&KEEPS), self.rng.bits());
+                let (keep, seed) = (*self.rng.pick(&SURVIVAL_FRACTIONS), self.rng.bits());
                 cluster.cut_power(slot, keep, seed);
                 self.note(cluster, format!("node {slot} loses power (keep={keep})"));
             }
@@ -117,7 +117,7 @@ impl Nemesis {
     }
 
     fn note(&mut self, cluster: &Cluster, what: String) {
-        cluster.world.witness.trace.note(format_args!("FAULT {what}"));
+        cluster.world.monitor.trace.note(format_args!("FAULT {what}"));
         self.list.push((cluster.elapsed(), what));
     }
 
@@ -132,7 +132,7 @@ impl Nemesis {
                 for (from, to) in ways {
                     cluster.pass(from, to);
                     if reset {
-                        cluster.world.wires.reset(from, to);
+                        cluster.world.connections.reset(from, to);
                     }
                 }
             }
@@ -180,7 +180,7 @@ impl Nemesis {
                 cluster.set_wall_offset(slot, by);
                 Some(format!("node {slot} by {by} ms"))
             }
-            Kind::Transfer | Kind::Snapshot | Kind::Compact | Kind::Member => self.ask(cluster, kind),
+            Kind::Transfer | Kind::Snapshot | Kind::Compact | Kind::Member => self.send_admin(cluster, kind),
             Kind::Wipe | Kind::WipeMajority | Kind::Spare | Kind::Priority => {
                 let slot = *self.rng.pick(&running);
                 self.begin_repair(cluster, kind, slot)
@@ -193,7 +193,7 @@ impl Nemesis {
             }
             Kind::Duplicate => {
                 let slot = *self.rng.pick(&running);
-                let share = *self.rng.pick(&COPIED);
+                let share = *self.rng.pick(&DUPLICATE_FRACTIONS);
                 cluster.slots[slot].copies.open(share);
                 self.later(cluster, Undo::Duplicator(slot));
                 Some(format!("requests to node {slot}, with probability {share}"))
@@ -253,7 +253,7 @@ impl Nemesis {
                 let (one, two): (Vec<usize>, Vec<usize>) =
                     running.iter().partition(|&&slot| slot == a || (slot != b && self.rng.chance(0.4)));
                 let ways = [between(&one, &two), between(&two, &one)].concat();
-                ways.iter().for_each(|&(from, to)| cluster.lose(from, to));
+                ways.iter().for_each(|&(from, to)| cluster.drop_messages(from, to));
                 let reset = self.rng.chance(0.7);
                 self.later(cluster, Undo::Pass(ways, reset));
                 Some(format!("{one:?} | {two:?}"))
@@ -264,7 +264,7 @@ impl Nemesis {
                 } else {
                     between(&[a], &running.iter().copied().filter(|&to| to != a).collect::<Vec<_>>())
                 };
-                ways.iter().for_each(|&(from, to)| cluster.lose(from, to));
+                ways.iter().for_each(|&(from, to)| cluster.drop_messages(from, to));
                 let reset = self.rng.chance(0.7);
                 self.later(cluster, Undo::Pass(ways.clone(), reset));
                 Some(format!("{ways:?}"))
@@ -284,13 +284,13 @@ impl Nemesis {
             }
             Kind::Loss => {
                 let ways = vec![(a, b), (b, a)];
-                ways.iter().for_each(|&(from, to)| cluster.lose(from, to));
+                ways.iter().for_each(|&(from, to)| cluster.drop_messages(from, to));
                 let moment = Duration::from_millis(self.rng.between(1, 80));
                 self.undo.push((cluster.elapsed() + moment, Undo::Pass(ways, self.rng.chance(0.5))));
                 Some(format!("{a} - {b} for {moment:?}"))
             }
             _ => {
-                let reset = cluster.world.wires.reset(a, b);
+                let reset = cluster.world.connections.reset(a, b);
                 Some(format!("{a} - {b}, {reset} connections"))
             }
         }
@@ -298,7 +298,7 @@ impl Nemesis {
 
     fn begin_crash(&mut self, cluster: &mut Cluster, kind: Kind, running: &[usize]) -> String {
         let now = cluster.elapsed();
-        let keep = *self.rng.pick(&KEEPS);
+        let keep = *self.rng.pick(&SURVIVAL_FRACTIONS);
         let slots = match kind {
             Kind::Blackout => running.to_vec(),
             _ => vec![*self.rng.pick(running)],
@@ -320,7 +320,7 @@ impl Nemesis {
         match kind {
             Kind::DiskFull => {
                 let used = cluster.slots[slot].disk.lock().inner.used_bytes();
-                let capacity = used + self.rng.below(ROOM_BYTES);
+                let capacity = used + self.rng.below(FREE_BYTES_MAX);
                 cluster.set_faults(slot, Faults { capacity_bytes: Some(capacity), ..Faults::default() });
                 self.later(cluster, Undo::Disk(slot));
                 format!("node {slot} at {capacity} bytes")
@@ -340,7 +340,7 @@ impl Nemesis {
     }
 
     /// Sends an administrative request to a random ready member.
-    fn ask(&mut self, cluster: &mut Cluster, kind: Kind) -> Option<String> {
+    fn send_admin(&mut self, cluster: &mut Cluster, kind: Kind) -> Option<String> {
         let live = cluster.live();
         if live.is_empty() {
             return None;
@@ -348,13 +348,13 @@ impl Nemesis {
         let by = *self.rng.pick(&live);
         let members = cluster.members()?;
         let member = self.rng.pick(&members).clone();
-        let ask = match kind {
+        let admin_request = match kind {
             Kind::Transfer => AdminRequest::Change(Change::MoveLeader(member.id)),
             Kind::Snapshot => AdminRequest::Snapshot,
             Kind::Compact => AdminRequest::Compact(self.rng.below(20) as i64),
             _ => {
                 let learner = members.iter().find(|member| member.is_learner);
-                let is_free = |slot: &usize| cluster.slots[*slot].seat.lock().is_none();
+                let is_free = |slot: &usize| cluster.slots[*slot].assigned_member.lock().is_none();
                 let free = (0..cluster.slots.len()).find(is_free);
                 match (learner, free, self.rng.below(4)) {
                     (Some(learner), _, 0 | 1) => AdminRequest::Change(Change::Promote(learner.id)),
@@ -367,9 +367,9 @@ impl Nemesis {
                 }
             }
         };
-        self.asks += 1;
-        cluster.slots[by].ask(self.asks, ask.clone());
-        Some(format!("{ask:?} sent to node {by}"))
+        self.admin_requests += 1;
+        cluster.slots[by].send_admin(self.admin_requests, admin_request.clone());
+        Some(format!("{admin_request:?} sent to node {by}"))
     }
 
     /// Adds the effective `duplicate` windows to the fault counts, and returns the number of

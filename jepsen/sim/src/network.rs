@@ -29,7 +29,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::copies::Duplicator;
+use crate::duplicator::Duplicator;
 use crate::trace::Trace;
 
 /// The peer port of every member.
@@ -106,7 +106,7 @@ pub struct SimDial {
     /// The slot of the dialing member.
     pub slot: usize,
     /// The registry of open connections.
-    pub wires: Arc<Connections>,
+    pub connections: Arc<Connections>,
     /// The trace that records the traffic.
     pub trace: Arc<Trace>,
 }
@@ -119,7 +119,7 @@ impl Dial for SimDial {
             let dialled =
                 tokio::time::timeout(connect_timeout(self), dialling).await.unwrap_or_else(|late| Err(late.into()));
             self.trace.note(format_args!("{} dials {to} {}", self.slot, dialled.is_ok()));
-            let (number, cut) = self.wires.add((self.slot, to));
+            let (number, cut) = self.connections.add((self.slot, to));
             let (slot, trace) = (self.slot, self.trace.clone());
             Ok(Box::new(Connection { io: dialled?, cut, number, slot, to, trace }) as Box<dyn Io>)
         })

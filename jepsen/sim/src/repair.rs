@@ -11,7 +11,7 @@ const DEFAULT_PRIORITY: u32 = 1;
 /// Returns the leader's slot and the voters, if the leader has applied every committed entry and
 /// its membership is not joint.
 fn settled(cluster: &Cluster) -> Option<(usize, BTreeSet<u64>)> {
-    let committed = cluster.world.witness.committed();
+    let committed = cluster.world.monitor.committed();
     let (slot, leader) =
         cluster.nodes().into_iter().find(|(_, node)| node.is_leader() && node.status().applied_index >= committed)?;
     Some((slot, leader.settled_voters()?))

@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, STOP_DEADLINE};
-use crate::invariant::Broken;
+use crate::invariant::InvariantViolation;
 use crate::member::{AdminRequest, STOPPED};
+use crate::monitor::Counts;
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
 use crate::repair;
-use crate::witness::Counts;
 
 /// Time allowed after healing for all members to serve, accept a write and converge.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(20);
@@ -29,7 +29,7 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry interval of each member's probe write during recovery.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A run with fewer successful operations is inconclusive.
-const ANSWERED_MIN: u64 = 10;
+const SUCCESSES_MIN: u64 = 10;
 /// Until that many have succeeded, load and faults continue for up to this multiple of their time.
 const LOAD_FACTOR_MAX: u32 = 4;
 
@@ -37,7 +37,7 @@ const LOAD_FACTOR_MAX: u32 = 4;
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Installs a panic hook that makes any panic fail the run.
-pub fn note_panics() {
+pub fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| PANICS.lock().push(panic.to_string().replace('\n', " "))));
 }
 
@@ -102,7 +102,7 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     let mut cluster = Cluster::new(plan, prints);
     let mut nemesis = Nemesis::new(seed);
     let mut membership_at = Duration::ZERO;
-    let is_starved = |cluster: &Cluster| counts(cluster).answered < ANSWERED_MIN;
+    let is_starved = |cluster: &Cluster| counts(cluster).answered < SUCCESSES_MIN;
     while cluster.elapsed() < load || cluster.elapsed() < load * LOAD_FACTOR_MAX && is_starved(&cluster) {
         let ended = cluster.step();
         nemesis.step(&mut cluster, ended);
@@ -114,12 +114,12 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     nemesis.heal(&mut cluster);
     let healed = cluster.elapsed();
     // Waiting for the repair of a cluster that is already invalid would only cost time.
-    let is_decided = cluster.world.plan.self_heals && !cluster.world.witness.broken().is_empty();
+    let is_decided = cluster.world.plan.self_heals && !cluster.world.monitor.broken().is_empty();
     if !is_decided && let Err(why) = recover(&mut cluster) {
-        cluster.world.witness.breaks("liveness", why);
+        cluster.world.monitor.record_violation("liveness", why);
     }
     let recovery = cluster.elapsed() - healed;
-    let mut failures: Vec<String> = cluster.world.witness.broken().iter().map(describe).collect();
+    let mut failures: Vec<String> = cluster.world.monitor.broken().iter().map(describe).collect();
     failures.extend(panics());
     let mut inconclusive = Vec::new();
     let (findings, gaps) = judge(&cluster, healed);
@@ -131,11 +131,11 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
         }
     }
     let counts = counts(&cluster);
-    if counts.answered < ANSWERED_MIN {
+    if counts.answered < SUCCESSES_MIN {
         inconclusive.push(format!("too few successful operations: {}", counts.answered));
     }
     let copies = nemesis.count_copies(&cluster);
-    let (events, hash) = cluster.world.witness.trace.sum();
+    let (events, hash) = cluster.world.monitor.trace.sum();
     let outcome = Outcome {
         seed,
         failures,
@@ -165,14 +165,14 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
 
 /// Returns the witness's counts, plus the requests of the `api` workload.
 fn counts(cluster: &Cluster) -> Counts {
-    let (mut counts, [all, ok, indeterminate]) = (cluster.world.witness.counts(), cluster.world.api.lock().counts);
+    let (mut counts, [all, ok, indeterminate]) = (cluster.world.monitor.counts(), cluster.world.api.lock().counts);
     counts.operations += all;
     counts.answered += ok;
     counts.unknown += indeterminate;
     counts
 }
 
-fn describe(broken: &Broken) -> String {
+fn describe(broken: &InvariantViolation) -> String {
     format!("{}: {}", broken.invariant, broken.text)
 }
 
@@ -220,26 +220,26 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
         }
         for slot in cluster.live() {
             let probe = probes.entry(slot).or_default();
-            let answers = cluster.slots[slot].answers();
-            probe.is_done |= answers.iter().any(|(id, answer)| *id == probe.id && answer.is_ok());
-            if !probe.is_done && now >= probe.again_at {
+            let admin_results = cluster.slots[slot].admin_results();
+            probe.is_done |= admin_results.iter().any(|(id, answer)| *id == probe.id && answer.is_ok());
+            if !probe.is_done && now >= probe.retry_at {
                 asked += 1;
-                *probe = Probe { id: asked, again_at: now + PROBE_INTERVAL, is_done: false };
-                cluster.slots[slot].ask(asked, AdminRequest::Probe(format!("p{asked}")));
+                *probe = Probe { id: asked, retry_at: now + PROBE_INTERVAL, is_done: false };
+                cluster.slots[slot].send_admin(asked, AdminRequest::Probe(format!("p{asked}")));
             }
         }
-        let seats = seats(cluster);
-        let all_probed = seats.iter().all(|slot| probes.get(slot).is_some_and(|probe| probe.is_done));
-        if all_probed && !seats.is_empty() && !clients_stopped {
+        let member_slots = member_slots(cluster);
+        let all_probed = member_slots.iter().all(|slot| probes.get(slot).is_some_and(|probe| probe.is_done));
+        if all_probed && !member_slots.is_empty() && !clients_stopped {
             cluster.world.clients.stop();
             clients_stopped = true;
         }
         let repaired = repair::check_complete(cluster);
-        if clients_stopped && repaired.is_ok() && (all_probed || !self_heals) && agree(cluster, &seats) {
+        if clients_stopped && repaired.is_ok() && (all_probed || !self_heals) && has_converged(cluster, &member_slots) {
             return Ok(());
         }
         if now >= deadline {
-            let states = seats.iter().map(|&slot| state(cluster, slot)).collect::<Vec<_>>();
+            let states = member_slots.iter().map(|&slot| state(cluster, slot)).collect::<Vec<_>>();
             repaired.map_err(|unmet| format!("the repair is incomplete after {limit:?}: {unmet}: {states:?}"))?;
             return Err(format!("members did not recover and converge within {limit:?}: {states:?}"));
         }
@@ -249,15 +249,20 @@ fn recover(cluster: &mut Cluster) -> Result<(), String> {
 #[derive(Default)]
 struct Probe {
     id: u64,
-    again_at: Duration,
+    retry_at: Duration,
     is_done: bool,
 }
 
 /// Returns the slots of the current members.
-fn seats(cluster: &Cluster) -> Vec<usize> {
+fn member_slots(cluster: &Cluster) -> Vec<usize> {
     let ids: Vec<u64> = cluster.members().unwrap_or_default().iter().map(|member| member.id).collect();
-    let sits =
-        |slot: &usize| cluster.slots[*slot].seat.lock().as_ref().is_some_and(|seat| ids.contains(&seat.member_id));
+    let sits = |slot: &usize| {
+        cluster.slots[*slot]
+            .assigned_member
+            .lock()
+            .as_ref()
+            .is_some_and(|assigned_member| ids.contains(&assigned_member.member_id))
+    };
     (0..cluster.slots.len()).filter(sits).collect()
 }
 
@@ -277,9 +282,9 @@ fn state(cluster: &Cluster, slot: usize) -> String {
 
 /// Returns true if no proposals are pending and all members have the same applied index, revision
 /// and hash. The invariants check the intermediate states.
-fn agree(cluster: &Cluster, seats: &[usize]) -> bool {
+fn has_converged(cluster: &Cluster, member_slots: &[usize]) -> bool {
     let all: Option<Vec<_>> =
-        seats.iter().map(|&slot| Some(cluster.slots[slot].live.lock().as_ref()?.node.clone())).collect();
+        member_slots.iter().map(|&slot| Some(cluster.slots[slot].live.lock().as_ref()?.node.clone())).collect();
     let Some(nodes) = all else { return false };
     let place = |node: &kelson::internal::raft::Node| {
         (node.status().applied_index, node.store().revision(), node.store().hash_kv(0))
@@ -295,7 +300,7 @@ fn judge(cluster: &Cluster, healed: Duration) -> (Vec<Finding>, Gaps) {
         let gaps = Gaps::of(&History { api: std::mem::take(&mut api.history), ..History::default() });
         return (api.finding.take().into_iter().collect(), gaps);
     }
-    let (ops, streams, log) = cluster.world.witness.history();
+    let (ops, streams, log) = cluster.world.monitor.history();
     let mut findings = vec![revisions::check(&ops, &log), watch::check(&streams, &ops, &log)];
     if cluster.world.plan.drift_permille.iter().all(|drift| *drift == 0) {
         // Declare one fault window over the whole run, so that no expiry counts as late.

@@ -26,7 +26,7 @@ use kelson::internal::watch::{self, Hub};
 use kelson::internal::{autopilot, maintenance};
 use kelson::proto::etcdserverpb as pb;
 
-use crate::disk::SharedEngine;
+use crate::disk::SharedBackend;
 use crate::network::serve_applicant;
 use crate::writer_thread::WriterThread;
 
@@ -46,7 +46,7 @@ pub trait Environment {
     /// Returns the options of the WAL, which include the machine's clock.
     fn wal_options(&self) -> WalOptions;
     /// Returns the checkpoint backend of the data directory that is about to be opened.
-    fn engine(&self) -> SharedEngine;
+    fn backend(&self) -> SharedBackend;
     /// Called if the data directory holds no member. Must reset the backend, which is not on the
     /// disk, so that a quarantine does not move it.
     fn on_empty(&self);
@@ -177,8 +177,8 @@ impl Startup<'_> {
     fn recover(&self, options: WalOptions, metrics: &Arc<Metrics>) -> Result<MemberStorage, Error> {
         let (dir, wal_dir) = (Path::new(DATA_DIR), self.config.wal_dir.as_deref());
         cluster_guards::reject_rolled_back(&*self.disk, dir)?;
-        let engine = self.environment.engine();
-        recover::open_simulated(&self.disk, dir, wal_dir, options, metrics, move || Box::new(engine.clone()))
+        let backend = self.environment.backend();
+        recover::open_simulated(&self.disk, dir, wal_dir, options, metrics, move || Box::new(backend.clone()))
     }
 
     /// Returns once the member can start over, or with `error` if a new ID does not repair that.

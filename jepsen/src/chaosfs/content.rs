@@ -138,19 +138,19 @@ impl Content {
 }
 
 /// The part of an I/O request that lies within one page.
-pub(super) struct Piece {
+pub(super) struct PageSlice {
     pub(super) page: u64,
     pub(super) within: usize,
     pub(super) data: Range<usize>,
 }
 
 /// Splits an I/O request at page boundaries.
-pub(super) fn pieces(offset: u64, length: usize) -> impl Iterator<Item = Piece> {
+pub(super) fn page_slices(offset: u64, length: usize) -> impl Iterator<Item = PageSlice> {
     pages_of(offset, length).map(move |page| {
         let start = (page * PAGE as u64).max(offset);
         let end = ((page + 1) * PAGE as u64).min(offset + length as u64);
         let data = (start - offset) as usize..(end - offset) as usize;
-        Piece { page, within: (start % PAGE as u64) as usize, data }
+        PageSlice { page, within: (start % PAGE as u64) as usize, data }
     })
 }
 

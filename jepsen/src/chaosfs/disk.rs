@@ -19,7 +19,7 @@ use std::time::SystemTime;
 use rustix::io::Errno;
 
 pub use super::content::Cut;
-use super::content::{File, PAGE, Page, first_page_from, pages_of, pieces};
+use super::content::{File, PAGE, Page, first_page_from, page_slices, pages_of};
 use super::faults::Faults;
 use crate::rng::Rng;
 
@@ -99,7 +99,7 @@ struct Directory {
 }
 
 #[derive(Debug)]
-enum Body {
+enum InodeData {
     File(File),
     Directory(Directory),
     Symlink(PathBuf),
@@ -107,7 +107,7 @@ enum Body {
 
 #[derive(Debug)]
 struct Inode {
-    body: Body,
+    body: InodeData,
     mode: u16,
     owner: (u32, u32),
     modified: SystemTime,
@@ -143,7 +143,7 @@ impl Disk {
     /// Creates an empty disk with a durable root directory.
     pub fn new(directories: Directories) -> Self {
         let root = Directory { parent: ROOT, live: BTreeMap::new(), durable: BTreeMap::new() };
-        let mut root = Inode::new(Body::Directory(root), 0o755);
+        let mut root = Inode::new(InodeData::Directory(root), 0o755);
         root.live_links = 1;
         root.durable_links = 1;
         Self {
@@ -180,9 +180,11 @@ impl Disk {
         self.check_writable()?;
         self.check_absent(parent, name)?;
         let body = match kind {
-            Kind::File => Body::File(File::default()),
-            Kind::Directory => Body::Directory(Directory { parent, live: BTreeMap::new(), durable: BTreeMap::new() }),
-            Kind::Symlink => Body::Symlink(target.ok_or(Errno::INVAL)?.to_owned()),
+            Kind::File => InodeData::File(File::default()),
+            Kind::Directory => {
+                InodeData::Directory(Directory { parent, live: BTreeMap::new(), durable: BTreeMap::new() })
+            }
+            Kind::Symlink => InodeData::Symlink(target.ok_or(Errno::INVAL)?.to_owned()),
         };
         let ino = self.next;
         self.next += 1;
@@ -203,7 +205,7 @@ impl Disk {
     pub fn unlink(&mut self, parent: Ino, name: &OsStr) -> Result<()> {
         self.check_writable()?;
         let ino = self.lookup(parent, name)?;
-        if matches!(self.inode(ino)?.body, Body::Directory(_)) {
+        if matches!(self.inode(ino)?.body, InodeData::Directory(_)) {
             return Err(Errno::ISDIR);
         }
         self.change(vec![(parent, name.to_owned(), None)])
@@ -230,10 +232,10 @@ impl Disk {
             Ok(_) if keep_existing => return Err(Errno::EXIST),
             Ok(replaced) if replaced == ino => return Ok(()),
             Ok(replaced) => match (&self.inode(replaced)?.body, &self.inode(ino)?.body) {
-                (Body::Directory(old), Body::Directory(_)) if old.live.is_empty() => {}
-                (Body::Directory(_), Body::Directory(_)) => return Err(Errno::NOTEMPTY),
-                (Body::Directory(_), _) => return Err(Errno::ISDIR),
-                (_, Body::Directory(_)) => return Err(Errno::NOTDIR),
+                (InodeData::Directory(old), InodeData::Directory(_)) if old.live.is_empty() => {}
+                (InodeData::Directory(_), InodeData::Directory(_)) => return Err(Errno::NOTEMPTY),
+                (InodeData::Directory(_), _) => return Err(Errno::ISDIR),
+                (_, InodeData::Directory(_)) => return Err(Errno::NOTDIR),
                 _ => {}
             },
             Err(Errno::NOENT) => {}
@@ -241,7 +243,7 @@ impl Disk {
         }
         self.directory(to.0)?;
         self.change(vec![(from.0, from.1.to_owned(), None), (to.0, to.1.to_owned(), Some(ino))])?;
-        if let Body::Directory(moved) = &mut self.inode_mut(ino)?.body {
+        if let InodeData::Directory(moved) = &mut self.inode_mut(ino)?.body {
             moved.parent = to.0;
         }
         Ok(())
@@ -260,7 +262,7 @@ impl Disk {
     /// Returns the target of a symlink.
     pub fn target(&self, ino: Ino) -> Result<PathBuf> {
         match &self.inode(ino)?.body {
-            Body::Symlink(target) => Ok(target.clone()),
+            InodeData::Symlink(target) => Ok(target.clone()),
             _ => Err(Errno::INVAL),
         }
     }
@@ -271,9 +273,9 @@ impl Disk {
     pub fn attributes(&self, ino: Ino) -> Result<Attributes> {
         let inode = self.inode(ino)?;
         let (size, pages) = match &inode.body {
-            Body::File(file) => (file.live.size, file.live.pages.len() as u64),
-            Body::Directory(_) => (PAGE as u64, 1),
-            Body::Symlink(target) => (target.as_os_str().len() as u64, 0),
+            InodeData::File(file) => (file.live.size, file.live.pages.len() as u64),
+            InodeData::Directory(_) => (PAGE as u64, 1),
+            InodeData::Symlink(target) => (target.as_os_str().len() as u64, 0),
         };
         let links = if inode.kind() == Kind::Directory { 2 } else { inode.live_links };
         let (mode, owner, modified) = (inode.mode, inode.owner, inode.modified);
@@ -315,7 +317,7 @@ impl Disk {
         let content = &self.file(ino)?.live;
         let end = content.size.min(offset.saturating_add(length as u64));
         let mut data = vec![0; end.saturating_sub(offset) as usize];
-        for piece in pieces(offset, data.len()) {
+        for piece in page_slices(offset, data.len()) {
             if let Some(page) = content.pages.get(&piece.page) {
                 data[piece.data.clone()].copy_from_slice(&page[piece.within..piece.within + piece.data.len()]);
             }
@@ -334,7 +336,7 @@ impl Disk {
         let end = offset.checked_add(data.len() as u64).filter(|&end| end <= FILE_BYTES_MAX).ok_or(Errno::FBIG)?;
         self.reserve(ino, offset, data.len() as u64)?;
         let file = self.file_mut(ino)?;
-        for piece in pieces(offset, data.len()) {
+        for piece in page_slices(offset, data.len()) {
             let page = file.live.pages.get_mut(&piece.page).expect("`reserve` allocated every page in the range");
             Arc::make_mut(page)[piece.within..piece.within + piece.data.len()].copy_from_slice(&data[piece.data]);
             file.touch(piece.page);
@@ -391,7 +393,7 @@ impl Disk {
         let end = file.live.size.min(offset.saturating_add(length));
         let zeros = [0; PAGE];
         let mut touched = Vec::new();
-        for piece in pieces(offset, end.saturating_sub(offset) as usize) {
+        for piece in page_slices(offset, end.saturating_sub(offset) as usize) {
             if let Some(page) = file.live.pages.get_mut(&piece.page) {
                 Arc::make_mut(page)[piece.within..piece.within + piece.data.len()]
                     .copy_from_slice(&zeros[..piece.data.len()]);
@@ -420,7 +422,7 @@ impl Disk {
         let failed = self.faults.sync_fails();
         if failed || self.faults.lying_sync {
             self.counters.faults_hit += 1;
-            if let Body::File(file) = &mut self.inode_mut(ino)?.body {
+            if let InodeData::File(file) = &mut self.inode_mut(ino)?.body {
                 // The pages are marked clean though nothing was written, as Linux does after a failed write-back.
                 let taken: Vec<u64> = file.dirty.iter().copied().filter(|&page| chosen(page)).collect();
                 for page in taken {
@@ -431,12 +433,12 @@ impl Disk {
             return if failed { Err(Errno::IO) } else { Ok(()) };
         }
         let is_directory = match &mut self.inode_mut(ino)?.body {
-            Body::File(file) => {
+            InodeData::File(file) => {
                 file.sync(chosen);
                 false
             }
-            Body::Directory(_) => true,
-            Body::Symlink(_) => false,
+            InodeData::Directory(_) => true,
+            InodeData::Symlink(_) => false,
         };
         match self.directories {
             Directories::Journal => self.commit_oldest(self.pending.len()),
@@ -475,9 +477,9 @@ impl Disk {
             inode.pending_links = 0;
             inode.live_links = inode.durable_links;
             match &mut inode.body {
-                Body::File(file) => file.power_cut(keep, small_sectors, rng, &mut cut),
-                Body::Directory(directory) => directory.live = directory.durable.clone(),
-                Body::Symlink(_) => {}
+                InodeData::File(file) => file.power_cut(keep, small_sectors, rng, &mut cut),
+                InodeData::Directory(directory) => directory.live = directory.durable.clone(),
+                InodeData::Symlink(_) => {}
             }
         }
         self.drop_unreachable();
@@ -513,30 +515,30 @@ impl Disk {
 
     fn file(&self, ino: Ino) -> Result<&File> {
         match &self.inode(ino)?.body {
-            Body::File(file) => Ok(file),
-            Body::Directory(_) => Err(Errno::ISDIR),
-            Body::Symlink(_) => Err(Errno::INVAL),
+            InodeData::File(file) => Ok(file),
+            InodeData::Directory(_) => Err(Errno::ISDIR),
+            InodeData::Symlink(_) => Err(Errno::INVAL),
         }
     }
 
     fn file_mut(&mut self, ino: Ino) -> Result<&mut File> {
         match &mut self.inode_mut(ino)?.body {
-            Body::File(file) => Ok(file),
-            Body::Directory(_) => Err(Errno::ISDIR),
-            Body::Symlink(_) => Err(Errno::INVAL),
+            InodeData::File(file) => Ok(file),
+            InodeData::Directory(_) => Err(Errno::ISDIR),
+            InodeData::Symlink(_) => Err(Errno::INVAL),
         }
     }
 
     fn files(&self) -> impl Iterator<Item = &File> {
         self.inodes.values().filter_map(|inode| match &inode.body {
-            Body::File(file) => Some(file),
+            InodeData::File(file) => Some(file),
             _ => None,
         })
     }
 
     fn directory(&self, ino: Ino) -> Result<&Directory> {
         match &self.inode(ino)?.body {
-            Body::Directory(directory) => Ok(directory),
+            InodeData::Directory(directory) => Ok(directory),
             _ => Err(Errno::NOTDIR),
         }
     }
@@ -583,7 +585,7 @@ impl Disk {
                 inode.live_links += 1;
                 inode.pending_links += 1;
             }
-            let Body::Directory(directory) = &mut self.inode_mut(*parent)?.body else { return Err(Errno::NOTDIR) };
+            let InodeData::Directory(directory) = &mut self.inode_mut(*parent)?.body else { return Err(Errno::NOTDIR) };
             let replaced = match ino {
                 Some(ino) => directory.live.insert(name.clone(), *ino),
                 None => directory.live.remove(name),
@@ -627,7 +629,7 @@ impl Disk {
         let mut unnamed = Vec::new();
         for (parent, name, ino) in sets {
             let replaced = match self.inodes.get_mut(&parent).map(|inode| &mut inode.body) {
-                Some(Body::Directory(directory)) => match ino {
+                Some(InodeData::Directory(directory)) => match ino {
                     Some(ino) => directory.durable.insert(name, ino),
                     None => directory.durable.remove(&name),
                 },
@@ -652,7 +654,7 @@ impl Disk {
         if ino == ROOT || inode.opens + inode.live_links + inode.durable_links + inode.pending_links > 0 {
             return;
         }
-        if let Some(Inode { body: Body::File(file), .. }) = self.inodes.remove(&ino) {
+        if let Some(Inode { body: InodeData::File(file), .. }) = self.inodes.remove(&ino) {
             self.pages_used = self.pages_used.saturating_sub(file.live.pages.len() as u64);
         }
     }
@@ -665,7 +667,8 @@ impl Disk {
             let children: Vec<Ino> =
                 self.directory(parent).map(|d| d.live.values().copied().collect()).unwrap_or_default();
             for child in children {
-                if let Some(Body::Directory(directory)) = self.inodes.get_mut(&child).map(|inode| &mut inode.body) {
+                if let Some(InodeData::Directory(directory)) = self.inodes.get_mut(&child).map(|inode| &mut inode.body)
+                {
                     directory.parent = parent;
                     queue.push(child);
                 }
@@ -677,7 +680,7 @@ impl Disk {
 }
 
 impl Inode {
-    fn new(body: Body, mode: u16) -> Self {
+    fn new(body: InodeData, mode: u16) -> Self {
         let modified = SystemTime::now();
         let mode = mode & 0o7777;
         Self { body, mode, owner: (0, 0), modified, opens: 0, live_links: 0, durable_links: 0, pending_links: 0 }
@@ -685,9 +688,9 @@ impl Inode {
 
     fn kind(&self) -> Kind {
         match self.body {
-            Body::File(_) => Kind::File,
-            Body::Directory(_) => Kind::Directory,
-            Body::Symlink(_) => Kind::Symlink,
+            InodeData::File(_) => Kind::File,
+            InodeData::Directory(_) => Kind::Directory,
+            InodeData::Symlink(_) => Kind::Symlink,
         }
     }
 }

@@ -60,7 +60,7 @@ impl Fuse {
     fn sync(&self, sync: Sync) {
         let slow = self.shared.disk.lock().faults.slow_sync;
         if let Some(sync) = self.shared.held.take(sync, slow) {
-            sync.perform(&self.shared.disk, &self.shared.behind_write);
+            sync.perform(&self.shared.disk, &self.shared.sync_writers);
         }
     }
 }
@@ -250,7 +250,7 @@ impl Filesystem for Fuse {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.shared.behind_write.lock().retain(|(open, _)| *open != handle);
+        self.shared.sync_writers.lock().retain(|(open, _)| *open != handle);
         self.shared.disk.lock().closed(ino.0);
         reply.ok();
     }
@@ -307,14 +307,14 @@ impl Filesystem for Fuse {
     }
 
     fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        if self.shared.behind_write.lock().remove(&(handle, request.pid())) {
+        if self.shared.sync_writers.lock().remove(&(handle, request.pid())) {
             return reply.ok();
         }
-        self.sync(Sync::Whole(ino.0, reply));
+        self.sync(Sync::Fsync(ino.0, reply));
     }
 
     fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.sync(Sync::Whole(ino.0, reply));
+        self.sync(Sync::Fsync(ino.0, reply));
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {

@@ -15,7 +15,7 @@ use super::disk::{Disk, Ino};
 /// A pending sync request.
 pub(super) enum Sync {
     /// `fsync`, `fdatasync` or a sync of a directory.
-    Whole(Ino, ReplyEmpty),
+    Fsync(Ino, ReplyEmpty),
     /// The sync that completes a synchronous write, with the write's offset and length.
     Written(Ino, u64, usize, Caller, ReplyWrite),
 }
@@ -26,13 +26,13 @@ pub(super) type Caller = (FileHandle, u32);
 /// Callers whose last request was a successful synchronous write. The kernel follows each such
 /// write with a whole-file sync, although only the written range was requested. That sync must not
 /// persist other pages.
-pub(super) type BehindWrite = Mutex<BTreeSet<Caller>>;
+pub(super) type SyncWriters = Mutex<BTreeSet<Caller>>;
 
 impl Sync {
     /// Performs the sync and replies to the kernel.
-    pub(super) fn perform(self, disk: &Mutex<Disk>, behind_write: &BehindWrite) {
+    pub(super) fn perform(self, disk: &Mutex<Disk>, sync_writers: &SyncWriters) {
         match self {
-            Self::Whole(ino, reply) => match disk.lock().sync(ino) {
+            Self::Fsync(ino, reply) => match disk.lock().sync(ino) {
                 Ok(()) => reply.ok(),
                 Err(error) => reply.error(Errno::from_i32(error.raw_os_error())),
             },
@@ -40,7 +40,7 @@ impl Sync {
                 let result = disk.lock().sync_written(ino, offset, length);
                 match result {
                     Ok(()) => {
-                        behind_write.lock().insert(caller);
+                        sync_writers.lock().insert(caller);
                         reply.written(length as u32);
                     }
                     Err(error) => reply.error(Errno::from_i32(error.raw_os_error())),
@@ -51,7 +51,7 @@ impl Sync {
 
     fn fail(self) {
         match self {
-            Self::Whole(_, reply) => reply.error(Errno::EIO),
+            Self::Fsync(_, reply) => reply.error(Errno::EIO),
             Self::Written(.., reply) => reply.error(Errno::EIO),
         }
     }
@@ -117,7 +117,7 @@ impl Held {
     }
 
     /// Performs slow syncs when they are due, until [`Held::stop`].
-    pub(super) fn run(&self, disk: &Mutex<Disk>, behind_write: &BehindWrite) {
+    pub(super) fn run(&self, disk: &Mutex<Disk>, sync_writers: &SyncWriters) {
         let mut state = self.state.lock();
         while !state.stopped {
             let now = Instant::now();
@@ -125,7 +125,7 @@ impl Held {
             if let Some(index) = due {
                 let (_, sync) = state.waiting.remove(index);
                 drop(state);
-                sync.perform(disk, behind_write);
+                sync.perform(disk, sync_writers);
                 state = self.state.lock();
                 continue;
             }

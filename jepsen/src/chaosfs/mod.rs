@@ -27,7 +27,7 @@ pub use disk::{Counters, Cut, Directories};
 use disk::{Disk, Kind, ROOT};
 pub use faults::Faults;
 use fuse::Fuse;
-use held::{BehindWrite, Held};
+use held::{Held, SyncWriters};
 use parking_lot::Mutex;
 
 use crate::rng::Rng;
@@ -45,7 +45,7 @@ struct Shared {
     /// Slow and held syncs.
     held: Held,
     /// Locked briefly, and never together with another lock.
-    behind_write: BehindWrite,
+    sync_writers: SyncWriters,
 }
 
 /// A mounted chaosfs. Dropping it unmounts the file system and discards its contents.
@@ -62,11 +62,11 @@ impl ChaosFs {
         let shared = Arc::new(Shared {
             disk: Mutex::new(Disk::new(directories)),
             held: Held::default(),
-            behind_write: BehindWrite::default(),
+            sync_writers: SyncWriters::default(),
         });
         let timer = std::thread::Builder::new().name("chaosfs-timer".into()).spawn({
             let shared = shared.clone();
-            move || shared.held.run(&shared.disk, &shared.behind_write)
+            move || shared.held.run(&shared.disk, &shared.sync_writers)
         })?;
         let mut mounted = Self { shared, mountpoint: mountpoint.to_owned(), session: None, timer: Some(timer) };
         mounted.attach()?;
@@ -147,7 +147,7 @@ impl ChaosFs {
 
     fn attach(&mut self) -> io::Result<()> {
         // File handle numbers restart with each session.
-        self.shared.behind_write.lock().clear();
+        self.shared.sync_writers.lock().clear();
         let mut config = Config::default();
         config.mount_options = vec![
             MountOption::FSName("chaosfs".into()),

@@ -16,10 +16,10 @@ pub fn finding(checker: &Checker) -> Finding {
     let mut differences: Vec<_> = checker.differences.values().collect();
     differences.sort();
     for (id, text) in differences {
-        finding.wrong("wrong-response", text, [*id]);
+        finding.add_anomaly("wrong-response", text, [*id]);
     }
     match &checker.failure {
-        Some(Failure::Anomaly(id, text)) => finding.wrong("model-mismatch", text, [*id]),
+        Some(Failure::Anomaly(id, text)) => finding.add_anomaly("model-mismatch", text, [*id]),
         Some(Failure::Undecided(why)) => finding.undecided(why),
         None => {}
     }

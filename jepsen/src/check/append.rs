@@ -151,7 +151,7 @@ impl<'a> Run<'a> {
                                     "the transaction appended {mine:?} to {} and then read {list:?}",
                                     self.keys[key]
                                 );
-                                self.finding.wrong("internal", text, [transaction.id]);
+                                self.finding.add_anomaly("internal", text, [transaction.id]);
                             }
                         }
                     }
@@ -177,7 +177,7 @@ impl<'a> Run<'a> {
                     "{} was read as {list:?}, which is not a prefix of another read, {order:?}",
                     self.keys[key]
                 );
-                self.finding.wrong("incompatible-order", text, [mine, theirs]);
+                self.finding.add_anomaly("incompatible-order", text, [mine, theirs]);
             }
             if let Some(writer) = list.last().and_then(|last| self.writers.get(&(key, *last)))
                 && writer.intermediate
@@ -185,7 +185,7 @@ impl<'a> Run<'a> {
             {
                 let text =
                     format!("intermediate read: {} was read between two appends of one transaction", self.keys[key]);
-                self.finding.wrong("G1b", text, [self.transactions[writer.at].id, mine]);
+                self.finding.add_anomaly("G1b", text, [self.transactions[writer.at].id, mine]);
             }
         }
         for (key, &(order, at)) in longest.iter().enumerate() {
@@ -193,17 +193,17 @@ impl<'a> Run<'a> {
             let mut seen = HashSet::new();
             for element in order {
                 if !seen.insert(element) {
-                    self.finding.wrong("duplicate", format!("{name} contains {element} twice"), [id]);
+                    self.finding.add_anomaly("duplicate", format!("{name} contains {element} twice"), [id]);
                 }
                 match self.writers.get(&(key, *element)) {
-                    None => self.finding.wrong(
+                    None => self.finding.add_anomaly(
                         "phantom",
                         format!("{name} contains {element}, which was never appended"),
                         [id],
                     ),
                     Some(writer) if self.transactions[writer.at].failed => {
                         let text = format!("aborted read: {name} contains {element}, appended by a failed transaction");
-                        self.finding.wrong("G1a", text, [self.transactions[writer.at].id, id]);
+                        self.finding.add_anomaly("G1a", text, [self.transactions[writer.at].id, id]);
                     }
                     Some(_) => {}
                 }
@@ -233,7 +233,7 @@ impl<'a> Run<'a> {
         lost.sort_unstable();
         for (key, element, writer, reader) in lost {
             let text = format!("acknowledged append of {element} to {} is missing from every read", self.keys[key]);
-            self.finding.wrong("lost-append", text, [self.transactions[writer].id, self.transactions[reader].id]);
+            self.finding.add_anomaly("lost-append", text, [self.transactions[writer].id, self.transactions[reader].id]);
         }
     }
 

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
 use crate::history::op::{Op, Request};
-use crate::nemesis::SUSPECT;
+use crate::nemesis::SUSPECT_PREFIX;
 use crate::nemesis::schedule::Kind;
 
 const SECOND: u64 = 1_000_000_000;
 /// Grace period after a fault is healed, because a rejoining member may force an election.
-const AFTERMATH: u64 = 10 * SECOND;
+const GRACE_PERIOD: u64 = 10 * SECOND;
 /// Grace period after a second in which the test machine was overloaded.
-const BUSY_AFTERMATH: u64 = 3 * SECOND;
+const OVERLOAD_GRACE_PERIOD: u64 = 3 * SECOND;
 
 /// Checks the terms in the members' Status responses.
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
@@ -22,8 +22,9 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut terms: BTreeMap<u32, (&Op, u64)> = BTreeMap::new();
     let mut samples: Vec<&Op> = ops.iter().filter(|op| matches!(op.request, Request::Status)).collect();
     samples.sort_by_key(|op| op.start);
-    let is_reason =
-        |fault: &&Fault| !fault.name.starts_with(SUSPECT) && Kind::of(&fault.name).is_none_or(Kind::may_depose_leader);
+    let is_reason = |fault: &&Fault| {
+        !fault.name.starts_with(SUSPECT_PREFIX) && Kind::of(&fault.name).is_none_or(Kind::may_depose_leader)
+    };
     for op in samples {
         let Some(term) = op.reply().and_then(|reply| Some(reply.member.as_ref()?.term)) else { continue };
         finding.checked += 1;
@@ -35,9 +36,11 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         let by_fault = faults
             .iter()
             .filter(is_reason)
-            .any(|fault| fault.start <= to && fault.end.saturating_add(AFTERMATH) >= from);
-        let by_busyness =
-            plan.busy.iter().any(|second| second * SECOND <= to && (second + 1) * SECOND + BUSY_AFTERMATH >= from);
+            .any(|fault| fault.start <= to && fault.end.saturating_add(GRACE_PERIOD) >= from);
+        let by_busyness = plan
+            .busy
+            .iter()
+            .any(|second| second * SECOND <= to && (second + 1) * SECOND + OVERLOAD_GRACE_PERIOD >= from);
         if !by_fault && !by_busyness {
             let attacks = faults.iter().filter(|fault| fault.start <= to && fault.end >= from);
             let names: Vec<&str> = attacks.map(|fault| fault.name.as_str()).collect();
@@ -46,7 +49,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
                 op.node,
                 names.join(", ")
             );
-            finding.wrong("term-changed", text, [before.id, op.id]);
+            finding.add_anomaly("term-changed", text, [before.id, op.id]);
         }
     }
     finding

@@ -50,7 +50,7 @@ pub struct Anomaly {
     pub streams: Vec<u64>,
     /// The dependency cycle, if there is one.
     pub cycle: Vec<Link>,
-    /// A minimal sub-history that reproduces the anomaly (see [`piece`](super::piece)). Empty if
+    /// A minimal sub-history that reproduces the anomaly (see [`counterexample`](super::counterexample)). Empty if
     /// the history was not minimized.
     pub piece: Vec<u64>,
     /// The watch streams, reduced to the responses and events that reproduce the anomaly.
@@ -83,13 +83,13 @@ impl Finding {
     }
 
     /// Records an anomaly that involves `operations`.
-    pub fn wrong(&mut self, name: &str, text: impl Into<String>, operations: impl IntoIterator<Item = u64>) {
+    pub fn add_anomaly(&mut self, name: &str, text: impl Into<String>, operations: impl IntoIterator<Item = u64>) {
         let operations = operations.into_iter().collect();
         self.add(Anomaly { name: name.into(), text: text.into(), operations, ..Anomaly::default() });
     }
 
     /// Records an anomaly on a watch stream.
-    pub fn wrong_stream(&mut self, name: &str, text: impl Into<String>, stream: u64) {
+    pub fn add_stream_anomaly(&mut self, name: &str, text: impl Into<String>, stream: u64) {
         self.add(Anomaly { name: name.into(), text: text.into(), streams: vec![stream], ..Anomaly::default() });
     }
 
@@ -196,15 +196,15 @@ mod tests {
         let mut finding = Finding::new("liveness");
         finding.undecided("the harness failed");
         assert_eq!(finding.label(), "unknown");
-        finding.wrong("no-progress", "no request succeeded", []);
+        finding.add_anomaly("no-progress", "no request succeeded", []);
         assert_eq!(finding.label(), "INVALID");
     }
 
     #[test]
     fn frequent_anomaly_does_not_hide_a_rare_one() {
         let mut finding = Finding::new("watch");
-        (0..2 * ANOMALIES_MAX).for_each(|_| finding.wrong_stream("false-progress", "", 1));
-        finding.wrong_stream("skipped-event", "", 2);
+        (0..2 * ANOMALIES_MAX).for_each(|_| finding.add_stream_anomaly("false-progress", "", 1));
+        finding.add_stream_anomaly("skipped-event", "", 2);
         assert!(finding.to_string().contains("skipped-event [stream 2]"), "{finding}");
     }
 

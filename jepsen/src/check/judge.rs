@@ -2,14 +2,14 @@
 
 use super::finding::{Finding, Judgement};
 use super::{
-    api, append, calm, lease, liveness, lock, members, permissions, piece, reflector, revisions, search, served, set,
-    totals, watch, wr,
+    api, append, calm, counterexample, lease, liveness, lock, members, permissions, reflector, revisions, search,
+    served, set, totals, watch, wr,
 };
 use crate::history::files::History;
 use crate::history::op::{Op, Request};
 use crate::history::stream::Log;
 use crate::model::Store;
-use crate::nemesis::BROKEN;
+use crate::nemesis::FAILURE_PREFIX;
 use crate::workload::Kind;
 
 /// Runs all checkers that apply to the history's workload.
@@ -19,7 +19,7 @@ pub fn judge(history: &History) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut order = Finding::new("order");
     order.checked = history.entries.len() as u64;
-    disagreements.into_iter().for_each(|text| order.wrong("members-disagree", text, []));
+    disagreements.into_iter().for_each(|text| order.add_anomaly("members-disagree", text, []));
     let kind = Kind::of(&history.plan.workload);
     // The `api` workload collects no revision log, because its model predicts every change.
     if kind != Some(Kind::Api) {
@@ -30,16 +30,16 @@ pub fn judge(history: &History) -> Vec<Finding> {
     if history.plan.healed > 0 {
         findings.push(liveness::check(ops, &history.faults, &history.plan));
         findings.push(served::check(ops, &history.faults, &history.plan));
-    } else if history.faults.iter().any(|fault| fault.name.starts_with(BROKEN)) {
+    } else if history.faults.iter().any(|fault| fault.name.starts_with(FAILURE_PREFIX)) {
         // No faults were injected, but the server may still have crashed.
-        findings.push(liveness::check_broken(&history.faults));
+        findings.push(liveness::check_server_failures(&history.faults));
     }
     // A common checker may have no input, for example in a run without hostile clients. A
     // workload's own checkers must have some.
     let common = findings.len();
     if !history.streams.is_empty() || matches!(kind, Some(Kind::Watch | Kind::Kubernetes)) {
         let mut finding = watch::check(&history.streams, ops, &log);
-        watch::check_behind(&mut finding, &history.streams, &history.plan);
+        watch::check_lagging(&mut finding, &history.streams, &history.plan);
         findings.push(finding);
     }
     match kind {
@@ -63,7 +63,7 @@ pub fn judge(history: &History) -> Vec<Finding> {
     for finding in findings[common..].iter_mut().filter(|finding| finding.checked == 0) {
         finding.undecided("the history contains nothing for this checker");
     }
-    excuse_search(&mut findings);
+    accept_unknown_search(&mut findings);
     findings
 }
 
@@ -78,26 +78,28 @@ pub fn explain(findings: &mut [Finding], history: &History) {
 fn shrink(finding: &mut Finding, history: &History, log: &Log) {
     let (ops, faults) = (&history.ops[..], &history.faults[..]);
     match finding.checker {
-        "revisions" => piece::find(ops, finding, |part| revisions::check(part, log)),
-        "members" => piece::find(ops, finding, |part| members::check(part, faults)),
-        "append" => piece::find(ops, finding, |part| append::check(&append::lift(part))),
-        "wr" => piece::find(ops, finding, |part| wr::check(part, crate::workload::wr::PREFIX)),
-        "set-full" => piece::find(ops, finding, set::check),
-        "fenced-set" => piece::find(ops, finding, set::check_fenced),
-        "bank" => piece::find(ops, finding, |part| totals::bank(part, log)),
-        "counter" => piece::find(ops, finding, totals::counter),
-        "lease" => piece::find(ops, finding, |part| lease::check(part, log, faults)),
-        "lock" => piece::find(ops, finding, |part| lock::check(part, log, faults)),
+        "revisions" => counterexample::find(ops, finding, |part| revisions::check(part, log)),
+        "members" => counterexample::find(ops, finding, |part| members::check(part, faults)),
+        "append" => counterexample::find(ops, finding, |part| append::check(&append::lift(part))),
+        "wr" => counterexample::find(ops, finding, |part| wr::check(part, crate::workload::wr::PREFIX)),
+        "set-full" => counterexample::find(ops, finding, set::check),
+        "fenced-set" => counterexample::find(ops, finding, set::check_fenced),
+        "bank" => counterexample::find(ops, finding, |part| totals::bank(part, log)),
+        "counter" => counterexample::find(ops, finding, totals::counter),
+        "lease" => counterexample::find(ops, finding, |part| lease::check(part, log, faults)),
+        "lock" => counterexample::find(ops, finding, |part| lock::check(part, log, faults)),
         "watch" => {
             // Compactions are the only operations that the watch checker uses.
             let compactions: Vec<Op> =
                 ops.iter().filter(|op| matches!(op.request, Request::Compact(_))).cloned().collect();
             let store = Store::of(log);
-            piece::find_watched(&history.streams, finding, |part| watch::check_on(&store, part, &compactions, log));
+            counterexample::find_watched(&history.streams, finding, |part| {
+                watch::check_on(&store, part, &compactions, log)
+            });
         }
         "reflector" => {
             let store = Store::of(log);
-            piece::find_watched(&history.streams, finding, |part| reflector::check_on(&store, part));
+            counterexample::find_watched(&history.streams, finding, |part| reflector::check_on(&store, part));
         }
         _ => {}
     }
@@ -106,7 +108,7 @@ fn shrink(finding: &mut Finding, history: &History, log: &Log) {
 /// Treats an unknown `search` result as valid if the exact `revisions` checker passed. `search` is
 /// only a cross-check, and many indeterminate operations can exhaust its step limit. The report
 /// still mentions the limit.
-fn excuse_search(findings: &mut [Finding]) {
+fn accept_unknown_search(findings: &mut [Finding]) {
     let exact = findings.iter().any(|one| one.checker == "revisions" && one.judgement == Judgement::Valid);
     for finding in findings.iter_mut().filter(|one| one.checker == "search" && exact) {
         if finding.judgement == Judgement::Unknown {

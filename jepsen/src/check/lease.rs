@@ -17,9 +17,9 @@ use crate::model::Store;
 const SECOND: u64 = 1_000_000_000;
 /// Allowed expiry delay in the absence of faults. etcd checks for expiry every 500 ms and
 /// rate-limits revocations.
-const LATE_MAX: u64 = 3 * SECOND;
+const EXPIRY_DELAY_MAX: u64 = 3 * SECOND;
 /// A lease that outlives its latest possible expiry by this much is considered immortal.
-const FOR_EVER: u64 = 10 * SECOND;
+const NEVER_EXPIRED_AFTER: u64 = 10 * SECOND;
 /// A write slower than this is assumed to have waited for a stalled disk.
 const SLOW: u64 = SECOND;
 /// Servers report TTLs in whole seconds.
@@ -33,7 +33,7 @@ struct LeaseLifetime<'a> {
     /// Invocation and completion times of acknowledged grants and keep-alives.
     renewals: Vec<(u64, u64)>,
     /// True if an indeterminate keep-alive may have extended the lease.
-    maybe_longer: bool,
+    may_be_renewed: bool,
     /// Completion time of the last request that may have renewed the lease.
     asked: u64,
     revokes: Vec<&'a Op>,
@@ -44,14 +44,14 @@ struct LeaseLifetime<'a> {
 
 impl LeaseLifetime<'_> {
     /// Returns the earliest time at which the lease may expire.
-    fn earliest_end(&self) -> u64 {
+    fn earliest_expiry(&self) -> u64 {
         self.renewals.iter().map(|(start, _)| start + self.ttl as u64 * SECOND).max().unwrap_or(0)
     }
 
     /// Returns the time by which the lease must expire, excluding the allowed delay.
-    fn latest_end(&self) -> Option<u64> {
+    fn latest_expiry(&self) -> Option<u64> {
         let last = self.renewals.iter().map(|(_, end)| end + self.ttl as u64 * SECOND).max()?;
-        (!self.maybe_longer).then_some(last)
+        (!self.may_be_renewed).then_some(last)
     }
 
     fn is_gone_by(&mut self, moment: u64) {
@@ -68,10 +68,10 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
     let mut store = Store::new(log.base);
     log.entries.values().for_each(|entry| store.commit(entry.rev, &entry.events));
     let faults = [faults, &leader_changes(ops)].concat();
-    let mut run = Run { finding: Finding::new("lease"), lives: lives(ops), ops, log, store, faults: &faults };
-    run.check_ends();
-    run.check_remains();
-    run.check_survivors();
+    let mut run = Run { finding: Finding::new("lease"), lifetimes: lifetimes(ops), ops, log, store, faults: &faults };
+    run.check_expiries();
+    run.check_orphaned_keys();
+    run.check_overdue_keys();
     run.check_revokes();
     run.check_responses();
     run.finding
@@ -100,37 +100,39 @@ fn leader_changes(ops: &[Op]) -> Vec<Fault> {
     times
 }
 
-fn lives(ops: &[Op]) -> BTreeMap<i64, LeaseLifetime<'_>> {
-    let mut lives: BTreeMap<i64, LeaseLifetime> = BTreeMap::new();
+fn lifetimes(ops: &[Op]) -> BTreeMap<i64, LeaseLifetime<'_>> {
+    let mut lifetimes: BTreeMap<i64, LeaseLifetime> = BTreeMap::new();
     for op in ops {
         if let Request::Grant(id, _) | Request::KeepAlive(id) = &op.request
             && !op.is_rejected()
         {
-            let life = lives.entry(*id).or_default();
-            life.asked = life.asked.max(op.end);
+            let lifetime = lifetimes.entry(*id).or_default();
+            lifetime.asked = lifetime.asked.max(op.end);
         }
         match (&op.request, op.reply()) {
             (Request::Grant(id, _), Some(reply)) => {
-                let life = lives.entry(*id).or_default();
-                life.ttl = reply.ttl;
-                life.granted = Some(op);
-                life.renewals.push((op.start, op.end));
+                let lifetime = lifetimes.entry(*id).or_default();
+                lifetime.ttl = reply.ttl;
+                lifetime.granted = Some(op);
+                lifetime.renewals.push((op.start, op.end));
             }
             (Request::KeepAlive(id), Some(reply)) if reply.ttl > 0 => {
-                lives.entry(*id).or_default().renewals.push((op.start, op.end));
+                lifetimes.entry(*id).or_default().renewals.push((op.start, op.end));
             }
-            (Request::KeepAlive(id), None) if op.is_unknown() => lives.entry(*id).or_default().maybe_longer = true,
-            (Request::Revoke(id), _) => lives.entry(*id).or_default().revokes.push(op),
+            (Request::KeepAlive(id), None) if op.is_unknown() => {
+                lifetimes.entry(*id).or_default().may_be_renewed = true
+            }
+            (Request::Revoke(id), _) => lifetimes.entry(*id).or_default().revokes.push(op),
             _ => {}
         }
     }
-    lives.retain(|_, life| life.granted.is_some());
-    lives
+    lifetimes.retain(|_, lifetime| lifetime.granted.is_some());
+    lifetimes
 }
 
 struct Run<'a> {
     finding: Finding,
-    lives: BTreeMap<i64, LeaseLifetime<'a>>,
+    lifetimes: BTreeMap<i64, LeaseLifetime<'a>>,
     ops: &'a [Op],
     log: &'a Log,
     store: Store,
@@ -149,7 +151,7 @@ impl Run<'_> {
     }
 
     /// Checks lease expiries, which appear as deletions that no client requested.
-    fn check_ends(&mut self) {
+    fn check_expiries(&mut self) {
         let owned = self.owned();
         let open: Vec<&Op> = self.ops.iter().filter(|op| op.is_unknown() && op.request.may_write()).collect();
         let visible = Visible::new(self.ops.iter().filter_map(|op| Some((op.reply()?.rev, op.end))));
@@ -165,13 +167,13 @@ impl Run<'_> {
             // An indeterminate delete may explain this revision.
             let deletes = |op: &&Op| entry.events.iter().any(|event| may_delete(&op.request, &event.kv.key));
             let maybe = open.iter().any(|op| op.start <= went && deletes(op));
-            if let Some(life) = self.lives.get_mut(&id).filter(|_| !maybe) {
-                life.is_gone_by(entry.t);
+            if let Some(lifetime) = self.lifetimes.get_mut(&id).filter(|_| !maybe) {
+                lifetime.is_gone_by(entry.t);
             }
-            let Some(life) = self.lives.get(&id) else { continue };
+            let Some(lifetime) = self.lifetimes.get(&id) else { continue };
             self.finding.checked += 1;
-            let granted = life.granted.map(|op| op.id);
-            let all = self.store.end_of_lease(id, entry.rev - 1, entry.rev);
+            let granted = lifetime.granted.map(|op| op.id);
+            let all = self.store.lease_deletions(id, entry.rev - 1, entry.rev);
             if all.len() != entry.events.len() && !maybe {
                 let text = format!(
                     "revision {} deleted {} of the keys of lease {id}, which had {}",
@@ -179,41 +181,43 @@ impl Run<'_> {
                     entry.events.len(),
                     all.len()
                 );
-                self.finding.wrong("revoke-in-parts", text, granted);
+                self.finding.add_anomaly("revoke-in-parts", text, granted);
             }
-            if life.revoked_before(went) || maybe {
+            if lifetime.revoked_before(went) || maybe {
                 continue;
             }
             let seconds = |from: u64, to: u64| to.saturating_sub(from) as f64 / SECOND as f64;
-            let earliest = life.earliest_end();
+            let earliest = lifetime.earliest_expiry();
             if went < earliest {
                 let text =
                     format!("lease {id} expired at revision {}, {:.3} s early", entry.rev, seconds(went, earliest));
-                self.finding.wrong("early-end", text, granted);
+                self.finding.add_anomaly("early-end", text, granted);
             }
-            if let Some(latest) = life.latest_end()
-                && entry.t > latest + LATE_MAX
-                && self.quiet(life.granted.map_or(0, |op| op.start), entry.t)
+            if let Some(latest) = lifetime.latest_expiry()
+                && entry.t > latest + EXPIRY_DELAY_MAX
+                && self.quiet(lifetime.granted.map_or(0, |op| op.start), entry.t)
             {
                 let text =
                     format!("lease {id} expired {:.3} s late, at revision {}", seconds(latest, entry.t), entry.rev);
-                self.finding.wrong("late-end", text, granted);
+                self.finding.add_anomaly("late-end", text, granted);
             }
         }
     }
 
     /// Checks that no key of an expired lease remains at the end of the run.
-    fn check_remains(&mut self) {
+    fn check_orphaned_keys(&mut self) {
         let end = self.ops.iter().map(|op| op.end).max().unwrap_or(0);
-        for (id, life) in &self.lives {
-            let Some(latest) = life.latest_end().filter(|latest| latest + LATE_MAX < end) else { continue };
+        for (id, lifetime) in &self.lifetimes {
+            let Some(latest) = lifetime.latest_expiry().filter(|latest| latest + EXPIRY_DELAY_MAX < end) else {
+                continue;
+            };
             let head = self.log.head();
-            let remains = self.store.end_of_lease(*id, head, head + 1);
+            let remains = self.store.lease_deletions(*id, head, head + 1);
             // The log proves nothing if its last entry predates the expiry deadline.
             let seen = self.log.entries.values().next_back().map_or(0, |entry| entry.t);
-            if !remains.is_empty() && seen > latest + LATE_MAX && self.quiet(latest, seen) {
+            if !remains.is_empty() && seen > latest + EXPIRY_DELAY_MAX && self.quiet(latest, seen) {
                 let text = format!("lease {id} should have expired, but its key {} still exists", remains[0].kv.key);
-                self.finding.wrong("late-end", text, life.granted.map(|op| op.id));
+                self.finding.add_anomaly("late-end", text, lifetime.granted.map(|op| op.id));
             }
         }
     }
@@ -221,24 +225,28 @@ impl Run<'_> {
     /// Detects reads of keys whose lease must have expired despite any faults. A new leader resets
     /// all TTLs and could lose track of a lease. Without faults, the other checks detect this
     /// sooner.
-    fn check_survivors(&mut self) {
+    fn check_overdue_keys(&mut self) {
         let mut told: HashSet<i64> = HashSet::new();
         for op in self.ops {
             let (Request::Range(range), Some(reply)) = (&op.request, op.reply()) else { continue };
             let is_newest = !range.serializable && range.revision == 0;
             for kv in reply.kvs.iter().filter(|kv| is_newest && kv.lease != 0) {
-                let Some(life) = self.lives.get(&kv.lease) else { continue };
+                let Some(lifetime) = self.lifetimes.get(&kv.lease) else { continue };
                 let faults = self.faults.iter().filter(|fault| fault.start < op.start);
-                let since = faults.map(|fault| fault.end).fold(life.asked, u64::max);
-                let over = since.saturating_add(life.ttl.unsigned_abs() * SECOND);
+                let since = faults.map(|fault| fault.end).fold(lifetime.asked, u64::max);
+                let over = since.saturating_add(lifetime.ttl.unsigned_abs() * SECOND);
                 self.finding.checked += 1;
-                if op.start > over.saturating_add(FOR_EVER) && told.insert(kv.lease) {
+                if op.start > over.saturating_add(NEVER_EXPIRED_AFTER) && told.insert(kv.lease) {
                     let late = (op.start - over) / SECOND;
                     let text = format!(
                         "lease {} still holds key {}, {late} s after its latest possible expiry",
                         kv.lease, kv.key
                     );
-                    self.finding.wrong("never-ends", text, life.granted.map(|op| op.id).into_iter().chain([op.id]));
+                    self.finding.add_anomaly(
+                        "never-ends",
+                        text,
+                        lifetime.granted.map(|op| op.id).into_iter().chain([op.id]),
+                    );
                 }
             }
         }
@@ -246,14 +254,14 @@ impl Run<'_> {
 
     /// Checks that an acknowledged revoke deleted all of the lease's keys.
     fn check_revokes(&mut self) {
-        for (id, life) in &self.lives {
-            for op in &life.revokes {
+        for (id, lifetime) in &self.lifetimes {
+            for op in &lifetime.revokes {
                 let Some(reply) = op.reply() else { continue };
                 self.finding.checked += 1;
-                if let Some(left) = self.store.end_of_lease(*id, reply.rev.min(self.log.head()), 0).first() {
+                if let Some(left) = self.store.lease_deletions(*id, reply.rev.min(self.log.head()), 0).first() {
                     let text =
                         format!("lease {id} was revoked, but its key {} exists at revision {}", left.kv.key, reply.rev);
-                    self.finding.wrong("revoke-incomplete", text, [op.id]);
+                    self.finding.add_anomaly("revoke-incomplete", text, [op.id]);
                 }
             }
         }
@@ -268,19 +276,19 @@ impl Run<'_> {
             }
         }
         let faults = self.faults;
-        for (id, life) in &mut self.lives {
-            let over: Vec<u64> = life.revokes.iter().filter(|op| op.reply().is_some()).map(|op| op.end).collect();
-            over.into_iter().for_each(|end| life.is_gone_by(end));
+        for (id, lifetime) in &mut self.lifetimes {
+            let over: Vec<u64> = lifetime.revokes.iter().filter(|op| op.reply().is_some()).map(|op| op.end).collect();
+            over.into_iter().for_each(|end| lifetime.is_gone_by(end));
             let told_gone = |(op, reply): &&(&Op, &Reply)| is_gone(op, reply);
             let first = answers.get(id).into_iter().flatten().filter(told_gone).map(|(op, _)| op.end).min();
-            if let Some(end) = first.filter(|end| life.granted.is_some_and(|grant| grant.end < *end)) {
-                life.is_gone_by(end);
+            if let Some(end) = first.filter(|end| lifetime.granted.is_some_and(|grant| grant.end < *end)) {
+                lifetime.is_gone_by(end);
             }
             for (op, reply) in answers.get(id).into_iter().flatten() {
                 self.finding.checked += 1;
                 let extended = |from: u64| faults.iter().any(|fault| fault.start <= op.end && fault.end >= from);
-                if let Some((name, text)) = wrong_response(life, op, reply, extended) {
-                    self.finding.wrong(name, format!("lease {id}: {text}"), [op.id]);
+                if let Some((name, text)) = wrong_response(lifetime, op, reply, extended) {
+                    self.finding.add_anomaly(name, format!("lease {id}: {text}"), [op.id]);
                 }
             }
         }
@@ -307,46 +315,49 @@ fn is_gone(op: &Op, reply: &Reply) -> bool {
 /// leader elected since `t` may have reset leases to their full TTL plus an election timeout, as
 /// etcd does.
 fn wrong_response(
-    life: &LeaseLifetime,
+    lifetime: &LeaseLifetime,
     op: &Op,
     reply: &Reply,
     extended: impl Fn(u64) -> bool,
 ) -> Option<(&'static str, String)> {
     let asks = matches!(op.request, Request::TimeToLive(_));
     if is_gone(op, reply) {
-        let early = op.end < life.earliest_end() && op.start > life.granted?.end;
-        return (early && !life.revoked_before(op.end))
+        let early = op.end < lifetime.earliest_expiry() && op.start > lifetime.granted?.end;
+        return (early && !lifetime.revoked_before(op.end))
             .then(|| ("early-end", "reported as not found before its TTL elapsed".into()));
     }
     // etcd's leader reports a negative TTL for a lease that is overdue but not yet revoked. If that
     // leader has been deposed, its successor may have renewed or revoked the lease.
     let is_overdue = asks && reply.ttl < 0;
-    if !is_overdue && life.gone.is_some_and(|gone| gone < op.start) {
+    if !is_overdue && lifetime.gone.is_some_and(|gone| gone < op.start) {
         return Some(("came-back", format!("reported a TTL of {} s after it expired or was revoked", reply.ttl)));
     }
     if !asks {
-        return (reply.ttl != life.ttl)
-            .then(|| ("wrong-ttl", format!("granted for {} s but renewed for {} s", life.ttl, reply.ttl)));
+        return (reply.ttl != lifetime.ttl)
+            .then(|| ("wrong-ttl", format!("granted for {} s but renewed for {} s", lifetime.ttl, reply.ttl)));
     }
-    let start = life.granted.map_or(0, |grant| grant.start);
-    if reply.granted != life.ttl || (reply.ttl > life.ttl && !extended(start)) {
+    let start = lifetime.granted.map_or(0, |grant| grant.start);
+    if reply.granted != lifetime.ttl || (reply.ttl > lifetime.ttl && !extended(start)) {
         return Some((
             "wrong-ttl",
-            format!("reported {} s remaining of {} s, but was granted for {} s", reply.ttl, reply.granted, life.ttl),
+            format!(
+                "reported {} s remaining of {} s, but was granted for {} s",
+                reply.ttl, reply.granted, lifetime.ttl
+            ),
         ));
     }
     let whole = |nanoseconds: u64| (nanoseconds / SECOND) as i64;
-    let before = || life.renewals.iter().filter(|(start, _)| *start <= op.end);
+    let before = || lifetime.renewals.iter().filter(|(start, _)| *start <= op.end);
     // The last definite renewal gives the lower bound, and the last possible renewal the upper
     // bound.
     let surely = before().filter(|(_, end)| *end <= op.start).map(|(start, _)| *start).max()?;
-    let least = life.ttl - whole(op.end.saturating_sub(surely)) - 1 - RESOLUTION;
+    let least = lifetime.ttl - whole(op.end.saturating_sub(surely)) - 1 - RESOLUTION;
     if reply.ttl < least {
         return Some(("ttl-too-low", format!("remaining TTL is {} s, expected at least {least} s", reply.ttl)));
     }
     let perhaps = before().map(|(_, end)| *end).max()?;
-    let most = life.ttl - whole(op.start.saturating_sub(perhaps)) + RESOLUTION;
-    let lives_on = reply.ttl > most.max(RESOLUTION) && !life.maybe_longer && !extended(start);
+    let most = lifetime.ttl - whole(op.start.saturating_sub(perhaps)) + RESOLUTION;
+    let lives_on = reply.ttl > most.max(RESOLUTION) && !lifetime.may_be_renewed && !extended(start);
     lives_on.then(|| ("ttl-not-falling", format!("remaining TTL is {} s, expected at most {most} s", reply.ttl)))
 }
 

@@ -10,7 +10,7 @@ use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
 use crate::history::op::{Member, Op, Request};
 use crate::nemesis::schedule::Kind;
-use crate::nemesis::{BROKEN, HARNESS, PROBE_KEY, SILENT, SUSPECT};
+use crate::nemesis::{FAILURE_PREFIX, HARNESS, PROBE_KEY, SILENT, SUSPECT_PREFIX};
 
 const SECOND: u64 = 1_000_000_000;
 /// Time allowed after healing for the first successful request.
@@ -18,22 +18,22 @@ const PROGRESS_MAX: u64 = 10 * SECOND;
 /// Time allowed after healing for every member to serve reads and writes, and for hashes to
 /// converge. Writes get the full time because a member whose disk was full needs several seconds to
 /// clear its alarm.
-const WHOLE_MAX: u64 = 30 * SECOND;
+const FULL_RECOVERY_MAX: u64 = 30 * SECOND;
 /// The key reserved for probe reads and writes after healing.
 pub const RECOVERED: &str = PROBE_KEY;
 
 /// Reports only the server failures recorded outside the client history, such as crashes.
-pub fn check_broken(faults: &[Fault]) -> Finding {
+pub fn check_server_failures(faults: &[Fault]) -> Finding {
     let mut finding = Finding::new("liveness");
-    for fault in faults.iter().filter(|fault| fault.name.starts_with(BROKEN)) {
-        finding.wrong(&fault.name, format!("node {:?}: {}", fault.nodes, fault.evidence), []);
+    for fault in faults.iter().filter(|fault| fault.name.starts_with(FAILURE_PREFIX)) {
+        finding.add_anomaly(&fault.name, format!("node {:?}: {}", fault.nodes, fault.evidence), []);
     }
     finding
 }
 
 /// Checks recovery after `plan.healed`, and the faults injected before it.
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
-    let mut finding = check_broken(faults);
+    let mut finding = check_server_failures(faults);
     check_suspects(&mut finding, ops, faults, plan);
     let is_harness = |fault: &&Fault| fault.name.starts_with(HARNESS);
     if let Some(failed) = faults.iter().find(is_harness) {
@@ -62,7 +62,7 @@ pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
         *end = op.end.min(*end);
     }
     for node in 0..plan.nodes {
-        let whole = Limit { plan, name: "member-silent", time: WHOLE_MAX, waited };
+        let whole = Limit { plan, name: "member-silent", time: FULL_RECOVERY_MAX, waited };
         let end = first.get(&node).copied();
         whole.judge(&mut finding, end, || match end {
             Some(end) => format!("node {node} was unavailable for {:.1} s after healing", seconds(end)),
@@ -97,7 +97,7 @@ fn is_quorum_success(op: &Op) -> bool {
 /// Reports failures to recover from a fault when no other fault interfered. The result is unknown
 /// if the test machine was overloaded.
 fn check_suspects(finding: &mut Finding, ops: &[Op], faults: &[Fault], plan: &Plan) {
-    for suspect in faults.iter().filter(|fault| fault.name.starts_with(SUSPECT)) {
+    for suspect in faults.iter().filter(|fault| fault.name.starts_with(SUSPECT_PREFIX)) {
         let meets = |start: u64, end: u64| start < suspect.end && end > suspect.start;
         let own = suspect.name.rsplit(' ').next().and_then(Kind::of);
         let is_in_the_way = |fault: &Fault| match Kind::of(&fault.name) {
@@ -115,7 +115,7 @@ fn check_suspects(finding: &mut Finding, ops: &[Op], faults: &[Fault], plan: &Pl
         let text = format!("nodes {:?}: {}", suspect.nodes, suspect.evidence);
         match plan.busy.iter().any(|second| meets(second * SECOND, (second + 1) * SECOND)) {
             true => finding.undecided(format!("{}, but the test machine was overloaded: {text}", suspect.name)),
-            false => finding.wrong(&suspect.name, text, []),
+            false => finding.add_anomaly(&suspect.name, text, []),
         }
     }
 }
@@ -145,7 +145,7 @@ impl Limit<'_> {
             true => {
                 finding.undecided(format!("{}, but the test machine was overloaded for {busy} s of that time", text()))
             }
-            false => finding.wrong(name, text(), []),
+            false => finding.add_anomaly(name, text(), []),
         }
     }
 }
@@ -161,7 +161,7 @@ fn check_writes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
         let end = puts.iter().filter(|op| op.reply().is_some()).map(|op| op.end).min();
         let waited = puts.iter().map(|op| op.end).max().unwrap_or(0);
         let seconds = |time: u64| time.saturating_sub(plan.healed) as f64 / SECOND as f64;
-        Limit { plan, name: "no-writes", time: WHOLE_MAX, waited }.judge(finding, end, || match end {
+        Limit { plan, name: "no-writes", time: FULL_RECOVERY_MAX, waited }.judge(finding, end, || match end {
             Some(end) => format!("node {node} accepted no writes for {:.1} s after healing", seconds(end)),
             None => format!("node {node} never accepted a write after healing"),
         });
@@ -193,7 +193,7 @@ fn check_hashes(finding: &mut Finding, ops: &[Op], plan: &Plan) {
             false => ("hashes-differ", "member hashes differ"),
         };
         let text = format!("{what} at the end of the run: {}", shown.collect::<Vec<_>>().join("; "));
-        finding.wrong(name, text, round.iter().map(|op| op.id));
+        finding.add_anomaly(name, text, round.iter().map(|op| op.id));
     }
 }
 

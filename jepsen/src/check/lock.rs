@@ -34,7 +34,7 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
                     "{} was added at revision {} with lock key {key}, but the holder was {holder:?}",
                     event.kv.key, entry.rev
                 );
-                finding.wrong("fence-broken", text, writer.map(|op| op.id));
+                finding.add_anomaly("fence-broken", text, writer.map(|op| op.id));
             }
         }
         store.commit(entry.rev, &entry.events);
@@ -50,7 +50,7 @@ pub fn check(ops: &[Op], log: &Log, faults: &[Fault]) -> Finding {
         {
             let quiet = faults.iter().all(|fault| fault.end < other.start || fault.start > belief.end);
             if quiet {
-                finding.wrong(
+                finding.add_anomaly(
                     "two-holders",
                     "two clients held the lock at once while no fault was active",
                     [other.id, belief.id],

@@ -9,7 +9,7 @@ use crate::history::op::{Member, Op, Reply, Request};
 
 /// Faults that restart a member. Its applied index and revision may then be lower until it catches
 /// up.
-const ENDS: [&str; 15] = [
+const RESTARTING_FAULTS: [&str; 15] = [
     "kill",
     "power",
     "rolling",
@@ -49,7 +49,7 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
                     "hashes differ at revision {} (compact revision {}): {hash} and {}",
                     at.0, at.1, member.hash
                 );
-                finding.wrong("hash-differs", text, [other, op.id]);
+                finding.add_anomaly("hash-differs", text, [other, op.id]);
             }
             continue;
         }
@@ -63,12 +63,13 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
             let (leader, other) = *leaders.entry(member.term).or_insert((&member.leader, op.id));
             if leader != member.leader {
                 let text = format!("term {} has two leaders: {leader} and {}", member.term, member.leader);
-                finding.wrong("two-leaders", text, [other, op.id]);
+                finding.add_anomaly("two-leaders", text, [other, op.id]);
             }
         }
         if let Some((earlier, old_reply, old)) = before.get(&op.node).filter(|(earlier, ..)| earlier.end < op.start) {
             let ended = faults.iter().any(|fault| {
-                let hit = fault.nodes.contains(&op.node) && ENDS.iter().any(|name| fault.name.starts_with(name));
+                let hit =
+                    fault.nodes.contains(&op.node) && RESTARTING_FAULTS.iter().any(|name| fault.name.starts_with(name));
                 hit && fault.start <= op.end && fault.end >= earlier.start
             });
             let wiped = faults.iter().any(|fault| {
@@ -97,7 +98,7 @@ pub fn check(ops: &[Op], faults: &[Fault]) -> Finding {
                 () => None,
             };
             if let Some(text) = went_back {
-                finding.wrong("went-back", format!("node {}: {text}", op.node), [earlier.id, op.id]);
+                finding.add_anomaly("went-back", format!("node {}: {text}", op.node), [earlier.id, op.id]);
             }
         }
         before.insert(op.node, (op, reply, member));

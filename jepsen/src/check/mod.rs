@@ -5,6 +5,7 @@ pub mod api;
 pub mod append;
 pub mod bench;
 pub mod calm;
+pub mod counterexample;
 pub mod durability;
 pub mod finding;
 pub mod graph;
@@ -13,11 +14,10 @@ pub mod lease;
 pub mod liveness;
 pub mod lock;
 pub mod members;
+#[cfg(test)]
+mod mutation_tests;
 pub mod order;
 pub mod permissions;
-pub mod piece;
-#[cfg(test)]
-mod proof;
 pub mod reflector;
 pub mod revisions;
 pub mod search;

@@ -82,7 +82,7 @@ impl PrefixPermissions<'_> {
                 rights_after(least)
             );
             let last = least.checked_sub(1).map(|last| self.changes[last].0.id);
-            finding.wrong(name, text, last.into_iter().chain([op.id]));
+            finding.add_anomaly(name, text, last.into_iter().chain([op.id]));
         }
     }
 }
@@ -115,7 +115,7 @@ mod tests {
 
     /// Returns the anomalies in `tries`, given that read access is granted during 10..20 and
     /// revoked during 30..40.
-    fn wrong(tries: &[Op]) -> Vec<String> {
+    fn anomalies_in(tries: &[Op]) -> Vec<String> {
         let changes = [permit((10, 20), READS, None), permit((30, 40), Rights::default(), None)];
         let ops: Vec<Op> = changes.into_iter().chain(tries.iter().cloned()).collect();
         check(&ops).anomalies.into_iter().map(|anomaly| anomaly.name).collect()
@@ -132,25 +132,25 @@ mod tests {
             ((41, 50), false, true),
         ];
         for (times, may_be_let_in, may_be_denied) in cases {
-            assert_eq!(wrong(&[get(times, None)]).is_empty(), may_be_let_in, "{times:?}");
-            assert_eq!(wrong(&[get(times, denied)]).is_empty(), may_be_denied, "{times:?}");
+            assert_eq!(anomalies_in(&[get(times, None)]).is_empty(), may_be_let_in, "{times:?}");
+            assert_eq!(anomalies_in(&[get(times, denied)]).is_empty(), may_be_denied, "{times:?}");
         }
-        assert_eq!(wrong(&[get((41, 50), None)]), ["let-in"]);
-        assert_eq!(wrong(&[get((21, 29), denied)]), ["turned-away"]);
+        assert_eq!(anomalies_in(&[get((41, 50), None)]), ["let-in"]);
+        assert_eq!(anomalies_in(&[get((21, 29), denied)]), ["turned-away"]);
         assert!(
-            wrong(&[get((21, 29), Some("Unauthenticated"))]).is_empty(),
+            anomalies_in(&[get((21, 29), Some("Unauthenticated"))]).is_empty(),
             "a token error is not an authorization decision"
         );
         let write = op(1, (21, 29), Request::put("door/0/0/1", "x"), None);
-        assert_eq!(wrong(&[write]), ["let-in"], "the guest has only read access");
+        assert_eq!(anomalies_in(&[write]), ["let-in"], "the guest has only read access");
     }
 
     #[test]
     fn observed_revocation_applies_to_later_requests() {
         let denied = Some(DENIED);
-        assert_eq!(wrong(&[get((31, 33), denied), get((34, 36), None)]), ["let-in"]);
-        assert!(wrong(&[get((31, 33), None), get((34, 36), denied)]).is_empty());
-        assert!(wrong(&[get((31, 35), denied), get((34, 36), None)]).is_empty(), "the requests are concurrent");
+        assert_eq!(anomalies_in(&[get((31, 33), denied), get((34, 36), None)]), ["let-in"]);
+        assert!(anomalies_in(&[get((31, 33), None), get((34, 36), denied)]).is_empty());
+        assert!(anomalies_in(&[get((31, 35), denied), get((34, 36), None)]).is_empty(), "the requests are concurrent");
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub fn check_on(store: &Store, streams: &[Stream]) -> Finding {
     let by_id: BTreeMap<u64, &Stream> = streams.iter().map(|stream| (stream.id, stream)).collect();
     let mut caches: BTreeMap<u64, BTreeMap<&str, &Kv>> = BTreeMap::new();
     for stream in by_id.values() {
-        let Some(mut cache) = beginning(stream, &caches, store, &mut finding) else { continue };
+        let Some(mut cache) = initial_cache(stream, &caches, store, &mut finding) else { continue };
         // One mismatch makes all later comparisons fail, so report only the first.
         let mut broken = false;
         for message in &stream.messages {
@@ -45,7 +45,7 @@ pub fn check_on(store: &Store, streams: &[Stream]) -> Finding {
 }
 
 /// Returns a stream's initial cache: its list, or the cache of the stream it resumes.
-fn beginning<'a>(
+fn initial_cache<'a>(
     stream: &'a Stream,
     caches: &BTreeMap<u64, BTreeMap<&'a str, &'a Kv>>,
     store: &Store,
@@ -54,7 +54,7 @@ fn beginning<'a>(
     if let Some(listing) = &stream.listing {
         let cache: BTreeMap<&str, &Kv> = listing.kvs.iter().map(|kv| (kv.key.as_str(), kv)).collect();
         if cache.len() != listing.kvs.len() {
-            finding.wrong_stream("wrong-list", "the paginated list returned a key twice", stream.id);
+            finding.add_stream_anomaly("wrong-list", "the paginated list returned a key twice", stream.id);
         }
         if stream.watch.start_revision != listing.rev + 1 {
             finding.undecided(format!("stream {} does not start at the revision after its list", stream.id));
@@ -75,6 +75,6 @@ fn compare(stream: &Stream, cache: &BTreeMap<&str, &Kv>, at: i64, store: &Store,
         (None, Some(key)) => format!("at revision {at} the cache has {key}, which is not in the store"),
         (None, None) => return true,
     };
-    finding.wrong_stream("cache-differs", text, stream.id);
+    finding.add_stream_anomaly("cache-differs", text, stream.id);
     false
 }

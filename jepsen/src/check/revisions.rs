@@ -23,7 +23,7 @@ use crate::history::stream::{Entry, Event, Log, show};
 use crate::model::Store;
 
 /// Text common to etcd's errors for compacted and future revisions.
-const OF_A_REVISION: &str = "required revision";
+const REVISION_ERROR: &str = "required revision";
 
 /// Checks all KV requests in a history against the revision log.
 pub fn check(ops: &[Op], log: &Log) -> Finding {
@@ -104,7 +104,7 @@ impl Run<'_> {
                     "revision {}: {kv:?} (deleted: {}) is inconsistent with the previous version {before:?}",
                     entry.rev, event.deleted
                 );
-                self.finding.wrong("wrong-fields", text, []);
+                self.finding.add_anomaly("wrong-fields", text, []);
             }
         }
     }
@@ -119,11 +119,11 @@ impl Run<'_> {
                 self.log.base,
                 self.log.head()
             );
-            return self.finding.wrong("lost-write", text, [op.id]);
+            return self.finding.add_anomaly("lost-write", text, [op.id]);
         }
         let changes = wrote(&op.request, reply);
         if changes && rev <= self.log.base {
-            return self.finding.wrong(
+            return self.finding.add_anomaly(
                 "revision-reused",
                 format!("a write was acknowledged at revision {rev}, which predates the run"),
                 [op.id],
@@ -140,13 +140,13 @@ impl Run<'_> {
                 brief(reply),
                 brief(&effect.reply)
             );
-            self.finding.wrong(name, text, [op.id]);
+            self.finding.add_anomaly(name, text, [op.id]);
         }
         if !changes {
             return;
         }
         if let Some(other) = owners.insert(rev, op.id) {
-            self.finding.wrong(
+            self.finding.add_anomaly(
                 "revision-reused",
                 format!("two writes were acknowledged at revision {rev}"),
                 [other, op.id],
@@ -160,7 +160,7 @@ impl Run<'_> {
                 _ => "half-transaction",
             };
             let text = format!("revision {rev}: expected {expected}, found {}", show(events));
-            self.finding.wrong(name, text, [op.id]);
+            self.finding.add_anomaly(name, text, [op.id]);
         }
     }
 
@@ -184,7 +184,7 @@ impl Run<'_> {
         for event in self.log.entries.values().flat_map(|entry| &entry.events).filter(|event| !event.deleted) {
             if let Some(id) = refused.get(&(event.kv.key.as_str(), event.kv.value.as_str())) {
                 let text = format!("the write failed but was applied at revision {}", event.kv.mod_revision);
-                self.finding.wrong("refused-but-applied", text, [*id]);
+                self.finding.add_anomaly("refused-but-applied", text, [*id]);
             }
         }
     }
@@ -196,7 +196,7 @@ impl Run<'_> {
         let mut floor = None;
         for op in ops {
             let (Request::Range(range), Outcome::Fail { err }) = (&op.request, &op.outcome) else { continue };
-            if range.revision <= 0 || range.serializable || !err.msg.contains(OF_A_REVISION) {
+            if range.revision <= 0 || range.serializable || !err.msg.contains(REVISION_ERROR) {
                 continue;
             }
             self.finding.checked += 1;
@@ -208,7 +208,7 @@ impl Run<'_> {
                     "a read at revision {} was rejected ({}), but revisions {compacted}..={newest} were available",
                     range.revision, err.msg
                 );
-                self.finding.wrong("wrong-refusal", text, [op.id]);
+                self.finding.add_anomaly("wrong-refusal", text, [op.id]);
             }
         }
     }
@@ -233,7 +233,7 @@ impl Run<'_> {
                     "a read at revision {} succeeded after the compaction to revision {revision}",
                     range.revision
                 );
-                self.finding.wrong("read-compacted", text, [*id, op.id]);
+                self.finding.add_anomaly("read-compacted", text, [*id, op.id]);
             }
         }
     }
@@ -256,7 +256,7 @@ impl Run<'_> {
         let mut wanted: Vec<(i64, Vec<usize>)> = Vec::new();
         for entry in self.log.entries.values().filter(|entry| !owners.contains_key(&entry.rev)) {
             // A lease expiry needs no request, even if some request would have the same effect.
-            if self.is_end_of_lease(entry) {
+            if self.is_lease_expiry(entry) {
                 continue;
             }
             let candidates = match entry.events.iter().find(|event| !event.deleted) {
@@ -280,16 +280,16 @@ impl Run<'_> {
                 None => {
                     let entry = &self.log.entries[rev];
                     let text = format!("no operation explains revision {rev}: {}", show(&entry.events));
-                    self.finding.wrong("phantom", text, fitting.iter().map(|index| open[*index].id));
+                    self.finding.add_anomaly("phantom", text, fitting.iter().map(|index| open[*index].id));
                 }
             }
         }
     }
 
-    fn is_end_of_lease(&self, entry: &Entry) -> bool {
+    fn is_lease_expiry(&self, entry: &Entry) -> bool {
         let lease = |event: &Event| self.store.get(&event.kv.key, entry.rev - 1).map_or(0, |kv| kv.lease);
         let Some(id) = entry.events.first().map(lease).filter(|id| *id != 0) else { return false };
-        same_changes(&self.store.end_of_lease(id, entry.rev - 1, entry.rev), &entry.events)
+        same_changes(&self.store.lease_deletions(id, entry.rev - 1, entry.rev), &entry.events)
     }
 
     fn check_order(&mut self, ops: &[Op]) {
@@ -308,7 +308,7 @@ impl Run<'_> {
                 by_id[&earlier.id].request.name(),
                 earlier.revision
             );
-            self.finding.wrong(name, text, [earlier.id, later.id]);
+            self.finding.add_anomaly(name, text, [earlier.id, later.id]);
         }
     }
 }

@@ -15,9 +15,9 @@ use crate::shrink::greedy;
 /// Step limit of the search for one key. Exceeding it makes the result unknown.
 const STEPS_MAX: u64 = 3_000_000;
 /// Maximum number of searches when minimizing a counterexample.
-const QUESTIONS_MAX: usize = 2000;
+const TRIALS_MAX: usize = 2000;
 /// Step limit of each search during minimization. Small histories need few steps.
-const PIECE_STEPS_MAX: u64 = 100_000;
+const MINIMIZE_STEPS_MAX: u64 = 100_000;
 
 /// An operation on a register. Values are interned as numbers, and 0 means absent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +118,8 @@ fn smallest(accesses: &[Access]) -> Vec<u64> {
     let first = ends.partition_point(|end| register(&until(*end)) != Judgement::Invalid);
     let moment = ends.get(first).copied().unwrap_or(u64::MAX);
     let beginning = until(moment);
-    let piece = greedy(&beginning, QUESTIONS_MAX, |part| {
-        is_closed(part, &beginning) && register_within(part, PIECE_STEPS_MAX) == Judgement::Invalid
+    let piece = greedy(&beginning, TRIALS_MAX, |part| {
+        is_closed(part, &beginning) && register_within(part, MINIMIZE_STEPS_MAX) == Judgement::Invalid
     });
     let mut ids: Vec<u64> = piece.iter().map(|access| access.id).collect();
     ids.sort_unstable();
@@ -146,7 +146,7 @@ fn is_closed(part: &[Access], all: &[Access]) -> bool {
 
 /// A node in the doubly linked list of calls and returns that are not yet linearized.
 #[derive(Clone, Copy)]
-struct Place {
+struct ListNode {
     access: usize,
     is_return: bool,
     before: usize,
@@ -169,7 +169,7 @@ fn register_within(accesses: &[Access], steps_max: u64) -> Judgement {
 
 struct Search<'a> {
     accesses: &'a [&'a Access],
-    places: Vec<Place>,
+    list_nodes: Vec<ListNode>,
     returns: Vec<Option<usize>>,
     taken: Vec<u64>,
     tried: HashSet<(usize, Vec<u64>, u64)>,
@@ -187,31 +187,38 @@ impl<'a> Search<'a> {
             moments.extend(access.end.map(|end| (end, true, at)));
         }
         moments.sort_unstable();
-        let mut places = vec![Place { access: usize::MAX, is_return: false, before: HEAD, after: 1 }];
+        let mut list_nodes = vec![ListNode { access: usize::MAX, is_return: false, before: HEAD, after: 1 }];
         let mut returns = vec![None; accesses.len()];
         for (index, (_, is_return, access)) in moments.iter().enumerate() {
             let at = index + 1;
-            places.push(Place { access: *access, is_return: *is_return, before: index, after: at + 1 });
+            list_nodes.push(ListNode { access: *access, is_return: *is_return, before: index, after: at + 1 });
             if *is_return {
                 returns[*access] = Some(at);
             }
         }
-        let last = places.len() - 1;
-        places[last].after = HEAD;
+        let last = list_nodes.len() - 1;
+        list_nodes[last].after = HEAD;
         let returns_left = returns.iter().flatten().count();
-        Self { accesses, places, returns, taken: vec![0; accesses.len() / 64 + 1], tried: HashSet::new(), returns_left }
+        Self {
+            accesses,
+            list_nodes,
+            returns,
+            taken: vec![0; accesses.len() / 64 + 1],
+            tried: HashSet::new(),
+            returns_left,
+        }
     }
 
     fn unlink(&mut self, at: usize) {
-        let Place { before, after, .. } = self.places[at];
-        self.places[before].after = after;
-        self.places[after].before = before;
+        let ListNode { before, after, .. } = self.list_nodes[at];
+        self.list_nodes[before].after = after;
+        self.list_nodes[after].before = before;
     }
 
     fn link(&mut self, at: usize) {
-        let Place { before, after, .. } = self.places[at];
-        self.places[before].after = at;
-        self.places[after].before = at;
+        let ListNode { before, after, .. } = self.list_nodes[at];
+        self.list_nodes[before].after = at;
+        self.list_nodes[after].before = at;
     }
 
     /// Returns the memoization key: the bitset of linearized operations without its all-ones
@@ -224,14 +231,14 @@ impl<'a> Search<'a> {
 
     fn run(mut self, steps_max: u64) -> Judgement {
         let mut stack: Vec<(usize, u64)> = Vec::new();
-        let (mut value, mut at, mut steps) = (0u64, self.places[HEAD].after, 0u64);
+        let (mut value, mut at, mut steps) = (0u64, self.list_nodes[HEAD].after, 0u64);
         while self.returns_left > 0 {
             steps += 1;
             if steps > steps_max {
                 return Judgement::Unknown;
             }
-            if at != HEAD && !self.places[at].is_return {
-                let access = self.places[at].access;
+            if at != HEAD && !self.list_nodes[at].is_return {
+                let access = self.list_nodes[at].access;
                 let after = step(value, self.accesses[access].action);
                 if let Some(after) = after {
                     self.taken[access / 64] |= 1 << (access % 64);
@@ -244,17 +251,17 @@ impl<'a> Search<'a> {
                             self.unlink(end);
                             self.returns_left -= 1;
                         }
-                        at = self.places[HEAD].after;
+                        at = self.list_nodes[HEAD].after;
                         continue;
                     }
                     self.taken[access / 64] &= !(1 << (access % 64));
                 }
-                at = self.places[at].after;
+                at = self.list_nodes[at].after;
                 continue;
             }
             // Reached a return whose call is not linearized, so backtrack.
             let Some((back, before)) = stack.pop() else { return Judgement::Invalid };
-            let access = self.places[back].access;
+            let access = self.list_nodes[back].access;
             if let Some(end) = self.returns[access] {
                 self.link(end);
                 self.returns_left += 1;
@@ -262,7 +269,7 @@ impl<'a> Search<'a> {
             self.link(back);
             self.taken[access / 64] &= !(1 << (access % 64));
             value = before;
-            at = self.places[back].after;
+            at = self.list_nodes[back].after;
         }
         Judgement::Valid
     }

@@ -5,21 +5,21 @@
 use super::finding::Finding;
 use crate::history::files::{Fault, Plan};
 use crate::history::op::{Op, Request};
-use crate::nemesis::SUSPECT;
+use crate::nemesis::SUSPECT_PREFIX;
 use crate::nemesis::schedule::Kind;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLISECOND;
 /// Process IDs from this value up belong to status samplers, watchers and final reads.
-const CLIENTS_BELOW: u32 = 10_000;
+const CLIENT_PROCESS_LIMIT: u32 = 10_000;
 /// Time after a fault during which it may still delay responses.
-const AFTERMATH: u64 = 5 * SECOND;
+const GRACE_PERIOD: u64 = 5 * SECOND;
 /// The latency quantile that is compared.
-const SHARE: f64 = 0.9;
+const QUANTILE: f64 = 0.9;
 /// Maximum allowed slowdown relative to the baseline.
-const TIMES_MAX: u64 = 10;
+const SLOWDOWN_MAX: u64 = 10;
 /// Latency up to this value is always acceptable.
-const FINE: u64 = SECOND;
+const ACCEPTABLE_LATENCY: u64 = SECOND;
 /// Minimum sample size for computing the quantile.
 const REQUESTS_MIN: usize = 20;
 /// Minimum sample size if every request is slow. It is lower because blocked clients send few
@@ -30,42 +30,43 @@ const STUCK_MIN: usize = 5;
 pub fn check(ops: &[Op], faults: &[Fault], plan: &Plan) -> Finding {
     let mut finding = Finding::new("served");
     let is_hostile = |fault: &&Fault| Kind::of(&fault.name).is_some_and(Kind::is_hostile_client);
-    let excuses =
-        |fault: &&Fault| !fault.name.starts_with(SUSPECT) && Kind::of(&fault.name).is_none_or(Kind::may_depose_leader);
+    let excuses = |fault: &&Fault| {
+        !fault.name.starts_with(SUSPECT_PREFIX) && Kind::of(&fault.name).is_none_or(Kind::may_depose_leader)
+    };
     let meets = |op: &Op, from: u64, to: u64| op.start < to && op.end > from;
     let is_asked = |op: &&Op| {
         let asks = !op.request.may_be_stale() && !matches!(op.request, Request::Status | Request::HashKv(_));
-        op.process < CLIENTS_BELOW && asks && !op.is_rejected() && !matches!(op.request, Request::Hold(..))
+        op.process < CLIENT_PROCESS_LIMIT && asks && !op.is_rejected() && !matches!(op.request, Request::Hold(..))
     };
     let is_excused = |op: &&Op| {
-        let by_fault = |fault: &Fault| meets(op, fault.start, fault.end.saturating_add(AFTERMATH));
+        let by_fault = |fault: &Fault| meets(op, fault.start, fault.end.saturating_add(GRACE_PERIOD));
         let by_busyness = |second: &u64| meets(op, second * SECOND, (second + 1) * SECOND);
         faults.iter().filter(excuses).any(by_fault) || plan.busy.iter().any(by_busyness)
     };
     let judged: Vec<&Op> = ops.iter().filter(is_asked).filter(|op| !is_excused(op)).collect();
     let quiet = judged.iter().filter(|op| {
-        !faults.iter().filter(is_hostile).any(|fault| meets(op, fault.start, fault.end.saturating_add(AFTERMATH)))
+        !faults.iter().filter(is_hostile).any(|fault| meets(op, fault.start, fault.end.saturating_add(GRACE_PERIOD)))
     });
     let Some(usual) = percentile(quiet.copied()) else { return finding };
     for attack in faults.iter().filter(is_hostile) {
         let meanwhile = judged.iter().copied().filter(|op| meets(op, attack.start, attack.end));
         finding.checked += meanwhile.clone().count() as u64;
         let Some(time) = percentile(meanwhile.clone()).or_else(|| shortest(meanwhile)) else { continue };
-        if time > FINE.max(TIMES_MAX * usual) {
+        if time > ACCEPTABLE_LATENCY.max(SLOWDOWN_MAX * usual) {
             let [time, usual] = [time, usual].map(|time| time / MILLISECOND);
             let text =
                 format!("p90 latency was {time} ms or more, against a baseline of {usual} ms: {}", attack.evidence);
-            finding.wrong("starved", text, []);
+            finding.add_anomaly("starved", text, []);
         }
     }
     finding
 }
 
-/// Returns the [`SHARE`] quantile of the latencies, or `None` if there are too few.
+/// Returns the [`QUANTILE`] quantile of the latencies, or `None` if there are too few.
 fn percentile<'a>(ops: impl Iterator<Item = &'a Op>) -> Option<u64> {
     let mut times: Vec<u64> = ops.map(|op| op.end - op.start).collect();
     times.sort_unstable();
-    (times.len() >= REQUESTS_MIN).then(|| times[(times.len() as f64 * SHARE) as usize])
+    (times.len() >= REQUESTS_MIN).then(|| times[(times.len() as f64 * QUANTILE) as usize])
 }
 
 /// Returns the minimum latency, as a fallback for samples too small for a quantile.

@@ -120,12 +120,14 @@ pub fn judge(adds: &[Add], reads: &[Read], finding: &mut Finding) {
         let mut elements = HashSet::with_capacity(read.elements.len());
         for element in &read.elements {
             if !elements.insert(element.as_str()) {
-                finding.wrong("duplicate", format!("element {element} appears twice in one read"), [read.id]);
+                finding.add_anomaly("duplicate", format!("element {element} appears twice in one read"), [read.id]);
             }
             match by_element.get(element.as_str()) {
-                None => finding.wrong("phantom", format!("element {element} was read but never added"), [read.id]),
+                None => {
+                    finding.add_anomaly("phantom", format!("element {element} was read but never added"), [read.id])
+                }
                 Some(add) if add.failed => {
-                    finding.wrong(
+                    finding.add_anomaly(
                         "phantom",
                         format!("element {element} was read although its add failed"),
                         [add.id, read.id],
@@ -151,7 +153,7 @@ pub fn judge(adds: &[Add], reads: &[Read], finding: &mut Finding) {
         let again = later.filter(|(_, shown)| shown.contains(element)).any(|(read, _)| read.start > missing.start);
         let name = if again { "stale" } else { "lost" };
         let add = by_element.get(element).map(|add| add.id);
-        finding.wrong(
+        finding.add_anomaly(
             name,
             format!("element {element} was known to exist but is missing from a later read"),
             add.into_iter().chain([missing.id]),

@@ -5,10 +5,10 @@ use super::finding::Finding;
 use crate::history::op::{Op, Request};
 use crate::history::stream::Log;
 use crate::model::Store;
-use crate::workload::bank::{ACCOUNT_COUNT, ACCOUNTS, COUNTER, OPENING};
+use crate::workload::bank::{ACCOUNT_COUNT, ACCOUNTS, COUNTER, INITIAL_BALANCE};
 
 /// The expected sum of all balances.
-const TOTAL: i64 = ACCOUNT_COUNT as i64 * OPENING;
+const TOTAL: i64 = ACCOUNT_COUNT as i64 * INITIAL_BALANCE;
 
 /// Checks the total in every read of all accounts, and in the store at every revision.
 pub fn bank(ops: &[Op], log: &Log) -> Finding {
@@ -19,7 +19,7 @@ pub fn bank(ops: &[Op], log: &Log) -> Finding {
             finding.checked += 1;
             let balances: Vec<i64> = reply.kvs.iter().map(|kv| balance(&kv.value)).collect();
             if let Some(text) = wrong_sum(&balances) {
-                finding.wrong("wrong-total", text, [op.id]);
+                finding.add_anomaly("wrong-total", text, [op.id]);
             }
         }
     }
@@ -31,7 +31,7 @@ pub fn bank(ops: &[Op], log: &Log) -> Finding {
             store.range(ACCOUNTS, Some(&end), entry.rev).iter().map(|kv| balance(&kv.value)).collect();
         finding.checked += 1;
         if let Some(text) = wrong_sum(&balances).filter(|_| !balances.is_empty()) {
-            finding.wrong("wrong-total", format!("revision {}: {text}", entry.rev), []);
+            finding.add_anomaly("wrong-total", format!("revision {}: {text}", entry.rev), []);
         }
     }
     finding
@@ -78,7 +78,7 @@ pub fn counter(ops: &[Op]) -> Finding {
         let least = ended.partition_point(|moment| *moment < start) as i64;
         let most = begun.partition_point(|moment| *moment <= end) as i64;
         if value < least || value > most {
-            finding.wrong("wrong-count", format!("read {value}, expected a value from {least} to {most}"), [id]);
+            finding.add_anomaly("wrong-count", format!("read {value}, expected a value from {least} to {most}"), [id]);
         }
     }
     finding

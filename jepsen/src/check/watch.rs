@@ -18,7 +18,7 @@ use crate::model::Store;
 const SECOND: u64 = 1_000_000_000;
 /// A stream is stalled if it has pending events but delivers nothing for this long. Dead
 /// connections time out sooner.
-const STILL_MIN_MS: u64 = 10_000;
+const STALL_MIN_MS: u64 = 10_000;
 
 /// The fields that select a watch's events: key, range end, `no_put` and `no_delete`.
 type WatchSelector<'a> = (&'a str, Option<&'a str>, bool, bool);
@@ -49,11 +49,11 @@ pub fn check_on(store: &Store, streams: &[Stream], ops: &[Op], log: &Log) -> Fin
 /// overloaded.
 pub fn is_stalled(stream: &Stream, plan: &Plan) -> bool {
     let was_busy = || plan.busy.iter().any(|second| (second + 1) * SECOND > plan.stopped);
-    matches!(stream.ended, Ended::Behind(still) if still >= STILL_MIN_MS) && plan.stopped > 0 && !was_busy()
+    matches!(stream.ended, Ended::Behind(still) if still >= STALL_MIN_MS) && plan.stopped > 0 && !was_busy()
 }
 
 /// Checks the streams that had not caught up by the end of the run.
-pub fn check_behind(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
+pub fn check_lagging(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
     for stream in streams {
         let Ended::Behind(still) = stream.ended else { continue };
         let shown = stream.shown().max(stream.watch.start_revision - 1);
@@ -63,7 +63,7 @@ pub fn check_behind(finding: &mut Finding, streams: &[Stream], plan: &Plan) {
             stream.node
         );
         match is_stalled(stream, plan) {
-            true => finding.wrong_stream("stands-still", text, stream.id),
+            true => finding.add_stream_anomaly("stands-still", text, stream.id),
             false => finding.undecided(format!("stream {}: {text}", stream.id)),
         }
     }
@@ -114,7 +114,7 @@ impl Run<'_> {
             return self.ends();
         };
         if !first.created {
-            self.wrong("not-created", format!("expected a create response first, got {first:?}"));
+            self.add_anomaly("not-created", format!("expected a create response first, got {first:?}"));
         }
         self.start = match self.stream.watch.start_revision {
             0 => first.rev + 1,
@@ -140,8 +140,8 @@ impl Run<'_> {
         self.ends();
     }
 
-    fn wrong(&mut self, name: &str, text: String) {
-        self.finding.wrong_stream(name, text, self.stream.id);
+    fn add_anomaly(&mut self, name: &str, text: String) {
+        self.finding.add_stream_anomaly(name, text, self.stream.id);
     }
 
     /// Checks that a reassembled response contains complete revisions in order.
@@ -151,7 +151,7 @@ impl Run<'_> {
             self.revision(revision[0].kv.mod_revision, revision, message);
         }
         if message.rev < self.last {
-            self.wrong(
+            self.add_anomaly(
                 "old-header",
                 format!("a response with events up to revision {} has header revision {}", self.last, message.rev),
             );
@@ -160,17 +160,17 @@ impl Run<'_> {
 
     fn revision(&mut self, revision: i64, events: &[&Event], message: &Message) {
         if revision < self.start {
-            return self.wrong(
+            return self.add_anomaly(
                 "early-event",
                 format!("received revision {revision}, before the start revision {}", self.start),
             );
         }
         if revision <= self.last {
             let name = if revision == self.last { "duplicate-event" } else { "reordered" };
-            return self.wrong(name, format!("received revision {revision} after revision {}", self.last));
+            return self.add_anomaly(name, format!("received revision {revision} after revision {}", self.last));
         }
         if revision <= self.promised {
-            self.wrong(
+            self.add_anomaly(
                 "false-progress",
                 format!("received revision {revision} after a progress notification for revision {}", self.promised),
             );
@@ -183,19 +183,19 @@ impl Run<'_> {
         let at = self.expected.partition_point(|entry| entry.rev < revision);
         if at > self.cursor {
             let missed = self.expected[self.cursor].rev;
-            self.wrong("skipped-event", format!("received revision {revision} but skipped revision {missed}"));
+            self.add_anomaly("skipped-event", format!("received revision {revision} but skipped revision {missed}"));
             if let Some(compacted) =
                 self.ops.iter().filter_map(compaction).find(|at| (missed + 1..=revision).contains(at))
             {
                 let text =
                     format!("skipped from revision {missed} to {revision}, across the compaction at {compacted}");
-                self.wrong("not-canceled", text);
+                self.add_anomaly("not-canceled", text);
             }
         }
         (self.cursor, self.last) = (at, revision);
         let Some(entry) = self.expected.get(at).filter(|entry| entry.rev == revision) else {
             let sent: Vec<Event> = events.iter().map(|event| (*event).clone()).collect();
-            return self.wrong(
+            return self.add_anomaly(
                 "unwanted-event",
                 format!("revision {revision} has no matching events, but the watch received {}", show(&sent)),
             );
@@ -210,7 +210,7 @@ impl Run<'_> {
                 wanted.len(),
                 events.len()
             );
-            return self.wrong(name, text);
+            return self.add_anomaly(name, text);
         }
         events.iter().for_each(|event| self.previous(revision, event, message));
     }
@@ -228,7 +228,7 @@ impl Run<'_> {
                 "revision {revision}: prev_kv of {} is {:?}; the previous version is {before:?}",
                 event.kv.key, event.prev
             );
-            self.wrong("wrong-prev", text);
+            self.add_anomaly("wrong-prev", text);
         }
     }
 
@@ -236,7 +236,7 @@ impl Run<'_> {
         self.finding.checked += 1;
         if let Some(missed) = self.expected.get(self.cursor).filter(|entry| entry.rev <= revision) {
             let missed = missed.rev;
-            self.wrong(
+            self.add_anomaly(
                 "false-progress",
                 format!("progress notification for revision {revision} arrived before the events of revision {missed}"),
             );
@@ -247,10 +247,10 @@ impl Run<'_> {
         if revision + 1 < start {
             // A client that resumes after this revision receives events that it did not request.
             let text = format!("progress notification for revision {revision}, before the start revision {start}");
-            self.wrong("early-progress", text);
+            self.add_anomaly("early-progress", text);
         }
         if revision < self.last {
-            self.wrong(
+            self.add_anomaly(
                 "progress-went-back",
                 format!(
                     "progress notification for revision {revision} arrived after the events of revision {}",
@@ -267,12 +267,14 @@ impl Run<'_> {
         let compacted = message.compact_revision;
         if compacted == 0 {
             // The workloads never create an invalid watch or cancel one.
-            return self
-                .wrong("false-cancel", format!("the watch was cancelled without a compaction: {:?}", message.reason));
+            return self.add_anomaly(
+                "false-cancel",
+                format!("the watch was cancelled without a compaction: {:?}", message.reason),
+            );
         }
         let next = self.last.max(self.promised).max(self.start - 1) + 1;
         if next >= compacted {
-            self.wrong(
+            self.add_anomaly(
                 "false-cancel",
                 format!(
                     "the watch was cancelled with compact revision {compacted}, but its next revision {next} was \
@@ -281,7 +283,7 @@ impl Run<'_> {
             );
         }
         if compacted > max_possible_compaction(self.ops, message.t) {
-            self.wrong(
+            self.add_anomaly(
                 "false-cancel",
                 format!("the watch was cancelled with compact revision {compacted}, which no client requested"),
             );
@@ -295,7 +297,7 @@ impl Run<'_> {
         let canceled = stream.messages.iter().any(|message| message.canceled);
         let showed = stream.messages.iter().any(|message| !message.events.is_empty() || message.is_progress());
         if start > 0 && start < compacted && !canceled && (showed || stream.settled.is_some()) {
-            self.wrong(
+            self.add_anomaly(
                 "not-canceled",
                 format!(
                     "the watch was not cancelled, although it starts at revision {start}, below compact revision \
@@ -308,7 +310,7 @@ impl Run<'_> {
                 self.expected.get(self.cursor).filter(|entry| entry.rev <= settled && entry.rev >= self.start)
             {
                 let missed = missed.rev;
-                self.wrong(
+                self.add_anomaly(
                     "missing-event",
                     format!("never received revision {missed}; expected all revisions up to {settled}"),
                 );

@@ -98,7 +98,7 @@ impl<'a> Run<'a> {
 
     fn judge(&self, finding: &mut Finding) {
         for (text, id) in &self.conflicts {
-            finding.wrong("version-conflict", text.clone(), [*id]);
+            finding.add_anomaly("version-conflict", text.clone(), [*id]);
         }
         let mut graph = Graph::new(self.nodes.clone());
         let writer = |key: usize, value: &str| self.writers.get(&(key, value)).copied();
@@ -108,13 +108,13 @@ impl<'a> Run<'a> {
                 let Some((at, refused)) = writer(*key, value) else {
                     let text =
                         format!("{} has value {value} at revision {revision}, which no client wrote", self.keys[*key]);
-                    finding.wrong("phantom", text, []);
+                    finding.add_anomaly("phantom", text, []);
                     continue;
                 };
                 if refused {
                     let text =
                         format!("aborted read: {} has value {value}, written by a failed transaction", self.keys[*key]);
-                    finding.wrong("G1a", text, [self.nodes[at].id]);
+                    finding.add_anomaly("G1a", text, [self.nodes[at].id]);
                 }
                 match before {
                     Some((_, other)) if other == *value => {
@@ -122,7 +122,7 @@ impl<'a> Run<'a> {
                             "the write of {value} to {} was applied a second time at revision {revision}",
                             self.keys[*key]
                         );
-                        finding.wrong("duplicate", text, [self.nodes[at].id]);
+                        finding.add_anomaly("duplicate", text, [self.nodes[at].id]);
                     }
                     Some((from, _)) => graph.add(from, at, WW, *key),
                     None => {}

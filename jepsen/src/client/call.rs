@@ -45,8 +45,8 @@ impl Client {
             }
             Request::KeepAlive(id) => {
                 let once = tokio_stream::iter([pb::LeaseKeepAliveRequest { id: *id }]);
-                let mut answers = lease.lease_keep_alive(once).await?.into_inner();
-                let answer = answers.message().await?.ok_or_else(|| Status::unavailable("the stream ended"))?;
+                let mut responses = lease.lease_keep_alive(once).await?.into_inner();
+                let answer = responses.message().await?.ok_or_else(|| Status::unavailable("the stream ended"))?;
                 Reply { ttl: answer.ttl, ..at(answer.header) }
             }
             Request::TimeToLive(id) => {

@@ -22,7 +22,7 @@ pub use self::credentials::Credentials;
 use self::login::AuthChannel;
 pub use self::login::{GUEST, Login, ROOT, permission_change};
 pub use self::watch::{Watcher, create_of, message_of};
-use crate::history::{Action, Answer, InvalidKind, Key, Kv, Outcome, Value};
+use crate::history::{Action, ActionResponse, InvalidKind, Key, Kv, Outcome, Value};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -33,7 +33,7 @@ use crate::proto::mvccpb;
 /// Maximum response size. One response may hold the entire key space.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// HTTP/2 keepalive interval. etcd rejects pings that are less than five seconds apart.
-const PING_EVERY: Duration = Duration::from_secs(6);
+const PING_INTERVAL: Duration = Duration::from_secs(6);
 /// The connection is closed if a ping is not acknowledged within this time.
 const PING_DEADLINE: Duration = Duration::from_secs(3);
 /// Page size of a full scan.
@@ -139,7 +139,7 @@ impl Client {
         }
         // Without keepalives, a connection would sit in TCP's retransmission backoff after a
         // partition heals.
-        Ok(endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_DEADLINE))
+        Ok(endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_DEADLINE))
     }
 
     /// Sets the timeout for each call, keeping the connection.
@@ -173,21 +173,25 @@ impl Client {
         }
     }
 
-    async fn send(&self, action: &Action) -> Result<Answer, Status> {
+    async fn send(&self, action: &Action) -> Result<ActionResponse, Status> {
         match action {
             Action::Put { key, value, lease } => {
                 let answer = self.kv().put(put(key, *value, *lease)).await?.into_inner();
-                Ok(Answer { revision: revision(answer.header), ..Answer::default() })
+                Ok(ActionResponse { revision: revision(answer.header), ..ActionResponse::default() })
             }
             Action::Delete { key, end } => {
                 let answer = self.kv().delete_range(delete(key, end.as_deref())).await?.into_inner();
-                Ok(Answer { revision: revision(answer.header), deleted: answer.deleted, ..Answer::default() })
+                Ok(ActionResponse {
+                    revision: revision(answer.header),
+                    deleted: answer.deleted,
+                    ..ActionResponse::default()
+                })
             }
             Action::Get { key, serializable } => {
                 let request = pb::RangeRequest { serializable: *serializable, ..get(key) };
                 let answer = self.kv().range(request).await?.into_inner();
                 let read = answer.kvs.into_iter().next().map(kv_from);
-                Ok(Answer { revision: revision(answer.header), read, ..Answer::default() })
+                Ok(ActionResponse { revision: revision(answer.header), read, ..ActionResponse::default() })
             }
             Action::Cas { .. } | Action::Many { .. } => {
                 let answer = self.kv().txn(transaction(action)).await?.into_inner();
@@ -195,22 +199,22 @@ impl Client {
             }
             Action::Doomed { how, key, value } => {
                 let header = self.send_invalid(*how, key, *value).await?;
-                Ok(Answer { revision: revision(header), ..Answer::default() })
+                Ok(ActionResponse { revision: revision(header), ..ActionResponse::default() })
             }
             Action::Grant { id, ttl } => {
                 let request = pb::LeaseGrantRequest { id: *id, ttl: *ttl };
                 let answer = LeaseClient::new(self.channel.clone()).lease_grant(request).await?.into_inner();
-                Ok(Answer { revision: revision(answer.header), ttl: answer.ttl, ..Answer::default() })
+                Ok(ActionResponse { revision: revision(answer.header), ttl: answer.ttl, ..ActionResponse::default() })
             }
             Action::Revoke { id } => {
                 let request = pb::LeaseRevokeRequest { id: *id };
                 let answer = LeaseClient::new(self.channel.clone()).lease_revoke(request).await?.into_inner();
-                Ok(Answer { revision: revision(answer.header), ..Answer::default() })
+                Ok(ActionResponse { revision: revision(answer.header), ..ActionResponse::default() })
             }
             Action::Compact { revision: at } => {
                 let request = pb::CompactionRequest { revision: *at, physical: false };
                 let answer = self.kv().compact(request).await?.into_inner();
-                Ok(Answer { revision: revision(answer.header), ..Answer::default() })
+                Ok(ActionResponse { revision: revision(answer.header), ..ActionResponse::default() })
             }
         }
     }
@@ -305,10 +309,10 @@ impl Client {
         }
         let mut watch = WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let mut answers = self.within(watch.watch(requests)).await?.into_inner();
+        let mut responses = self.within(watch.watch(requests)).await?.into_inner();
         let mut events = Vec::new();
         loop {
-            let Some(answer) = self.within(answers.message()).await? else {
+            let Some(answer) = self.within(responses.message()).await? else {
                 return Err(Error::Contract("the watch stream ended".into()));
             };
             if answer.canceled {
@@ -429,9 +433,10 @@ fn transaction(action: &Action) -> pb::TxnRequest {
     }
 }
 
-fn response_of_txn(answer: pb::TxnResponse) -> Answer {
+fn response_of_txn(answer: pb::TxnResponse) -> ActionResponse {
     use pb::response_op::Response;
-    let mut result = Answer { revision: revision(answer.header), succeeded: answer.succeeded, ..Answer::default() };
+    let mut result =
+        ActionResponse { revision: revision(answer.header), succeeded: answer.succeeded, ..ActionResponse::default() };
     for response in answer.responses {
         match response.response {
             Some(Response::ResponseRange(range)) => result.read = range.kvs.into_iter().next().map(kv_from),

@@ -24,7 +24,7 @@ const CONGESTED_TIME: Duration = Duration::from_millis(500);
 /// An open watch.
 pub struct Watcher {
     requests: mpsc::Sender<pb::WatchRequest>,
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
     login: Login,
 }
 
@@ -61,8 +61,8 @@ impl Client {
         first.try_for_each(|request| enqueue(&requests, request))?;
         let mut client = WatchClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let answers = self.within(client.watch(stream)).await?.into_inner();
-        Ok(Watcher { requests, answers, login: self.login.clone() })
+        let responses = self.within(client.watch(stream)).await?.into_inner();
+        Ok(Watcher { requests, responses, login: self.login.clone() })
     }
 }
 
@@ -70,7 +70,7 @@ impl Watcher {
     /// Waits, without a timeout, for the next response. Its timestamp is left unset. Returns `None`
     /// when the stream closes.
     pub async fn next(&mut self) -> Result<Option<Message>, Error> {
-        while let Some(answer) = self.answers.message().await? {
+        while let Some(answer) = self.responses.message().await? {
             self.login.discard_if_rejected(&answer.cancel_reason);
             if !BALLAST_IDS.contains(&answer.watch_id) {
                 return Ok(Some(message_of(answer)));
@@ -81,7 +81,7 @@ impl Watcher {
 
     /// Requests a progress notification. The request is dropped if the queue is full, and the
     /// server may ignore it.
-    pub fn ask_progress(&self) {
+    pub fn request_progress(&self) {
         // A full queue already holds a progress request. A closed stream is reported by the next
         // read.
         drop(self.requests.try_send(progress_request()));

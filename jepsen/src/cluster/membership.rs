@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use tokio::task::JoinSet;
 
-use super::{ASK_DEADLINE, Cluster};
+use super::{Cluster, PROBE_TIMEOUT};
 use crate::client::{Client, MemberInfo};
 
 /// The result of a linearizable `MemberList`. A joining member counts as a learner.
@@ -52,7 +52,7 @@ impl Cluster {
     pub async fn membership(&self) -> Option<Membership> {
         let mut requests = JoinSet::new();
         for member in (0..self.machines()).filter(|member| self.pid(*member).is_some()) {
-            let client = self.client(member, ASK_DEADLINE).ok()?;
+            let client = self.client(member, PROBE_TIMEOUT).ok()?;
             let plaintext = self.plaintext(member);
             requests.spawn(async move {
                 let list = client.members().await.ok()?;

@@ -4,13 +4,13 @@
 //! Every member is a child process, tracked by PID. Network namespaces are anonymous and disappear
 //! with their processes. Dropping the cluster kills all members.
 
+pub mod layout;
+mod link_end;
 mod membership;
+pub mod namespaces;
 mod padding;
-mod party;
-pub mod place;
 pub mod proxy;
 mod sockets;
-pub mod space;
 pub mod traffic;
 
 use std::io;
@@ -25,27 +25,27 @@ use rustix::process::Signal;
 
 use crate::chaosfs::{self, ChaosFs, Cut, Directories};
 use crate::client::{Client, MemberStatus, ROOT};
-use crate::pulse::OverloadMonitor;
+use crate::overload::OverloadMonitor;
 use crate::resolver::{Resolver, host_name};
 use crate::run_dir::RunDir;
 use crate::target::{Launch, Server, ServerFailed, Template};
 use crate::tls::{self, Credentials, Files};
 
+pub use layout::Network;
 pub use membership::{Goal, Membership};
-pub use place::Network;
-pub use traffic::{Dropped, Party, Traffic};
+pub use traffic::{Dropped, LinkEnd, Traffic};
 
 /// Interval between availability probes.
 const POLL: Duration = Duration::from_millis(100);
 /// Timeout of a status request or availability probe.
-const ASK_DEADLINE: Duration = Duration::from_millis(1500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A member's file descriptor limit in runs with hostile clients.
 const FILES_MAX: &str = "--nofile=1024:1024";
 /// Lowers kelson's response budget for slow clients below its default on a large machine.
-const UNREAD_MAX: &str = "--unread-answer-bytes=67108864";
+const LOW_RESPONSE_BUDGET: &str = "--unread-answer-bytes=67108864";
 /// Makes logins cheap, because clients authenticate again whenever a member loses its tokens.
-pub const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
+pub const LOW_BCRYPT_COST: &str = "--bcrypt-cost=4";
 
 /// The configuration of a [`Cluster`].
 pub struct Options {
@@ -145,11 +145,11 @@ impl Cluster {
         let (tls, mut credentials) = template.tls.then(make).transpose()?.unzip();
         if has_users {
             credentials = Some(credentials.unwrap_or_default().of_user(ROOT));
-            template.arguments.extend(template.first_accepted(&[CHEAP_PASSWORDS]));
+            template.arguments.extend(template.first_accepted(&[LOW_BCRYPT_COST]));
         }
         let exits_when_full = !template.is_kelson();
         if has_low_limits && !exits_when_full {
-            template.arguments.push(UNREAD_MAX.into());
+            template.arguments.push(LOW_RESPONSE_BUDGET.into());
         }
         Ok(Self {
             template,
@@ -168,7 +168,7 @@ impl Cluster {
 
     /// Returns true if the members run with a reduced response budget.
     pub fn has_low_response_budget(&self) -> bool {
-        self.template.arguments.iter().any(|argument| argument == UNREAD_MAX)
+        self.template.arguments.iter().any(|argument| argument == LOW_RESPONSE_BUDGET)
     }
 
     /// Returns true if a member may exit when its disk is full.
@@ -233,12 +233,12 @@ impl Cluster {
 
     /// Returns the `host:port` of a member's own peer listener, bypassing any proxy.
     pub fn peer_socket(&self, member: u32) -> String {
-        self.place.listens(member).map_or_else(|| self.place.for_peers(member), |(_, peers)| peers)
+        self.place.listen_addresses(member).map_or_else(|| self.place.for_peers(member), |(_, peers)| peers)
     }
 
     /// Returns the command prefix that runs a process in a member's network namespace.
-    pub fn inside(&self, member: u32) -> Vec<String> {
-        self.place.inside(member)
+    pub fn namespace_prefix(&self, member: u32) -> Vec<String> {
+        self.place.namespace_prefix(member)
     }
 
     fn with_scheme(&self, address: &str) -> String {
@@ -281,8 +281,8 @@ impl Cluster {
             environment.push(("LD_PRELOAD".into(), preloads.join(":")));
         }
         let advertised = || (self.place.for_clients(member), self.place.for_peers(member));
-        let (clients, peers) = self.place.listens(member).unwrap_or_else(advertised);
-        let mut inside = self.place.inside(member);
+        let (clients, peers) = self.place.listen_addresses(member).unwrap_or_else(advertised);
+        let mut inside = self.place.namespace_prefix(member);
         if self.has_low_limits {
             inside.extend(["prlimit", FILES_MAX, "--"].map(str::to_owned));
         }
@@ -335,7 +335,7 @@ impl Cluster {
         for member in 0..self.size() {
             while !self.answers(member).await {
                 if let Some((member, status, log)) = self.ended().into_iter().next() {
-                    return Err(ServerFailed::by_log(
+                    return Err(ServerFailed::from_log(
                         format!("member {member} exited during startup ({status}): {log}"),
                         &log,
                     ));
@@ -345,7 +345,7 @@ impl Cluster {
                     let text = format!("member {member} did not become available within {limit:?}: {log}");
                     // A timeout on an overloaded machine is not a server failure.
                     anyhow::ensure!(pulse.end().is_empty(), "the test machine was overloaded: {text}");
-                    return Err(ServerFailed::by_log(text, &log));
+                    return Err(ServerFailed::from_log(text, &log));
                 }
             }
         }
@@ -488,7 +488,7 @@ impl Cluster {
 
     /// Returns a member's status, or `None` if the request fails.
     pub async fn member_status(&self, member: u32) -> Option<MemberStatus> {
-        let client = self.client(member, ASK_DEADLINE).ok()?;
+        let client = self.client(member, PROBE_TIMEOUT).ok()?;
         client.member_status().await.ok()
     }
 
@@ -497,7 +497,7 @@ impl Cluster {
     pub async fn leader(&self) -> Option<(u32, MemberStatus)> {
         let mut asked = tokio::task::JoinSet::new();
         for member in 0..self.size() {
-            if let Ok(client) = self.client(member, ASK_DEADLINE) {
+            if let Ok(client) = self.client(member, PROBE_TIMEOUT) {
                 asked.spawn(async move { (member, client.member_status().await.ok()) });
             }
         }
@@ -511,7 +511,7 @@ impl Cluster {
 
     /// Returns true if a member serves a linearizable read.
     pub async fn answers(&self, member: u32) -> bool {
-        let answered = match self.client(member, ASK_DEADLINE) {
+        let answered = match self.client(member, PROBE_TIMEOUT) {
             Ok(client) => client.head().await.is_ok(),
             Err(_) => false,
         };

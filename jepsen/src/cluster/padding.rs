@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::{ASK_DEADLINE, Cluster, POLL};
+use super::{Cluster, POLL, PROBE_TIMEOUT};
 use crate::history::op::{Delete, Outcome, Request};
 
 /// Number of concurrent requests.
@@ -22,7 +22,7 @@ impl Cluster {
         if self.size() < 3 || !self.template.needs_log_padding() {
             return Ok(());
         }
-        let client = self.client((isolated + 1) % self.size(), ASK_DEADLINE)?;
+        let client = self.client((isolated + 1) % self.size(), PROBE_TIMEOUT)?;
         let mut writers = JoinSet::new();
         for client in std::iter::repeat_n(client, WRITERS) {
             writers.spawn(async move {

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use super::party::Party;
+use super::link_end::LinkEnd;
 use super::sockets::Sockets;
 
 /// Size of the forwarding buffer.
@@ -29,18 +29,18 @@ const CHUNK_BYTES: usize = 16 << 10;
 /// Maximum number of chunks in flight in each direction of a connection with a link delay.
 const IN_FLIGHT_CHUNKS_MAX: usize = 256;
 /// Poll interval while waiting for a partition to heal.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay for a lost packet: Linux's minimum TCP retransmission timeout.
-const RESEND: Duration = Duration::from_millis(200);
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
 /// The active link faults and counters of the affected traffic.
 #[derive(Default)]
 struct State {
     /// One-way delay between members. It is not a fault, so healing keeps it.
     link_delay: Duration,
-    cuts: BTreeSet<(Party, Party)>,
-    lossy: BTreeMap<Party, u64>,
-    slow: BTreeMap<Party, Duration>,
+    cuts: BTreeSet<(LinkEnd, LinkEnd)>,
+    lossy: BTreeMap<LinkEnd, u64>,
+    slow: BTreeMap<LinkEnd, Duration>,
     sockets: Arc<Sockets>,
     /// The number of rejected connections, or `None` while members may connect.
     rejected: Option<u64>,
@@ -62,18 +62,18 @@ impl Links {
     }
 
     /// Blocks traffic for each `(from, to)` pair, replacing any earlier partition.
-    pub fn cut(&self, pairs: &[(Party, Party)]) {
+    pub fn cut(&self, pairs: &[(LinkEnd, LinkEnd)]) {
         self.0.lock().cuts = pairs.iter().copied().collect();
     }
 
     /// Simulates packet loss by delaying `percent` of the traffic to and from `members`.
-    pub fn lose(&self, members: &[u32], percent: u64) {
-        self.0.lock().lossy = members.iter().map(|member| (Party::Member(*member), percent)).collect();
+    pub fn set_loss(&self, members: &[u32], percent: u64) {
+        self.0.lock().lossy = members.iter().map(|member| (LinkEnd::Member(*member), percent)).collect();
     }
 
     /// Delays all traffic to and from `members`.
     pub fn slow(&self, members: &[u32], delay: Duration) {
-        self.0.lock().slow = members.iter().map(|member| (Party::Member(*member), delay)).collect();
+        self.0.lock().slow = members.iter().map(|member| (LinkEnd::Member(*member), delay)).collect();
     }
 
     /// Closes every new connection from a member. [`Links::heal`] does not undo this.
@@ -105,36 +105,36 @@ impl Links {
         self.0.lock().sockets.pids.lock().insert(member, pid);
     }
 
-    fn is_cut(&self, from: Party, to: Party) -> bool {
+    fn is_cut(&self, from: LinkEnd, to: LinkEnd) -> bool {
         self.0.lock().cuts.contains(&(from, to))
     }
 
     /// Waits while the link is partitioned, and counts the wait as one delayed chunk.
-    async fn pass(&self, from: Party, to: Party) {
+    async fn pass(&self, from: LinkEnd, to: LinkEnd) {
         if self.is_cut(from, to) {
             self.0.lock().held += 1;
             while self.is_cut(from, to) {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
 
     /// Returns the delay for the next chunk.
-    fn lateness(&self, from: Party, to: Party) -> Duration {
+    fn next_delay(&self, from: LinkEnd, to: LinkEnd) -> Duration {
         let state = &mut *self.0.lock();
         state.chunks += 1;
-        let of = |late: &BTreeMap<Party, Duration>| late.get(&from).or(late.get(&to)).copied().unwrap_or_default();
+        let of = |late: &BTreeMap<LinkEnd, Duration>| late.get(&from).or(late.get(&to)).copied().unwrap_or_default();
         let percent = state.lossy.get(&from).or(state.lossy.get(&to)).copied().unwrap_or(0);
         // A deterministic substitute for randomness. 37 is coprime to 100, so it selects exactly
         // `percent` of every 100 chunks.
-        let lost = if state.chunks * 37 % 100 < percent { RESEND } else { Duration::ZERO };
+        let lost = if state.chunks * 37 % 100 < percent { RETRANSMIT_DELAY } else { Duration::ZERO };
         let late = of(&state.slow) + lost;
         state.held += u64::from(late > Duration::ZERO);
         late
     }
 
     /// Returns the party that opened an accepted connection, or `None` if it has been reset.
-    async fn owner(&self, near: &TcpStream) -> Option<Party> {
+    async fn owner(&self, near: &TcpStream) -> Option<LinkEnd> {
         let (from, to) = (near.peer_addr().ok()?, near.local_addr().ok()?);
         let (links, stale) = (self.clone(), self.0.lock().sockets.scans());
         let lookup = move || {
@@ -178,9 +178,9 @@ impl Links {
         if matches!(far, Some(Err(_))) {
             return;
         }
-        let to = Party::Member(member);
+        let to = LinkEnd::Member(member);
         let Some(from) = self.owner(&near).await else { return };
-        if from != Party::Clients
+        if from != LinkEnd::Clients
             && let Some(rejected) = &mut self.0.lock().rejected
         {
             *rejected += 1;
@@ -204,8 +204,8 @@ impl Links {
     }
 
     /// Forwards data until either side closes. The caller then closes both.
-    async fn copy(&self, mut source: OwnedReadHalf, mut target: OwnedWriteHalf, from: Party, to: Party) {
-        let is_peer_link = from != Party::Clients && to != Party::Clients;
+    async fn copy(&self, mut source: OwnedReadHalf, mut target: OwnedWriteHalf, from: LinkEnd, to: LinkEnd) {
+        let is_peer_link = from != LinkEnd::Clients && to != LinkEnd::Clients;
         let delay = if is_peer_link { self.0.lock().link_delay } else { Duration::ZERO };
         let capacity = if delay.is_zero() { 1 } else { IN_FLIGHT_CHUNKS_MAX };
         let (queue, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(capacity);
@@ -213,7 +213,7 @@ impl Links {
             let mut chunk = vec![0; CHUNK_BYTES];
             while let Ok(read @ 1..) = source.read(&mut chunk).await {
                 self.pass(from, to).await;
-                tokio::time::sleep(self.lateness(from, to)).await;
+                tokio::time::sleep(self.next_delay(from, to)).await;
                 let due = Instant::now() + self.with_jitter(delay);
                 if queue.send((due, chunk[..read].to_vec())).await.is_err() {
                     break;
@@ -239,7 +239,7 @@ impl Links {
         }
     }
 
-    /// Adds up to 50% to `delay`, with the substitute for randomness of [`Links::lateness`].
+    /// Adds up to 50% to `delay`, with the substitute for randomness of [`Links::next_delay`].
     fn with_jitter(&self, delay: Duration) -> Duration {
         let percent = (self.0.lock().chunks * 37 % 50) as u32;
         delay + delay * percent / 100
@@ -261,7 +261,7 @@ mod tests {
         near.write_all(b"a").await.unwrap();
         let (mut far, _) = server.accept().await.unwrap();
         assert_eq!(far.read_u8().await.unwrap(), b'a');
-        links.cut(&[(Party::Clients, Party::Member(0))]);
+        links.cut(&[(LinkEnd::Clients, LinkEnd::Member(0))]);
         near.write_all(b"b").await.unwrap();
         far.write_all(b"c").await.unwrap();
         assert_eq!(near.read_u8().await.unwrap(), b'c', "the other direction is open");

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::party::Party;
+use super::link_end::LinkEnd;
 
 /// Members by the local and remote address of their sockets.
 type Table = HashMap<(SocketAddr, SocketAddr), u32>;
@@ -35,12 +35,12 @@ impl Sockets {
     /// `stale` is the value of [`Sockets::scans`] after the connection was accepted.
     ///
     /// Blocks for milliseconds. On the runtime's only thread, that would stall every link.
-    pub fn owner(&self, local: SocketAddr, remote: SocketAddr, stale: u64) -> Party {
+    pub fn owner(&self, local: SocketAddr, remote: SocketAddr, stale: u64) -> LinkEnd {
         let mut latest = self.latest.lock();
         if latest.0 <= stale {
             *latest = (self.scans.fetch_add(1, Ordering::SeqCst) + 1, self.scan());
         }
-        latest.1.get(&(local, remote)).map_or(Party::Clients, |member| Party::Member(*member))
+        latest.1.get(&(local, remote)).map_or(LinkEnd::Clients, |member| LinkEnd::Member(*member))
     }
 
     fn scan(&self) -> Table {
@@ -80,9 +80,9 @@ mod tests {
         let (remote, sockets) = (server.local_addr().unwrap(), Sockets::default());
         let streams: Vec<_> = (0..5).map(|_| TcpStream::connect(remote).unwrap()).collect();
         let owner = |stream: &TcpStream, stale| sockets.owner(stream.local_addr().unwrap(), remote, stale);
-        assert_eq!(owner(&streams[0], 0), Party::Clients);
+        assert_eq!(owner(&streams[0], 0), LinkEnd::Clients);
         sockets.pids.lock().insert(4, std::process::id());
-        assert!(streams.iter().all(|stream| owner(stream, 1) == Party::Member(4)));
+        assert!(streams.iter().all(|stream| owner(stream, 1) == LinkEnd::Member(4)));
         assert_eq!(sockets.scans(), 2);
     }
 }

@@ -7,9 +7,9 @@
 use std::io;
 use std::time::Duration;
 
-pub use super::party::Party;
+pub use super::link_end::LinkEnd;
+use super::namespaces::{address, tool, veth_name};
 use super::proxy::Links;
-use super::space::{address, tool, veth_name};
 
 /// The number of packets or chunks that a fault dropped or delayed.
 pub type Dropped = u64;
@@ -40,12 +40,12 @@ add rule bridge connects pre tcp flags & (syn | ack) == syn counter drop
 
 impl Traffic {
     /// Blocks traffic for each `(from, to)` pair, replacing any earlier partition.
-    pub fn cut(&self, pairs: &[(Party, Party)]) -> io::Result<()> {
+    pub fn cut(&self, pairs: &[(LinkEnd, LinkEnd)]) -> io::Result<()> {
         if let Self::Proxies(links) = self {
             links.cut(pairs);
             return Ok(());
         }
-        let rule = |(from, to): &(Party, Party)| {
+        let rule = |(from, to): &(LinkEnd, LinkEnd)| {
             let (source, target) = (from.address(), to.address());
             format!("add rule bridge jepsen {} ip saddr {source} ip daddr {target} counter drop\n", chain(*from))
         };
@@ -53,9 +53,9 @@ impl Traffic {
     }
 
     /// Drops `percent` of the packets to and from `members`.
-    pub fn lose(&self, members: &[u32], percent: u64) -> io::Result<()> {
+    pub fn set_loss(&self, members: &[u32], percent: u64) -> io::Result<()> {
         if let Self::Proxies(links) = self {
-            links.lose(members, percent);
+            links.set_loss(members, percent);
             return Ok(());
         }
         let rules = members.iter().map(|member| {
@@ -95,7 +95,7 @@ impl Traffic {
 
     /// Returns the unit of [`Traffic::dropped`] for reports. Proxies delay data instead of
     /// dropping it.
-    pub fn met(&self) -> &'static str {
+    pub fn drop_unit(&self) -> &'static str {
         match self {
             Self::Bridge => "packets dropped",
             Self::Proxies(_) => "chunks delayed",
@@ -151,11 +151,11 @@ impl Traffic {
     }
 
     /// Undoes [`Traffic::slow`] and returns the number of packets delayed or dropped.
-    pub fn fast(&self, members: &[u32]) -> io::Result<Dropped> {
+    pub fn clear_delay(&self, members: &[u32]) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.heal());
         }
-        let held = self.held_back(members)?;
+        let held = self.delayed_packets(members)?;
         for member in members {
             tool("tc", &["qdisc", "delete", "dev", &veth_name(*member), "root"], "")?;
         }
@@ -163,7 +163,7 @@ impl Traffic {
     }
 
     /// Returns the number of packets that slow links have delayed or dropped so far.
-    pub fn held_back(&self, members: &[u32]) -> io::Result<Dropped> {
+    pub fn delayed_packets(&self, members: &[u32]) -> io::Result<Dropped> {
         if let Self::Proxies(links) = self {
             return Ok(links.held());
         }
@@ -179,10 +179,10 @@ impl Traffic {
     }
 }
 
-fn chain(from: Party) -> &'static str {
+fn chain(from: LinkEnd) -> &'static str {
     match from {
-        Party::Member(_) => "pre",
-        Party::Clients => "out",
+        LinkEnd::Member(_) => "pre",
+        LinkEnd::Clients => "out",
     }
 }
 

@@ -41,7 +41,7 @@ pub struct Fault {
     #[serde(default)]
     pub effect: u64,
     /// For a power cut, the data that the disks lost.
-    #[serde(default, skip_serializing_if = "DataLoss::is_nothing")]
+    #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
     pub forgotten: DataLoss,
 }
 
@@ -62,7 +62,7 @@ pub struct DataLoss {
 }
 
 impl DataLoss {
-    fn is_nothing(&self) -> bool {
+    fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 

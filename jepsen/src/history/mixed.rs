@@ -93,14 +93,17 @@ fn kv(kv: &super::Kv) -> Kv {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Answer, write_lines};
+    use crate::history::{ActionResponse, write_lines};
 
     #[test]
     fn crash_run_operation_uses_common_format() {
         let value = Value { operation: 7, part: 0, length: 40 };
         let action = Action::Cas { key: "reg/1".into(), expected: 3, value };
-        let outcome =
-            crate::history::Outcome::Acknowledged(Answer { revision: 9, succeeded: true, ..Answer::default() });
+        let outcome = crate::history::Outcome::Acknowledged(ActionResponse {
+            revision: 9,
+            succeeded: true,
+            ..ActionResponse::default()
+        });
         let operation = Operation { id: 7, process: 1, start: 10, end: 20, action, outcome };
         let mut bytes = Vec::new();
         write_lines(&mut bytes, &[Op::from(&operation)]).unwrap();

@@ -112,7 +112,7 @@ pub enum InvalidKind {
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     /// The request succeeded.
-    Acknowledged(Answer),
+    Acknowledged(ActionResponse),
     /// The server rejected the request, so it had no effect.
     Refused(String),
     /// The request is indeterminate, for example after a timeout or a lost connection.
@@ -121,7 +121,7 @@ pub enum Outcome {
 
 /// A successful response. Fields that do not apply to the action keep their defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Answer {
+pub struct ActionResponse {
     /// The header's revision.
     pub revision: i64,
     /// Keys deleted.
@@ -153,7 +153,7 @@ pub struct Operation {
 
 impl Operation {
     /// Returns the response if the request succeeded.
-    pub fn answer(&self) -> Option<&Answer> {
+    pub fn answer(&self) -> Option<&ActionResponse> {
         match &self.outcome {
             Outcome::Acknowledged(answer) => Some(answer),
             Outcome::Refused(_) | Outcome::Unknown(_) => None,

@@ -9,7 +9,7 @@ use anyhow::Context;
 
 use super::lane::{Fault, Outcome, offload};
 use super::schedule::Kind;
-use super::{PROBE_KEY, SUSPECT};
+use super::{PROBE_KEY, SUSPECT_PREFIX};
 use crate::chaosfs::ChaosFs;
 use crate::history::op::{Outcome as Response, Request};
 
@@ -55,7 +55,7 @@ impl Fault<'_> {
         if self.step.kind == Kind::NoConnect {
             tokio::time::sleep(CONNECT_TIME).await;
         }
-        let leader = self.whom().await.first().copied().context("no member to target")?;
+        let leader = self.resolve_targets().await.first().copied().context("no member to target")?;
         let others: Vec<u32> = all.into_iter().filter(|member| *member != leader).collect();
         let outcome = match self.step.kind {
             Kind::NoConnect => self.no_connect(leader, &others).await,
@@ -143,7 +143,7 @@ impl Fault<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let name = format!("{SUSPECT}{} {phase} {}", requirement.anomaly(), self.step.kind.name());
+        let name = format!("{SUSPECT_PREFIX}{} {phase} {}", requirement.anomaly(), self.step.kind.name());
         // Another fault anywhere in this window may explain the failure. For example, a connection
         // that a partition has closed cannot be reopened.
         let since = self.windows.start_of(self.number);

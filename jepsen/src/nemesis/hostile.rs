@@ -12,9 +12,9 @@ use super::schedule::Kind;
 use crate::siege::{Attack, resident_megabytes};
 
 /// Polling interval for the attacker process and the member's memory.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Grace period for the attacker to exit after its duration has elapsed.
-const END_MAX: Duration = Duration::from_secs(3);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum memory growth, in MB, of a member that runs with a small response budget.
 const MEMORY_MB_MAX: u64 = 400;
 
@@ -37,7 +37,7 @@ impl Fault<'_> {
             self.cluster.credentials().is_none(),
             "this nemesis requires plaintext client ports, but the cluster uses TLS"
         );
-        let member = self.whom().await.first().copied().context("no member to attack")?;
+        let member = self.resolve_targets().await.first().copied().context("no member to attack")?;
         let attack = *self.rng.pick(attacks(self.step.kind));
         let server = self.cluster.client_socket(member)?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -46,9 +46,9 @@ impl Fault<'_> {
 
         let pid = self.cluster.pid(member);
         let memory = || pid.filter(|_| self.cluster.pid(member) == pid).map_or(0, resident_megabytes);
-        let (before, until) = (memory(), Instant::now() + Duration::from_millis(self.step.hold_ms) + END_MAX);
+        let (before, until) = (memory(), Instant::now() + Duration::from_millis(self.step.hold_ms) + EXIT_TIMEOUT);
         let mut most = before;
-        while attacker.try_wait()?.is_none() && Instant::now() < until && wait(LOOK_EVERY, &mut self.stop).await {
+        while attacker.try_wait()?.is_none() && Instant::now() < until && wait(POLL_INTERVAL, &mut self.stop).await {
             most = most.max(memory());
         }
         attacker.kill()?;

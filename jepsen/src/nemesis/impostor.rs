@@ -22,9 +22,9 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const ACKNOWLEDGED: u8 = 1;
 /// The `END_HEADERS` flag.
-const BEGUN: u8 = 4;
+const END_HEADERS: u8 = 4;
 /// The `END_STREAM` and `END_HEADERS` flags.
-const WHOLE: u8 = 5;
+const END_STREAM_AND_HEADERS: u8 = 5;
 /// `:status: 403` in HPACK, with an indexed name and a literal value.
 const FORBIDDEN: [u8; 5] = [8, 3, b'4', b'0', b'3'];
 /// `:status: 200` and gRPC's `content-type` in HPACK. `GRPC_OK` is the trailer of a successful
@@ -49,7 +49,7 @@ fn reject(mut stream: TcpStream, count: impl Fn()) -> io::Result<()> {
     if read_preface(&mut stream)? {
         return serve_http2(stream, |stream, id| {
             count();
-            send(stream, HEADERS, WHOLE, id, &FORBIDDEN)
+            send(stream, HEADERS, END_STREAM_AND_HEADERS, id, &FORBIDDEN)
         });
     }
     count();
@@ -82,9 +82,9 @@ impl FakePeer {
         let (message, count) = (framed(&message.encode_to_vec(), false), answers.clone());
         let answer = move |stream: &mut TcpStream, id: &[u8; 4]| {
             count.fetch_add(1, Ordering::Relaxed);
-            send(stream, HEADERS, BEGUN, id, GRPC)?;
+            send(stream, HEADERS, END_HEADERS, id, GRPC)?;
             send(stream, DATA, 0, id, &message)?;
-            send(stream, HEADERS, WHOLE, id, GRPC_OK)
+            send(stream, HEADERS, END_STREAM_AND_HEADERS, id, GRPC_OK)
         };
         let listening = tokio::spawn(async move {
             loop {

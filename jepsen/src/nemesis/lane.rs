@@ -14,11 +14,11 @@ use crate::rng::Rng;
 
 /// After a fault is healed, its window stays open until a member responds, for at most this long. A
 /// longer outage is not just a slow recovery.
-const AFTERMATH_MAX: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of retries of a fault that had no effect.
 const REPEATS_MAX: usize = 2;
 /// Maximum overtime for fault kinds that have had no effect by the planned end of the workload.
-const LATE_MAX: Duration = Duration::from_secs(90);
+const OVERTIME_MAX: Duration = Duration::from_secs(90);
 /// Maximum duration of a fault during overtime, in milliseconds.
 const LATE_HOLD_MS_MAX: u64 = 2500;
 /// Attempts per fault kind during overtime.
@@ -52,7 +52,7 @@ impl Fault<'_> {
     }
 
     /// Resolves the step's target to members and records them in the window.
-    pub async fn whom(&mut self) -> Vec<u32> {
+    pub async fn resolve_targets(&mut self) -> Vec<u32> {
         let size = self.cluster.size();
         let mut all: Vec<u32> = (0..size).collect();
         // Shuffle, so that any prefix is a random subset.
@@ -74,7 +74,7 @@ impl Fault<'_> {
         }
         all.truncate(count as usize);
         all.sort_unstable();
-        self.windows.aim(self.number, &all);
+        self.windows.set_targets(self.number, &all);
         all
     }
 }
@@ -98,7 +98,7 @@ pub struct Lane {
     pub steps: Vec<Step>,
     /// The fault category of this lane.
     pub lane: FaultCategory,
-    /// A token that keeps the [`Guard`](super::guard::Guard) running until this lane finishes.
+    /// A token that keeps the [`Supervisor`](super::supervisor::Supervisor) running until this lane finishes.
     pub running_lanes: Arc<()>,
 }
 
@@ -135,16 +135,16 @@ impl Lane {
             }
         };
         let healed_at = windows.now();
-        let answered = self.cluster.wait_available(AFTERMATH_MAX).await;
+        let answered = self.cluster.wait_available(RECOVERY_TIMEOUT).await;
         if answered.is_none() && outcome.is_ok() {
             // Record the outage now, because the next fault may end it and so hide it. If the
             // harness failed, the outage may be its own doing and is not recorded.
             let all: Vec<u32> = (0..self.cluster.size()).collect();
-            let text = format!("no member responded for {AFTERMATH_MAX:?} after the fault was healed");
+            let text = format!("no member responded for {RECOVERY_TIMEOUT:?} after the fault was healed");
             windows.suspect(format!("{SILENT} {}", step.kind.name()), &all, healed_at, text);
         }
         let after = answered.map_or_else(
-            || format!("; no member responded for {AFTERMATH_MAX:?}"),
+            || format!("; no member responded for {RECOVERY_TIMEOUT:?}"),
             |time| format!("; available {:.1} s after healing", time.as_secs_f64()),
         );
         match outcome {
@@ -189,7 +189,7 @@ impl Lane {
     async fn late(&self, missing: &[Kind], windows: &Windows) {
         // The sender is unused but must stay alive, because a closed channel counts as a stop.
         let (open, go_on) = watch::channel(false);
-        let until = tokio::time::Instant::now() + LATE_MAX;
+        let until = tokio::time::Instant::now() + OVERTIME_MAX;
         for kind in missing {
             let Some(step) = self.steps.iter().find(|step| step.kind == *kind) else { continue };
             for number in 0..LATE_TRIES_MAX {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::SUSPECT;
+use super::SUSPECT_PREFIX;
 use super::lane::{Fault, Outcome};
 use super::schedule::Kind;
 use crate::client::{Client, Error};
@@ -14,17 +14,17 @@ use crate::client::{Client, Error};
 const CHANGE_MAX: Duration = Duration::from_secs(30);
 /// Time limit for re-adding or promoting a member. A cluster may rightly reject both while other
 /// faults partition it. Giving up early would leave the rest of the run restarting a non-member.
-const RETURN_MAX: Duration = Duration::from_secs(180);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout of one membership request.
 const DEADLINE: Duration = Duration::from_secs(4);
 /// Time limit for a member that was removed while down to learn of its removal and exit.
-const GHOST_MAX: Duration = Duration::from_secs(30);
+const REMOVED_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(300);
 
 impl Fault<'_> {
     pub(super) async fn inject_membership_fault(&mut self) -> anyhow::Result<Outcome> {
-        let member = self.whom().await.first().copied().context("no member to remove")?;
+        let member = self.resolve_targets().await.first().copied().context("no member to remove")?;
         let learner = self.rng.chance(0.5);
         let url = self.cluster.peer_url(member);
         let asked = (member + 1 + self.rng.below(u64::from(self.cluster.size() - 1)) as u32) % self.cluster.size();
@@ -74,7 +74,7 @@ impl Fault<'_> {
                 self.suspect("not added", member, since, refused);
             }
             anyhow::ensure!(
-                retry_timer.0.elapsed() < RETURN_MAX,
+                retry_timer.0.elapsed() < REJOIN_TIMEOUT,
                 "member {member} was removed and cannot be added again"
             );
         };
@@ -89,7 +89,7 @@ impl Fault<'_> {
                 let is_listed = id_of(&client, &url).await.is_ok();
                 self.suspect("not promoted", member, since, is_listed.then_some(error));
             }
-            anyhow::ensure!(retry_timer.0.elapsed() < RETURN_MAX, "learner {member} cannot be promoted");
+            anyhow::ensure!(retry_timer.0.elapsed() < REJOIN_TIMEOUT, "learner {member} cannot be promoted");
         }
         let retry_timer = RetryTimer::new();
         let mut answered = true;
@@ -111,7 +111,7 @@ impl Fault<'_> {
     /// Records that a responsive cluster kept rejecting a membership change past the time limit.
     fn suspect(&self, what: &str, member: u32, since: u64, refused: Option<Error>) {
         if let Some(error) = refused {
-            let name = format!("{SUSPECT}{what} after {}", self.step.kind.name());
+            let name = format!("{SUSPECT_PREFIX}{what} after {}", self.step.kind.name());
             self.windows.suspect(name, &[member], since, format!("rejected for {CHANGE_MAX:?}; last error: {error}"));
         }
     }
@@ -119,9 +119,9 @@ impl Fault<'_> {
     /// Restarts a removed member on its old data. The member must learn of its removal and exit.
     async fn restart_removed(&self, member: u32) -> anyhow::Result<()> {
         self.cluster.start(member)?;
-        if self.cluster.wait_exit(member, GHOST_MAX).await?.is_none() {
+        if self.cluster.wait_exit(member, REMOVED_EXIT_TIMEOUT).await?.is_none() {
             let text = format!(
-                "the removed member is still running {GHOST_MAX:?} after its restart: {}",
+                "the removed member is still running {REMOVED_EXIT_TIMEOUT:?} after its restart: {}",
                 self.cluster.tail(member)
             );
             self.windows.broken("removed and back", member, text);

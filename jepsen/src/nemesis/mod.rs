@@ -1,10 +1,9 @@
 //! Fault injection: the [`Nemesis`] trait and the fault windows that nemeses record.
 //!
 //! [`schedule`] expands a seed into concurrent lanes of faults, [`lane`] executes one lane against
-//! a cluster, and [`guard`] restarts members that exit unexpectedly.
+//! a cluster, and [`supervisor`] restarts members that exit unexpectedly.
 
 mod degraded;
-pub mod guard;
 mod hostile;
 pub mod impostor;
 pub mod lane;
@@ -13,8 +12,9 @@ mod network;
 mod operator;
 mod process;
 mod repair;
+mod rogue_peer;
 pub mod schedule;
-mod stranger;
+pub mod supervisor;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,10 +36,10 @@ const PROCESS: u32 = 40_000;
 pub const PROBE_KEY: &str = "\u{1}";
 /// Name prefix of windows that record a server failure rather than an injected fault. See
 /// [`Windows::broken`].
-pub const BROKEN: &str = "broken: ";
+pub const FAILURE_PREFIX: &str = "broken: ";
 /// Name prefix of windows that record a suspected liveness failure. The `liveness` checker decides
 /// whether another fault explains it. The last word of the name is the preceding fault kind.
-pub const SUSPECT: &str = "suspect: ";
+pub const SUSPECT_PREFIX: &str = "suspect: ";
 /// Name prefix of suspect windows in which no member responded.
 pub const SILENT: &str = "suspect: silent after";
 /// Name prefix of windows in which the harness failed to inject or heal a fault. Later behaviour
@@ -137,7 +137,7 @@ impl Windows {
     }
 
     /// Records the members that a fault targets, once they are known.
-    pub fn aim(&self, number: usize, nodes: &[u32]) {
+    pub fn set_targets(&self, number: usize, nodes: &[u32]) {
         if let Some(fault) = self.faults.lock().get_mut(number) {
             fault.nodes = nodes.to_vec();
         }
@@ -160,12 +160,12 @@ impl Windows {
     /// Records a server failure that no history shows, such as an unexpected exit or an ignored
     /// SIGTERM.
     pub fn broken(&self, what: &str, node: u32, text: impl Into<String>) {
-        let number = self.open(format!("{BROKEN}{what}"), &[node]);
+        let number = self.open(format!("{FAILURE_PREFIX}{what}"), &[node]);
         self.close(number, text);
     }
 
     /// Records a suspected liveness failure that began at `since`, a value of `now`. `name` starts
-    /// with [`SUSPECT`].
+    /// with [`SUSPECT_PREFIX`].
     fn suspect(&self, name: String, nodes: &[u32], since: u64, text: impl Into<String>) {
         let number = self.open(name, nodes);
         self.close(number, text);

@@ -18,13 +18,13 @@ const KEEP_REVISIONS: u64 = 100;
 /// Upper bound of the randomly chosen retention.
 const KEEP_REVISIONS_MAX: u64 = 1500;
 /// Polling interval for the new leader after a leadership transfer.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of polls after a leadership transfer.
-const LOOKS_MAX: u32 = 20;
+const POLLS_MAX: u32 = 20;
 
 impl Fault<'_> {
     pub(super) async fn inject_admin_request(&mut self) -> anyhow::Result<Outcome> {
-        let member = self.whom().await.first().copied().context("no member to send the request to")?;
+        let member = self.resolve_targets().await.first().copied().context("no member to send the request to")?;
         let client = self.cluster.client(member, DEADLINE)?;
         match self.step.kind {
             Kind::MoveLeader => self.move_leader().await,
@@ -56,19 +56,19 @@ impl Fault<'_> {
         anyhow::ensure!(!others.is_empty(), "no member to transfer leadership to");
         let target = *self.rng.pick(&others);
         let member_status = self.cluster.member_status(target).await.context("the transferee does not respond")?;
-        self.windows.aim(self.number, &[leader, target]);
+        self.windows.set_targets(self.number, &[leader, target]);
         if let Err(error) = self.cluster.client(leader, DEADLINE)?.move_leader(member_status.member).await {
             // Keep the window: the transfer may still happen, and would otherwise look like an
             // unexplained election.
             return Ok(Outcome { evidence: format!("transfer requested: {error}"), effect: 0 });
         }
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..POLLS_MAX {
             if let Some((leader, now)) = self.cluster.leader().await.filter(|(_, now)| now.term > before.term) {
                 let evidence =
                     format!("member {leader} is the leader in term {} (previous term: {})", now.term, before.term);
                 return Ok(Outcome { evidence, effect: 1 });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(Outcome { evidence: "transfer requested, but the leader did not change".into(), effect: 0 })
     }

@@ -12,15 +12,15 @@ use crate::cluster::Cluster;
 use crate::history::files::DataLoss;
 
 /// Time limit for a member to exit after SIGTERM.
-const END_MAX: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for a process to show as stopped after SIGSTOP.
 const STOP_MAX: Duration = Duration::from_secs(2);
 /// Extra time for which a disk fault is held if no I/O has hit it yet. The server may be writing to
 /// preallocated files.
-const PATIENCE: Duration = Duration::from_secs(15);
+const EXTRA_HOLD_MAX: Duration = Duration::from_secs(15);
 /// Time to wait for a member to exit after a failed fsync. It may check its WAL only periodically,
 /// and the host may be busy.
-const FAILED_MAX: Duration = Duration::from_secs(5);
+const SYNC_ERROR_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Range of times for which fsyncs stall before half of the power cuts, in milliseconds.
 const HOLD_SYNCS_MS: (u64, u64) = (5, 300);
 /// Range of latencies of a slow fsync, in milliseconds.
@@ -45,7 +45,7 @@ impl Fault<'_> {
     }
 
     async fn kill(&mut self) -> anyhow::Result<Outcome> {
-        let members = self.whom().await;
+        let members = self.resolve_targets().await;
         let mut when = "";
         if let Some(member) = members.first().filter(|_| self.rng.chance(DEFRAG_SHARE)) {
             let timeout = Duration::from_millis(self.rng.between(DEFRAG_MS.0, DEFRAG_MS.1));
@@ -65,7 +65,7 @@ impl Fault<'_> {
     }
 
     async fn power_cut(&mut self) -> anyhow::Result<Outcome> {
-        let members = self.whom().await;
+        let members = self.resolve_targets().await;
         if self.rng.chance(0.5) {
             for member in &members {
                 self.cluster.disk(*member, |fs| fs.hold_syncs());
@@ -114,18 +114,18 @@ impl Fault<'_> {
             if *self.stop.borrow() && !ended.is_empty() {
                 break;
             }
-            self.windows.aim(self.number, &(0..=member).collect::<Vec<_>>());
+            self.windows.set_targets(self.number, &(0..=member).collect::<Vec<_>>());
             let started = Instant::now();
             // Tell the guard that this exit is expected.
             self.cluster.may_exit(member, true);
             let told = self.cluster.signal(member, Signal::TERM)?;
-            let status = self.cluster.wait_exit(member, END_MAX).await?;
+            let status = self.cluster.wait_exit(member, EXIT_TIMEOUT).await?;
             self.cluster.may_exit(member, false);
             match (told, status) {
                 (Some(_), Some(status)) => ended.push(format!("{status} after {} ms", started.elapsed().as_millis())),
                 (Some(pid), None) => {
                     let text = format!(
-                        "process {pid} is still running {END_MAX:?} after SIGTERM: {}",
+                        "process {pid} is still running {EXIT_TIMEOUT:?} after SIGTERM: {}",
                         self.cluster.tail(member)
                     );
                     self.windows.broken("does not end", member, text);
@@ -136,13 +136,13 @@ impl Fault<'_> {
             self.hold().await;
             self.cluster.start(member)?;
             let answered = Instant::now();
-            while !self.cluster.answers(member).await && answered.elapsed() < END_MAX {}
+            while !self.cluster.answers(member).await && answered.elapsed() < EXIT_TIMEOUT {}
         }
         Ok(Outcome { evidence: ended.join(", "), effect: ended.len() as u64 })
     }
 
     async fn freeze(&mut self) -> anyhow::Result<Outcome> {
-        let members = self.whom().await;
+        let members = self.resolve_targets().await;
         let mut stopped = 0;
         for member in &members {
             if let Some(pid) = self.cluster.signal(*member, Signal::STOP)? {
@@ -160,7 +160,7 @@ impl Fault<'_> {
     }
 
     async fn clock(&mut self) -> anyhow::Result<Outcome> {
-        let members = self.whom().await;
+        let members = self.resolve_targets().await;
         let seconds = *self.rng.pick(&JUMP_SECONDS);
         let before = std::time::SystemTime::now();
         for member in &members {
@@ -177,7 +177,7 @@ impl Fault<'_> {
     }
 
     pub(super) async fn inject_disk_fault(&mut self) -> anyhow::Result<Outcome> {
-        let members = self.whom().await;
+        let members = self.resolve_targets().await;
         let kind = self.step.kind;
         let delay = Duration::from_millis(self.rng.between(SLOW_SYNC_MS.0, SLOW_SYNC_MS.1));
         let all_syncs = self.rng.chance(0.5);
@@ -201,7 +201,7 @@ impl Fault<'_> {
             });
         }
         self.hold().await;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + EXTRA_HOLD_MAX;
         let met = |(member, before): (&u32, &Counters)| {
             let hit = |after: Counters| match kind {
                 Kind::SlowSync => syncs(&after) > syncs(before),
@@ -225,8 +225,9 @@ impl Fault<'_> {
             };
             // A recent I/O error may still be about to terminate the process, so wait even if the
             // run has stopped.
-            let limit = if may_exit && after.faults_hit > before.faults_hit { FAILED_MAX } else { Duration::ZERO };
-            let ended = end_within(self.cluster, *member, limit).await;
+            let limit =
+                if may_exit && after.faults_hit > before.faults_hit { SYNC_ERROR_EXIT_TIMEOUT } else { Duration::ZERO };
+            let ended = exit_within(self.cluster, *member, limit).await;
             story.extend(ended.map(|status| format!("member {member} exited ({status})")));
             self.cluster.may_exit(*member, false);
             self.cluster.start(*member)?;
@@ -241,7 +242,7 @@ impl Fault<'_> {
 }
 
 /// Waits up to `limit` for a member that is allowed to exit, and returns its exit status.
-async fn end_within(cluster: &Cluster, member: u32, limit: Duration) -> Option<String> {
+async fn exit_within(cluster: &Cluster, member: u32, limit: Duration) -> Option<String> {
     let started = Instant::now();
     loop {
         let ended = cluster.take_exit_status(member);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::SUSPECT;
+use super::SUSPECT_PREFIX;
 use super::lane::{Fault, Outcome};
 use super::schedule::Kind;
 use crate::cluster::Goal;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 impl Fault<'_> {
     pub(super) async fn inject_repair_fault(&mut self) -> anyhow::Result<Outcome> {
         self.reach(Goal::AllVote).await?;
-        let member = self.whom().await.first().copied().context("no member to target")?;
+        let member = self.resolve_targets().await.first().copied().context("no member to target")?;
         let evidence = match self.step.kind {
             Kind::Wipe => self.wipe(member).await?,
             Kind::Spare => self.replace_by_spare(member).await?,
@@ -95,7 +95,7 @@ impl Fault<'_> {
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let name = format!("{SUSPECT}not repaired after {}", self.step.kind.name());
+            let name = format!("{SUSPECT_PREFIX}not repaired after {}", self.step.kind.name());
             self.windows.suspect(name, &[], since, format!("{goal:x?} was not reached within {STEP_MAX:?}"));
         }
         anyhow::bail!("gave up waiting for {goal:x?}")

@@ -19,7 +19,7 @@ use crate::history::files::DataLoss;
 /// Maximum directory depth of the search for runs.
 const DEPTH_MAX: usize = 3;
 /// Maximum number of non-valid runs listed in the text report.
-const NAMED_MAX: usize = 40;
+const LISTED_MAX: usize = 40;
 
 /// The status of a stored run: its verdict, with the inconclusive cases told apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -492,12 +492,12 @@ pub fn text(runs: &[Run]) -> String {
     if !bad.is_empty() {
         line("\nruns that are not valid".into());
     }
-    for run in bad.iter().take(NAMED_MAX) {
+    for run in bad.iter().take(LISTED_MAX) {
         let standing = format!("{:?}", run.standing).to_lowercase();
         line(format!("  {standing:<13} {:<24} {}", run.name(), run.reason.lines().next().unwrap_or_default()));
     }
-    if bad.len() > NAMED_MAX {
-        line(format!("  … and {} more", bad.len() - NAMED_MAX));
+    if bad.len() > LISTED_MAX {
+        line(format!("  … and {} more", bad.len() - LISTED_MAX));
     }
     text
 }

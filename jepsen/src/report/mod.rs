@@ -1,12 +1,12 @@
 //! The summary of a crash test. The submodules render text and HTML reports of workload runs.
 
 pub mod campaign;
+mod charts;
 pub mod coverage;
 mod html;
 mod legend;
 pub mod overview;
 pub mod page;
-mod picture;
 pub mod tally;
 
 use std::path::PathBuf;

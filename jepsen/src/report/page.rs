@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
+use super::charts::{cycle, lanes, latency, rate, timeline};
 use super::coverage::Gaps;
 use super::html::{STYLE, escape, head, row, seconds};
 use super::legend;
-use super::picture::{cycle, lanes, latency, rate, timeline};
 use crate::check::finding::{Anomaly, Finding};
 use crate::history::files::History;
 use crate::history::op::{Op, Outcome};
@@ -16,7 +16,7 @@ use crate::history::stream::Stream;
 /// Maximum number of rows in the anomaly and fault tables.
 const ROWS_MAX: usize = 60;
 /// Maximum number of operations listed for the first anomaly.
-const NAMED_MAX: usize = 40;
+const LISTED_MAX: usize = 40;
 
 /// Renders the report.
 pub fn render(history: &History, verdict: Verdict, findings: &[Finding], gaps: &Gaps) -> String {
@@ -96,7 +96,7 @@ fn first_anomaly(history: &History, anomaly: &Anomaly) -> String {
     let named: BTreeSet<u64> = anomaly.operations.iter().copied().collect();
     let involved: BTreeSet<u64> = named.iter().chain(&anomaly.piece).copied().collect();
     let mut rows = String::new();
-    for op in history.ops.iter().filter(|op| involved.contains(&op.id)).take(NAMED_MAX) {
+    for op in history.ops.iter().filter(|op| involved.contains(&op.id)).take(LISTED_MAX) {
         let answer = match &op.outcome {
             Outcome::Ok { out } => serde_json::to_string(out),
             Outcome::Fail { err } | Outcome::Info { err } => serde_json::to_string(err),

@@ -9,14 +9,14 @@ use crate::check::finding::{Finding, Judgement};
 use crate::history::files::{DataLoss, Fault, History};
 use crate::history::op::{Op, Request};
 use crate::nemesis::schedule::{FaultCategory, Kind};
-use crate::nemesis::{BROKEN, HARNESS, SUSPECT};
+use crate::nemesis::{FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX};
 
 const SECOND: u64 = 1_000_000_000;
 /// Process numbers from this value up belong to status samplers, watchers and final reads.
-const CLIENTS_BELOW: u32 = 10_000;
+const CLIENT_PROCESS_LIMIT: u32 = 10_000;
 /// Faults that can remove the leader and leave a majority intact, if they hit fewer than half of
 /// the members.
-const TAKES_LEADER: [&str; 5] = ["kill", "power-cut", "pause", "partition", "isolate"];
+const FAILOVER_FAULTS: [&str; 5] = ["kill", "power-cut", "pause", "partition", "isolate"];
 /// Faults that do not affect availability.
 const HARMLESS: [&str; 3] = ["compact", "defrag", "snapshot"];
 
@@ -142,7 +142,7 @@ impl Tally {
             collected_events: history.entries.iter().map(|entry| entry.events.len() as u64).sum(),
             leader_changes: terms(&history.ops).len().saturating_sub(1) as u64,
             seconds_loaded: loaded_until / SECOND,
-            seconds_without_service: silent_seconds(&answers, loaded_until),
+            seconds_without_service: unavailable_seconds(&answers, loaded_until),
             gap_ms_max: gap / 1_000_000,
             recoveries: recoveries(history, &answers),
             invalid: said(Judgement::Invalid, |finding| {
@@ -155,7 +155,9 @@ impl Tally {
                 .collect(),
             ..Self::default()
         };
-        let is_fault = |fault: &&Fault| ![BROKEN, HARNESS, SUSPECT].iter().any(|other| fault.name.starts_with(other));
+        let is_fault = |fault: &&Fault| {
+            ![FAILURE_PREFIX, HARNESS, SUSPECT_PREFIX].iter().any(|other| fault.name.starts_with(other))
+        };
         for fault in history.faults.iter().filter(is_fault) {
             let count = tally.faults.entry(fault.name.clone()).or_default();
             let had_effect = u64::from(fault.effect > 0);
@@ -209,7 +211,7 @@ impl std::fmt::Display for Tally {
 fn answers(ops: &[Op]) -> Vec<u64> {
     let serves = |op: &&Op| {
         let asks = !op.request.may_be_stale() && !matches!(op.request, Request::Status | Request::HashKv(_));
-        op.process < CLIENTS_BELOW && asks && op.reply().is_some() && !matches!(op.request, Request::Hold(..))
+        op.process < CLIENT_PROCESS_LIMIT && asks && op.reply().is_some() && !matches!(op.request, Request::Hold(..))
     };
     let mut times: Vec<u64> = ops.iter().filter(serves).map(|op| op.end).collect();
     times.sort_unstable();
@@ -217,7 +219,7 @@ fn answers(ops: &[Op]) -> Vec<u64> {
 }
 
 /// Counts the whole seconds without a response.
-fn silent_seconds(answers: &[u64], until: u64) -> u64 {
+fn unavailable_seconds(answers: &[u64], until: u64) -> u64 {
     let served: BTreeSet<u64> = answers.iter().map(|time| time / SECOND).collect();
     (0..until / SECOND).filter(|second| !served.contains(second)).count() as u64
 }
@@ -258,7 +260,9 @@ fn recoveries(history: &History, answers: &[u64]) -> Vec<Recovery> {
     let leader_at = |time: u64| terms.values().filter(|(since, _)| *since <= time).max().map(|(_, node)| *node);
     let end = if history.plan.healed > 0 { history.plan.healed } else { u64::MAX };
     let mut all = Vec::new();
-    for fault in history.faults.iter().filter(|fault| TAKES_LEADER.contains(&fault.name.as_str()) && fault.effect > 0) {
+    for fault in
+        history.faults.iter().filter(|fault| FAILOVER_FAULTS.contains(&fault.name.as_str()) && fault.effect > 0)
+    {
         // A partition targets both ends of each link, but only removes the members that it cuts off
         // from a majority.
         let is_of_links = Kind::of(&fault.name).is_some_and(|kind| kind.lane() == FaultCategory::Network);
@@ -269,7 +273,7 @@ fn recoveries(history: &History, answers: &[u64]) -> Vec<Recovery> {
         }
         let disturbs = |other: &Fault| {
             let together = other.start < fault.end && other.end > fault.start;
-            let is_harmless = HARMLESS.contains(&other.name.as_str()) || other.name.starts_with(SUSPECT);
+            let is_harmless = HARMLESS.contains(&other.name.as_str()) || other.name.starts_with(SUSPECT_PREFIX);
             together && !std::ptr::eq(other, fault) && !is_harmless
         };
         let alone = !history.faults.iter().any(disturbs);
@@ -298,7 +302,7 @@ mod tests {
 
     #[test]
     fn unavailable_seconds_are_counted() {
-        assert_eq!(silent_seconds(&[SECOND / 2, 3 * SECOND], 4 * SECOND), 2);
+        assert_eq!(unavailable_seconds(&[SECOND / 2, 3 * SECOND], 4 * SECOND), 2);
     }
 
     #[test]

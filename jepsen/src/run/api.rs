@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::api::{Driver, Outcome, Response, Scenario};
 use crate::cluster::Cluster;
 use crate::nemesis::schedule::Kind;
-use crate::nemesis::{SUSPECT, Windows};
+use crate::nemesis::{SUSPECT_PREFIX, Windows};
 
 /// Makes periodic progress notifications frequent enough for the workload's short watches.
 pub const FREQUENT_PROGRESS: &str = "--watch-progress-notify-interval=100ms";
@@ -97,7 +97,7 @@ impl Run {
     }
 
     async fn play(&mut self, scenario: Scenario) -> bool {
-        let window = self.windows.open(format!("{SUSPECT}scenario {scenario:?} did not complete"), &[]);
+        let window = self.windows.open(format!("{SUSPECT_PREFIX}scenario {scenario:?} did not complete"), &[]);
         let is_done = self.driver.play(scenario, WAIT_MAX).await;
         self.conclude(window, is_done)
     }
@@ -160,7 +160,7 @@ impl Run {
         while started.elapsed() < LOAD_TIME && self.driver.checker.failure.is_none() {
             self.driver.session(self.rate).await;
         }
-        let window = self.windows.open(format!("{SUSPECT}no writes around a scripted kill"), &[]);
+        let window = self.windows.open(format!("{SUSPECT_PREFIX}no writes around a scripted kill"), &[]);
         let is_done = self.driver.set_restricted(is_restricted, WAIT_MAX).await;
         self.conclude(window, is_done)
     }
@@ -194,7 +194,7 @@ impl Run {
     }
 
     async fn verify(&mut self, node: u32, after: &str) -> bool {
-        let window = self.windows.open(format!("{SUSPECT}no read-back after {after}"), &[node]);
+        let window = self.windows.open(format!("{SUSPECT_PREFIX}no read-back after {after}"), &[node]);
         let is_done = self.driver.verify(node, WAIT_MAX).await;
         self.conclude(window, is_done)
     }

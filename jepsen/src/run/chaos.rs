@@ -10,9 +10,9 @@ use super::load;
 use crate::chaosfs::Directories;
 use crate::cluster::{self, Cluster};
 use crate::nemesis::Nemesis;
-use crate::nemesis::guard::Guard;
 use crate::nemesis::lane::Lane;
 use crate::nemesis::schedule::{Kind, Schedule, schedule};
+use crate::nemesis::supervisor::Supervisor;
 use crate::report::{RunDir, Verdict};
 use crate::siege;
 use crate::target::{ServerFailed, Template};
@@ -154,7 +154,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     load.endpoints = (0..members).map(|member| cluster.url(member)).collect();
     load.kinds = kinds.iter().map(|kind| kind.name().to_owned()).collect();
     let running_lanes = Arc::new(());
-    load.nemeses = vec![Box::new(Guard { cluster: cluster.clone(), running_lanes: running_lanes.clone() })];
+    load.nemeses = vec![Box::new(Supervisor { cluster: cluster.clone(), running_lanes: running_lanes.clone() })];
     for (lane, steps) in schedule {
         let (cluster, running_lanes) = (cluster.clone(), running_lanes.clone());
         let nemesis: Box<dyn Nemesis> = Box::new(Lane { cluster, steps, lane, running_lanes });
@@ -165,7 +165,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
     let ended = cluster.ended();
     if let (Err(_), Some((member, status, log)), false) = (&recorded, ended.first(), is_on_chaosfs) {
         // The exit explains the error. On a real disk, the harness cannot have caused it.
-        return Err(ServerFailed::by_log(format!("member {member} exited unexpectedly ({status}): {log}"), log));
+        return Err(ServerFailed::from_log(format!("member {member} exited unexpectedly ({status}): {log}"), log));
     }
     let mut history = recorded?;
     for (member, status, log) in ended {
@@ -182,7 +182,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<Verdict> {
 /// Builds a window for a server failure that no history shows. See
 /// [`Windows::broken`](crate::nemesis::Windows).
 pub(super) fn broken(what: &str, member: u32, evidence: String, at: u64) -> crate::history::files::Fault {
-    let name = format!("{}{what}", crate::nemesis::BROKEN);
+    let name = format!("{}{what}", crate::nemesis::FAILURE_PREFIX);
     crate::history::files::Fault {
         name,
         nodes: vec![member],

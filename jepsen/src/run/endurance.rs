@@ -20,7 +20,7 @@ use crate::target::Template;
 use crate::workload::Kind;
 
 /// Files kept for a valid run.
-const KEPT: [&str; 4] = ["plan.json", "schedule.json", "nemesis.jsonl", "verdict.json"];
+const RETAINED_FILES: [&str; 4] = ["plan.json", "schedule.json", "nemesis.jsonl", "verdict.json"];
 /// Consecutive harness failures that abort the campaign. They point to the host rather than the
 /// server.
 const FAILURES_MAX: usize = 5;
@@ -32,7 +32,7 @@ const INSTALLS: f64 = 0.4;
 const PIPELINED: f64 = 0.3;
 /// Request rate limits for workloads whose checking cost or response size grows faster than the
 /// history.
-const SLOWER: [(Kind, u64); 3] = [(Kind::Set, 500), (Kind::Watch, 700), (Kind::Kubernetes, 700)];
+const RATE_LIMITS: [(Kind, u64); 3] = [(Kind::Set, 500), (Kind::Watch, 700), (Kind::Kubernetes, 700)];
 
 /// Options of an endurance campaign.
 pub struct Options {
@@ -55,7 +55,7 @@ pub struct Options {
     /// Durability model for directory entries on chaosfs.
     pub directories: Directories,
     /// Fault kinds that this host and target support.
-    pub possible: Vec<Nemesis>,
+    pub supported: Vec<Nemesis>,
     /// The output directory. It may already contain runs.
     pub out: Option<PathBuf>,
 }
@@ -72,16 +72,16 @@ impl Options {
         // A workload's position changes from round to round, so it eventually runs at every size.
         let members = self.members[(round as usize + place) % self.members.len()];
         let seed = self.seed.wrapping_mul(1_000_003).wrapping_add(number);
-        let mut kinds = swarm(&self.possible, seed);
+        let mut kinds = swarm(&self.supported, seed);
         let cuts = Rng::new(seed).fork(11).chance(CUTS_ADDED);
-        if cuts && self.possible.contains(&Nemesis::PowerCut) && !kinds.contains(&Nemesis::PowerCut) {
+        if cuts && self.supported.contains(&Nemesis::PowerCut) && !kinds.contains(&Nemesis::PowerCut) {
             kinds.push(Nemesis::PowerCut);
         }
         let repair = *Rng::new(seed).fork(14).pick(&Nemesis::SELF_HEAL);
-        if self.possible.contains(&repair) && !kinds.contains(&repair) {
+        if self.supported.contains(&repair) && !kinds.contains(&repair) {
             kinds.push(repair);
         }
-        let slower = SLOWER.into_iter().find(|(kind, _)| *kind == workload).map_or(u64::MAX, |(_, rate)| rate);
+        let slower = RATE_LIMITS.into_iter().find(|(kind, _)| *kind == workload).map_or(u64::MAX, |(_, rate)| rate);
         let entry = Entry {
             workload,
             members,
@@ -149,7 +149,7 @@ fn next_number(dir: &Path) -> anyhow::Result<u64> {
 fn compact(dir: &Path) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_type()?.is_file() && !KEPT.iter().any(|name| entry.file_name() == *name) {
+        if entry.file_type()?.is_file() && !RETAINED_FILES.iter().any(|name| entry.file_name() == *name) {
             std::fs::remove_file(entry.path()).with_context(|| entry.path().display().to_string())?;
         }
     }
@@ -194,7 +194,7 @@ mod tests {
             rate: 1000,
             readers: 30,
             directories: Directories::Strict,
-            possible: Nemesis::ALL.to_vec(),
+            supported: Nemesis::ALL.to_vec(),
             out: None,
         }
     }
@@ -220,11 +220,12 @@ mod tests {
         assert_eq!(next_number(dir.path()).unwrap(), 0);
         let run = dir.path().join("0007-watch-3");
         std::fs::create_dir(&run).unwrap();
-        KEPT.iter()
+        RETAINED_FILES
+            .iter()
             .chain(&["history.jsonl", "member-0.log"])
             .for_each(|name| std::fs::write(run.join(name), "").unwrap());
         assert_eq!(next_number(dir.path()).unwrap(), 8);
         compact(&run).unwrap();
-        assert_eq!(std::fs::read_dir(&run).unwrap().count(), KEPT.len());
+        assert_eq!(std::fs::read_dir(&run).unwrap().count(), RETAINED_FILES.len());
     }
 }

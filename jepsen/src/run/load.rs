@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio::task::JoinSet;
 
-use super::reading::{Collected, collect, read};
+use super::state::FIRST_SAMPLER_PROCESS;
 pub use super::state::RunState;
-use super::state::SAMPLERS_FROM;
+use super::watchers::{Collected, collect, read};
 use crate::api::{Checker, Driver, HORIZON, over_channels};
 use crate::check::finding::{Finding, Judgement};
 use crate::check::judge::{explain, judge, worst};
@@ -27,7 +27,7 @@ use crate::history::files::{History, Plan};
 use crate::history::op::{Op, Outcome, Reply, Request};
 use crate::history::stream::first_gap;
 use crate::nemesis::{Nemesis, Windows};
-use crate::pulse::OverloadMonitor;
+use crate::overload::OverloadMonitor;
 use crate::report::coverage::Gaps;
 use crate::report::tally::Tally;
 use crate::report::{RunDir, Verdict};
@@ -43,13 +43,13 @@ pub const DEADLINE: Duration = Duration::from_secs(3);
 /// Timeout of the final reads.
 const FINAL_DEADLINE: Duration = Duration::from_secs(15);
 /// Backoff after a failed or indeterminate request, because the server may be down.
-const AFTER_UNKNOWN: Duration = Duration::from_millis(20);
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 /// Interval between status polls of a member.
-const STATUS_EVERY: Duration = Duration::from_millis(500);
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// A run with fewer acknowledged client writes is inconclusive.
 const WRITTEN_MIN: usize = 20;
 /// First process number of the final reads.
-const FINALS_FROM: u32 = 30_000;
+const FIRST_FINAL_READ_PROCESS: u32 = 30_000;
 /// Time to wait, after healing, for the members to respond and to converge.
 const RECOVER_MAX: Duration = Duration::from_secs(40);
 /// Time to wait, after the workload, for unrenewed leases to expire. By then `check::lease` reports
@@ -121,7 +121,7 @@ pub fn conclude(history: &History, dir: &RunDir) -> anyhow::Result<Verdict> {
     explain(&mut findings, history);
     // Count only puts. Status requests succeed even when clients are not served, and deletes
     // succeed on a full disk.
-    let is_written = |op: &&Op| op.process < SAMPLERS_FROM && op.request.may_put() && op.reply().is_some();
+    let is_written = |op: &&Op| op.process < FIRST_SAMPLER_PROCESS && op.request.may_put() && op.reply().is_some();
     let written = history.ops.iter().filter(is_written).count();
     let verdict = match worst(&findings) {
         Judgement::Invalid => Verdict::Invalid,
@@ -354,7 +354,7 @@ async fn drive(
                 let failed = op.is_unknown() || op.is_rejected();
                 ops.push(op);
                 if failed {
-                    tokio::time::sleep(AFTER_UNKNOWN).await;
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                 }
                 next = (next + interval).max(tokio::time::Instant::now() - interval);
                 tokio::time::sleep_until(next).await;
@@ -367,8 +367,8 @@ async fn drive(
 async fn sample(client: Client, node: u32, run_state: RunState) -> Vec<Op> {
     let mut ops = Vec::new();
     while !run_state.stopped() {
-        ops.push(run_state.send(&client, SAMPLERS_FROM + node, node, Request::Status).await);
-        tokio::time::sleep(STATUS_EVERY).await;
+        ops.push(run_state.send(&client, FIRST_SAMPLER_PROCESS + node, node, Request::Status).await);
+        tokio::time::sleep(STATUS_INTERVAL).await;
     }
     ops
 }
@@ -391,16 +391,16 @@ async fn recover_one(client: Client, node: u32, run_state: RunState) -> Vec<Op> 
     let mut ops: Vec<Op> = Vec::new();
     let started = Instant::now();
     loop {
-        let read = run_state.send(&client, FINALS_FROM + node, node, Request::get(RECOVERED)).await;
+        let read = run_state.send(&client, FIRST_FINAL_READ_PROCESS + node, node, Request::get(RECOVERED)).await;
         // Values are unique, so that each change maps to exactly one request.
         let put = Request::put(RECOVERED, format!("{node} {}", ops.len()));
-        let written = run_state.send(&client, FINALS_FROM + node, node, put).await;
+        let written = run_state.send(&client, FIRST_FINAL_READ_PROCESS + node, node, put).await;
         let is_healthy = read.reply().is_some() && written.reply().is_some();
         ops.extend([read, written]);
         if is_healthy || started.elapsed() > RECOVER_MAX {
             return ops;
         }
-        tokio::time::sleep(STATUS_EVERY / 5).await;
+        tokio::time::sleep(STATUS_INTERVAL / 5).await;
     }
 }
 
@@ -411,15 +411,15 @@ async fn wait_for_lease_expiry(clients: &[Client], prefix: &str, run_state: &Run
     loop {
         let mut are_over = false;
         for (node, client) in (0..).zip(clients) {
-            ops.push(run_state.send(client, FINALS_FROM + node, node, Request::Status).await);
-            let read = run_state.send(client, FINALS_FROM + node, node, Request::list(prefix)).await;
+            ops.push(run_state.send(client, FIRST_FINAL_READ_PROCESS + node, node, Request::Status).await);
+            let read = run_state.send(client, FIRST_FINAL_READ_PROCESS + node, node, Request::list(prefix)).await;
             are_over |= read.reply().is_some_and(|reply| reply.kvs.is_empty());
             ops.push(read);
         }
         if are_over || started.elapsed() > LEASES_MAX {
             return ops;
         }
-        tokio::time::sleep(STATUS_EVERY).await;
+        tokio::time::sleep(STATUS_INTERVAL).await;
     }
 }
 
@@ -435,7 +435,7 @@ async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, heale
         for request in kind.final_reads() {
             let asked = Instant::now();
             loop {
-                let op = run_state.send(&client, FINALS_FROM + node, node, request.clone()).await;
+                let op = run_state.send(&client, FIRST_FINAL_READ_PROCESS + node, node, request.clone()).await;
                 let silent = op.reply().is_none().then(|| format!("{:?}", op.outcome));
                 ops.push(op);
                 match silent {
@@ -443,7 +443,7 @@ async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, heale
                         return Err(format!("node {node} did not respond to the final reads: {why}"));
                     }
                     // Retry, because the leader may have just changed.
-                    Some(_) if healed == 0 => tokio::time::sleep(STATUS_EVERY).await,
+                    Some(_) if healed == 0 => tokio::time::sleep(STATUS_INTERVAL).await,
                     _ => break,
                 }
             }
@@ -454,7 +454,7 @@ async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, heale
     loop {
         let before = ops.len();
         for (node, client) in (0..).zip(clients) {
-            ops.push(run_state.send(client, FINALS_FROM + node, node, Request::HashKv(head)).await);
+            ops.push(run_state.send(client, FIRST_FINAL_READ_PROCESS + node, node, Request::HashKv(head)).await);
         }
         let late = run_state.now() > asked_from + RECOVER_MAX.as_nanos() as u64;
         let (round, members) = (&ops[before..], clients.len());
@@ -462,6 +462,6 @@ async fn final_reads(clients: &[Client], kind: Kind, run_state: &RunState, heale
         if healed == 0 || late || settled {
             return Ok(ops);
         }
-        tokio::time::sleep(STATUS_EVERY).await;
+        tokio::time::sleep(STATUS_INTERVAL).await;
     }
 }

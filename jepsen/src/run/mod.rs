@@ -1,6 +1,5 @@
 //! Test runners. Each executes a plan against a target, checks the result and reports it.
 
-pub mod alone;
 mod api;
 pub mod chaos;
 pub mod crash;
@@ -9,8 +8,9 @@ pub mod faults;
 pub mod load;
 pub mod operator;
 pub mod prove;
-mod reading;
 pub mod repair;
 pub mod shrink;
+pub mod single_member;
 mod state;
 pub mod suite;
+mod watchers;

@@ -110,7 +110,7 @@ impl Trial {
             self.fails(Entry { rate, ..best }).await
         })
         .await?;
-        let closer = closer(self.best());
+        let closer = compress(self.best());
         if closer.time < self.best().time {
             self.fails(closer).await?;
         }
@@ -271,7 +271,7 @@ fn cut_off(entry: &Entry, seconds: u64) -> Entry {
 }
 
 /// Shortens the waits between faults and trims the duration to fit.
-fn closer(entry: Entry) -> Entry {
+fn compress(entry: Entry) -> Entry {
     let mut schedule = entry.schedule.clone().unwrap_or_default();
     schedule.iter_mut().flat_map(|(_, steps)| steps).for_each(|step| step.wait_ms = step.wait_ms.min(WAIT_MS));
     let last = timed(&schedule).iter().map(|(time, _, step)| time + step.hold_ms).max().unwrap_or(0);
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn compressing_a_schedule_never_lengthens_it() {
         let few = cut_off(&entry(), 20);
-        let close = closer(few.clone());
+        let close = compress(few.clone());
         assert!(close.time <= few.time);
         let last = timed(close.schedule.as_ref().unwrap()).last().unwrap().0;
         assert!(last <= timed(few.schedule.as_ref().unwrap()).last().unwrap().0);

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::history::op::{Op, Range, Request};
 
 /// First process number of the status samplers.
-pub(super) const SAMPLERS_FROM: u32 = 10_000;
+pub(super) const FIRST_SAMPLER_PROCESS: u32 = 10_000;
 
 /// State shared by all tasks of a run.
 #[derive(Clone)]
@@ -60,7 +60,7 @@ impl RunState {
     pub(super) async fn send_as(&self, id: u64, client: &Client, process: u32, node: u32, request: Request) -> Op {
         let start = self.now();
         let outcome = match &request {
-            Request::Range(range) if self.serializable && process < SAMPLERS_FROM => {
+            Request::Range(range) if self.serializable && process < FIRST_SAMPLER_PROCESS => {
                 client.call(&Request::Range(Range { serializable: true, ..range.clone() })).await
             }
             request => client.call(request).await,

@@ -97,7 +97,7 @@ pub struct Options {
     /// Durability model for directory entries on chaosfs.
     pub directories: Directories,
     /// Fault kinds that this host and target support.
-    pub possible: Vec<Nemesis>,
+    pub supported: Vec<Nemesis>,
     /// Overrides the workload duration of each run.
     pub each: Option<Duration>,
     /// The output directory for all runs.
@@ -105,8 +105,8 @@ pub struct Options {
 }
 
 impl Suite {
-    /// Returns the suite's runs, restricted to the `possible` fault kinds.
-    pub fn entries(self, seed: u64, possible: &[Nemesis]) -> Vec<Entry> {
+    /// Returns the suite's runs, restricted to the `supported` fault kinds.
+    pub fn entries(self, seed: u64, supported: &[Nemesis]) -> Vec<Entry> {
         use Nemesis::{
             Compact, Defrag, Flood, Isolate, Kill, LongWork, Loss, Member, MoveLeader, Partition, Pause, PowerCut,
             Rolling, Slow, SlowSync, Snapshot, Unread,
@@ -114,7 +114,7 @@ impl Suite {
         let entry = |workload, members, kinds: &[Nemesis], seconds, number| Entry {
             workload,
             members,
-            kinds: kinds.iter().copied().filter(|kind| possible.contains(kind)).collect(),
+            kinds: kinds.iter().copied().filter(|kind| supported.contains(kind)).collect(),
             time: Duration::from_secs(seconds),
             seed: seed + number,
             clients: CLIENTS,
@@ -157,7 +157,7 @@ impl Suite {
                     for (number, workload) in (0..).zip(Kind::ALL) {
                         let (number, members) = (seed + 100 * round + number, if round % 2 == 0 { 3 } else { 5 });
                         let run = Entry {
-                            kinds: swarm(possible, number),
+                            kinds: swarm(supported, number),
                             installs: number % 3 == 0,
                             ..entry(workload, members, &[], 90, number - seed)
                         };
@@ -238,7 +238,7 @@ impl Criteria {
 pub async fn run(options: Options) -> anyhow::Result<Verdict> {
     let name = format!("suite-{:?}", options.suite).to_lowercase();
     let dir = RunDir::create(options.out.as_deref(), &name, options.seed)?;
-    let mut entries = options.suite.entries(options.seed, &options.possible);
+    let mut entries = options.suite.entries(options.seed, &options.supported);
     entries.iter_mut().for_each(|entry| entry.time = options.each.unwrap_or(entry.time));
     let count = entries.len();
     let kinds: BTreeSet<Nemesis> = entries.iter().flat_map(|entry| entry.kinds.iter().copied()).collect();
@@ -354,8 +354,8 @@ mod tests {
     #[test]
     fn unsupported_faults_are_skipped_and_not_required() {
         let without: Vec<Nemesis> = Nemesis::ALL.into_iter().filter(|kind| !kind.needs_chaosfs()).collect();
-        let kinds = |possible: &[Nemesis]| -> BTreeSet<Nemesis> {
-            Suite::Smoke.entries(1, possible).into_iter().flat_map(|entry| entry.kinds).collect()
+        let kinds = |supported: &[Nemesis]| -> BTreeSet<Nemesis> {
+            Suite::Smoke.entries(1, supported).into_iter().flat_map(|entry| entry.kinds).collect()
         };
         assert!(kinds(&Nemesis::ALL).contains(&Nemesis::PowerCut));
         assert!(!kinds(&without).contains(&Nemesis::PowerCut) && !kinds(&without).is_empty());

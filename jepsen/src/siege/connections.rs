@@ -6,15 +6,15 @@ use std::net::SocketAddr;
 use anyhow::Context;
 
 use super::DEADLINE;
+use super::raw_connection::RawConnection;
 use super::victim::Victim;
-use super::wire::Wire;
 use crate::client::Client;
 
 const CONNECTIONS: usize = 1_500;
 
 /// Opens the connections and sends only the HTTP/2 preface. Refused connections are retried.
 pub async fn run(victim: &Victim) {
-    victim.over(CONNECTIONS, |wire: Wire| wire.linger()).await;
+    victim.on_connections(CONNECTIONS, |wire: RawConnection| wire.linger()).await;
 }
 
 /// Like [`run`], against the peer port.

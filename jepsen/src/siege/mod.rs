@@ -8,9 +8,10 @@
 
 mod cancels;
 mod connections;
-mod innocent;
 mod lists;
 mod metrics;
+mod probe_client;
+mod raw_connection;
 mod settings;
 mod snapshots;
 mod statuses;
@@ -20,7 +21,6 @@ mod txns;
 mod unfinished;
 mod victim;
 mod watches;
-mod wire;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -30,10 +30,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::client::Client;
 use crate::verdict::Verdict;
-pub use innocent::{ProbeClient, ProbeResults};
+pub use probe_client::{ProbeClient, ProbeResults};
+pub(crate) use raw_connection::{RawConnection, framed};
 pub use store::{LARGE_KEYS, PREFIX, fill};
 pub use victim::Victim;
-pub(crate) use wire::{Wire, framed};
 
 /// Limits on the p99 and maximum latency of the well-behaved client.
 const P99_MAX: Duration = Duration::from_millis(250);
@@ -43,7 +43,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Pause between attacks, to let the server settle.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Interval between the progress lines of [`attack`].
-const REPORT_EVERY: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for the server to respond again after an attack.
 const RECOVERY_MAX: Duration = Duration::from_secs(120);
 
@@ -166,7 +166,7 @@ pub async fn attack(server: SocketAddr, attack: Attack, time: Duration) -> anyho
     let attacked = attack.run(&victim);
     tokio::pin!(attacked);
     loop {
-        let ended = tokio::time::timeout(REPORT_EVERY, &mut attacked).await.is_ok();
+        let ended = tokio::time::timeout(REPORT_INTERVAL, &mut attacked).await.is_ok();
         println!("{} {}", victim.connections(), victim.answers());
         if ended {
             return Ok(());

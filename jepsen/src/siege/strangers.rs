@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::transport::Endpoint;
 
 use super::connections::peers_port;
+use super::raw_connection::RawConnection;
 use super::victim::Victim;
-use super::wire::Wire;
 use crate::proto::kelson_peer::peer_client::PeerClient;
 use crate::proto::kelson_peer::{Ballot, Envelope, MembersRequest, VoteRequest};
 
@@ -37,7 +37,7 @@ async fn addressed(server: SocketAddr) -> anyhow::Result<(SocketAddr, Envelope)>
 
 async fn send_envelope(victim: &Victim, envelope: Envelope) {
     let secrets = Arc::new(AtomicU64::new(1));
-    let asks = move |mut wire: Wire| {
+    let asks = move |mut wire: RawConnection| {
         let secrets = secrets.clone();
         async move {
             loop {
@@ -51,5 +51,5 @@ async fn send_envelope(victim: &Victim, envelope: Envelope) {
             }
         }
     };
-    victim.over(CONNECTIONS, asks).await;
+    victim.on_connections(CONNECTIONS, asks).await;
 }

@@ -1,9 +1,9 @@
 //! Back-to-back expensive transactions. None modifies the store, because attacks are not recorded
 //! in a run's history.
 
+use super::raw_connection::RawConnection;
 use super::store::{SMALL, SMALL_END};
 use super::victim::Victim;
-use super::wire::Wire;
 use crate::proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -11,7 +11,7 @@ use pb::request_op::Request;
 /// Comparisons or operations per transaction: the default of `--max-txn-ops`.
 const OPS: usize = 128;
 /// A key that is never written.
-const NOBODYS: &str = "siege/txn";
+const ABSENT_KEY: &str = "siege/txn";
 
 /// Returns sorted ranges over all small keys.
 fn ranges() -> Vec<pb::RequestOp> {
@@ -28,7 +28,7 @@ fn ranges() -> Vec<pb::RequestOp> {
 
 /// Returns a put, which forces a transaction through the Raft log.
 fn write() -> Vec<pb::RequestOp> {
-    let put = pb::PutRequest { key: NOBODYS.into(), ..Default::default() };
+    let put = pb::PutRequest { key: ABSENT_KEY.into(), ..Default::default() };
     vec![pb::RequestOp { request: Some(Request::RequestPut(put)) }]
 }
 
@@ -50,19 +50,19 @@ pub async fn run_reads(victim: &Victim) {
 /// Sends transactions with a put in the success branch and the ranges in the failure branch, from 2
 /// clients. The comparison always fails.
 pub async fn run_writes(victim: &Victim) {
-    run(victim, 2, pb::TxnRequest { compare: vec![exists(NOBODYS, "")], success: write(), failure: ranges() }).await;
+    run(victim, 2, pb::TxnRequest { compare: vec![exists(ABSENT_KEY, "")], success: write(), failure: ranges() }).await;
 }
 
 /// Sends a put guarded by comparisons over all small keys, from 2 clients. The last comparison
 /// always fails.
 pub async fn run_compares(victim: &Victim) {
     let mut compare = vec![exists(SMALL, SMALL_END); OPS - 1];
-    compare.push(exists(NOBODYS, ""));
+    compare.push(exists(ABSENT_KEY, ""));
     run(victim, 2, pb::TxnRequest { compare, success: write(), ..Default::default() }).await;
 }
 
 async fn run(victim: &Victim, clients: usize, txn: pb::TxnRequest) {
-    let asks = move |mut wire: Wire| {
+    let asks = move |mut wire: RawConnection| {
         let txn = txn.clone();
         async move {
             loop {
@@ -72,5 +72,5 @@ async fn run(victim: &Victim, clients: usize, txn: pb::TxnRequest) {
             }
         }
     };
-    victim.over(clients, asks).await;
+    victim.on_connections(clients, asks).await;
 }

@@ -1,7 +1,7 @@
 //! Requests that are never completed. The server has to buffer each partial body.
 
+use super::raw_connection::RawConnection;
 use super::victim::Victim;
-use super::wire::Wire;
 
 const CONNECTIONS: usize = 8;
 /// Incomplete puts per connection. Most of them send about a megabyte.
@@ -9,15 +9,15 @@ const PUTS: u64 = 64;
 
 /// Starts the requests and replaces each one that the server aborts.
 pub async fn run(victim: &Victim) {
-    let asks = |mut wire: Wire| async move {
+    let asks = |mut wire: RawConnection| async move {
         let (mut open, mut chunk) = (0, vec![0; 1 << 14]);
         loop {
-            while open < PUTS && wire.call_in_part("KV/Put") {
+            while open < PUTS && wire.start_partial_call("KV/Put") {
                 wire.send().await?;
                 open += 1;
             }
             open = open.saturating_sub(wire.read_frames(&mut chunk).await?);
         }
     };
-    victim.over(CONNECTIONS, asks).await;
+    victim.on_connections(CONNECTIONS, asks).await;
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::wire::{ResponseCounter, Wire};
+use super::raw_connection::{RawConnection, ResponseCounter};
 
 /// Delay before reconnecting after the server refused or closed a connection.
 const RETRY: Duration = Duration::from_millis(100);
@@ -62,25 +62,28 @@ impl Victim {
     }
 
     /// Runs `attack` on concurrent connections until the deadline, reconnecting any that break.
-    pub async fn over<F>(&self, connections: usize, attack: impl Fn(Wire) -> F + Clone + Send + Sync + 'static)
-    where
+    pub async fn on_connections<F>(
+        &self,
+        connections: usize,
+        attack: impl Fn(RawConnection) -> F + Clone + Send + Sync + 'static,
+    ) where
         F: Future<Output = std::io::Result<()>> + Send + 'static,
     {
         let mut all = tokio::task::JoinSet::new();
         for _ in 0..connections {
             let (victim, attack) = (self.clone(), attack.clone());
-            all.spawn(async move { victim.again(attack).await });
+            all.spawn(async move { victim.reconnecting(attack).await });
         }
         all.join_all().await;
     }
 
-    async fn again<F>(&self, attack: impl Fn(Wire) -> F)
+    async fn reconnecting<F>(&self, attack: impl Fn(RawConnection) -> F)
     where
         F: Future<Output = std::io::Result<()>>,
     {
         while Instant::now() < self.until {
             let attempt = async {
-                let wire = Wire::connect(self.server, self.clone()).await?;
+                let wire = RawConnection::connect(self.server, self.clone()).await?;
                 self.count.connections.fetch_add(1, Ordering::Relaxed);
                 attack(wire).await
             };

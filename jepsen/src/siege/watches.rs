@@ -1,8 +1,8 @@
 //! Watches over the full history whose events are never read.
 
+use super::raw_connection::RawConnection;
 use super::store::{SMALL_END, small};
 use super::victim::Victim;
-use super::wire::Wire;
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
@@ -20,7 +20,7 @@ pub async fn run(victim: &Victim) {
         ..Default::default()
     };
     let watch = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
-    let asks = move |mut wire: Wire| {
+    let asks = move |mut wire: RawConnection| {
         let watch = watch.clone();
         async move {
             (0..WATCHES).for_each(|_| wire.begin("Watch/Watch", &watch));
@@ -28,5 +28,5 @@ pub async fn run(victim: &Victim) {
             wire.linger().await
         }
     };
-    victim.over(CONNECTIONS, asks).await;
+    victim.on_connections(CONNECTIONS, asks).await;
 }

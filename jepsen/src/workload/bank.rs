@@ -10,7 +10,7 @@ pub const ACCOUNTS: &str = "bank/";
 /// Number of accounts.
 pub const ACCOUNT_COUNT: u64 = 6;
 /// Initial balance of each account.
-pub const OPENING: i64 = 20;
+pub const INITIAL_BALANCE: i64 = 20;
 /// The counter's key.
 pub const COUNTER: &str = "counter";
 
@@ -58,7 +58,7 @@ impl Script for Bank {
         if reply.kvs.is_empty() && !self.opened {
             let account = |n: u64| format!("{ACCOUNTS}{n}");
             let compare = (0..ACCOUNT_COUNT).map(|n| unchanged(&account(n), 0)).collect();
-            let puts = (0..ACCOUNT_COUNT).map(|n| Request::put(account(n), OPENING.to_string())).collect();
+            let puts = (0..ACCOUNT_COUNT).map(|n| Request::put(account(n), INITIAL_BALANCE.to_string())).collect();
             self.next = Some(guarded(compare, puts));
         }
         self.opened |= !reply.kvs.is_empty();

@@ -18,7 +18,7 @@ const PAGE: i64 = 7;
 /// Client 0 compacts once per this many requests.
 const COMPACT_EVERY: u64 = 60;
 /// Number of revisions that a compaction retains.
-const KEPT: i64 = 150;
+const RETAINED_REVISIONS: i64 = 150;
 
 /// A client that acts like kube-apiserver.
 pub struct Kubernetes {
@@ -52,7 +52,7 @@ impl Script for Kubernetes {
         if let Some((key, revision)) = self.page.take() {
             return Step::Send(Request::Range(list(key, revision)));
         }
-        let target = self.head - KEPT;
+        let target = self.head - RETAINED_REVISIONS;
         if self.process == 0 && self.sent.is_multiple_of(COMPACT_EVERY) && target > self.compacted.max(1) {
             self.compacted = target;
             return Step::Send(Request::Compact(target));

@@ -28,7 +28,7 @@ impl Lease {
     }
 
     /// Returns the steps of one lease's lifecycle, in reverse order.
-    fn life(&mut self, id: u64) -> Vec<Step> {
+    fn lifecycle(&mut self, id: u64) -> Vec<Step> {
         // The operation ID makes the lease ID unique. The factor avoids small IDs that other
         // clients may choose.
         let lease = id as i64 * 1009 + 7;
@@ -59,7 +59,7 @@ impl Lease {
 impl Script for Lease {
     fn next(&mut self, id: u64, _: u64) -> Step {
         if self.plan.is_empty() {
-            self.plan = self.life(id);
+            self.plan = self.lifecycle(id);
         }
         self.plan.pop().expect("a lease lifecycle has at least one step")
     }

@@ -27,7 +27,7 @@ enum Stage {
     Grant,
     Announce,
     Wait,
-    Look,
+    Poll,
     Hold { adds: u64, since: u64 },
     Note { since: u64 },
     Resign,
@@ -72,10 +72,10 @@ impl Script for Lock {
                 Step::Send(Request::Txn(Txn { compare: vec![missing], success, failure: vec![] }))
             }
             Stage::Wait => {
-                self.stage = Stage::Look;
+                self.stage = Stage::Poll;
                 Step::Wait(POLL)
             }
-            Stage::Look => Step::Send(Request::Range(Range {
+            Stage::Poll => Step::Send(Request::Range(Range {
                 key: self.name.into(),
                 end: Some(prefix_end(self.name)),
                 sort: Some((SortBy::Create, false)),
@@ -115,10 +115,10 @@ impl Script for Lock {
             (Request::Grant(..), _, Some(_)) => Stage::Announce,
             (Request::Txn(_), Stage::Announce, Some(reply)) if reply.succeeded => {
                 self.fence = reply.rev;
-                Stage::Look
+                Stage::Poll
             }
             (Request::Txn(_), Stage::Announce, _) => Stage::Revoke,
-            (Request::Range(_), Stage::Look, Some(reply)) => match reply.kvs.first() {
+            (Request::Range(_), Stage::Poll, Some(reply)) => match reply.kvs.first() {
                 Some(first) if first.key == self.key => {
                     Stage::Hold { adds: self.rng.between(1, ADDS_MAX), since: op.end }
                 }
@@ -126,7 +126,7 @@ impl Script for Lock {
                 // The candidate's key is gone, because its lease expired while it waited.
                 _ => Stage::Revoke,
             },
-            (Request::Range(_), Stage::Look, None) => Stage::Wait,
+            (Request::Range(_), Stage::Poll, None) => Stage::Wait,
             // A failed fence check tells the client that it lost the lock. An indeterminate result
             // does not.
             (Request::Txn(_), Stage::Hold { since, .. }, Some(reply)) if !reply.succeeded => {

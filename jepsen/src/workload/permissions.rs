@@ -10,7 +10,7 @@ pub const PREFIX: &str = "door/";
 /// Clients per prefix: one admin and its guests.
 const GROUP: u32 = 5;
 /// Process numbers from this value up belong to the harness, which acts as root.
-const CLIENTS_BELOW: u32 = 10_000;
+const CLIENT_PROCESS_LIMIT: u32 = 10_000;
 /// Time after which clients move to a new prefix, so that indeterminate requests on the old one no
 /// longer matter.
 const PREFIX_LIFETIME: u64 = 4 * SECOND;
@@ -30,7 +30,7 @@ pub fn script(process: u32, rng: Rng) -> Box<dyn Script> {
 
 /// Returns true if the client is a guest. All other clients are root.
 pub fn is_guest(process: u32) -> bool {
-    process < CLIENTS_BELOW && !process.is_multiple_of(GROUP)
+    process < CLIENT_PROCESS_LIMIT && !process.is_multiple_of(GROUP)
 }
 
 /// Returns the prefix that a request accesses and the permissions it needs. A guest's transaction
@@ -61,12 +61,12 @@ struct Admin {
     rights: Rights,
     /// True if `rights` is unknown because a change was indeterminate.
     is_lost: bool,
-    rests: bool,
+    should_pause: bool,
 }
 
 impl Admin {
     fn new(process: u32, rng: Rng) -> Self {
-        Self { process, rng, prefix: String::new(), rights: Rights::default(), is_lost: false, rests: false }
+        Self { process, rng, prefix: String::new(), rights: Rights::default(), is_lost: false, should_pause: false }
     }
 }
 
@@ -76,11 +76,11 @@ impl Script for Admin {
         if prefix != self.prefix {
             (self.prefix, self.rights, self.is_lost) = (prefix, Rights::default(), false);
         }
-        self.rests = !self.rests;
+        self.should_pause = !self.should_pause;
         // Every other prefix keeps its first permissions. A change rebuilds a server's caches, so
         // constant changes would hide a cache that a restart or a snapshot install left stale.
         let is_steady = now / PREFIX_LIFETIME % 2 == 1 && self.rights != Rights::default();
-        if self.rests || self.is_lost || is_steady {
+        if self.should_pause || self.is_lost || is_steady {
             return Step::Wait(self.rng.between(PAUSE_MS.0, PAUSE_MS.1) * MILLISECOND);
         }
         let Rights { reads, writes } = self.rights;

@@ -40,7 +40,7 @@ pub struct Reader {
     /// Milliseconds after which the reader drops its stream and resumes. 0 means never.
     pub drop_after_ms: u64,
     /// Milliseconds between progress requests. 0 means only at the end of the run.
-    pub ask_every_ms: u64,
+    pub progress_interval_ms: u64,
     /// Milliseconds to sleep between messages, to model a slow consumer.
     pub slow_ms: u64,
     /// True to create each watch on a stream that is full of other watches' unread events.
@@ -92,7 +92,7 @@ fn any(n: usize, rng: &mut Rng) -> Reader {
             From::Future(FAR_AHEAD) => 0,
             _ => dropped_ms,
         },
-        ask_every_ms: if rng.chance(0.6) { rng.between(50, 500) } else { 0 },
+        progress_interval_ms: if rng.chance(0.6) { rng.between(50, 500) } else { 0 },
         slow_ms: if n % 9 == 5 { rng.between(5, 40) } else { 0 },
         is_congested: n == CONGESTED,
     }
@@ -110,7 +110,7 @@ fn reflector(n: usize, rng: &mut Rng) -> Reader {
         watch,
         from: From::List,
         drop_after_ms,
-        ask_every_ms: 100,
+        progress_interval_ms: 100,
         slow_ms: if n % 5 == 4 { 30 } else { 0 },
         is_congested: false,
     }

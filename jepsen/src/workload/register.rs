@@ -16,7 +16,7 @@ const GENERATION: u64 = 80;
 /// Percentage of requests that are linearizable reads.
 const READS: u64 = 40;
 /// Percentage of linearizable reads in the read-heavy variant.
-const READS_MOST: u64 = 90;
+const READ_HEAVY_PERCENT: u64 = 90;
 /// The key prefix.
 pub const PREFIX: &str = "reg/";
 
@@ -37,7 +37,7 @@ impl Register {
 
     /// Creates the script of a read-heavy client.
     pub fn reading(rng: Rng) -> Self {
-        Self { reads: READS_MOST, ..Self::new(rng) }
+        Self { reads: READ_HEAVY_PERCENT, ..Self::new(rng) }
     }
 
     /// Sets the number of keys in use at a time.

@@ -14,7 +14,7 @@ const KEYS: u64 = 12;
 /// Client 0 compacts once per this many requests.
 const COMPACT_EVERY: u64 = 50;
 /// Number of revisions that a compaction retains.
-const KEPT: i64 = 60;
+const RETAINED_REVISIONS: i64 = 60;
 /// One put in this many is large, so that watch responses are fragmented.
 const LARGE_ONE_IN: u64 = 300;
 /// Bytes of a large value.
@@ -88,7 +88,7 @@ impl Script for Watched {
             let revision = self.compacted - i64::from(behind == COMPACT_EVERY - 2);
             return Step::Send(Request::Range(Range { key: PREFIX.into(), end, revision, ..Range::default() }));
         }
-        let target = self.head - KEPT;
+        let target = self.head - RETAINED_REVISIONS;
         if self.process == 0 && self.sent.is_multiple_of(COMPACT_EVERY) && target > self.compacted.max(1) {
             self.compacted = target;
             return Step::Send(Request::Compact(target));

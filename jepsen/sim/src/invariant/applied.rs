@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// A member's apply position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct ApplyPosition {
     /// The applied index.
     pub index: u64,
     /// The store revision.
@@ -17,12 +17,12 @@ pub struct Place {
 /// Tracks each member's apply position and the highest acknowledged revision.
 #[derive(Debug, Default)]
 pub struct Progress {
-    members: BTreeMap<u32, Place>,
+    members: BTreeMap<u32, ApplyPosition>,
     acknowledged: i64,
 }
 
-fn broken(text: String) -> Broken {
-    Broken { invariant: "applied", text }
+fn violation(text: String) -> InvariantViolation {
+    InvariantViolation { invariant: "applied", text }
 }
 
 impl Progress {
@@ -30,37 +30,37 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the position is past the commit index.
-    pub fn starts(&mut self, node: u32, place: Place, committed: u64) -> InvariantResult {
+    pub fn starts(&mut self, node: u32, place: ApplyPosition, committed: u64) -> InvariantResult {
         self.members.insert(node, place);
         if place.index <= committed {
             return Ok(());
         }
-        Err(broken(format!("node {node} started at {place:?}, past commit index {committed}")))
+        Err(violation(format!("node {node} started at {place:?}, past commit index {committed}")))
     }
 
     /// Records that a member applied an entry.
     ///
     /// # Errors
     /// Fails if the index is not consecutive or the revision decreased.
-    pub fn applies(&mut self, node: u32, to: Place) -> InvariantResult {
+    pub fn applies(&mut self, node: u32, to: ApplyPosition) -> InvariantResult {
         let from = self.members.insert(node, to).unwrap_or_default();
         let first = from.index == 0 && to.index <= 1;
         if (first || to.index == from.index + 1) && to.revision >= from.revision {
             return Ok(());
         }
-        Err(broken(format!("node {node} applied out of order: {from:?}, then {to:?}")))
+        Err(violation(format!("node {node} applied out of order: {from:?}, then {to:?}")))
     }
 
     /// Records that a member installed a snapshot.
     ///
     /// # Errors
     /// Fails if the snapshot is older than the member's state.
-    pub fn installs(&mut self, node: u32, to: Place) -> InvariantResult {
+    pub fn installs(&mut self, node: u32, to: ApplyPosition) -> InvariantResult {
         let from = self.members.insert(node, to).unwrap_or_default();
         if to.index >= from.index && to.revision >= from.revision {
             return Ok(());
         }
-        Err(broken(format!("a snapshot rolled node {node} back from {from:?} to {to:?}")))
+        Err(violation(format!("a snapshot rolled node {node} back from {from:?} to {to:?}")))
     }
 
     /// Records that a client received a response at `revision`.
@@ -82,7 +82,7 @@ impl Progress {
         if revision >= acknowledged {
             return Ok(());
         }
-        Err(broken(format!(
+        Err(violation(format!(
             "node {node} became ready at revision {revision}, but revision {acknowledged} was already acknowledged"
         )))
     }
@@ -92,8 +92,8 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn place(index: u64, revision: i64) -> Place {
-        Place { index, revision }
+    fn place(index: u64, revision: i64) -> ApplyPosition {
+        ApplyPosition { index, revision }
     }
 
     #[test]

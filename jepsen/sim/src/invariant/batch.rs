@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// A proposer session and a sequence number.
 pub type BatchId = (u64, u64);
@@ -54,7 +54,7 @@ impl Batches {
             return Ok(());
         }
         let text = format!("batch {sequence} of session {session:x} was applied after batch {last}");
-        Err(Broken { invariant: "batch", text })
+        Err(InvariantViolation { invariant: "batch", text })
     }
 }
 

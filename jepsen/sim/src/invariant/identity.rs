@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// The identities that members have used.
 #[derive(Debug, Default)]
@@ -32,13 +32,16 @@ impl Identities {
             let first = self.record.get_or_insert_with(|| record.to_vec());
             if first.as_slice() != record {
                 let text = format!("{id:x} bootstrapped a cluster with the tokens {record:x?}, after {first:x?}");
-                return Err(Broken { invariant: "one-cluster", text });
+                return Err(InvariantViolation { invariant: "one-cluster", text });
             }
         }
         if self.started.insert(id) || has_data || !self.voters.contains(&id) {
             return Ok(());
         }
-        Err(Broken { invariant: "wiped-id", text: format!("voter {id:x} lost its data and started under the same ID") })
+        Err(InvariantViolation {
+            invariant: "wiped-id",
+            text: format!("voter {id:x} lost its data and started under the same ID"),
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// The leader of each term.
 #[derive(Debug, Default)]
@@ -18,7 +18,10 @@ impl Leaders {
         if leader == member {
             return Ok(());
         }
-        Err(Broken { invariant: "leader", text: format!("term {term} has two leaders: {leader:x} and {member:x}") })
+        Err(InvariantViolation {
+            invariant: "leader",
+            text: format!("term {term} has two leaders: {leader:x} and {member:x}"),
+        })
     }
 
     /// Returns the number of terms that had a leader.

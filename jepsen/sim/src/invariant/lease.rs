@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -12,7 +12,7 @@ const SECOND: u64 = 1_000_000_000;
 pub struct Leases {
     /// Length of one second on the fastest member clock, in milliseconds.
     second_permille: u64,
-    lives: BTreeMap<i64, LeaseLifetime>,
+    lifetimes: BTreeMap<i64, LeaseLifetime>,
     revoked: BTreeSet<i64>,
 }
 
@@ -26,18 +26,18 @@ impl Leases {
     /// Creates an empty tracker. `second_permille` is the length of one second on the fastest
     /// member clock, in milliseconds.
     pub fn new(second_permille: u64) -> Self {
-        Self { second_permille, lives: BTreeMap::new(), revoked: BTreeSet::new() }
+        Self { second_permille, lifetimes: BTreeMap::new(), revoked: BTreeSet::new() }
     }
 
     /// Records an acknowledged grant that was invoked at `sent`.
     pub fn granted(&mut self, id: i64, ttl: i64, sent: u64) {
-        self.lives.insert(id, LeaseLifetime { ttl, renewed: sent });
+        self.lifetimes.insert(id, LeaseLifetime { ttl, renewed: sent });
     }
 
     /// Records an acknowledged keep-alive that was invoked at `sent`.
     pub fn renewed(&mut self, id: i64, sent: u64) {
-        if let Some(life) = self.lives.get_mut(&id) {
-            life.renewed = life.renewed.max(sent);
+        if let Some(lifetime) = self.lifetimes.get_mut(&id) {
+            lifetime.renewed = lifetime.renewed.max(sent);
         }
     }
 
@@ -51,14 +51,15 @@ impl Leases {
     /// # Errors
     /// Fails if no client revoked the lease and its TTL has not elapsed.
     pub fn ends(&mut self, id: i64, now: u64) -> InvariantResult {
-        let Some(life) = self.lives.remove(&id).filter(|_| !self.revoked.contains(&id)) else { return Ok(()) };
-        let lasted = now.saturating_sub(life.renewed);
-        let least = life.ttl.max(0) as u64 * SECOND / 1000 * self.second_permille;
+        let Some(lifetime) = self.lifetimes.remove(&id).filter(|_| !self.revoked.contains(&id)) else { return Ok(()) };
+        let lasted = now.saturating_sub(lifetime.renewed);
+        let least = lifetime.ttl.max(0) as u64 * SECOND / 1000 * self.second_permille;
         if lasted >= least {
             return Ok(());
         }
-        let text = format!("lease {id:x} (TTL {} s) expired {lasted} ns after its last keep-alive was sent", life.ttl);
-        Err(Broken { invariant: "lease", text })
+        let text =
+            format!("lease {id:x} (TTL {} s) expired {lasted} ns after its last keep-alive was sent", lifetime.ttl);
+        Err(InvariantViolation { invariant: "lease", text })
     }
 }
 

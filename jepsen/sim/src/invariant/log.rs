@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// The ID and checksum of a Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Logs {
             return Ok(());
         }
         let text = format!("node {node} has {entry:?}, but the checksum on node {by} is {sum:08x}");
-        Err(Broken { invariant: "log", text })
+        Err(InvariantViolation { invariant: "log", text })
     }
 
     /// Records that a member applied an entry, which implies that the entry is committed.
@@ -48,7 +48,7 @@ impl Logs {
             return Ok(());
         }
         let text = format!("node {node} applied {entry:?}, but node {by} applied {committed:?}");
-        Err(Broken { invariant: "log", text })
+        Err(InvariantViolation { invariant: "log", text })
     }
 
     /// Returns true if no member has applied `index` yet.

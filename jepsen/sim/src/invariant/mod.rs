@@ -13,7 +13,7 @@ pub mod watch;
 
 /// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct InvariantViolation {
     /// The name of the invariant.
     pub invariant: &'static str,
     /// A description of the expected and observed behaviour.
@@ -21,4 +21,4 @@ pub struct Broken {
 }
 
 /// The result of checking one event.
-pub type InvariantResult = Result<(), Broken>;
+pub type InvariantResult = Result<(), InvariantViolation>;

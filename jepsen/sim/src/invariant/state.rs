@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// The hash of the state after each entry.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ impl States {
             return Ok(());
         }
         let text = format!("state hash at index {index} is {hash:016x} on node {node} but {known:016x} on node {by}");
-        Err(Broken { invariant: "state", text })
+        Err(InvariantViolation { invariant: "state", text })
     }
 
     /// Returns the number of indexes with a recorded hash.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use jepsen::history::stream::{Entry, Event, Message};
 
-use super::{Broken, InvariantResult};
+use super::{InvariantResult, InvariantViolation};
 
 /// Tracks the applied revisions and the position of each watcher.
 #[derive(Debug, Default)]
@@ -15,8 +15,8 @@ pub struct Watches {
     next: BTreeMap<u64, i64>,
 }
 
-fn broken(text: String) -> Broken {
-    Broken { invariant: "watch", text }
+fn violation(text: String) -> InvariantViolation {
+    InvariantViolation { invariant: "watch", text }
 }
 
 impl Watches {
@@ -28,7 +28,7 @@ impl Watches {
         let (node, rev) = (entry.node, entry.rev);
         match self.order.get(&rev) {
             Some(known) if known.events == entry.events => Ok(()),
-            Some(known) => Err(broken(format!("revision {rev} differs between nodes {node} and {}", known.node))),
+            Some(known) => Err(violation(format!("revision {rev} differs between nodes {node} and {}", known.node))),
             None => {
                 self.order.insert(rev, entry);
                 Ok(())
@@ -50,7 +50,7 @@ impl Watches {
     ///
     /// # Errors
     /// Fails if the events are not the next ones applied, or a progress notification skips events.
-    pub fn shows(&mut self, stream: u64, message: &Message) -> InvariantResult {
+    pub fn on_watch_response(&mut self, stream: u64, message: &Message) -> InvariantResult {
         let next = self.next.entry(stream).or_insert(1);
         let mut rest = &message.events[..];
         while let Some(first) = rest.first() {
@@ -58,11 +58,11 @@ impl Watches {
             let (whole, later) = rest.split_at(rest.iter().take_while(|event| event.kv.mod_revision == rev).count());
             rest = later;
             if rev != *next {
-                return Err(broken(format!("stream {stream} delivered revision {rev}, expected {next}")));
+                return Err(violation(format!("stream {stream} delivered revision {rev}, expected {next}")));
             }
             let known = self.order.get(&rev).map(|entry| &entry.events);
             if known.is_none_or(|events| !same(events, whole)) {
-                return Err(broken(format!(
+                return Err(violation(format!(
                     "stream {stream} delivered revision {rev} as {whole:?}, expected {known:?}"
                 )));
             }
@@ -70,7 +70,7 @@ impl Watches {
         }
         let is_progress = message.is_progress();
         if is_progress && message.rev >= *next {
-            return Err(broken(format!(
+            return Err(violation(format!(
                 "stream {stream} reported progress to revision {} before delivering revision {next}",
                 message.rev
             )));
@@ -112,23 +112,26 @@ mod tests {
     fn complete_watch_is_valid() {
         let mut watches = watches();
         let events = vec![event("a", 2), event("b", 2), event("a", 3), event("b", 3)];
-        assert_eq!(watches.shows(1, &message(events)), Ok(()));
-        assert_eq!(watches.shows(1, &Message { rev: 3, ..Message::default() }), Ok(()), "progress");
+        assert_eq!(watches.on_watch_response(1, &message(events)), Ok(()));
+        assert_eq!(watches.on_watch_response(1, &Message { rev: 3, ..Message::default() }), Ok(()), "progress");
     }
 
     #[test]
     fn detects_gaps_duplicates_partial_revisions_and_false_progress() {
-        assert!(watches().shows(1, &message(vec![event("a", 3), event("b", 3)])).is_err(), "a gap");
-        assert!(watches().shows(1, &message(vec![event("a", 2)])).is_err(), "partial revision");
-        assert!(watches().shows(1, &message(vec![event("b", 2), event("a", 2)])).is_err(), "reordered events");
+        assert!(watches().on_watch_response(1, &message(vec![event("a", 3), event("b", 3)])).is_err(), "a gap");
+        assert!(watches().on_watch_response(1, &message(vec![event("a", 2)])).is_err(), "partial revision");
         assert!(
-            watches().shows(1, &Message { rev: 2, ..Message::default() }).is_err(),
+            watches().on_watch_response(1, &message(vec![event("b", 2), event("a", 2)])).is_err(),
+            "reordered events"
+        );
+        assert!(
+            watches().on_watch_response(1, &Message { rev: 2, ..Message::default() }).is_err(),
             "progress past undelivered events"
         );
         let mut twice = watches();
         let both = message(vec![event("a", 2), event("b", 2)]);
-        assert_eq!(twice.shows(1, &both), Ok(()));
-        assert!(twice.shows(1, &both).is_err(), "duplicate revision");
+        assert_eq!(twice.on_watch_response(1, &both), Ok(()));
+        assert!(twice.on_watch_response(1, &both).is_err(), "duplicate revision");
         let other = Entry { rev: 2, events: vec![event("c", 2)], ..Entry::default() };
         assert!(twice.applied(other).is_err(), "diverged members");
     }

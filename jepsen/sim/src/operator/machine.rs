@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use super::oracle::{Oracle, put_request};
 use super::schedule::{Difference, Schedule};
 use super::volumes::{FileSystem, WAL_DIR};
-use crate::copies::Duplicator;
-use crate::disk::SharedEngine;
+use crate::disk::SharedBackend;
+use crate::duplicator::Duplicator;
 use crate::network::{host, peer_url, peer_urls, serve};
 use crate::startup::{DATA_DIR, Environment, SEGMENT_BYTES, Started, Startup};
 
@@ -51,7 +51,7 @@ pub(super) struct Machine {
     pub number: usize,
     pub flags: Mutex<Config>,
     /// Set while another cluster has this address.
-    pub lent: Mutex<Option<Difference>>,
+    pub foreign_cluster: Mutex<Option<Difference>>,
     pub files: Arc<FileSystem>,
     pub state: Mutex<Process>,
     pub has_certificates: bool,
@@ -95,7 +95,7 @@ impl Machine {
         if self.to_add.lock().contains(&self.number) {
             config.initial_cluster_state = ClusterState::Existing;
         }
-        let Some(differs) = *self.lent.lock() else { return config };
+        let Some(differs) = *self.foreign_cluster.lock() else { return config };
         if differs != Difference::Token {
             config.name.push_str("-other");
         }
@@ -114,7 +114,7 @@ impl Machine {
         let startup = Startup { config, disk, dial: self.dial.clone(), environment: self };
         let needs_new_id = std::mem::take(&mut self.state.lock().needs_new_id);
         let mut opened = startup.open(needs_new_id).await?;
-        let is_other_cluster = self.lent.lock().is_some();
+        let is_other_cluster = self.foreign_cluster.lock().is_some();
         opened.settings.self_heal |= is_other_cluster;
         opened.settings.assumes_certificates = self.has_certificates || is_other_cluster;
         if opened.is_new && opened.options.initial_members.is_empty() {
@@ -143,7 +143,7 @@ impl Machine {
         started.publish().await;
         self.state.lock().is_serving = true;
         self.oracle.lock().note(format!("{} serves", self.number));
-        self.oracle.lock().observe(self.number, node, self.lent.lock().is_some());
+        self.oracle.lock().observe(self.number, node, self.foreign_cluster.lock().is_some());
         loop {
             self.add_members(node).await;
             let key = self.oracle.lock().next_key(node);
@@ -180,12 +180,12 @@ impl Environment for Machine {
         WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::in_memory(self.clock.clone()) }
     }
 
-    fn engine(&self) -> SharedEngine {
-        self.files.volume(Path::new(DATA_DIR)).engine.lock().clone()
+    fn backend(&self) -> SharedBackend {
+        self.files.volume(Path::new(DATA_DIR)).backend.lock().clone()
     }
 
     fn on_empty(&self) {
-        *self.files.volume(Path::new(DATA_DIR)).engine.lock() = SharedEngine::default();
+        *self.files.volume(Path::new(DATA_DIR)).backend.lock() = SharedBackend::default();
     }
 
     fn on_recovered(&self) {

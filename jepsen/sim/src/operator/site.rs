@@ -21,8 +21,8 @@ use super::machine::{ELECTION_TIMEOUT, Machine, Process, initial_flags};
 use super::oracle::{Oracle, history_of};
 use super::schedule::{Action, Fault, Mounts, Schedule, Step};
 use super::volumes::{FileSystem, VolumePair};
-use crate::copies::Duplicator;
 use crate::determinism::{self, EPOCH_SECONDS};
+use crate::duplicator::Duplicator;
 use crate::network::{Connections, SimDial, host};
 use crate::trace::Trace;
 use crate::writer_thread::WriterThread;
@@ -44,7 +44,7 @@ pub(super) struct Site<'a> {
     trace: Arc<Trace>,
     /// The duration of earlier runs, because the process's clock must not go back.
     offset: Duration,
-    wires: Arc<Connections>,
+    connections: Arc<Connections>,
     rules: Rules,
     /// The machine that cannot connect to a quorum.
     isolated: Option<usize>,
@@ -73,7 +73,7 @@ impl<'a> Site<'a> {
             sim,
             trace,
             offset,
-            wires: Arc::default(),
+            connections: Arc::default(),
             rules: Rules::default(),
             isolated: None,
             to_add: Arc::default(),
@@ -89,11 +89,11 @@ impl<'a> Site<'a> {
     }
 
     fn add_machine(&mut self, number: usize, self_heals: bool) {
-        let inner = SimDial { slot: number, wires: self.wires.clone(), trace: self.trace.clone() };
+        let inner = SimDial { slot: number, connections: self.connections.clone(), trace: self.trace.clone() };
         let machine = Arc::new(Machine {
             number,
             flags: Mutex::new(initial_flags(self.schedule, number, self_heals)),
-            lent: Mutex::default(),
+            foreign_cluster: Mutex::default(),
             files: Arc::new(FileSystem::new()),
             state: Mutex::default(),
             has_certificates: self.schedule.has_certificates,
@@ -200,12 +200,12 @@ impl<'a> Site<'a> {
                 self.oracle.lock().expects_fork = true;
             }
             Action::Add => self.to_add.lock().push(number),
-            Action::Lend(differs) => *machine.lent.lock() = differs,
+            Action::Lend(differs) => *machine.foreign_cluster.lock() = differs,
             Action::Block { except, outgoing, incoming } => {
                 for other in (0..self.machines.len()).filter(|other| ![number, except].contains(other)) {
                     let links = [outgoing.then_some((number, other)), incoming.then_some((other, number))];
                     self.rules.lock().extend(links.into_iter().flatten().map(|link| (link, false)));
-                    self.wires.reset(number, other);
+                    self.connections.reset(number, other);
                 }
                 self.isolated = (outgoing && self.machines.len() > 3).then_some(number);
             }
@@ -283,7 +283,7 @@ impl<'a> Site<'a> {
             oracle.check_quarantine(machine.number, &data);
         }
         let Some(node) = machine.node() else { return };
-        oracle.observe(machine.number, &node, machine.lent.lock().is_some());
+        oracle.observe(machine.number, &node, machine.foreign_cluster.lock().is_some());
         if machine.files.mounted.lock().iter().any(Option::is_none) {
             oracle.observe_unmounted(machine.number, &node);
         }

@@ -9,7 +9,7 @@ use kelson::internal::bootstrap::cluster_guards::stored_lineage;
 use kelson::internal::storage::fs::{Disk, File, FileStat, Kind, Lock, OpenMode, SimDisk};
 use parking_lot::Mutex;
 
-use crate::disk::SharedEngine;
+use crate::disk::SharedBackend;
 use crate::startup::DATA_DIR;
 
 /// `--wal-dir`, if the schedule has separate WAL volumes.
@@ -22,7 +22,7 @@ pub(super) struct VolumePair {
     /// Holds each volume's files under its mount point.
     pub disk: SimDisk,
     /// The checkpoint on the data volume.
-    pub engine: Arc<Mutex<SharedEngine>>,
+    pub backend: Arc<Mutex<SharedBackend>>,
     device: u64,
 }
 
@@ -32,7 +32,7 @@ impl VolumePair {
         for dir in MOUNT_POINTS {
             disk.create_dir_all(Path::new(dir)).expect("the disk has no faults");
         }
-        Self { disk, engine: Arc::default(), device }
+        Self { disk, backend: Arc::default(), device }
     }
 }
 

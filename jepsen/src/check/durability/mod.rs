@@ -142,7 +142,7 @@ impl Ledger {
         let mut replay = Replay::new(operations, self.head);
         self.count(operations);
         self.check_head(operations, seen, &mut replay.violations);
-        self.note_leases(operations);
+        self.record_leases(operations);
         if let Some(pair) = seen.events.windows(2).find(|pair| pair[0].kv.mod_revision > pair[1].kv.mod_revision) {
             let text =
                 format!("the watch sent revision {} before {}", pair[0].kv.mod_revision, pair[1].kv.mod_revision);
@@ -222,7 +222,7 @@ impl Ledger {
         }
     }
 
-    fn note_leases(&mut self, operations: &[Operation]) {
+    fn record_leases(&mut self, operations: &[Operation]) {
         for operation in operations {
             match operation.action {
                 Action::Grant { id, ttl } if !matches!(operation.outcome, Outcome::Refused(_)) => {

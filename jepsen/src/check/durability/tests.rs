@@ -2,7 +2,7 @@
 //! an anomaly that the ledger must detect.
 
 use super::*;
-use crate::history::Answer;
+use crate::history::ActionResponse;
 
 /// A correct model server and the history of its only client.
 #[derive(Clone)]
@@ -58,21 +58,21 @@ impl Server {
         self.next += 1;
     }
 
-    fn acknowledge(&mut self, action: Action, answer: Answer) {
-        let answer = Answer { revision: self.revision, ..answer };
+    fn acknowledge(&mut self, action: Action, answer: ActionResponse) {
+        let answer = ActionResponse { revision: self.revision, ..answer };
         self.note(action, Outcome::Acknowledged(answer));
     }
 
     fn put(&mut self, key: &str) {
         let (value, lease) = (self.value(0), 0);
         self.change(BTreeMap::from([(key.into(), Some(value))]), lease);
-        self.acknowledge(Action::Put { key: key.into(), value, lease }, Answer::default());
+        self.acknowledge(Action::Put { key: key.into(), value, lease }, ActionResponse::default());
     }
 
     fn put_leased(&mut self, key: &str, lease: i64) {
         let value = self.value(0);
         self.change(BTreeMap::from([(key.into(), Some(value))]), lease);
-        self.acknowledge(Action::Put { key: key.into(), value, lease }, Answer::default());
+        self.acknowledge(Action::Put { key: key.into(), value, lease }, ActionResponse::default());
     }
 
     fn delete(&mut self, key: &str) {
@@ -80,7 +80,10 @@ impl Server {
         if deleted > 0 {
             self.change(BTreeMap::from([(key.into(), None)]), 0);
         }
-        self.acknowledge(Action::Delete { key: key.into(), end: None }, Answer { deleted, ..Answer::default() });
+        self.acknowledge(
+            Action::Delete { key: key.into(), end: None },
+            ActionResponse { deleted, ..ActionResponse::default() },
+        );
     }
 
     fn many_puts(&self, count: u32) -> Vec<(Key, Value)> {
@@ -90,25 +93,28 @@ impl Server {
     fn many(&mut self, count: u32) {
         let puts = self.many_puts(count);
         self.change(puts.iter().map(|(key, value)| (key.clone(), Some(*value))).collect(), 0);
-        self.acknowledge(Action::Many { puts, deletes: vec![] }, Answer { succeeded: true, ..Answer::default() });
+        self.acknowledge(
+            Action::Many { puts, deletes: vec![] },
+            ActionResponse { succeeded: true, ..ActionResponse::default() },
+        );
     }
 
     fn get(&mut self, key: &str) {
         let read = self.state.get(key).cloned();
         let action = Action::Get { key: key.into(), serializable: false };
-        self.acknowledge(action, Answer { read, ..Answer::default() });
+        self.acknowledge(action, ActionResponse { read, ..ActionResponse::default() });
     }
 
     fn grant(&mut self, id: i64, ttl: i64) {
         self.leases.insert(id, ttl);
-        self.acknowledge(Action::Grant { id, ttl }, Answer { ttl, ..Answer::default() });
+        self.acknowledge(Action::Grant { id, ttl }, ActionResponse { ttl, ..ActionResponse::default() });
     }
 
     fn revoke(&mut self, id: i64) {
         self.leases.remove(&id);
         let keys = self.state.values().filter(|kv| kv.lease == id).map(|kv| (kv.key.clone(), None)).collect();
         self.change(keys, 0);
-        self.acknowledge(Action::Revoke { id }, Answer::default());
+        self.acknowledge(Action::Revoke { id }, ActionResponse::default());
     }
 
     fn observe(&self) -> Observation {
@@ -326,7 +332,7 @@ fn detects_rejected_write_that_was_applied() {
 fn detects_acknowledged_invalid_request() {
     let mut server = Server::busy();
     let (how, key, value) = (crate::history::InvalidKind::UnknownLease, "doomed".to_owned(), server.value(0));
-    server.acknowledge(Action::Doomed { how, key, value }, Answer::default());
+    server.acknowledge(Action::Doomed { how, key, value }, ActionResponse::default());
     assert_eq!(server.judge(), [Kind::AcceptedDoomed]);
 }
 
@@ -364,7 +370,7 @@ fn detects_stale_read() {
     server.put("a");
     server.acknowledge(
         Action::Get { key: "a".into(), serializable: false },
-        Answer { read: Some(old.clone()), ..Answer::default() },
+        ActionResponse { read: Some(old.clone()), ..ActionResponse::default() },
     );
     assert_eq!(server.judge(), [Kind::WrongRead]);
     // The old value is correct for the old revision, but the read violates real-time order.
@@ -378,7 +384,10 @@ fn detects_cas_that_should_have_failed() {
     let mut server = Server::busy();
     let (key, value) = ("a".to_owned(), server.value(0));
     server.change(BTreeMap::from([(key.clone(), Some(value))]), 0);
-    server.acknowledge(Action::Cas { key, expected: 1, value }, Answer { succeeded: true, ..Answer::default() });
+    server.acknowledge(
+        Action::Cas { key, expected: 1, value },
+        ActionResponse { succeeded: true, ..ActionResponse::default() },
+    );
     assert_eq!(server.judge(), [Kind::HalfTransaction]);
 }
 

@@ -7,7 +7,7 @@ use super::{Medium, REQUEST_DEADLINE, Run, millis};
 use crate::api::{Checker, Driver, Failure, Scenario, over_channels};
 use crate::check::{Kind, Violation};
 use crate::client::Client;
-use crate::cluster::CHEAP_PASSWORDS;
+use crate::cluster::LOW_BCRYPT_COST;
 use crate::history::api::operations;
 use crate::history::files::{Fault, History};
 use crate::plan::PlannedCut;
@@ -22,7 +22,7 @@ const LARGE_ROUNDS: usize = 3;
 impl Run {
     pub(super) async fn api_rounds(&mut self, cuts: &[PlannedCut]) -> anyhow::Result<()> {
         let mut medium = self.medium()?;
-        self.options.template.arguments.push(CHEAP_PASSWORDS.into());
+        self.options.template.arguments.push(LOW_BCRYPT_COST.into());
         let transport = over_channels(vec![Client::channel(&self.options.template.url(), None, REQUEST_DEADLINE)?]);
         let mut driver = Driver::new(transport, 1, self.options.plan.seed, Checker::new(HORIZON));
         let (clock, mut faults) = (Instant::now(), Vec::new());

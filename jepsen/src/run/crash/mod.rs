@@ -35,7 +35,7 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(3);
 /// Request timeout of the observer, which needs longer because it reads the full state.
 const OBSERVER_DEADLINE: Duration = Duration::from_secs(30);
 /// Backoff after an indeterminate request, because the server may be down.
-const AFTER_UNKNOWN: Duration = Duration::from_millis(20);
+const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 /// Number of epoch histories kept without `--keep-history`. An epoch is the time between two
 /// crashes.
 const EPOCHS_KEPT: usize = 3;
@@ -490,7 +490,7 @@ impl Driver {
             let unknown = operation.is_unknown();
             operations.push(operation);
             if unknown {
-                tokio::time::sleep(AFTER_UNKNOWN).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
             }
             next = (next + self.interval).max(tokio::time::Instant::now() - self.interval);
             tokio::time::sleep_until(next).await;

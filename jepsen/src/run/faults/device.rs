@@ -4,47 +4,47 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Finding;
-use super::stage::{LOOK_EVERY, Stage, paths_below};
+use super::fixture::{Fixture, POLL_INTERVAL, paths_below};
 use crate::target::Template;
 
 /// Free space at the start of the full-disk scenario, in bytes.
-const ROOM: u64 = 4 << 20;
+const FREE_BYTES: u64 = 4 << 20;
 /// Maximum number and size of the puts that fill the disk. The total exceeds any WAL preallocation.
 const FULL_PUTS: usize = 6_000;
 const FULL_BYTES: u32 = 40_000;
 /// Time limit for the process to exit after a failed fsync.
-const END_MAX: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Latency of a slow fsync.
 const SLOW: Duration = Duration::from_millis(300);
 
 pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 50, 200).await?;
-    let used = stage.fs()?.bytes_used();
-    stage.fs()?.faults(|faults| faults.capacity_bytes = Some(used + ROOM));
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 50, 200).await?;
+    let used = fixture.fs()?.bytes_used();
+    fixture.fs()?.faults(|faults| faults.capacity_bytes = Some(used + FREE_BYTES));
     let mut puts = 0;
-    while puts < FULL_PUTS && stage.put(&client, FULL_BYTES).await {
+    while puts < FULL_PUTS && fixture.put(&client, FULL_BYTES).await {
         puts += 1;
     }
-    let hit = stage.fs()?.counters().faults_hit;
+    let hit = fixture.fs()?.counters().faults_hit;
     if hit == 0 {
         return Ok(Finding::inconclusive(format!("the disk is not full after {puts} puts")));
     }
     // Writes that are acknowledged on the full disk must also survive.
     for _ in 0..20 {
-        stage.put(&client, 200).await;
+        fixture.put(&client, 200).await;
     }
-    let ended = stage.server()?.wait_exit(Duration::from_secs(2)).await?;
-    let last = format!("{:?}", stage.operations[stage.operations.len() - 21].outcome);
-    stage.fs()?.faults(|faults| faults.capacity_bytes = None);
-    stage.power_cut()?;
+    let ended = fixture.server()?.wait_exit(Duration::from_secs(2)).await?;
+    let last = format!("{:?}", fixture.operations[fixture.operations.len() - 21].outcome);
+    fixture.fs()?.faults(|faults| faults.capacity_bytes = None);
+    fixture.power_cut()?;
     let how = match ended {
-        Some(status) => format!("the server exited ({status}) after {puts} large puts; {}", stage.last_log_lines()),
+        Some(status) => format!("the server exited ({status}) after {puts} large puts; {}", fixture.last_log_lines()),
         None => format!("the server stayed up; put {puts} returned {last}"),
     };
-    Ok(match stage.restart_and_judge().await? {
-        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered())),
+    Ok(match fixture.restart_and_judge().await? {
+        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", fixture.answered())),
         Some(wrong) => Finding::invalid(format!("{how}; after the restart: {wrong}")),
     })
 }
@@ -52,51 +52,51 @@ pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Find
 /// Time for which the disk stays full, long enough for writers other than the WAL to hit it.
 const FULL: Duration = Duration::from_secs(8);
 /// Time limit for the member to recover after space is freed.
-const WELL_AGAIN_MAX: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 50, 200).await?;
-    let used = stage.fs()?.bytes_used();
-    stage.fs()?.faults(|faults| faults.capacity_bytes = Some(used));
+pub async fn space_freed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 50, 200).await?;
+    let used = fixture.fs()?.bytes_used();
+    fixture.fs()?.faults(|faults| faults.capacity_bytes = Some(used));
     // Write until the server rejects a put or runs out of preallocated space.
     let mut puts = 0;
-    while puts < FULL_PUTS && stage.put(&client, FULL_BYTES).await {
+    while puts < FULL_PUTS && fixture.put(&client, FULL_BYTES).await {
         puts += 1;
     }
     let full = Instant::now();
     let mut refused = 0;
     while full.elapsed() < FULL {
-        refused += u32::from(!stage.put(&client, 200).await);
+        refused += u32::from(!fixture.put(&client, 200).await);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let said = stage.health().await.unwrap_or_else(|error| error.to_string());
-    stage.fs()?.faults(|faults| faults.capacity_bytes = None);
-    if let Some(status) = stage.server()?.ended()? {
-        let how = format!("the server exited ({status}): {}", stage.last_log_lines());
+    let said = fixture.health().await.unwrap_or_else(|error| error.to_string());
+    fixture.fs()?.faults(|faults| faults.capacity_bytes = None);
+    if let Some(status) = fixture.server()?.ended()? {
+        let how = format!("the server exited ({status}): {}", fixture.last_log_lines());
         return Ok(if template.is_kelson() { Finding::invalid(how) } else { Finding::valid(how) });
     }
     if refused == 0 {
         return Ok(Finding::inconclusive("the disk was not full"));
     }
     let says_why = |line: &str| line.contains("NOSPACE") && line.contains("disk full: the file system of");
-    if template.is_kelson() && !stage.server()?.log_text()?.lines().any(says_why) {
+    if template.is_kelson() && !fixture.server()?.log_text()?.lines().any(says_why) {
         return Ok(Finding::invalid(format!(
             "the NOSPACE alarm does not name the full disk: {}",
-            stage.last_log_lines()
+            fixture.last_log_lines()
         )));
     }
     let free = Instant::now();
     loop {
-        let is_written = stage.put(&client, 200).await;
-        let says = stage.health().await.unwrap_or_else(|error| error.to_string());
+        let is_written = fixture.put(&client, 200).await;
+        let says = fixture.health().await.unwrap_or_else(|error| error.to_string());
         if is_written && says.is_empty() {
             break;
         }
-        if free.elapsed() > WELL_AGAIN_MAX {
+        if free.elapsed() > RECOVERY_TIMEOUT {
             let wrong = format!(
-                "not recovered {WELL_AGAIN_MAX:?} after space was freed; put acknowledged: {is_written}, health: \
+                "not recovered {RECOVERY_TIMEOUT:?} after space was freed; put acknowledged: {is_written}, health: \
                  {says}"
             );
             return Ok(Finding::invalid(wrong));
@@ -107,45 +107,45 @@ pub async fn room_again(template: &Template, log: PathBuf) -> anyhow::Result<Fin
         "{refused} puts rejected, health: {said}; recovered {:.1} s after space was freed",
         free.elapsed().as_secs_f64()
     );
-    Ok(match stage.judge(&client).await? {
-        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered())),
+    Ok(match fixture.judge(&client).await? {
+        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", fixture.answered())),
         Some(wrong) => Finding::invalid(format!("{how}; {wrong}")),
     })
 }
 
 pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 50, 200).await?;
-    stage.fs()?.faults(|faults| {
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 50, 200).await?;
+    fixture.fs()?.faults(|faults| {
         faults.fail_all_syncs = every;
         faults.fail_sync_in = Some(1);
     });
     let started = Instant::now();
     let mut after = 0;
     let mut ended = None;
-    while ended.is_none() && started.elapsed() < END_MAX {
-        let hit = stage.fs()?.counters().faults_hit > 0;
-        let answered = stage.put(&client, 200).await;
+    while ended.is_none() && started.elapsed() < EXIT_TIMEOUT {
+        let hit = fixture.fs()?.counters().faults_hit > 0;
+        let answered = fixture.put(&client, 200).await;
         // Count writes that were sent after the failure and still acknowledged.
         after += u32::from(hit && answered);
-        ended = stage.server()?.ended()?;
+        ended = fixture.server()?.ended()?;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    if stage.fs()?.counters().faults_hit == 0 {
+    if fixture.fs()?.counters().faults_hit == 0 {
         return Ok(Finding::inconclusive("the server never called fsync"));
     }
-    stage.fs()?.faults(|faults| faults.fail_all_syncs = false);
-    stage.power_cut()?;
-    let words = stage.last_log_lines();
-    let wrong = stage.restart_and_judge().await?;
+    fixture.fs()?.faults(|faults| faults.fail_all_syncs = false);
+    fixture.power_cut()?;
+    let words = fixture.last_log_lines();
+    let wrong = fixture.restart_and_judge().await?;
     let how = match ended {
         Some(status) => format!("the server exited ({status}): {words}"),
-        None => format!("the server kept running for {END_MAX:?} and acknowledged {after} writes"),
+        None => format!("the server kept running for {EXIT_TIMEOUT:?} and acknowledged {after} writes"),
     };
     Ok(match wrong {
         None if ended.is_some() && after == 0 => {
-            Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered()))
+            Finding::valid(format!("{how}; all {} acknowledged writes survived", fixture.answered()))
         }
         None => Finding::invalid(format!("{how}; {after} acknowledged after the failure; no data was lost")),
         Some(wrong) => {
@@ -155,50 +155,50 @@ pub async fn failed_sync(template: &Template, log: PathBuf, every: bool) -> anyh
 }
 
 pub async fn failed_write(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 50, 200).await?;
-    stage.fs()?.faults(|faults| faults.fail_write_in = Some(1));
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 50, 200).await?;
+    fixture.fs()?.faults(|faults| faults.fail_write_in = Some(1));
     let mut ended = None;
     for _ in 0..200 {
-        stage.put(&client, 200).await;
-        ended = stage.server()?.ended()?;
+        fixture.put(&client, 200).await;
+        ended = fixture.server()?.ended()?;
         if ended.is_some() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    if stage.fs()?.counters().faults_hit == 0 {
+    if fixture.fs()?.counters().faults_hit == 0 {
         return Ok(Finding::inconclusive("the server never wrote to the disk"));
     }
-    stage.power_cut()?;
+    fixture.power_cut()?;
     let how = match ended {
-        Some(status) => format!("the server exited ({status}): {}", stage.last_log_lines()),
+        Some(status) => format!("the server exited ({status}): {}", fixture.last_log_lines()),
         None => "the server kept running".to_owned(),
     };
-    Ok(match stage.restart_and_judge().await? {
-        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", stage.answered())),
+    Ok(match fixture.restart_and_judge().await? {
+        None => Finding::valid(format!("{how}; all {} acknowledged writes survived", fixture.answered())),
         Some(wrong) => Finding::invalid(format!("{how}; after a power cut: {wrong}")),
     })
 }
 
 pub async fn slow_sync(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 20, 200).await?;
-    stage.fs()?.faults(|faults| faults.slow_sync = Some(SLOW));
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 20, 200).await?;
+    fixture.fs()?.faults(|faults| faults.slow_sync = Some(SLOW));
     // The first put may share an fsync that is already in flight.
-    stage.put(&client, 200).await;
+    fixture.put(&client, 200).await;
     let mut latencies = Vec::new();
     for _ in 0..5 {
         let started = Instant::now();
-        if stage.put(&client, 200).await {
+        if fixture.put(&client, 200).await {
             latencies.push(started.elapsed());
         }
     }
-    stage.fs()?.faults(|faults| faults.slow_sync = None);
-    stage.power_cut()?;
-    let wrong = stage.restart_and_judge().await?;
+    fixture.fs()?.faults(|faults| faults.slow_sync = None);
+    fixture.power_cut()?;
+    let wrong = fixture.restart_and_judge().await?;
     Ok(judge_slow_sync(&latencies, wrong.as_deref()))
 }
 
@@ -224,25 +224,25 @@ const COLD_READ: Duration = Duration::from_millis(2500);
 const COLD: Duration = Duration::from_secs(8);
 
 pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, COLD_PUTS, 1_000_000).await?;
-    for path in paths_below(&stage.data_dir().join("member/log")) {
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, COLD_PUTS, 1_000_000).await?;
+    for path in paths_below(&fixture.data_dir().join("member/log")) {
         // A segment that was being preallocated may have been renamed since the listing.
         let Ok(file) = std::fs::File::open(path) else { continue };
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
     }
     let revision = client.head().await?;
-    stage.fs()?.faults(|faults| faults.slow_read = Some(COLD_READ));
+    fixture.fs()?.faults(|faults| faults.slow_read = Some(COLD_READ));
     let (started, mut longest) = (Instant::now(), Duration::ZERO);
-    let learner = stage.join(&client).await?;
+    let learner = fixture.join(&client).await?;
     while started.elapsed() < COLD {
         let asked = Instant::now();
         longest = longest.max(client.head().await.map_or(COLD, |_| asked.elapsed()));
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    stage.fs()?.faults(|faults| faults.slow_read = None);
-    let (reads, has_all) = (stage.fs()?.counters().faults_hit, learner.reaches(revision).await?);
+    fixture.fs()?.faults(|faults| faults.slow_read = None);
+    let (reads, has_all) = (fixture.fs()?.counters().faults_hit, learner.reaches(revision).await?);
     let how =
         format!("{reads} disk reads took {COLD_READ:?} each; slowest get: {longest:.1?}; learner caught up: {has_all}");
     Ok(match (reads, has_all && longest < COLD_READ / 2) {
@@ -253,15 +253,15 @@ pub async fn cold_log(template: &Template, log: PathBuf) -> anyhow::Result<Findi
 }
 
 pub async fn read_only(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, true)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 50, 200).await?;
-    stage.kill()?;
-    stage.fs()?.faults(|faults| faults.read_only = true);
-    let started = stage.start().await?;
-    let ended = stage.server()?.ended()?;
-    let words = stage.last_log_lines();
-    stage.fs()?.faults(|faults| faults.read_only = false);
+    let mut fixture = Fixture::new(template, log, true)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 50, 200).await?;
+    fixture.kill()?;
+    fixture.fs()?.faults(|faults| faults.read_only = true);
+    let started = fixture.start().await?;
+    let ended = fixture.server()?.ended()?;
+    let words = fixture.last_log_lines();
+    fixture.fs()?.faults(|faults| faults.read_only = false);
     let how = match (started, ended) {
         (Ok(_), _) => return Ok(Finding::invalid("the server started and serves requests on a read-only file system")),
         (Err(_), Some(status)) if !status.success() => format!("the server exited ({status}): {words}"),
@@ -269,7 +269,7 @@ pub async fn read_only(template: &Template, log: PathBuf) -> anyhow::Result<Find
             return Ok(Finding::invalid(format!("the server did not exit with an error: {error}; {words}")));
         }
     };
-    Ok(match stage.restart_and_judge().await? {
+    Ok(match fixture.restart_and_judge().await? {
         None => Finding::valid(how),
         Some(wrong) => Finding::invalid(format!("{how}; after the disk became writable again: {wrong}")),
     })

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use tonic::transport::Endpoint;
 
 use super::Finding;
-use super::stage::Stage;
+use super::fixture::Fixture;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use crate::target::Template;
@@ -14,9 +14,9 @@ use crate::target::Template;
 /// The output of `etcdctl endpoint hashkv` for etcd 3.7.3 after the same requests.
 const ETCD_HASH: u32 = 3_044_120_765;
 
-pub async fn of_empty(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
+pub async fn empty_store(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
     let mut kv = KvClient::new(Endpoint::from_shared(template.url())?.connect().await?);
     for (key, value) in [("a", "1"), ("b", "2")] {
         kv.put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await?;

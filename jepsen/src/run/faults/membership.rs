@@ -6,22 +6,22 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Finding;
-use super::stage::Stage;
+use super::fixture::Fixture;
 use crate::client::Client;
 use crate::target::{Launch, Template};
 
 /// Number of member pairs to add. Several are needed, because a pair may straddle a clock tick.
 const PAIRS: u32 = 5;
 /// Time for which the member waits for its peers before it gets SIGTERM.
-const WAITS: Duration = Duration::from_secs(3);
+const PEER_WAIT: Duration = Duration::from_secs(3);
 /// Time limit to exit after SIGTERM, allowing for a busy host.
-const END_MAX: Duration = Duration::from_secs(8);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub async fn added_at_once(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut template = template.clone();
     template.arguments.push("--max-learners=2".into());
-    let mut stage = Stage::new(&template, log, false)?;
-    let client = stage.start_healthy().await?;
+    let mut fixture = Fixture::new(&template, log, false)?;
+    let client = fixture.start_healthy().await?;
     let mut gone: BTreeSet<u64> = BTreeSet::new();
     for pair in 0..PAIRS {
         // The learners are never started. They do not vote, so the member keeps its quorum.
@@ -57,7 +57,7 @@ pub const MISSING: [(&str, u16); 2] = [("bertha", 1), ("conrad", 3)];
 
 /// Returns the launch options for the only running member of a three-member cluster.
 pub fn one_of_three(template: &Template) -> Launch {
-    let alone = template.alone();
+    let alone = template.single_member();
     let others = MISSING.map(|(name, port)| format!("{name}=http://127.0.0.1:{port}")).join(",");
     Launch { initial_cluster: format!("{},{others}", alone.initial_cluster), ..alone }
 }
@@ -65,7 +65,7 @@ pub fn one_of_three(template: &Template) -> Launch {
 pub async fn stopped_alone(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
     let mut server = template.start_as(&one_of_three(template), &dir.path().join("data"), &log)?;
-    tokio::time::sleep(WAITS).await;
+    tokio::time::sleep(PEER_WAIT).await;
     if let Some(status) = server.ended()? {
         return Ok(Finding::invalid(format!(
             "the server exited instead of waiting for its peers ({status}): {}",
@@ -74,8 +74,8 @@ pub async fn stopped_alone(template: &Template, log: PathBuf) -> anyhow::Result<
     }
     server.terminate()?;
     let told = Instant::now();
-    Ok(match server.wait_exit(END_MAX).await? {
+    Ok(match server.wait_exit(EXIT_TIMEOUT).await? {
         Some(status) => Finding::valid(format!("{status} after {} ms", told.elapsed().as_millis())),
-        None => Finding::invalid(format!("the server is still running {END_MAX:?} after SIGTERM")),
+        None => Finding::invalid(format!("the server is still running {EXIT_TIMEOUT:?} after SIGTERM")),
     })
 }

@@ -3,17 +3,17 @@
 //! A typical scenario writes data, injects one fault, and reports the expected and observed
 //! behaviour. The surviving data goes through the same durability checker as in the crash tests.
 
-mod crowd;
-mod damage;
+mod connections;
+mod corruption;
 mod device;
+mod fixture;
 mod hash;
 mod membership;
-mod numbers;
+mod overflow;
 mod requests;
-mod several;
 mod snapshots;
-mod stage;
 mod start;
+mod three_members;
 
 use std::path::PathBuf;
 
@@ -48,7 +48,7 @@ impl Finding {
 /// The scenarios, in execution order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Situation {
+pub enum FaultScenario {
     /// `ENOSPC` while writing.
     FullDisk,
     /// One fsync fails with `EIO`.
@@ -114,7 +114,7 @@ pub enum Situation {
     OtherToken,
 }
 
-impl Situation {
+impl FaultScenario {
     /// All scenarios.
     pub const ALL: [Self; 31] = [
         Self::FullDisk,
@@ -239,29 +239,29 @@ impl Situation {
             Self::OneFailedWrite => device::failed_write(template, log).await,
             Self::SlowSync => device::slow_sync(template, log).await,
             Self::ReadOnly => device::read_only(template, log).await,
-            Self::TornTail => damage::torn_tail(template, log).await,
-            Self::TruncatedSegment => damage::truncated_segment(template, log).await,
-            Self::FlippedBit => damage::flipped_bit(template, log).await,
-            Self::BitRot => damage::bit_rot(template, log).await,
-            Self::SecondProcess => damage::second_process(template, log).await,
+            Self::TornTail => corruption::torn_tail(template, log).await,
+            Self::TruncatedSegment => corruption::truncated_segment(template, log).await,
+            Self::FlippedBit => corruption::flipped_bit(template, log).await,
+            Self::BitRot => corruption::bit_rot(template, log).await,
+            Self::SecondProcess => corruption::second_process(template, log).await,
             Self::AddedAtOnce => membership::added_at_once(template, log).await,
             Self::StoppedAlone => membership::stopped_alone(template, log).await,
-            Self::RoomAgain => device::room_again(template, log).await,
-            Self::HungDisk => several::hung_disk(template, log).await,
-            Self::Crowded => crowd::crowded(template, log).await,
-            Self::Silent => crowd::silent(template, log).await,
-            Self::SnapshotHogs => snapshots::hogged(template, log).await,
+            Self::RoomAgain => device::space_freed(template, log).await,
+            Self::HungDisk => three_members::hung_disk(template, log).await,
+            Self::Crowded => connections::descriptor_exhaustion(template, log).await,
+            Self::Silent => connections::idle_connections(template, log).await,
+            Self::SnapshotHogs => snapshots::stalled_downloads(template, log).await,
             Self::RestoreKilled => snapshots::restore_killed(template, log).await,
-            Self::SleptOnLeases => several::slept_on_leases(template, log).await,
-            Self::EndlessLease => numbers::endless_lease(template, log).await,
-            Self::LastTerm => numbers::last_term(template, log).await,
-            Self::RottenSnapshot => snapshots::rotten(template, log).await,
-            Self::RottenForLearner => snapshots::rotten_for_learner(template, log).await,
+            Self::SleptOnLeases => three_members::paused_leader_leases(template, log).await,
+            Self::EndlessLease => overflow::endless_lease(template, log).await,
+            Self::LastTerm => overflow::last_term(template, log).await,
+            Self::RottenSnapshot => snapshots::corrupt_at_startup(template, log).await,
+            Self::RottenForLearner => snapshots::corrupt_for_learner(template, log).await,
             Self::FirstStartKilled => start::killed(template, log).await,
             Self::ColdLog => device::cold_log(template, log).await,
-            Self::WaitsInWords => start::in_words(template, log).await,
-            Self::OddRequests => requests::odd(template, log).await,
-            Self::EmptyHash => hash::of_empty(template, log).await,
+            Self::WaitsInWords => start::logs_while_waiting(template, log).await,
+            Self::OddRequests => requests::edge_cases(template, log).await,
+            Self::EmptyHash => hash::empty_store(template, log).await,
             Self::Leftovers => snapshots::leftovers(template, log).await,
             Self::OtherToken => start::other_token(template, log).await,
         }
@@ -278,7 +278,7 @@ struct Row {
 }
 
 /// Runs the scenarios in sequence and returns the worst verdict.
-pub async fn run(template: Template, situations: &[Situation], out: Option<PathBuf>) -> anyhow::Result<Verdict> {
+pub async fn run(template: Template, situations: &[FaultScenario], out: Option<PathBuf>) -> anyhow::Result<Verdict> {
     let dir = RunDir::create(out.as_deref(), "faults", 0)?;
     println!("fault scenarios for {}; output in {}", template.binary.display(), dir.path().display());
     let mut rows = Vec::new();

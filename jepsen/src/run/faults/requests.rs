@@ -11,12 +11,12 @@ use flate2::write::GzEncoder;
 use prost::Message;
 
 use super::Finding;
-use super::stage::Stage;
+use super::fixture::Fixture;
 use crate::proto::etcdserverpb::PutRequest;
-use crate::siege::{Victim, Wire};
+use crate::siege::{RawConnection, Victim};
 use crate::target::Template;
 
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
 /// Unusual `:authority` values that clients send.
 const AUTHORITIES: [&str; 8] =
@@ -33,25 +33,25 @@ struct EdgeCase {
     is_done: bool,
 }
 
-const USUAL: EdgeCase =
+const BASELINE: EdgeCase =
     EdgeCase { authority: "h:2379", is_post: true, path: "/etcdserverpb.KV/Put", header: None, is_done: true };
-const HEADS: [EdgeCase; 8] = [
-    USUAL,
-    EdgeCase { header: Some(GZIP), ..USUAL },
-    EdgeCase { header: Some(("grpc-timeout", "1H")), ..USUAL },
-    EdgeCase { header: Some(("grpc-timeout", "0n")), is_done: false, ..USUAL },
-    EdgeCase { header: Some(("grpc-timeout", "-1S")), is_done: false, ..USUAL },
-    EdgeCase { header: Some(("grpc-encoding", "snappy")), is_done: false, ..USUAL },
-    EdgeCase { is_post: false, is_done: false, ..USUAL },
-    EdgeCase { path: "/etcdserverpb.KV/Put?x=1", is_done: false, ..USUAL },
+const HEADER_CASES: [EdgeCase; 8] = [
+    BASELINE,
+    EdgeCase { header: Some(GZIP), ..BASELINE },
+    EdgeCase { header: Some(("grpc-timeout", "1H")), ..BASELINE },
+    EdgeCase { header: Some(("grpc-timeout", "0n")), is_done: false, ..BASELINE },
+    EdgeCase { header: Some(("grpc-timeout", "-1S")), is_done: false, ..BASELINE },
+    EdgeCase { header: Some(("grpc-encoding", "snappy")), is_done: false, ..BASELINE },
+    EdgeCase { is_post: false, is_done: false, ..BASELINE },
+    EdgeCase { path: "/etcdserverpb.KV/Put?x=1", is_done: false, ..BASELINE },
 ];
 
-pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
-    for put in HEADS.into_iter().chain(AUTHORITIES.map(|authority| EdgeCase { authority, ..USUAL })) {
+pub async fn edge_cases(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
+    for put in HEADER_CASES.into_iter().chain(AUTHORITIES.map(|authority| EdgeCase { authority, ..BASELINE })) {
         let before = client.head().await?;
-        if !matches!(tokio::time::timeout(ANSWER_MAX, send(put, template.port)).await, Ok(Ok(()))) {
+        if !matches!(tokio::time::timeout(RESPONSE_TIMEOUT, send(put, template.port)).await, Ok(Ok(()))) {
             return Ok(Finding::invalid(format!("no response to {put:?}")));
         }
         let is_done = client.head().await? > before;
@@ -62,7 +62,7 @@ pub async fn odd(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
             )));
         }
     }
-    Ok(Finding::valid(format!("all {} puts were handled as in etcd", HEADS.len() + AUTHORITIES.len())))
+    Ok(Finding::valid(format!("all {} puts were handled as in etcd", HEADER_CASES.len() + AUTHORITIES.len())))
 }
 
 /// Sends `put` on a new connection and waits for the end of the response.
@@ -75,7 +75,7 @@ async fn send(put: EdgeCase, port: u16) -> std::io::Result<()> {
         message = encoder.finish()?;
     }
     let server = SocketAddr::from(([127, 0, 0, 1], port));
-    let mut wire = Wire::connect(server, Victim::new(server, Instant::now() + ANSWER_MAX)).await?;
+    let mut wire = RawConnection::connect(server, Victim::new(server, Instant::now() + RESPONSE_TIMEOUT)).await?;
     wire.set_authority(put.authority);
     wire.request(put.is_post, put.path, put.header.as_slice(), &message, is_compressed);
     wire.send().await?;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tonic::transport::Endpoint;
 
 use super::Finding;
-use super::stage::{LOOK_EVERY, START_MAX, Stage, paths_below};
+use super::fixture::{Fixture, POLL_INTERVAL, START_MAX, paths_below};
 use crate::chaosfs::SECTOR;
 use crate::client::Client;
 use crate::proto::etcdserverpb::SnapshotRequest;
@@ -20,8 +20,8 @@ use crate::target::Template;
 const PUTS: usize = 24;
 const PUT_BYTES: u32 = 1_000_000;
 /// Number of clients that request a snapshot, one after another.
-const HOGS: usize = 30;
-const HOG_INTERVAL: Duration = Duration::from_millis(100);
+const STALLED_DOWNLOADS: usize = 30;
+const DOWNLOAD_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of temporary snapshot copies that those clients may cause.
 const COPIES_MAX: usize = 3;
 /// Number of restores to kill, each slightly later than the last.
@@ -33,47 +33,48 @@ const SETTLED: Duration = Duration::from_secs(4);
 /// Fragment of the line that kelson logs when it rejects a received snapshot.
 const REFUSED: &str = "rejecting a peer's snapshot";
 
-pub async fn hogged(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
-    let pid = stage.server()?.pid();
-    let (before, mut most, mut hogs) = (nameless_files(pid)?, 0, Vec::new());
-    for _ in 0..HOGS {
+pub async fn stalled_downloads(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
+    let pid = fixture.server()?.pid();
+    let (before, mut most, mut hogs) = (unlinked_files(pid)?, 0, Vec::new());
+    for _ in 0..STALLED_DOWNLOADS {
         let mut hog = MaintenanceClient::new(Endpoint::from_shared(template.url())?.connect().await?);
-        let unread = tokio::time::timeout(HOG_INTERVAL, hog.snapshot(SnapshotRequest {})).await;
+        let unread = tokio::time::timeout(DOWNLOAD_INTERVAL, hog.snapshot(SnapshotRequest {})).await;
         hogs.push((hog, unread));
-        tokio::time::sleep(HOG_INTERVAL).await;
-        most = most.max(nameless_files(pid)?.saturating_sub(before));
+        tokio::time::sleep(DOWNLOAD_INTERVAL).await;
+        most = most.max(unlinked_files(pid)?.saturating_sub(before));
     }
-    let is_served = stage.put(&client, 200).await;
-    let how = format!("temporary files held by {HOGS} unread snapshots: {most}; put acknowledged: {is_served}");
+    let is_served = fixture.put(&client, 200).await;
+    let how =
+        format!("temporary files held by {STALLED_DOWNLOADS} unread snapshots: {most}; put acknowledged: {is_served}");
     Ok(if most <= COPIES_MAX && is_served { Finding::valid(how) } else { Finding::invalid(how) })
 }
 
 /// Counts the deleted files that a process holds open. They use disk space but appear in no
 /// directory.
-fn nameless_files(pid: u32) -> anyhow::Result<usize> {
+fn unlinked_files(pid: u32) -> anyhow::Result<usize> {
     let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.filter_map(|entry| entry.ok()?.path().read_link().ok());
     Ok(open.filter(|file| file.to_string_lossy().ends_with("(deleted)")).count())
 }
 
-pub async fn rotten(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (mut stage, _, file) = with_snapshot(template, log).await?;
-    stage.kill()?;
-    let damage = rot(&file)?;
-    Ok(match stage.restart_and_judge().await? {
+pub async fn corrupt_at_startup(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let (mut fixture, _, file) = with_snapshot(template, log).await?;
+    fixture.kill()?;
+    let damage = corrupt_file(&file)?;
+    Ok(match fixture.restart_and_judge().await? {
         None => {
-            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", stage.answered()))
+            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", fixture.answered()))
         }
         Some(wrong) => Finding::invalid(format!("{damage}; {wrong}")),
     })
 }
 
-pub async fn rotten_for_learner(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (stage, client, file) = with_snapshot(template, log).await?;
-    let (revision, damage) = (client.head().await?, rot(&file)?);
-    let learner = stage.join(&client).await?;
+pub async fn corrupt_for_learner(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let (fixture, client, file) = with_snapshot(template, log).await?;
+    let (revision, damage) = (client.head().await?, corrupt_file(&file)?);
+    let learner = fixture.join(&client).await?;
     let has_all = learner.reaches(revision).await?;
     Ok(match learner.server.log_text()?.matches(REFUSED).count() {
         0 if has_all => Finding::valid(format!("{damage}; the learner reached revision {revision}")),
@@ -83,19 +84,19 @@ pub async fn rotten_for_learner(template: &Template, log: PathBuf) -> anyhow::Re
 }
 
 pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (mut stage, _, file) = with_snapshot(template, log).await?;
-    stage.kill()?;
+    let (mut fixture, _, file) = with_snapshot(template, log).await?;
+    fixture.kill()?;
     let [sending, receiving] = ["sending-a1b2c3", "receiving-0"].map(|name| file.with_file_name(name));
     std::fs::create_dir(&sending)?;
     std::fs::copy(&file, sending.join("db"))?;
     std::fs::copy(&file, &receiving)?;
-    if let Some(wrong) = stage.restart_and_judge().await? {
+    if let Some(wrong) = fixture.restart_and_judge().await? {
         return Ok(Finding::invalid(wrong));
     }
     Ok(match [sending, receiving].iter().find(|path| path.exists()) {
         None => Finding::valid(format!(
             "the temporary files were deleted; all {} acknowledged writes survived",
-            stage.answered()
+            fixture.answered()
         )),
         Some(left) => Finding::invalid(format!("{} was not deleted", left.display())),
     })
@@ -103,25 +104,25 @@ pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Find
 
 /// Starts a member and waits until it has written a snapshot and has no other pending. Also returns
 /// the snapshot's path.
-async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Client, PathBuf)> {
-    let mut stage = Stage::new(&template.clone().with_installs(), log, false)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, SMALL_PUTS, 1000).await?;
+async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Fixture, Client, PathBuf)> {
+    let mut fixture = Fixture::new(&template.clone().with_installs(), log, false)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, SMALL_PUTS, 1000).await?;
     let (started, mut newest, mut since) = (Instant::now(), None, Instant::now());
     while started.elapsed() < START_MAX {
-        let now = paths_below(&stage.data_dir().join("member/state/snapshot")).into_iter().max();
+        let now = paths_below(&fixture.data_dir().join("member/state/snapshot")).into_iter().max();
         if now != newest {
             (newest, since) = (now, Instant::now());
         } else if let Some(file) = now.filter(|_| since.elapsed() > SETTLED) {
-            return Ok((stage, client, file));
+            return Ok((fixture, client, file));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     anyhow::bail!("timed out waiting for a stable snapshot in member/state/snapshot")
 }
 
 /// Flips a bit in every sector of a file, so that any read hits corruption.
-fn rot(path: &Path) -> anyhow::Result<String> {
+fn corrupt_file(path: &Path) -> anyhow::Result<String> {
     let mut bytes = std::fs::read(path)?;
     bytes.iter_mut().skip(SECTOR / 2).step_by(SECTOR).for_each(|byte| *byte ^= 1);
     std::fs::File::options().write(true).open(path)?.write_all_at(&bytes, 0)?;
@@ -129,13 +130,13 @@ fn rot(path: &Path) -> anyhow::Result<String> {
 }
 
 pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
     let revision = client.head().await?;
-    let (file, data_dir) = (stage.data_dir().with_file_name("snapshot.db"), stage.data_dir());
+    let (file, data_dir) = (fixture.data_dir().with_file_name("snapshot.db"), fixture.data_dir());
     std::fs::write(&file, client.snapshot().await?)?;
-    stage.kill()?;
+    fixture.kill()?;
     std::fs::remove_dir_all(&data_dir)?;
 
     let started = Instant::now();
@@ -153,7 +154,7 @@ pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result
         if !data_dir.exists() {
             continue;
         }
-        match stage.start().await? {
+        match fixture.start().await? {
             Err(_) => refused += 1,
             Ok(client) => match client.head().await? {
                 found if found == revision => whole += 1,
@@ -164,7 +165,7 @@ pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result
                 }
             },
         }
-        stage.kill()?;
+        fixture.kill()?;
     }
     let how = format!(
         "{KILLS} killed restores: {refused} left a directory that fails to start, {whole} completed, the rest \
@@ -179,7 +180,7 @@ fn restore(template: &Template, file: &Path, data_dir: &Path) -> Command {
         true => template.binary.with_file_name("etcdutl"),
         false => template.binary.clone(),
     });
-    let member = template.alone();
+    let member = template.single_member();
     command.args((!template.is_etcd()).then_some("utl")).args(["snapshot", "restore"]).arg(file);
     command.arg("--data-dir").arg(data_dir).args([
         "--name",

@@ -5,46 +5,48 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::Finding;
+use super::fixture::{Fixture, POLL_INTERVAL, START_MAX, paths_below};
 use super::membership::{MISSING, one_of_three};
-use super::stage::{LOOK_EVERY, START_MAX, Stage, paths_below};
 use crate::client::Client;
 use crate::history::{Action, Value};
 use crate::target::{Launch, Template};
 
 /// Marker in the names of files that a member quarantines as corrupt.
-const SET_ASIDE: &str = ".bad";
+const QUARANTINE_MARKER: &str = ".bad";
 /// Time for a member under writes to create all its initial files, including a checkpoint.
 /// On a slow host, the first checkpoint is due only after five seconds.
 const FIRST_FILES: Duration = Duration::from_secs(8);
 /// Polling interval for the data directory.
-const GLANCE: Duration = Duration::from_millis(1);
+const DIR_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A password variable, as container images set it.
 const PASSWORD: (&str, &str) = ("ETCD_ROOT_PASSWORD", "correct-horse");
 /// The flag from which the cluster ID is derived.
 const TOKEN: &str = "--initial-cluster-token";
 
 pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log.clone(), false)?;
-    let (dir, mut kills) = (stage.data_dir(), 0);
+    let mut fixture = Fixture::new(template, log.clone(), false)?;
+    let (dir, mut kills) = (fixture.data_dir(), 0);
     let all = write_until(template, &dir, &log, usize::MAX).await?;
     // The first files appear one at a time, so kill at each. Later files appear in bursts, so kill
     // at every tenth.
     for files in (1..all).filter(|files| *files <= 20 || files % 10 == 0) {
-        stage.kill()?;
+        fixture.kill()?;
         std::fs::remove_dir_all(&dir)?;
         write_until(template, &dir, &log, files).await?;
         kills += 1;
-        let client = match stage.start().await? {
+        let client = match fixture.start().await? {
             Ok(client) => client,
             Err(error) => {
                 return Ok(Finding::invalid(format!(
                     "restart failed after a kill at file {files}: {error}; {}",
-                    stage.last_log_lines()
+                    fixture.last_log_lines()
                 )));
             }
         };
-        stage.put_acknowledged(&client, 1, 200).await?;
-        if let Some(quarantined) = paths_below(&dir).iter().find(|path| path.to_string_lossy().contains(SET_ASIDE)) {
+        fixture.put_acknowledged(&client, 1, 200).await?;
+        if let Some(quarantined) =
+            paths_below(&dir).iter().find(|path| path.to_string_lossy().contains(QUARANTINE_MARKER))
+        {
             return Ok(Finding::invalid(format!(
                 "after a kill at file {files}, the restart quarantined {}",
                 quarantined.display()
@@ -63,12 +65,12 @@ async fn write_until(template: &Template, dir: &Path, log: &Path, files: usize) 
         for operation in 0.. {
             let value = Value { operation, part: 0, length: 200 };
             client.perform(&Action::Put { key: "first".into(), value, lease: 0 }).await;
-            tokio::time::sleep(GLANCE).await;
+            tokio::time::sleep(DIR_POLL_INTERVAL).await;
         }
     };
     let watching = async {
         while paths_below(dir).len() < files && started.elapsed() < FIRST_FILES {
-            tokio::time::sleep(GLANCE).await;
+            tokio::time::sleep(DIR_POLL_INTERVAL).await;
         }
     };
     tokio::select! { () = writing => {}, () = watching => {} }
@@ -76,7 +78,7 @@ async fn write_until(template: &Template, dir: &Path, log: &Path, files: usize) 
     Ok(paths_below(dir).len())
 }
 
-pub async fn in_words(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+pub async fn logs_while_waiting(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
     let launch = Launch { environment: vec![(PASSWORD.0.into(), PASSWORD.1.into())], ..one_of_three(template) };
     let server = template.start_as(&launch, &dir.path().join("data"), &log)?;
@@ -86,7 +88,7 @@ pub async fn in_words(template: &Template, log: PathBuf) -> anyhow::Result<Findi
         if started.elapsed() > START_MAX {
             return Ok(Finding::invalid(format!("the log did not name the missing members within {START_MAX:?}")));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(match server.log_text()?.lines().find(|line| line.contains(PASSWORD.1)) {
         None => Finding::valid(format!("the log named the missing members after {:.1?}", started.elapsed())),
@@ -97,11 +99,11 @@ pub async fn in_words(template: &Template, log: PathBuf) -> anyhow::Result<Findi
 pub async fn other_token(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
     let templates = [("a", template.clone()), ("b", template.on_other_ports()?)];
-    let members = templates.each_ref().map(|(name, template)| format!("{name}={}", template.alone().peer_url));
+    let members = templates.each_ref().map(|(name, template)| format!("{name}={}", template.single_member().peer_url));
     let mut servers = Vec::new();
     for (name, mut template) in templates {
         template.arguments.push(format!("{TOKEN}={name}"));
-        let launch = Launch { name: name.into(), initial_cluster: members.join(","), ..template.alone() };
+        let launch = Launch { name: name.into(), initial_cluster: members.join(","), ..template.single_member() };
         servers.push(template.start_as(&launch, &dir.path().join(name), &log.with_extension(format!("{name}.log")))?);
     }
     let started = Instant::now();
@@ -111,7 +113,7 @@ pub async fn other_token(template: &Template, log: PathBuf) -> anyhow::Result<Fi
                 return Ok(Finding::valid(format!("the log named the flag after {:.1?}", started.elapsed())));
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(Finding::invalid(format!("the log did not name {TOKEN} within {START_MAX:?}: {}", servers[0].log_tail())))
 }

@@ -83,8 +83,8 @@ const KV_OR_BROKEN: &[&str] =
 pub fn all() -> Vec<Case> {
     let mut all = mutants();
     all.extend(others());
-    all.extend(plans::SOUND.iter().map(|plan| other(&format!("kelson/{}", plan.name), Target::Kelson, plan, &[])));
-    let for_etcd = plans::SOUND.iter().filter(|plan| plan.for_etcd);
+    all.extend(plans::KNOWN_GOOD.iter().map(|plan| other(&format!("kelson/{}", plan.name), Target::Kelson, plan, &[])));
+    let for_etcd = plans::KNOWN_GOOD.iter().filter(|plan| plan.for_etcd);
     all.extend(for_etcd.map(|plan| other(&format!("etcd/{}", plan.name), Target::Etcd, plan, &[])));
     all
 }
@@ -265,13 +265,13 @@ mod tests {
     #[test]
     fn every_mutant_plan_also_runs_on_good_targets() {
         for case in mutants() {
-            assert!(plans::SOUND.iter().any(|plan| plan.name == case.plan.name), "{}", case.name);
+            assert!(plans::KNOWN_GOOD.iter().any(|plan| plan.name == case.plan.name), "{}", case.name);
         }
     }
 
     #[test]
     fn every_plan_with_faults_has_steps() {
-        for plan in plans::SOUND {
+        for plan in plans::KNOWN_GOOD {
             if let plans::Shape::Load(load) = &plan.shape {
                 assert_eq!(load.steps(1).is_empty(), load.faults.is_empty(), "{}", plan.name);
                 assert!(load.seconds <= 60, "{}", plan.name);

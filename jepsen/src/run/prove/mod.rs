@@ -23,7 +23,7 @@ pub use self::plans::Plan;
 use self::plans::Shape;
 use super::{chaos, crash, faults, load, repair};
 use crate::chaosfs::Directories;
-use crate::cluster::space;
+use crate::cluster::namespaces;
 use crate::nemesis::schedule;
 use crate::operator;
 use crate::report::{RunDir, Verdict};
@@ -79,7 +79,7 @@ impl Options {
 
 /// The result of one attempt.
 #[derive(Clone, Debug, Serialize)]
-pub struct Seen {
+pub struct Attempt {
     /// The run's verdict.
     pub verdict: Verdict,
     /// The anomalies found, each as `checker/anomaly` with the start of its description.
@@ -110,7 +110,7 @@ pub struct Row {
     /// Duration of all attempts.
     pub seconds_altogether: u64,
     /// The result of the last attempt.
-    pub seen: Seen,
+    pub seen: Attempt,
 }
 
 impl Row {
@@ -132,9 +132,9 @@ pub async fn run(options: Options) -> anyhow::Result<Verdict> {
         !cases.is_empty(),
         "no case matches the selection, or its binary was not given; see `jepsen prove --list`"
     );
-    if space::moved() {
+    if namespaces::is_in_namespace() {
         // Single-member cases listen on 127.0.0.1, also inside the namespace.
-        space::tool("ip", &["link", "set", "lo", "up"], "")?;
+        namespaces::tool("ip", &["link", "set", "lo", "up"], "")?;
     }
     let dir = RunDir::create(options.out.as_deref(), "prove", 0)?;
     let mut rows = Vec::new();
@@ -174,7 +174,7 @@ async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> 
             Err(error) => {
                 let verdict = Verdict::of_error(&error);
                 let who = if verdict == Verdict::Invalid { "server" } else { "harness" };
-                Seen { verdict, by: Vec::new(), why: format!("the {who} failed: {error:#}") }
+                Attempt { verdict, by: Vec::new(), why: format!("the {who} failed: {error:#}") }
             }
         };
         is_undecided &= seen.verdict == Verdict::Inconclusive;
@@ -200,7 +200,7 @@ async fn prove(case: &Case, binary: &Path, dir: &RunDir) -> anyhow::Result<Row> 
 }
 
 /// Returns true if one of the expected checkers found the bug.
-fn is_expected(seen: &Seen, found_by: &[&str]) -> bool {
+fn is_expected(seen: &Attempt, found_by: &[&str]) -> bool {
     seen.by.iter().any(|(checker, _)| found_by.iter().any(|expected| checker.starts_with(expected)))
 }
 
@@ -306,7 +306,7 @@ async fn attempt(case: &Case, template: Template, seed: u64, dir: &Path) -> anyh
 
 /// Parses a run's `verdict.json`, which holds checker findings, crash-test violations or scenario
 /// results.
-fn read(out: &Path, verdict: Verdict) -> anyhow::Result<Seen> {
+fn read(out: &Path, verdict: Verdict) -> anyhow::Result<Attempt> {
     let value: serde_json::Value = serde_json::from_slice(&std::fs::read(out.join("verdict.json"))?)?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     let list = |value: &serde_json::Value| value.as_array().cloned().unwrap_or_default();
@@ -329,7 +329,7 @@ fn read(out: &Path, verdict: Verdict) -> anyhow::Result<Seen> {
     for finding in list(&value["findings"]) {
         list(&finding["undecided"]).iter().for_each(|undecided| why += &text(undecided));
     }
-    Ok(Seen { verdict, by, why: why.chars().take(SHOWN_CHARS).collect() })
+    Ok(Attempt { verdict, by, why: why.chars().take(SHOWN_CHARS).collect() })
 }
 
 #[cfg(test)]
@@ -348,7 +348,7 @@ mod tests {
             tries: 1,
             seconds: 1,
             seconds_altogether: 1,
-            seen: Seen { verdict: Verdict::Inconclusive, by: Vec::new(), why: "no mount".into() },
+            seen: Attempt { verdict: Verdict::Inconclusive, by: Vec::new(), why: "no mount".into() },
         };
         for (is_good, word) in [(false, "MISSED"), (true, "WRONG")] {
             let (failed, missed) = (row(is_good, false, true), row(is_good, false, false));

@@ -3,7 +3,7 @@
 use crate::nemesis::schedule::{FaultTarget, Kind as Nemesis, Step};
 use crate::operator::Action;
 use crate::rng::Rng;
-use crate::run::faults::Situation;
+use crate::run::faults::FaultScenario;
 use crate::run::repair::Scenario;
 use crate::workload::Kind;
 
@@ -33,7 +33,7 @@ pub enum Shape {
         load_ms_max: u64,
     },
     /// Scripted fault scenarios.
-    Faults(&'static [Situation]),
+    Faults(&'static [FaultScenario]),
     /// One round of a self-healing scenario.
     Repair(Scenario),
     /// Sequences of the operator nemesis.
@@ -127,14 +127,14 @@ pub static KILL: Plan = on_kelson_and_etcd("kill", Shape::Crash { power: false, 
 /// Failed fsyncs.
 pub static FAILED_SYNC: Plan = Plan {
     for_etcd: false,
-    ..on_kelson_and_etcd("failed-sync", Shape::Faults(&[Situation::OneFailedSync, Situation::AllSyncsFail]))
+    ..on_kelson_and_etcd("failed-sync", Shape::Faults(&[FaultScenario::OneFailedSync, FaultScenario::AllSyncsFail]))
 };
 /// A bit flip in the WAL.
 pub static FLIPPED_BIT: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("flipped-bit", Shape::Faults(&[Situation::FlippedBit])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("flipped-bit", Shape::Faults(&[FaultScenario::FlippedBit])) };
 /// A torn write at the tail of the WAL.
 pub static TORN_TAIL: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("torn-tail", Shape::Faults(&[Situation::TornTail])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("torn-tail", Shape::Faults(&[FaultScenario::TornTail])) };
 
 const fn operator(name: &'static str, actions: &'static [Action], members: usize, sequences: u64) -> Plan {
     Plan {
@@ -303,50 +303,55 @@ pub static FULL_DISK: Plan = on_kelson_and_etcd(
 );
 /// On all members, fsyncs outlast the election timeout.
 pub static HUNG_DISK: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("hung-disk", Shape::Faults(&[Situation::HungDisk])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("hung-disk", Shape::Faults(&[FaultScenario::HungDisk])) };
 /// More connections than the file descriptor limit allows. Not for etcd, which does not track its
 /// descriptor usage.
 pub static CROWDED: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("crowded", Shape::Faults(&[Situation::Crowded])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("crowded", Shape::Faults(&[FaultScenario::Crowded])) };
 /// Connections that never send a request.
-pub static SILENT: Plan = Plan { for_etcd: false, ..on_kelson_and_etcd("silent", Shape::Faults(&[Situation::Silent])) };
+pub static SILENT: Plan =
+    Plan { for_etcd: false, ..on_kelson_and_etcd("silent", Shape::Faults(&[FaultScenario::Silent])) };
 /// Snapshot downloads that are never read.
-pub static SNAPSHOT_HOGS: Plan = on_kelson_and_etcd("snapshot-hogs", Shape::Faults(&[Situation::SnapshotHogs]));
+pub static SNAPSHOT_HOGS: Plan = on_kelson_and_etcd("snapshot-hogs", Shape::Faults(&[FaultScenario::SnapshotHogs]));
 /// A restore that is killed.
 pub static RESTORE_KILLED: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("restore-killed", Shape::Faults(&[Situation::RestoreKilled])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("restore-killed", Shape::Faults(&[FaultScenario::RestoreKilled])) };
 /// A lease with an extreme TTL.
-pub static ENDLESS_LEASE: Plan = on_kelson_and_etcd("endless-lease", Shape::Faults(&[Situation::EndlessLease]));
+pub static ENDLESS_LEASE: Plan = on_kelson_and_etcd("endless-lease", Shape::Faults(&[FaultScenario::EndlessLease]));
 /// A learner that responds with an extreme term.
 pub static LAST_TERM: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("last-term", Shape::Faults(&[Situation::LastTerm])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("last-term", Shape::Faults(&[FaultScenario::LastTerm])) };
 /// A corrupt snapshot at startup. Not for etcd, which has no other copy.
 pub static ROTTEN_SNAPSHOT: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-snapshot", Shape::Faults(&[Situation::RottenSnapshot])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-snapshot", Shape::Faults(&[FaultScenario::RottenSnapshot])) };
 /// A corrupt snapshot that a learner needs.
-pub static ROTTEN_FOR_LEARNER: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("rotten-for-learner", Shape::Faults(&[Situation::RottenForLearner])) };
+pub static ROTTEN_FOR_LEARNER: Plan = Plan {
+    for_etcd: false,
+    ..on_kelson_and_etcd("rotten-for-learner", Shape::Faults(&[FaultScenario::RottenForLearner]))
+};
 /// A first start that is killed.
-pub static FIRST_START_KILLED: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("first-start-killed", Shape::Faults(&[Situation::FirstStartKilled])) };
+pub static FIRST_START_KILLED: Plan = Plan {
+    for_etcd: false,
+    ..on_kelson_and_etcd("first-start-killed", Shape::Faults(&[FaultScenario::FirstStartKilled]))
+};
 /// WAL reads from a slow disk. Not for etcd, which keeps the Raft log in memory.
 pub static COLD_LOG: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("cold-log", Shape::Faults(&[Situation::ColdLog])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("cold-log", Shape::Faults(&[FaultScenario::ColdLog])) };
 /// The log output of a member that waits for its peers. Not for etcd, which logs the password.
 pub static WAITS_IN_WORDS: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("waits-in-words", Shape::Faults(&[Situation::WaitsInWords])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("waits-in-words", Shape::Faults(&[FaultScenario::WaitsInWords])) };
 /// Requests with unusual headers.
-pub static ODD_REQUESTS: Plan = on_kelson_and_etcd("odd-requests", Shape::Faults(&[Situation::OddRequests]));
+pub static ODD_REQUESTS: Plan = on_kelson_and_etcd("odd-requests", Shape::Faults(&[FaultScenario::OddRequests]));
 /// The hash of a store without keys.
-pub static EMPTY_HASH: Plan = on_kelson_and_etcd("empty-hash", Shape::Faults(&[Situation::EmptyHash]));
+pub static EMPTY_HASH: Plan = on_kelson_and_etcd("empty-hash", Shape::Faults(&[FaultScenario::EmptyHash]));
 /// Temporary files of interrupted snapshot transfers. Not for etcd, whose files differ.
 pub static LEFTOVERS: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("leftovers", Shape::Faults(&[Situation::Leftovers])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("leftovers", Shape::Faults(&[FaultScenario::Leftovers])) };
 /// Two members with different cluster tokens. Not for etcd, which does not name the flag.
 pub static OTHER_TOKEN: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("other-token", Shape::Faults(&[Situation::OtherToken])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("other-token", Shape::Faults(&[FaultScenario::OtherToken])) };
 /// SIGTERM for a member that waits for its peers.
-pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[Situation::StoppedAlone]));
+pub static STOPPED_ALONE: Plan = on_kelson_and_etcd("stopped-alone", Shape::Faults(&[FaultScenario::StoppedAlone]));
 /// Rogue peers, with no other fault that could explain an election.
 pub static STRANGERS: Plan = Plan {
     for_etcd: false,
@@ -416,11 +421,11 @@ pub static FULL_DISK_SNAPSHOTS: Plan = Plan {
 };
 /// A disk fills up, and space is then freed.
 pub static ROOM_AGAIN: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("room-again", Shape::Faults(&[Situation::RoomAgain])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("room-again", Shape::Faults(&[FaultScenario::RoomAgain])) };
 /// Keep-alives queue in the sockets of a paused leader. Not for etcd, which responds with TTLs that
 /// it cannot honour.
 pub static LATE_KEEP_ALIVES: Plan =
-    Plan { for_etcd: false, ..on_kelson_and_etcd("late-keep-alives", Shape::Faults(&[Situation::SleptOnLeases])) };
+    Plan { for_etcd: false, ..on_kelson_and_etcd("late-keep-alives", Shape::Faults(&[FaultScenario::SleptOnLeases])) };
 /// Permissions are granted and revoked while followers lag in turn.
 pub static PERMISSIONS: Plan = on_kelson_and_etcd(
     "permissions",
@@ -434,7 +439,7 @@ pub static PERMISSIONS: Plan = on_kelson_and_etcd(
     }),
 );
 /// Members that are added within one second.
-pub static ADDED_AT_ONCE: Plan = on_kelson_and_etcd("added-at-once", Shape::Faults(&[Situation::AddedAtOnce]));
+pub static ADDED_AT_ONCE: Plan = on_kelson_and_etcd("added-at-once", Shape::Faults(&[FaultScenario::AddedAtOnce]));
 /// Watches while a follower is paused for so long that it needs a snapshot to catch up.
 pub static INSTALL_WATCH: Plan = Plan {
     arguments: INSTALLS,
@@ -516,7 +521,7 @@ pub static SIM_LEFTOVER_FORCE: Plan = simulation("sim-leftover-force", "leftover
 pub static SIM_ONE_SIDED: Plan = simulation("sim-one-sided", "one-sided");
 
 /// The plans that known-good targets must pass.
-pub static SOUND: &[&Plan] = &[
+pub static KNOWN_GOOD: &[&Plan] = &[
     &POWER,
     &POWER_OFTEN,
     &KILL,

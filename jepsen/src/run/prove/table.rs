@@ -19,12 +19,12 @@ pub fn line(row: &Row) -> String {
         row.tries,
         row.seed,
         row.plan,
-        said(row)
+        summarize(row)
     )
 }
 
 /// Summarizes the last attempt.
-fn said(row: &Row) -> String {
+fn summarize(row: &Row) -> String {
     match (row.seen.by.first(), row.seen.verdict) {
         (Some((checker, text)), _) => format!("{}: {text}", by(row).unwrap_or_else(|| checker.clone())),
         (None, Verdict::Valid) => "no anomalies".into(),
@@ -67,7 +67,7 @@ pub fn markdown(rows: &[Row]) -> String {
         let outcome = match (row.is_good, row.proven) {
             (true, true) => "no anomalies: **valid**".to_owned(),
             (false, true) => by(row).unwrap_or_default(),
-            _ => format!("**unexpected result**: {}", said(row)),
+            _ => format!("**unexpected result**: {}", summarize(row)),
         };
         text += &format!(
             "| {} | `jepsen prove --only {}` | {} | {} | {} | {outcome} | {} |\n",

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::writer::Writer;
-use crate::cluster::{Cluster, Goal, Party};
+use crate::cluster::{Cluster, Goal, LinkEnd};
 use crate::rng::Rng;
 use crate::target::ServerFailed;
 
@@ -41,7 +41,7 @@ impl Fixture {
         let (started, limit) = (Instant::now(), WAIT_MAX + self.grace);
         loop {
             if let Some((member, status, log)) = self.cluster.ended().pop() {
-                return Err(ServerFailed::by_log(format!("m{member} exited before {what} ({status}): {log}"), &log));
+                return Err(ServerFailed::from_log(format!("m{member} exited before {what} ({status}): {log}"), &log));
             }
             if let Some(value) = probe().await {
                 return Ok(value);
@@ -80,8 +80,8 @@ impl Fixture {
 
     /// Cuts a machine off from its peers. Clients still reach it.
     pub fn isolate(&self, member: u32) -> anyhow::Result<()> {
-        let own = Party::Member(member);
-        let others = (0..self.cluster.machines()).map(Party::Member).filter(|other| *other != own);
+        let own = LinkEnd::Member(member);
+        let others = (0..self.cluster.machines()).map(LinkEnd::Member).filter(|other| *other != own);
         let pairs: Vec<_> = others.flat_map(|other| [(own, other), (other, own)]).collect();
         Ok(self.cluster.traffic().cut(&pairs)?)
     }

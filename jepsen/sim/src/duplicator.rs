@@ -35,7 +35,7 @@ use crate::plan::{Mutant, Plan};
 use crate::trace::Trace;
 
 /// Maximum delay of a duplicate.
-const LATER_MS_MAX: u64 = 3_000;
+const DELAY_MS_MAX: u64 = 3_000;
 /// Maximum number of queued duplicates per slot. No requests are copied while the queue is full.
 const WAITING_MAX: usize = 1 << 12;
 /// Fraction of the forwarded batches that a pipelined run holds.
@@ -61,12 +61,12 @@ pub struct Duplicator {
 struct Inner {
     rng: Rng,
     /// Fraction of requests to duplicate, or `None` outside a fault window.
-    share: Option<f64>,
+    fraction: Option<f64>,
     /// Number of successfully handled duplicates in each fault window.
     handled: Vec<u64>,
     /// Queued duplicates, keyed by due time and sequence number.
     waiting: BTreeMap<(Duration, u64), Waiting>,
-    made: u64,
+    duplicated: u64,
 }
 
 struct Waiting {
@@ -80,7 +80,7 @@ impl Duplicator {
     /// Creates an empty queue with no fault window open.
     pub fn new(slot: usize, plan: &Plan, trace: Arc<Trace>) -> Arc<Self> {
         let rng = Rng::new(plan.seed).fork(2000 + slot as u64);
-        let inner = Inner { rng, share: None, handled: Vec::new(), waiting: BTreeMap::new(), made: 0 };
+        let inner = Inner { rng, fraction: None, handled: Vec::new(), waiting: BTreeMap::new(), duplicated: 0 };
         let (mutant, hold_ms_max) = (plan.mutant, plan.is_pipelined.then_some(plan.latency_ms.1));
         Arc::new(Self { slot, trace, mutant, hold_ms_max, inner: Mutex::new(inner), changed: Notify::new() })
     }
@@ -90,16 +90,16 @@ impl Duplicator {
         Self::new(slot, &Plan { is_pipelined: false, ..Plan::new(0) }, trace)
     }
 
-    /// Opens a fault window in which the fraction `share` of requests is duplicated.
-    pub fn open(&self, share: f64) {
+    /// Opens a fault window in which the fraction `fraction` of requests is duplicated.
+    pub fn open(&self, fraction: f64) {
         let mut inner = self.inner.lock();
-        inner.share = Some(share);
+        inner.fraction = Some(fraction);
         inner.handled.push(0);
     }
 
     /// Closes the fault window. Queued duplicates are still delivered.
     pub fn close(&self) {
-        self.inner.lock().share = None;
+        self.inner.lock().fraction = None;
     }
 
     /// Returns the number of windows with a successfully handled duplicate, and the total number of
@@ -126,8 +126,8 @@ impl Duplicator {
         let due = self.trace.now() + later;
         {
             let mut inner = self.inner.lock();
-            inner.made += 1;
-            let number = inner.made;
+            inner.duplicated += 1;
+            let number = inner.duplicated;
             inner.waiting.insert((due, number), waiting);
         }
         self.changed.notify_one();
@@ -145,9 +145,9 @@ impl Duplicator {
     /// Decides whether to duplicate a request. If so, returns the fault window and the delay.
     fn draw(&self, path: &str) -> Option<(usize, Duration)> {
         let mut inner = self.inner.lock();
-        let share = inner.share.filter(|_| !STREAMS.contains(&path) && inner.waiting.len() < WAITING_MAX)?;
-        let later = Duration::from_millis(inner.rng.below(LATER_MS_MAX));
-        inner.rng.chance(share).then(|| (inner.handled.len() - 1, later))
+        let fraction = inner.fraction.filter(|_| !STREAMS.contains(&path) && inner.waiting.len() < WAITING_MAX)?;
+        let later = Duration::from_millis(inner.rng.below(DELAY_MS_MAX));
+        inner.rng.chance(fraction).then(|| (inner.handled.len() - 1, later))
     }
 
     /// Delivers duplicates to `service` as they become due, until the process exits.
@@ -173,7 +173,7 @@ impl Duplicator {
         let path = uri.path().to_owned();
         self.trace.note(format_args!("{} receives duplicate {number} of {path}", self.slot));
         let is_unknown = self.mutant == Some(Mutant::BatchTwice) && path == PROPOSE;
-        let body = if is_unknown { of_another_process(&body) } else { body };
+        let body = if is_unknown { with_other_session(&body) } else { body };
         let mut request = Request::new(Body::new(Full::new(body)));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = uri;
@@ -194,7 +194,7 @@ impl Duplicator {
 
 /// Changes the proposer session at the start of a forwarded batch, so that the state machine cannot
 /// deduplicate the batch.
-fn of_another_process(body: &Bytes) -> Bytes {
+fn with_other_session(body: &Bytes) -> Bytes {
     let mut request = ProposeRequest::decode(&body[PREFIX_BYTES..]).expect("members send valid requests");
     let mut proposal = BytesMut::from(&request.proposal[..]);
     proposal[0] ^= 1;

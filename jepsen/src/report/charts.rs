@@ -13,9 +13,9 @@ use crate::history::op::{Op, Request};
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 60.0;
 /// Process numbers from this value up belong to status samplers and final reads.
-const CLIENTS_BELOW: u32 = 10_000;
+const CLIENT_PROCESS_LIMIT: u32 = 10_000;
 /// Minimum margin around the first anomaly in the timeline, in nanoseconds.
-const AROUND: u64 = 20_000_000;
+const MARGIN_NANOS: u64 = 20_000_000;
 /// Maximum number of operations drawn in a timeline.
 const DRAWN_MAX: usize = 600;
 const SECOND: u64 = 1_000_000_000;
@@ -200,7 +200,9 @@ fn times(end: u64, y: f64) -> String {
 /// Groups client operations by the second in which they completed.
 fn per_second(history: &History) -> Vec<Vec<&Op>> {
     let mut buckets: Vec<Vec<&Op>> = vec![Vec::new(); (end_of(history) / SECOND + 1) as usize];
-    for op in history.ops.iter().filter(|op| op.process < CLIENTS_BELOW && !matches!(op.request, Request::Hold(..))) {
+    for op in
+        history.ops.iter().filter(|op| op.process < CLIENT_PROCESS_LIMIT && !matches!(op.request, Request::Hold(..)))
+    {
         buckets[(op.end / SECOND) as usize].push(op);
     }
     buckets
@@ -285,7 +287,7 @@ pub fn timeline(history: &History, involved: &BTreeSet<u64>) -> String {
     let (Some(from), Some(to)) = (marked.iter().map(|op| op.start).min(), marked.iter().map(|op| op.end).max()) else {
         return String::new();
     };
-    let margin = AROUND.max((to - from) / 5);
+    let margin = MARGIN_NANOS.max((to - from) / 5);
     let (from, to) = (from.saturating_sub(margin), to + margin);
     let drawn = history.ops.iter().filter(|op| op.end >= from && op.start <= to);
     let drawn: Vec<&Op> =

@@ -25,9 +25,14 @@ fn histories_without_a_bug_are_valid() {
     // The `api` workload has no scripts, and its checker has tests of its own.
     for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Api) {
         for seed in 0..SEEDS {
-            let (history, struck) = simulate(Options::new(kind, seed, OPS));
+            let (history, trigger_count) = simulate(Options::new(kind, seed, OPS));
             let findings = judge(&history);
-            assert_eq!((worst(&findings), struck), (Judgement::Valid, 0), "{kind:?} seed {seed}\n{}", shown(&findings));
+            assert_eq!(
+                (worst(&findings), trigger_count),
+                (Judgement::Valid, 0),
+                "{kind:?} seed {seed}\n{}",
+                shown(&findings)
+            );
             assert!(findings.iter().any(|finding| finding.checked > 100), "{kind:?} seed {seed}: nothing was checked");
         }
     }
@@ -49,13 +54,13 @@ fn simulated_history_is_deterministic() {
 /// Injects `bug` and asserts that all `checkers` detect it whenever it triggered at least `needed`
 /// times.
 fn planted(kind: Kind, bug: Bug, needed: u64, checkers: &[&str]) {
-    let mut struck_at_all = 0;
+    let mut triggered_seeds = 0;
     for seed in 100..100 + SEEDS {
-        let (history, struck) = simulate(Options { bug: Some(bug), ..Options::new(kind, seed, OPS) });
-        if struck < needed {
+        let (history, trigger_count) = simulate(Options { bug: Some(bug), ..Options::new(kind, seed, OPS) });
+        if trigger_count < needed {
             continue;
         }
-        struck_at_all += 1;
+        triggered_seeds += 1;
         let findings = judge(&history);
         for checker in checkers {
             let finding = findings
@@ -65,12 +70,12 @@ fn planted(kind: Kind, bug: Bug, needed: u64, checkers: &[&str]) {
             let found = finding.judgement == Judgement::Invalid;
             assert!(
                 found,
-                "{checker} missed {bug:?} in {kind:?}, seed {seed}, trigger count {struck}\n{}",
+                "{checker} missed {bug:?} in {kind:?}, seed {seed}, trigger count {trigger_count}\n{}",
                 shown(&findings)
             );
         }
     }
-    assert!(struck_at_all >= SEEDS / 2, "{bug:?} triggered too rarely in {kind:?}");
+    assert!(triggered_seeds >= SEEDS / 2, "{bug:?} triggered too rarely in {kind:?}");
 }
 
 #[test]
@@ -123,7 +128,7 @@ fn detects_bank_and_counter_bugs() {
 
 #[test]
 fn detects_lease_bugs() {
-    for bug in [Bug::EarlyLease, Bug::LateLease, Bug::LeaseInParts, Bug::FrozenTtl, Bug::LeaseBack] {
+    for bug in [Bug::EarlyLease, Bug::LateLease, Bug::NonAtomicRevoke, Bug::FrozenTtl, Bug::ResurrectedLease] {
         planted(Kind::Lease, bug, 1, &["lease"]);
     }
 }
@@ -255,7 +260,7 @@ const MUTATIONS: [(&str, &str, Mutation); 15] = [
 #[test]
 fn detects_watch_stream_bugs() {
     for (what, name, mutate) in MUTATIONS {
-        let mut struck = 0;
+        let mut trigger_count = 0;
         for seed in 0..SEEDS * 2 {
             let mut rng = Rng::new(seed);
             let kind = if seed % 2 == 0 { Kind::Watch } else { Kind::Kubernetes };
@@ -264,13 +269,13 @@ fn detects_watch_stream_bugs() {
             if !mutate(&mut history.streams[at], &mut rng) {
                 continue;
             }
-            struck += 1;
+            trigger_count += 1;
             let findings = judge(&history);
             let watch = findings.iter().find(|finding| finding.checker == "watch").expect("there are streams");
             let found = watch.judgement == Judgement::Invalid && (name.is_empty() || watch.has(name));
             assert!(found, "{what}, {kind:?} seed {seed}\n{}", shown(&findings));
         }
-        assert!(struck >= 3, "mutation applied too rarely: {what}");
+        assert!(trigger_count >= 3, "mutation applied too rarely: {what}");
     }
 }
 

@@ -9,7 +9,7 @@ use kelson::internal::watch::Hub;
 
 /// Handles to the services of a ready member.
 #[derive(Clone)]
-pub struct Live {
+pub struct Services {
     /// The Raft node.
     pub node: Arc<Node>,
     /// The KV service.

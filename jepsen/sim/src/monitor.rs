@@ -14,7 +14,7 @@ use kelson::internal::storage::wal::LogEntry;
 use kelson::proto::Record;
 use parking_lot::Mutex;
 
-use crate::invariant::applied::{Place, Progress};
+use crate::invariant::applied::{ApplyPosition, Progress};
 use crate::invariant::batch::{BatchId, Batches};
 use crate::invariant::identity::Identities;
 use crate::invariant::leader::Leaders;
@@ -22,7 +22,7 @@ use crate::invariant::lease::Leases;
 use crate::invariant::log::{Entry, Logs};
 use crate::invariant::state::States;
 use crate::invariant::watch::Watches;
-use crate::invariant::{Broken, InvariantResult};
+use crate::invariant::{InvariantResult, InvariantViolation};
 use crate::trace::{Hash, Trace};
 
 /// The WAL's entry kind for a batch of commands.
@@ -32,17 +32,17 @@ const HASHED_ONE_IN: u64 = 8;
 /// Maximum number of revisions per history read. Larger than any batch.
 const REVISIONS_MAX: usize = 1 << 16;
 /// Maximum number of violations kept. Further ones add no information.
-const BROKEN_MAX: usize = 20;
+const VIOLATIONS_MAX: usize = 20;
 
 /// Records the events of a run and checks invariants as they arrive.
-pub struct Witness {
+pub struct Monitor {
     /// The event trace.
     pub trace: Arc<Trace>,
-    seen: Mutex<Seen>,
+    seen: Mutex<Observations>,
 }
 
-struct Seen {
-    broken: Vec<Broken>,
+struct Observations {
+    broken: Vec<InvariantViolation>,
     batches: Batches,
     identities: Identities,
     leaders: Leaders,
@@ -52,7 +52,7 @@ struct Seen {
     leases: Leases,
     watches: Watches,
     /// The last revision checked on each member.
-    looked: BTreeMap<u32, i64>,
+    checked_revisions: BTreeMap<u32, i64>,
     ops: Vec<Op>,
     open: BTreeMap<u64, Op>,
     next_op: u64,
@@ -60,11 +60,11 @@ struct Seen {
     installs: u64,
 }
 
-impl Seen {
+impl Observations {
     fn check(&mut self, trace: &Trace, held: InvariantResult) {
         if let Err(broken) = held {
             trace.note(format_args!("VIOLATION {}: {}", broken.invariant, broken.text));
-            if self.broken.len() < BROKEN_MAX {
+            if self.broken.len() < VIOLATIONS_MAX {
                 self.broken.push(broken);
             }
         }
@@ -94,10 +94,10 @@ pub struct Counts {
     pub messages: u64,
 }
 
-impl Witness {
+impl Monitor {
     /// Creates an observer with an empty history. See [`Leases::new`] for `second_permille`.
     pub fn new(trace: Arc<Trace>, second_permille: u64) -> Arc<Self> {
-        let seen = Seen {
+        let seen = Observations {
             broken: Vec::new(),
             batches: Batches::default(),
             identities: Identities::default(),
@@ -107,7 +107,7 @@ impl Witness {
             states: States::default(),
             leases: Leases::new(second_permille),
             watches: Watches::default(),
-            looked: BTreeMap::new(),
+            checked_revisions: BTreeMap::new(),
             ops: Vec::new(),
             open: BTreeMap::new(),
             next_op: 0,
@@ -122,13 +122,13 @@ impl Witness {
     }
 
     /// Returns the violations found so far.
-    pub fn broken(&self) -> Vec<Broken> {
+    pub fn broken(&self) -> Vec<InvariantViolation> {
         self.seen.lock().broken.clone()
     }
 
     /// Records a violation that the caller detected.
-    pub fn breaks(&self, invariant: &'static str, text: String) {
-        self.seen.lock().check(&self.trace, Err(Broken { invariant, text }));
+    pub fn record_violation(&self, invariant: &'static str, text: String) {
+        self.seen.lock().check(&self.trace, Err(InvariantViolation { invariant, text }));
     }
 
     /// Records that `member` is the leader in `term`.
@@ -144,7 +144,7 @@ impl Witness {
     }
 
     /// Checks the identity with which a self-healing member starts.
-    pub fn identifies(&self, node: u32, id: u64, has_data: bool, record: &[u64]) {
+    pub fn on_identity(&self, node: u32, id: u64, has_data: bool, record: &[u64]) {
         let mut seen = self.seen.lock();
         self.trace.note(format_args!("{node} is {id:x}, has data: {has_data}"));
         let held = seen.identities.starts(id, has_data, record);
@@ -159,12 +159,12 @@ impl Witness {
     /// Checks the state that a member recovered from disk.
     pub fn starts(&self, node: u32, index: u64, store: &Store) {
         let mut seen = self.seen.lock();
-        let place = Place { index, revision: store.revision() };
+        let place = ApplyPosition { index, revision: store.revision() };
         self.trace.note(format_args!("{node} starts at {place:?}"));
         let committed = seen.logs.last_committed();
         let held = seen.progress.starts(node, place, committed);
         seen.check(&self.trace, held);
-        seen.looked.insert(node, store.revision());
+        seen.checked_revisions.insert(node, store.revision());
         if index > 0 {
             let held = seen.states.is(node, index, hash_of(store));
             seen.check(&self.trace, held);
@@ -218,7 +218,7 @@ impl Witness {
     }
 
     /// Completes an exited member's in-flight operations as indeterminate.
-    pub fn member_ended(&self, node: u32) {
+    pub fn on_member_exit(&self, node: u32) {
         let mut seen = self.seen.lock();
         let now = self.now();
         let of_node: Vec<u64> = seen.open.iter().filter(|(_, op)| op.node == node).map(|(id, _)| *id).collect();
@@ -239,11 +239,11 @@ impl Witness {
     }
 
     /// Records and checks a watch response.
-    pub fn shows(&self, stream: u64, message: Message) {
+    pub fn on_watch_response(&self, stream: u64, message: Message) {
         let mut seen = self.seen.lock();
         let message = Message { t: self.now(), ..message };
         self.trace.note(format_args!("watch #{stream} {message:?}"));
-        let held = seen.watches.shows(stream, &message);
+        let held = seen.watches.on_watch_response(stream, &message);
         seen.check(&self.trace, held);
         seen.streams[stream as usize].messages.push(message);
     }
@@ -280,8 +280,8 @@ impl Witness {
     }
 
     /// Passes a member's unchecked revisions to the watch invariant.
-    fn look(&self, seen: &mut Seen, node: u32, store: &Store) {
-        let (after, head) = (seen.looked.insert(node, store.revision()).unwrap_or(1), store.revision());
+    fn check_revisions(&self, seen: &mut Observations, node: u32, store: &Store) {
+        let (after, head) = (seen.checked_revisions.insert(node, store.revision()).unwrap_or(1), store.revision());
         let mut after = after;
         // Revisions from a snapshot may already be compacted. Other members have reported those.
         while let Ok(batches) = store.history(after, head, REVISIONS_MAX, usize::MAX) {
@@ -352,38 +352,38 @@ fn revoked(commands: Bytes) -> Vec<i64> {
     commands.iter().filter_map(id).collect()
 }
 
-/// Forwards one member's Raft events to the [`Witness`].
+/// Forwards one member's Raft events to the [`Monitor`].
 pub struct RaftObserver {
     /// The member's slot.
     pub node: u32,
     /// The receiver of the events.
-    pub witness: Arc<Witness>,
+    pub monitor: Arc<Monitor>,
 }
 
 impl Observer for RaftObserver {
     fn appended(&self, entries: &[LogEntry]) {
-        let mut seen = self.witness.seen.lock();
+        let mut seen = self.monitor.seen.lock();
         for (batch, _) in entries.iter().filter_map(batch_of) {
             seen.batches.appended(batch);
         }
         for entry in entries.iter().map(entry_of) {
-            self.witness.trace.note(format_args!("{} appends {entry:?}", self.node));
+            self.monitor.trace.note(format_args!("{} appends {entry:?}", self.node));
             let held = seen.logs.appended(self.node, entry);
-            seen.check(&self.witness.trace, held);
+            seen.check(&self.monitor.trace, held);
         }
     }
 
     fn applied(&self, entry: &LogEntry, store: &Store) {
-        let (node, trace) = (self.node, &self.witness.trace);
-        let mut seen = self.witness.seen.lock();
-        let place = Place { index: entry.index, revision: store.revision() };
+        let (node, trace) = (self.node, &self.monitor.trace);
+        let mut seen = self.monitor.seen.lock();
+        let place = ApplyPosition { index: entry.index, revision: store.revision() };
         trace.note(format_args!("{node} applies {place:?}"));
         if seen.logs.is_unapplied(entry.index)
             && let Some((batch, commands)) = batch_of(entry)
         {
             if seen.batches.is_new(batch) {
                 for lease in revoked(commands) {
-                    let held = seen.leases.ends(lease, self.witness.now());
+                    let held = seen.leases.ends(lease, self.monitor.now());
                     seen.check(trace, held);
                 }
             }
@@ -400,19 +400,19 @@ impl Observer for RaftObserver {
             let held = seen.states.is(node, entry.index, hash);
             seen.check(trace, held);
         }
-        self.witness.look(&mut seen, node, store);
+        self.monitor.check_revisions(&mut seen, node, store);
     }
 
     fn installed(&self, index: u64, term: u64, store: &Store) {
-        let (node, trace) = (self.node, &self.witness.trace);
-        let mut seen = self.witness.seen.lock();
-        let (place, hash) = (Place { index, revision: store.revision() }, hash_of(store));
+        let (node, trace) = (self.node, &self.monitor.trace);
+        let mut seen = self.monitor.seen.lock();
+        let (place, hash) = (ApplyPosition { index, revision: store.revision() }, hash_of(store));
         trace.note(format_args!("{node} installs {place:?} of term {term} {hash:016x}"));
         seen.installs += 1;
         let held = seen.progress.installs(node, place);
         seen.check(trace, held);
         let held = seen.states.is(node, index, hash);
         seen.check(trace, held);
-        self.witness.look(&mut seen, node, store);
+        self.monitor.check_revisions(&mut seen, node, store);
     }
 }

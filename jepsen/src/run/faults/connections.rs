@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::Finding;
-use super::stage::{START_MAX, Stage};
+use super::fixture::{Fixture, START_MAX};
 use crate::history::{Action, Outcome, Value};
 use crate::target::{Launch, Template};
 
@@ -33,10 +33,11 @@ const BYTE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for the server to close a connection that sends no more than the preface.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 
-pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+pub async fn descriptor_exhaustion(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
     let inside = ["prlimit", FILES_MAX, "--"].map(str::to_owned).to_vec();
-    let mut server = template.start_as(&Launch { inside, ..template.alone() }, &dir.path().join("data"), &log)?;
+    let mut server =
+        template.start_as(&Launch { inside, ..template.single_member() }, &dir.path().join("data"), &log)?;
     let client = server.ready(START_MAX).await?.with_deadline(PUT_DEADLINE);
     let mut crowd = Vec::new();
     while crowd.len() < CONNECTIONS {
@@ -61,9 +62,9 @@ pub async fn crowded(template: &Template, log: PathBuf) -> anyhow::Result<Findin
     Ok(if answered == PUTS && lines <= LINES_MAX { Finding::valid(how) } else { Finding::invalid(how) })
 }
 
-pub async fn silent(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    stage.start_healthy().await?;
+pub async fn idle_connections(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let mut fixture = Fixture::new(template, log, false)?;
+    fixture.start_healthy().await?;
     let port = template.port;
     let closed =
         tokio::try_join!(is_closed(port, b"", b""), is_closed(port, PREFACE, b""), is_closed(port, b"", PREFACE))?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::chaos::{broken, panics};
 use super::load;
 use crate::cluster::log_name;
-use crate::pulse::OverloadMonitor;
+use crate::overload::OverloadMonitor;
 use crate::report::{RunDir, Verdict};
 use crate::target::{NotReady, ServerFailed, Template};
 
@@ -27,7 +27,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
         // On an idle host the server might have responded in time.
         let is_busy = matches!(error, NotReady::Silent(..)) && !pulse.end().is_empty();
         anyhow::ensure!(!is_busy, "the host was overloaded: {text}");
-        return Err(ServerFailed::by_log(text, &words));
+        return Err(ServerFailed::from_log(text, &words));
     }
     drop(pulse);
     load.endpoints = vec![template.url()];
@@ -38,7 +38,7 @@ pub async fn run(template: &Template, mut load: load::Options) -> anyhow::Result
     let mut history = match (recorded, ended) {
         (Err(_), Some(status)) => {
             let words = server.log_tail();
-            return Err(ServerFailed::by_log(format!("the server exited unexpectedly ({status}): {words}"), &words));
+            return Err(ServerFailed::from_log(format!("the server exited unexpectedly ({status}): {words}"), &words));
         }
         (recorded, _) => recorded?,
     };

@@ -11,14 +11,14 @@ use super::{Nemesis, Windows};
 use crate::cluster::Cluster;
 
 /// Polling interval.
-const EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before a member that exited is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of restarts per run, to end crash loops.
 const RESTARTS_MAX: usize = 10;
 
 /// A nemesis that injects no faults and only restarts crashed members.
-pub struct Guard {
+pub struct Supervisor {
     /// The supervised cluster.
     pub cluster: Arc<Cluster>,
     /// A token shared with the lanes. The guard runs until the run has stopped and every lane has
@@ -26,7 +26,7 @@ pub struct Guard {
     pub running_lanes: Arc<()>,
 }
 
-impl Nemesis for Guard {
+impl Nemesis for Supervisor {
     fn name(&self) -> String {
         "guard".into()
     }
@@ -46,7 +46,7 @@ impl Nemesis for Guard {
                         windows.broken("not started", member, error.to_string());
                     }
                 }
-                tokio::time::sleep(EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         })
     }

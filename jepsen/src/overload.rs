@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Sleep interval of each probe thread.
-const EVERY: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Wake-up delay that counts as a stall. It equals the default heartbeat interval.
-const LATE: Duration = Duration::from_millis(100);
+const STALL_MIN: Duration = Duration::from_millis(100);
 
 /// One probe thread per CPU, because the leader may run on any of them. The threads exit on drop.
 pub struct OverloadMonitor {
@@ -30,7 +30,7 @@ impl OverloadMonitor {
         let mut threads = Vec::new();
         for processor in processors {
             let stop = stop.clone();
-            threads.push(std::thread::spawn(move || look(processor, started, &stop)));
+            threads.push(std::thread::spawn(move || probe(processor, started, &stop)));
         }
         Self { stop, threads }
     }
@@ -50,7 +50,7 @@ impl Drop for OverloadMonitor {
     }
 }
 
-fn look(processor: usize, started: Instant, stop: &AtomicBool) -> BTreeSet<u64> {
+fn probe(processor: usize, started: Instant, stop: &AtomicBool) -> BTreeSet<u64> {
     let mut only = CpuSet::new();
     only.set(processor);
     // If pinning is not permitted, probe whichever CPU the thread runs on.
@@ -60,9 +60,9 @@ fn look(processor: usize, started: Instant, stop: &AtomicBool) -> BTreeSet<u64> 
     let mut busy = BTreeSet::new();
     while !stop.load(Ordering::Relaxed) {
         let before = started.elapsed();
-        std::thread::sleep(EVERY);
+        std::thread::sleep(PROBE_INTERVAL);
         let now = started.elapsed();
-        if now - before > EVERY + LATE {
+        if now - before > PROBE_INTERVAL + STALL_MIN {
             busy.extend(before.as_secs()..=now.as_secs());
         }
     }

@@ -21,11 +21,11 @@ use crate::proto::etcdserverpb::lease_client::LeaseClient;
 
 const INTERVAL: Duration = Duration::from_millis(20);
 /// Interval of the keep-alives and health probes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const LEASE_TTL_SECONDS: i64 = 5;
 const KEY: &str = "innocent";
 /// Nice value of the client's thread, if the process may set it.
-const MOST_URGENT: i32 = -20;
+const NICE_MIN: i32 = -20;
 
 /// Handle of a running well-behaved client.
 pub struct ProbeClient(oneshot::Receiver<anyhow::Result<ProbeResults>>);
@@ -99,7 +99,7 @@ impl ProbeClient {
         std::thread::Builder::new().name("innocent".into()).spawn(move || {
             // This models a client on another host, so it must not compete with the attackers for
             // CPU.
-            setpriority_process(Some(gettid()), MOST_URGENT).ok();
+            setpriority_process(Some(gettid()), NICE_MIN).ok();
             // A dropped receiver no longer needs the result.
             drop(done.send(runtime.block_on(live(server, until))));
         })?;
@@ -125,8 +125,8 @@ async fn live(server: SocketAddr, until: Instant) -> anyhow::Result<ProbeResults
         let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
         felt.puts.time(kv.put(put)).await + felt.gets.time(kv.range(get)).await
     });
-    let renewals = every(LOOK_INTERVAL, until, async || felt.renewals.time(renew(&mut leases, lease)).await);
-    let health = every(LOOK_INTERVAL, until, async || felt.health.time(ask_health(server)).await);
+    let renewals = every(PROBE_INTERVAL, until, async || felt.renewals.time(renew(&mut leases, lease)).await);
+    let health = every(PROBE_INTERVAL, until, async || felt.health.time(probe_health(server)).await);
     let (keys, renewals, health) = tokio::join!(keys, renewals, health);
     felt.failed = keys + renewals + health;
     Ok(felt)
@@ -150,7 +150,7 @@ async fn renew(leases: &mut LeaseClient<Channel>, id: i64) -> anyhow::Result<()>
     Ok(())
 }
 
-async fn ask_health(server: SocketAddr) -> anyhow::Result<()> {
+async fn probe_health(server: SocketAddr) -> anyhow::Result<()> {
     let mut socket = TcpStream::connect(server).await?;
     socket.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
     let mut answer = String::new();

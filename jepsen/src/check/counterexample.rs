@@ -17,12 +17,12 @@ use crate::history::stream::{Message, Stream};
 use crate::shrink::greedy;
 
 /// Maximum number of checker runs per minimization.
-const QUESTIONS_MAX: usize = 3000;
+const TRIALS_MAX: usize = 3000;
 /// Time limit for minimizing one anomaly.
 const TIME_MAX: Duration = Duration::from_secs(8);
 /// Maximum size of a useful counterexample. Above it, reports show the anomaly's own operations
 /// instead.
-const PIECE_MAX: usize = 60;
+const COUNTEREXAMPLE_OPS_MAX: usize = 60;
 
 /// Minimizes the history for the first anomaly that names operations, and stores the result in its
 /// `piece`.
@@ -50,10 +50,10 @@ pub fn find(ops: &[Op], finding: &mut Finding, check: impl Fn(&[Op]) -> Finding)
                 .any(|other| is_same(anomaly, other))
     };
     let piece = match fails(&part) {
-        true => greedy(&part, QUESTIONS_MAX, fails),
+        true => greedy(&part, TRIALS_MAX, fails),
         false => Vec::new(),
     };
-    if piece.len() <= PIECE_MAX {
+    if piece.len() <= COUNTEREXAMPLE_OPS_MAX {
         anomaly.piece = piece.iter().map(|op| op.id).collect();
     }
 }
@@ -79,10 +79,10 @@ pub fn find_watched(streams: &[Stream], finding: &mut Finding, check: impl Fn(&[
     let reader = |stream: &&Stream| alone.iter().any(|one| one.process == stream.process);
     let readers: Vec<Stream> = streams.iter().filter(reader).cloned().collect();
     let Some(part) = [&alone[..], &readers, streams].into_iter().find(|part| fails(part)) else { return };
-    let part = greedy(part, QUESTIONS_MAX, fails);
+    let part = greedy(part, TRIALS_MAX, fails);
     let sent: Vec<Sent> = (0..).zip(&part).flat_map(|(place, stream)| sent(place, stream)).collect();
-    let left = greedy(&sent, QUESTIONS_MAX, |sent| started.elapsed() < TIME_MAX && fails(&only(&part, sent)));
-    if left.len() <= PIECE_MAX {
+    let left = greedy(&sent, TRIALS_MAX, |sent| started.elapsed() < TIME_MAX && fails(&only(&part, sent)));
+    if left.len() <= COUNTEREXAMPLE_OPS_MAX {
         anomaly.watched = only(&part, &left);
     }
 }
@@ -146,7 +146,8 @@ mod tests {
     #[test]
     fn long_history_shrinks_to_few_operations() {
         // A list's version order depends on the writers of all its elements.
-        for (kind, checker, most) in [(Kind::Append, "append", PIECE_MAX), (Kind::Register, "search", 12)] {
+        for (kind, checker, most) in [(Kind::Append, "append", COUNTEREXAMPLE_OPS_MAX), (Kind::Register, "search", 12)]
+        {
             let (all, anomaly) = piece(kind, Bug::StaleRead, checker);
             assert!(all >= 500 && anomaly.piece.len() <= most, "{checker}: {} of {all}", anomaly.piece.len());
             let shared = anomaly.operations.iter().filter(|id| anomaly.piece.contains(id)).count();

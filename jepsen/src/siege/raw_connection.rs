@@ -19,7 +19,7 @@ const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 /// The error code of a cancelled stream.
 const CANCEL: u32 = 8;
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// Indices of the methods in HPACK's static table.
 const GET: u8 = 2;
 const POST: u8 = 3;
@@ -28,13 +28,13 @@ const GRPC: [(&str, &str); 2] = [("content-type", "application/grpc"), ("te", "t
 const FRAME_BYTES_MAX: usize = 1 << 14;
 /// The maximum flow-control window, so that flow control never holds back a response.
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
-const WINDOW_FIRST: u32 = (1 << 16) - 1;
+const DEFAULT_WINDOW: u32 = (1 << 16) - 1;
 /// `SETTINGS_INITIAL_WINDOW_SIZE`.
 const INITIAL_WINDOW: u16 = 4;
 /// The connection window is replenished after this many bytes.
-const RENEWED_BYTES: u32 = 1 << 30;
+const WINDOW_REFILL_BYTES: u32 = 1 << 30;
 /// Declared length of an incomplete message. It is within the default request size limit.
-const PROMISED_BYTES: u32 = 1_500_000;
+const DECLARED_BYTES: u32 = 1_500_000;
 
 /// Counts the responses that a connection reads.
 pub trait ResponseCounter: Send + Sync {
@@ -42,8 +42,8 @@ pub trait ResponseCounter: Send + Sync {
     fn record(&self, responses: u64);
 }
 
-/// One connection. Frames are buffered until [`Wire::send`].
-pub struct Wire {
+/// One connection. Frames are buffered until [`RawConnection::send`].
+pub struct RawConnection {
     socket: TcpStream,
     out: Vec<u8>,
     next_stream: u32,
@@ -52,13 +52,13 @@ pub struct Wire {
     /// DATA bytes received since the last window update.
     taken: u32,
     input: Vec<u8>,
-    /// The remaining send window of the connection. `stream_room` is the initial send window of a
+    /// The remaining send window of the connection. `stream_send_window` is the initial send window of a
     /// stream.
-    room: u32,
-    stream_room: u32,
+    send_window: u32,
+    stream_send_window: u32,
 }
 
-impl Wire {
+impl RawConnection {
     /// Connects with maximum receive windows. Responses are counted in `counter`.
     pub async fn connect(server: SocketAddr, counter: impl ResponseCounter + 'static) -> std::io::Result<Self> {
         let counter = Box::new(counter);
@@ -66,10 +66,11 @@ impl Wire {
         socket.set_nodelay(true)?;
         let authority = server.to_string();
         let (out, input) = (PREFACE.to_vec(), Vec::new());
-        let (room, stream_room) = (WINDOW_FIRST, WINDOW_FIRST);
-        let mut wire = Self { socket, out, next_stream: 1, authority, counter, taken: 0, input, room, stream_room };
+        let (send_window, stream_send_window) = (DEFAULT_WINDOW, DEFAULT_WINDOW);
+        let mut wire =
+            Self { socket, out, next_stream: 1, authority, counter, taken: 0, input, send_window, stream_send_window };
         wire.set_window(WINDOW_MAX);
-        wire.frame(WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - WINDOW_FIRST).to_be_bytes());
+        wire.frame(WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - DEFAULT_WINDOW).to_be_bytes());
         wire.send().await?;
         Ok(wire)
     }
@@ -122,12 +123,12 @@ impl Wire {
         self.queue_request(method, message, END_STREAM);
     }
 
-    /// Like [`Wire::call`], but leaves the stream open.
+    /// Like [`RawConnection::call`], but leaves the stream open.
     pub fn begin(&mut self, method: &str, message: &impl Message) {
         self.queue_request(method, message, 0);
     }
 
-    /// Like [`Wire::call`], but resets the stream at once.
+    /// Like [`RawConnection::call`], but resets the stream at once.
     pub fn call_and_cancel(&mut self, method: &str, message: &impl Message) {
         let stream = self.next_stream;
         self.call(method, message);
@@ -152,16 +153,16 @@ impl Wire {
 
     /// Starts a gRPC call with an incomplete message, as large as the send window allows. Returns
     /// false if the window is too small.
-    pub fn call_in_part(&mut self, method: &str) -> bool {
-        let bytes = self.room.min(self.stream_room).min(PROMISED_BYTES);
+    pub fn start_partial_call(&mut self, method: &str) -> bool {
+        let bytes = self.send_window.min(self.stream_send_window).min(DECLARED_BYTES);
         if (bytes as usize) < FRAME_BYTES_MAX {
             return false;
         }
         let stream = self.open(method);
         let mut payload = vec![0; bytes as usize];
-        payload[1..5].copy_from_slice(&PROMISED_BYTES.to_be_bytes());
+        payload[1..5].copy_from_slice(&DECLARED_BYTES.to_be_bytes());
         payload.chunks(FRAME_BYTES_MAX).for_each(|part| self.frame(DATA, 0, stream, part));
-        self.room -= bytes;
+        self.send_window -= bytes;
         true
     }
 
@@ -213,14 +214,14 @@ impl Wire {
     fn take_settings(&mut self, payload: &[u8]) {
         let window = payload.chunks_exact(6).rfind(|setting| setting[..2] == INITIAL_WINDOW.to_be_bytes());
         if let Some(window) = window {
-            self.stream_room = number(&window[2..]);
+            self.stream_send_window = number(&window[2..]);
         }
     }
 
     fn take_frames(&mut self) -> u64 {
         let input = std::mem::take(&mut self.input);
         let (mut rest, mut ended) = (&input[..], 0);
-        while let Some((head, tail)) = rest.split_first_chunk::<HEAD_BYTES>() {
+        while let Some((head, tail)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
             let len = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
             let Some((payload, tail)) = tail.split_at_checked(len) else { break };
             let (kind, flags) = (head[3], head[4]);
@@ -231,7 +232,7 @@ impl Wire {
                 }
                 // Track only the connection window, because no existing stream sends more data.
                 WINDOW_UPDATE if head[5..] == [0; 4] => {
-                    self.room = self.room.saturating_add(number(payload));
+                    self.send_window = self.send_window.saturating_add(number(payload));
                 }
                 PING if flags & ACK == 0 => self.frame(PING, ACK, 0, payload),
                 DATA => self.taken += len as u32,
@@ -241,7 +242,7 @@ impl Wire {
             rest = tail;
         }
         self.input = rest.to_vec();
-        if self.taken >= RENEWED_BYTES {
+        if self.taken >= WINDOW_REFILL_BYTES {
             self.frame(WINDOW_UPDATE, 0, 0, &self.taken.to_be_bytes());
             self.taken = 0;
         }

@@ -21,10 +21,10 @@ const OBSERVER_DEADLINE: Duration = Duration::from_secs(20);
 /// Time limit for a learner to replicate a few megabytes.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 /// Polling interval.
-pub const LOOK_EVERY: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The fixture of one scenario: its files, its history and its server.
-pub struct Stage {
+pub struct Fixture {
     // Field order is drop order: the server, then the mount, then the mount point.
     pub server: Option<Server>,
     pub fs: Option<ChaosFs>,
@@ -35,7 +35,7 @@ pub struct Stage {
     started: Instant,
 }
 
-impl Stage {
+impl Fixture {
     /// Creates a fixture on chaosfs with journalled directories if `chaos` is set, otherwise on a
     /// real file system.
     pub fn new(template: &Template, log: PathBuf, chaos: bool) -> anyhow::Result<Self> {
@@ -77,7 +77,7 @@ impl Stage {
     /// Adds a learner and starts it, with its data on a real disk.
     pub async fn join(&self, client: &Client) -> anyhow::Result<Learner> {
         let template = self.template.on_other_ports()?;
-        let (first, own) = (self.template.alone(), template.alone());
+        let (first, own) = (self.template.single_member(), template.single_member());
         client.add_member(&own.peer_url, true).await?;
         let initial_cluster = format!("{},learner={}", first.initial_cluster, own.peer_url);
         let launch = Launch { name: "learner".into(), initial_cluster, joins: true, ..own };
@@ -232,7 +232,7 @@ impl Learner {
             if client.member_status().await.is_ok_and(|member_status| member_status.revision >= revision) {
                 return Ok(true);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(false)
     }

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Environment variable that marks the re-executed process.
-const MOVED: &str = "JEPSEN_IN_NAMESPACE";
+const IN_NAMESPACE_VARIABLE: &str = "JEPSEN_IN_NAMESPACE";
 /// The /24 prefix of the cluster's network. Members start at host 1 and the harness has the last
 /// address.
 const NETWORK: &str = "198.18.0";
@@ -18,11 +18,11 @@ const HARNESS: u32 = 254;
 /// The bridge that joins the members' veth pairs.
 const BRIDGE: &str = "jepsen0";
 /// Time allowed for a holder process to enter its new namespace.
-const HELPER_MAX: Duration = Duration::from_secs(5);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns true if this process has entered its own namespace.
-pub fn moved() -> bool {
-    std::env::var_os(MOVED).is_some()
+pub fn is_in_namespace() -> bool {
+    std::env::var_os(IN_NAMESPACE_VARIABLE).is_some()
 }
 
 /// Re-executes the harness in a new network namespace. Returns only on failure.
@@ -32,7 +32,7 @@ pub fn enter() -> io::Result<Infallible> {
         .args(["--net", "--"])
         .arg(program)
         .args(std::env::args_os().skip(1))
-        .env(MOVED, "1")
+        .env(IN_NAMESPACE_VARIABLE, "1")
         .exec())
 }
 
@@ -96,7 +96,7 @@ impl Namespaces {
         let own = std::fs::read_link("/proc/self/ns/net")?;
         let started = Instant::now();
         while std::fs::read_link(format!("/proc/{pid}/ns/net"))? == own {
-            if started.elapsed() > HELPER_MAX {
+            if started.elapsed() > HOLDER_TIMEOUT {
                 return Err(io::Error::other("timed out waiting for `unshare` to create a network namespace"));
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -104,7 +104,7 @@ impl Namespaces {
         let (veth_name, address) = (veth_name(member), format!("{}/24", address(member)));
         tool("ip", &["link", "add", &veth_name, "type", "veth", "peer", "name", "eth0", "netns", &pid], "")?;
         tool("ip", &["link", "set", &veth_name, "master", BRIDGE, "up"], "")?;
-        let inside = self.inside(member);
+        let inside = self.namespace_prefix(member);
         let within = |arguments: &[&str]| {
             let words: Vec<&str> = inside[1..].iter().map(String::as_str).chain(arguments.iter().copied()).collect();
             tool(&inside[0], &words, "").map(drop)
@@ -115,7 +115,7 @@ impl Namespaces {
     }
 
     /// Returns the command prefix that runs a process in a member's namespace.
-    pub fn inside(&self, member: u32) -> Vec<String> {
+    pub fn namespace_prefix(&self, member: u32) -> Vec<String> {
         let pid = self.0[member as usize].id();
         vec!["nsenter".into(), format!("--net=/proc/{pid}/ns/net"), "--".into()]
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
+use super::namespaces::{self, Namespaces};
 use super::proxy::Links;
-use super::space::{self, Namespaces};
 use super::traffic::Traffic;
 
 /// The client port in a network namespace. The peer port is one higher.
@@ -25,14 +25,14 @@ pub enum Network {
 }
 
 impl Network {
-    /// Creates namespaces if the process has been through [`space::enter`] and `link_delay` is
+    /// Creates namespaces if the process has been through [`namespaces::enter`] and `link_delay` is
     /// zero. Otherwise starts proxies on the current runtime.
     pub fn new(members: u32, link_delay: Duration) -> io::Result<Self> {
-        if space::moved() {
+        if namespaces::is_in_namespace() {
             if link_delay.is_zero() {
                 return Ok(Self::Namespaces(Namespaces::new(members)?));
             }
-            space::tool("ip", &["link", "set", "lo", "up"], "")?;
+            namespaces::tool("ip", &["link", "set", "lo", "up"], "")?;
         }
         let links = Links::new(link_delay);
         let mut pairs = PORTS.step_by(2).skip(std::process::id() as usize % 1000);
@@ -56,7 +56,7 @@ impl Network {
 
     fn reach(&self, member: u32, offset: u16) -> String {
         match self {
-            Self::Namespaces(_) => format!("{}:{}", space::address(member), CLIENT_PORT + offset),
+            Self::Namespaces(_) => format!("{}:{}", namespaces::address(member), CLIENT_PORT + offset),
             Self::Loopback(port, ..) => format!("{}:{}", proxy_address(member), port + offset),
         }
     }
@@ -72,7 +72,7 @@ impl Network {
     }
 
     /// Returns a member's client and peer listen addresses if it is behind a proxy.
-    pub fn listens(&self, member: u32) -> Option<(String, String)> {
+    pub fn listen_addresses(&self, member: u32) -> Option<(String, String)> {
         match self {
             Self::Namespaces(_) => None,
             Self::Loopback(port, ..) => {
@@ -86,7 +86,7 @@ impl Network {
     /// from.
     pub fn addresses(&self, member: u32) -> Vec<IpAddr> {
         let all = match self {
-            Self::Namespaces(_) => vec![space::address(member)],
+            Self::Namespaces(_) => vec![namespaces::address(member)],
             // Peers see the proxy's source address, which etcd checks against the certificate.
             Self::Loopback(..) => vec![proxy_address(member), member_address(member), "127.0.0.1".into()],
         };
@@ -94,9 +94,9 @@ impl Network {
     }
 
     /// Returns the command prefix that runs a process in a member's namespace, if there is one.
-    pub fn inside(&self, member: u32) -> Vec<String> {
+    pub fn namespace_prefix(&self, member: u32) -> Vec<String> {
         match self {
-            Self::Namespaces(spaces) => spaces.inside(member),
+            Self::Namespaces(spaces) => spaces.namespace_prefix(member),
             Self::Loopback(..) => Vec::new(),
         }
     }

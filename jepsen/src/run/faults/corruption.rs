@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Finding;
-use super::stage::{LogFile, START_MAX, Stage, lines_about, paths_below};
+use super::fixture::{Fixture, LogFile, START_MAX, lines_about, paths_below};
 use crate::chaosfs::SECTOR;
 use crate::history::{Action, Outcome};
 use crate::rng::Rng;
@@ -27,27 +27,27 @@ const OFFSET_LABELS: [&str; 3] = ["byte", "offset", "position"];
 
 /// Performs [`PUTS`] acknowledged writes and kills the server. Returns the fixture and its WAL
 /// files.
-async fn written(template: &Template, log: PathBuf) -> anyhow::Result<(Stage, Vec<LogFile>)> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
-    stage.kill()?;
-    let files = stage.log_files()?;
-    Ok((stage, files))
+async fn written(template: &Template, log: PathBuf) -> anyhow::Result<(Fixture, Vec<LogFile>)> {
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
+    fixture.kill()?;
+    let files = fixture.log_files()?;
+    Ok((fixture, files))
 }
 
 pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, PUTS, PUT_BYTES).await?;
     // kelson advances its watermark after each fsync, which a torn write never completes.
-    let watermark_path = stage.data_dir().join("member/state/wal-watermark");
+    let watermark_path = fixture.data_dir().join("member/state/wal-watermark");
     let watermark = watermark_path.exists().then(|| std::fs::read(&watermark_path)).transpose()?;
-    let before = stage.log_files()?.pop().expect("log_files returns at least one").bytes;
-    stage.put_acknowledged(&client, 1, TORN_BYTES).await?;
-    stage.kill()?;
+    let before = fixture.log_files()?.pop().expect("log_files returns at least one").bytes;
+    fixture.put_acknowledged(&client, 1, TORN_BYTES).await?;
+    fixture.kill()?;
     watermark.map_or(Ok(()), |bytes| std::fs::write(watermark_path, bytes))?;
-    let mut files = stage.log_files()?;
+    let mut files = fixture.log_files()?;
     let last = files.last_mut().expect("log_files returns at least one");
     // Simulate a disk that persisted all but the final sector of the last write. That is not always
     // the last used sector, because kelson alternates between two tail pages.
@@ -59,30 +59,30 @@ pub async fn torn_tail(template: &Template, log: PathBuf) -> anyhow::Result<Find
     let damage = format!("{} torn at {from}..{end}", last.name());
     // A torn tail is an incomplete write, so the checker must treat the last write as
     // indeterminate.
-    if let Some(operation) = stage.operations.last_mut() {
+    if let Some(operation) = fixture.operations.last_mut() {
         operation.outcome = Outcome::Unknown("torn".into());
     }
-    Ok(match stage.restart_and_judge().await? {
+    Ok(match fixture.restart_and_judge().await? {
         None => {
-            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", stage.answered()))
+            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", fixture.answered()))
         }
         Some(wrong) => Finding::invalid(format!("{damage}; {wrong}")),
     })
 }
 
 pub async fn truncated_segment(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (mut stage, mut files) = written(template, log).await?;
+    let (mut fixture, mut files) = written(template, log).await?;
     let first = &mut files[0];
     let half = first.used / 2;
     first.bytes.truncate(half);
     first.write()?;
     let name = first.name();
-    refuses(&mut stage, &name, None, &format!("{name} truncated to {half} bytes")).await
+    expect_startup_failure(&mut fixture, &name, None, &format!("{name} truncated to {half} bytes")).await
 }
 
 pub async fn flipped_bit(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (mut stage, mut files) = written(template, log).await?;
-    let value = match &stage.operations[PUTS / 2].action {
+    let (mut fixture, mut files) = written(template, log).await?;
+    let value = match &fixture.operations[PUTS / 2].action {
         Action::Put { value, .. } => value.encode(),
         _ => Vec::new(),
     };
@@ -96,18 +96,18 @@ pub async fn flipped_bit(template: &Template, log: PathBuf) -> anyhow::Result<Fi
     file.bytes[offset] ^= 1 << 3;
     file.write()?;
     let name = file.name();
-    refuses(&mut stage, &name, Some(offset), &format!("{name} with one bit flipped at {offset}")).await
+    expect_startup_failure(&mut fixture, &name, Some(offset), &format!("{name} with one bit flipped at {offset}")).await
 }
 
 pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (mut stage, _) = written(template, log).await?;
+    let (mut fixture, _) = written(template, log).await?;
     // Restart once, so that files written at startup or shutdown also exist.
-    if let Some(wrong) = stage.restart_and_judge().await? {
+    if let Some(wrong) = fixture.restart_and_judge().await? {
         return Ok(Finding::invalid(format!("before any corruption: {wrong}")));
     }
     tokio::time::sleep(SETTLE).await;
-    stage.kill()?;
-    let files = all_files(&stage.data_dir())?;
+    fixture.kill()?;
+    let files = all_files(&fixture.data_dir())?;
     let mut rng = Rng::new(1);
     let (mut refused, mut unnamed, mut unnoticed) = (0, 0, 0);
     for trial in 0..ROT_TRIALS {
@@ -120,9 +120,9 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
         std::fs::write(path, damaged)?;
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let damage = format!("{} with bit {bit} of byte {at} flipped", path.display());
-        match stage.start().await? {
+        match fixture.start().await? {
             Ok(client) => {
-                if let Some(wrong) = stage.judge(&client).await? {
+                if let Some(wrong) = fixture.judge(&client).await? {
                     return Ok(Finding::invalid(format!(
                         "{damage}: the server started, but the check failed: {wrong}"
                     )));
@@ -131,14 +131,14 @@ pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Findin
             }
             Err(NotReady::Ended(_)) => {
                 refused += 1;
-                unnamed += u32::from(lines_about(&stage.server()?.log_text()?, &name).is_empty());
+                unnamed += u32::from(lines_about(&fixture.server()?.log_text()?, &name).is_empty());
             }
             Err(error) => {
                 return Ok(Finding::invalid(format!("{damage}: the server neither exited nor responded: {error}")));
             }
         }
-        stage.kill()?;
-        restore(&stage.data_dir(), &files)?;
+        fixture.kill()?;
+        restore(&fixture.data_dir(), &files)?;
     }
     Ok(Finding::valid(format!(
         "{ROT_TRIALS} bit flips in {} files: {refused} prevented startup ({unnamed} without naming the file), \
@@ -177,13 +177,18 @@ fn restore(dir: &Path, files: &[(PathBuf, Vec<u8>)]) -> anyhow::Result<()> {
 }
 
 /// Checks that the server refuses to start and names the file and, if given, the offset.
-async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &str) -> anyhow::Result<Finding> {
-    let started = stage.start().await?;
-    let ended = stage.server()?.ended()?;
-    let words = lines_about(&stage.server()?.log_text()?, name);
+async fn expect_startup_failure(
+    fixture: &mut Fixture,
+    name: &str,
+    offset: Option<usize>,
+    damage: &str,
+) -> anyhow::Result<Finding> {
+    let started = fixture.start().await?;
+    let ended = fixture.server()?.ended()?;
+    let words = lines_about(&fixture.server()?.log_text()?, name);
     let named = !words.is_empty() && offset.is_none_or(|offset| names_offset(&words, offset));
     Ok(match (started, ended) {
-        (Ok(client), _) => match stage.judge(&client).await? {
+        (Ok(client), _) => match fixture.judge(&client).await? {
             None => Finding::invalid(format!(
                 "{damage}; the server started with all data, but did not detect the corruption"
             )),
@@ -195,7 +200,7 @@ async fn refuses(stage: &mut Stage, name: &str, offset: Option<usize>, damage: &
         (Err(_), Some(status)) => Finding::invalid(format!(
             "{damage}; the server exited ({status}) without naming the {}: {}",
             if offset.is_some() { "file and the offset" } else { "file" },
-            stage.last_log_lines()
+            fixture.last_log_lines()
         )),
         (Err(error), None) => Finding::invalid(format!("{damage}; the server neither exited nor responded: {error}")),
     })
@@ -209,10 +214,10 @@ fn names_offset(text: &str, offset: usize) -> bool {
 }
 
 pub async fn second_process(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut stage = Stage::new(template, log, false)?;
-    let client = stage.start_healthy().await?;
-    stage.put_acknowledged(&client, 50, 200).await?;
-    let mut second = stage.second()?;
+    let mut fixture = Fixture::new(template, log, false)?;
+    let client = fixture.start_healthy().await?;
+    fixture.put_acknowledged(&client, 50, 200).await?;
+    let mut second = fixture.second()?;
     let ready = second.ready(START_MAX.min(Duration::from_secs(8))).await;
     let ended = second.ended()?;
     let words = second.log_tail().lines().last().unwrap_or_default().to_owned();
@@ -220,17 +225,17 @@ pub async fn second_process(template: &Template, log: PathBuf) -> anyhow::Result
     if ready.is_ok() {
         return Ok(Finding::invalid("the second process also serves requests"));
     }
-    if !stage.put(&client, 200).await {
+    if !fixture.put(&client, 200).await {
         return Ok(Finding::invalid(format!(
             "the first process no longer accepts writes: {:?}",
-            stage.operations.last()
+            fixture.operations.last()
         )));
     }
     let how = match ended {
         Some(status) => format!("the second process exited ({status}): {words}"),
         None => format!("the second process is blocked: {words}"),
     };
-    Ok(match stage.restart_and_judge().await? {
+    Ok(match fixture.restart_and_judge().await? {
         None => Finding::valid(how),
         Some(wrong) => Finding::invalid(format!("{how}; after a restart: {wrong}")),
     })

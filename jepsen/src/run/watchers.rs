@@ -20,11 +20,11 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// Page size of a list.
 const PAGE: i64 = 11;
 /// First process number of the readers.
-const READERS_FROM: u32 = 20_000;
+const FIRST_READER_PROCESS: u32 = 20_000;
 /// First process number of the collectors.
-const COLLECTORS_FROM: u32 = 25_000;
+const FIRST_COLLECTOR_PROCESS: u32 = 25_000;
 /// Maximum number of skipped revisions recorded per gap.
-const LEFT_OUT_MAX: usize = 100_000;
+const SKIPPED_MAX: usize = 100_000;
 
 /// The changes collected from one member.
 #[derive(Default)]
@@ -81,7 +81,7 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
                             let rev = event.kv.mod_revision;
                             // The watch covers all keys and every revision has an event, so any gap
                             // was skipped.
-                            for rev in (last + 1..rev).take(LEFT_OUT_MAX) {
+                            for rev in (last + 1..rev).take(SKIPPED_MAX) {
                                 entries.insert(rev, empty(rev));
                             }
                             last = last.max(rev);
@@ -95,7 +95,7 @@ pub async fn collect(client: Client, node: u32, run_state: RunState) -> Collecte
             }
         }
         if run_state.overdue(SETTLE_MAX) {
-            let (id, process) = (run_state.streams.fetch_add(1, Ordering::Relaxed), COLLECTORS_FROM + node);
+            let (id, process) = (run_state.streams.fetch_add(1, Ordering::Relaxed), FIRST_COLLECTOR_PROCESS + node);
             let watch = Watch { start_revision: last + 1, ..watch };
             let ended = Ended::Behind(still.as_millis() as u64);
             let opened = run_state.now();
@@ -132,13 +132,13 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
         };
         let watch = Watch { start_revision, ..reader.watch.clone() };
         let id = run_state.streams.fetch_add(1, Ordering::Relaxed);
-        let process = READERS_FROM + number;
+        let process = FIRST_READER_PROCESS + number;
         let mut stream =
             Stream { id, process, node, opened: run_state.now(), watch, resumes, listing, ..Stream::default() };
         let mut is_done = false;
         let opened = match reader.is_congested && !run_state.stopped() {
             true => client.watch_congested(&stream.watch).await,
-            false => client.watch(&stream.watch, reader.ask_every_ms > 0).await,
+            false => client.watch(&stream.watch, reader.progress_interval_ms > 0).await,
         };
         match opened {
             Ok(watcher) => is_done = follow(watcher, &reader, &mut stream, &run_state).await,
@@ -154,7 +154,7 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
             // Start from a compacted revision again. The retry at the oldest available revision
             // then races with the next compaction.
             (_, From::Compacted) => None,
-            _ => Some((stream.shown().max(begun(&stream) - 1) + 1, Some(stream.id))),
+            _ => Some((stream.shown().max(start_revision_of(&stream) - 1) + 1, Some(stream.id))),
         };
         // Back off, because a rejected watch would be rejected again immediately.
         let pauses = matches!(stream.ended, Ended::Broken(_)) || (canceled.is_some() && compacted == 0);
@@ -170,7 +170,7 @@ pub async fn read(client: Client, node: u32, number: u32, reader: Reader, run_st
 }
 
 /// Returns the start revision of a stream, or 0 if it is unknown.
-fn begun(stream: &Stream) -> i64 {
+fn start_revision_of(stream: &Stream) -> i64 {
     match (stream.watch.start_revision, stream.messages.first()) {
         (0, Some(message)) if message.created => message.rev + 1,
         (start, _) => start,
@@ -220,7 +220,7 @@ async fn follow(mut watcher: Watcher, reader: &Reader, stream: &mut Stream, run_
                 stream.settled = Some(head);
                 return true;
             }
-            if begun(stream) > head {
+            if start_revision_of(stream) > head {
                 // The watch starts after the run's final revision.
                 return true;
             }
@@ -236,9 +236,9 @@ async fn follow(mut watcher: Watcher, reader: &Reader, stream: &mut Stream, run_
         if dropped && !run_state.stopped() {
             return false;
         }
-        let every = if run_state.stopped() { 100 } else { reader.ask_every_ms };
+        let every = if run_state.stopped() { 100 } else { reader.progress_interval_ms };
         if every > 0 && asked.elapsed() > Duration::from_millis(every) {
-            watcher.ask_progress();
+            watcher.request_progress();
             asked = tokio::time::Instant::now();
         }
         match tokio::time::timeout(TICK, watcher.next()).await {

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 
 use super::Finding;
-use super::stage::START_MAX;
+use super::fixture::START_MAX;
 use crate::chaosfs::{ChaosFs, Directories};
 use crate::client::Client;
 use crate::history::{Action, Outcome, Value};
@@ -109,7 +109,7 @@ async fn put(client: Client, operation: u64) -> bool {
     matches!(client.perform(&action).await, Outcome::Acknowledged(_))
 }
 
-pub async fn slept_on_leases(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+pub async fn paused_leader_leases(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let dir = tempfile::Builder::new().prefix("jepsen-").tempdir()?;
     let mut servers = start_three(template, dir.path(), &log)?;
     let (mut leader, mut follower) = (None, None);

@@ -36,11 +36,11 @@ impl Fault<'_> {
         let until = Instant::now() + Duration::from_millis(self.step.hold_ms);
         let (mut sent, mut refused) = (0, 0);
         let all: Vec<u32> = (0..self.cluster.size()).collect();
-        self.windows.aim(self.number, &all);
+        self.windows.set_targets(self.number, &all);
         while Instant::now() < until {
             for member in &all {
                 let url = self.cluster.resolved_peer_url(*member);
-                let Some((mut client, known)) = meet(&url).await else { continue };
+                let Some((mut client, known)) = fetch_membership(&url).await else { continue };
                 let another = known.members.iter().map(|member| member.id).find(|id| *id != known.member_id);
                 let name = another.filter(|_| self.rng.chance(0.5)).unwrap_or_else(|| self.rng.bits());
                 let envelope =
@@ -49,7 +49,7 @@ impl Fault<'_> {
                 for ahead in TERMS_AHEAD {
                     answers.extend(claim(&mut client, envelope, term + ahead).await);
                 }
-                if is_given_data(&mut client, envelope).await {
+                if leaks_data(&mut client, envelope).await {
                     self.windows.broken(
                         "gives its data away",
                         *member,
@@ -72,10 +72,10 @@ impl Fault<'_> {
 
     /// Kills a member and runs an unrelated service on its peer port.
     pub(super) async fn impostor(&mut self) -> anyhow::Result<Outcome> {
-        let member = self.whom().await.first().copied().context("no member to impersonate")?;
+        let member = self.resolve_targets().await.first().copied().context("no member to impersonate")?;
         self.cluster.kill(member)?;
         let output = self.cluster.log(member).with_extension("impostor");
-        let mut words = self.cluster.inside(member);
+        let mut words = self.cluster.namespace_prefix(member);
         words.extend(parent_death_wrapper().iter().map(|word| (*word).to_owned()));
         words.extend([
             std::env::current_exe()?.display().to_string(),
@@ -100,7 +100,7 @@ impl Fault<'_> {
 
 /// Connects to a member and fetches the membership, which needs no authentication. Returns `None`
 /// if the member is unreachable.
-async fn meet(url: &str) -> Option<(PeerClient<Channel>, MembersResponse)> {
+async fn fetch_membership(url: &str) -> Option<(PeerClient<Channel>, MembersResponse)> {
     let endpoint = Endpoint::from_shared(url.to_owned()).ok()?;
     let mut client = PeerClient::new(endpoint.connect_timeout(DEADLINE).timeout(DEADLINE).connect().await.ok()?);
     let known = client.members(MembersRequest::default()).await.ok()?.into_inner();
@@ -108,7 +108,7 @@ async fn meet(url: &str) -> Option<(PeerClient<Channel>, MembersResponse)> {
 }
 
 /// Returns true if a forged resync request yields any data. The response of an impostor has none.
-async fn is_given_data(client: &mut PeerClient<Channel>, envelope: Envelope) -> bool {
+async fn leaks_data(client: &mut PeerClient<Channel>, envelope: Envelope) -> bool {
     let Ok(mut parts) = client.fetch(FetchRequest { envelope: Some(envelope), index: 0 }).await else { return false };
     matches!(tokio::time::timeout(DEADLINE, parts.get_mut().message()).await, Ok(Ok(Some(_))))
 }
