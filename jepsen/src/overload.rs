@@ -14,6 +14,9 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// Wake-up delay that counts as a stall. It equals the default heartbeat interval.
 const STALL_MIN: Duration = Duration::from_millis(100);
+/// CPU time that each probe asks for once a second. The scheduler wakes a sleeper promptly even
+/// while working threads starve.
+const WORK: Duration = Duration::from_millis(10);
 
 /// One probe thread per CPU, because the leader may run on any of them. The threads exit on drop.
 pub struct OverloadMonitor {
@@ -57,14 +60,29 @@ fn probe(processor: usize, started: Instant, stop: &AtomicBool) -> BTreeSet<u64>
     match sched_setaffinity(None, &only) {
         Ok(()) | Err(_) => {}
     }
-    let mut busy = BTreeSet::new();
+    let (mut busy, mut worked_in) = (BTreeSet::new(), None);
     while !stop.load(Ordering::Relaxed) {
         let before = started.elapsed();
-        std::thread::sleep(PROBE_INTERVAL);
+        let expected = if worked_in.replace(before.as_secs()) == Some(before.as_secs()) {
+            std::thread::sleep(PROBE_INTERVAL);
+            PROBE_INTERVAL
+        } else {
+            work();
+            WORK
+        };
         let now = started.elapsed();
-        if now - before > PROBE_INTERVAL + STALL_MIN {
+        if now - before > expected + STALL_MIN {
             busy.extend(before.as_secs()..=now.as_secs());
         }
     }
     busy
+}
+
+/// Spins for [`WORK`], not counting the time for which the thread is preempted.
+fn work() {
+    let (mut used, mut last) = (Duration::ZERO, Instant::now());
+    while used < WORK {
+        let before = std::mem::replace(&mut last, Instant::now());
+        used += (last - before).min(WORK / 100);
+    }
 }

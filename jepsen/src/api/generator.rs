@@ -22,12 +22,16 @@ pub const ALARM_MEMBERS: [u64; 2] = [12_345, 12_346];
 const TTL_SECONDS: i64 = 1_000_000;
 /// A lease that is never revoked, so that a restart has to load it instead of replaying its grant.
 const STABLE_LEASE: i64 = 1000;
+/// A lease that is never granted.
+const MISSING_LEASE: i64 = 997;
 /// A user and a role that are never deleted, for the same reason.
 const STABLE_NAME: &str = "stable";
-/// That role's ranges, one for each permission type.
-const STABLE_RANGES: [(&str, &str); 3] = [("k/", "k/100"), ("k/050", "k0"), ("a", "d")];
+/// That role's ranges, which cover each permission type and each form of a range.
+const STABLE_RANGES: [(&str, &str); 5] = [("k/", "k/100"), ("k/050", "k0"), ("a", "d"), ("x", ""), ("zz", "\0")];
 /// That user's second role, which random requests change.
 const CHANGING_ROLE: &str = "r1";
+/// A user without a password that is never deleted.
+const NO_PASSWORD_NAME: &str = "stable-no-password";
 /// Maximum number of revisions between compactions, which bounds the size of a read-back.
 const HISTORY_MAX: i64 = 600;
 /// Maximum number of keys that a random request deletes from the large state.
@@ -91,7 +95,8 @@ impl Generator {
         }
         let missing_alarm = [AlarmType::Nospace, AlarmType::Corrupt]
             .into_iter()
-            .find(|kind| is_wanted(*kind) && !model.has_alarm(*kind));
+            .flat_map(|kind| ALARM_MEMBERS.map(|member| (kind, member)))
+            .find(|alarm| is_wanted(alarm.0) && !model.alarms.contains(alarm));
         let may_compact = !self.is_large && !model.has_alarm(AlarmType::Corrupt);
         let has_space = model.alarms.is_empty();
         let granted = auth.roles.get(STABLE_NAME).map_or(0, |role| role.len());
@@ -115,7 +120,8 @@ impl Generator {
                 role: CHANGING_ROLE.into(),
             })
         } else if let Some(&(key, end)) = STABLE_RANGES.get(granted) {
-            let perm = Some(authpb::Permission { perm_type: granted as i32, key: key.into(), range_end: end.into() });
+            let perm =
+                Some(authpb::Permission { perm_type: granted as i32 % 3, key: key.into(), range_end: end.into() });
             Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: STABLE_NAME.into(), perm })
         } else if let Some(name) = needed.find(|name| !auth.has_role(name, name)) {
             if auth.users.contains_key(name) {
@@ -127,10 +133,14 @@ impl Generator {
                     ..Default::default()
                 })
             }
+        } else if !auth.users.contains_key(NO_PASSWORD_NAME) {
+            let options = Some(authpb::UserAddOptions { no_password: true });
+            Request::UserAdd(pb::AuthUserAddRequest { name: NO_PASSWORD_NAME.into(), options, ..Default::default() })
         } else if self.phase.has_auth != auth.is_enabled {
             set_auth(self.phase.has_auth)
         } else {
-            alarm(AlarmAction::Activate, missing_alarm?, ALARM_MEMBERS[0])
+            let (kind, member) = missing_alarm?;
+            alarm(AlarmAction::Activate, kind, member)
         })
     }
 
@@ -207,6 +217,11 @@ impl Generator {
         if let Request::Txn(txn) = &mut request {
             self.aim_all(txn, model);
         }
+        self.replace_if_harmful(request, model)
+    }
+
+    /// Replaces a request that would delete much of the large state or could crash etcd.
+    pub fn replace_if_harmful(&mut self, request: Request, model: &Model) -> Request {
         let mut after = model.clone();
         // An alarm may be gone by the time that the request is applied.
         after.alarms.clear();
@@ -233,8 +248,33 @@ impl Generator {
                 Request::Put(pb::PutRequest { value, ignore_value: false, ..self.requests.put() })
             }
             52..60 => Request::DeleteRange(self.requests.delete()),
+            60..66 => Request::Txn(self.txn_failing_late()),
             _ => Request::Txn(self.requests.txn()),
         }
+    }
+
+    /// Returns a transaction whose only invalid operation follows a write, which must not apply.
+    fn txn_failing_late(&mut self) -> pb::TxnRequest {
+        let Now { revision, compacted } = self.requests.now;
+        let key = cold(self.random().below(COLD));
+        let read = |revision| Op::RequestRange(pb::RangeRequest { key: key.clone(), revision, ..Default::default() });
+        let absent = pb::PutRequest { key: "absent".into(), ..Default::default() };
+        let mut invalid = match self.random().below(6) {
+            0 => Op::RequestPut(pb::PutRequest { ignore_value: true, ..absent }),
+            1 => Op::RequestPut(pb::PutRequest { ignore_lease: true, ..absent }),
+            2 => Op::RequestPut(pb::PutRequest { lease: MISSING_LEASE, ..absent }),
+            3 => read(revision + 2),
+            _ => read(compacted - 1),
+        };
+        let wrap = |op| pb::RequestOp { request: Some(op) };
+        if self.random().percent(30) {
+            invalid = Op::RequestTxn(pb::TxnRequest { success: vec![wrap(invalid)], ..Default::default() });
+        }
+        let write = match self.random().percent(75) {
+            true => Op::RequestPut(pb::PutRequest { key, ..Default::default() }),
+            false => Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
+        };
+        pb::TxnRequest { success: vec![wrap(write), wrap(invalid)], ..Default::default() }
     }
 
     fn aim_all(&mut self, txn: &mut pb::TxnRequest, model: &Model) {

@@ -113,6 +113,9 @@ impl Stream {
             Ok(Ok(Response::WatchCreate(response) | Response::WatchAdd(response))) if response.canceled => {
                 rejection(response.cancel_reason.replace("rpc error: code = ", "").replace(" desc = ", ": "))
             }
+            Ok(Ok(response)) if lacks_ids(&response) => {
+                Outcome::Rejected("the header lacks a cluster or member ID".into())
+            }
             Ok(Ok(response)) => Outcome::Ok(normalize(response)),
             Ok(Err(status)) => classify(&status),
             Err(_) => Outcome::Indeterminate(format!("deadline: timed out after {timeout:?}")),
@@ -214,6 +217,17 @@ fn broken() -> Status {
 
 fn malformed(error: prost::DecodeError) -> Status {
     Status::data_loss(error.to_string())
+}
+
+fn lacks_ids(response: &Response) -> bool {
+    let header = match response {
+        Response::Range(range) => range.header,
+        Response::Put(put) => put.header,
+        Response::DeleteRange(delete) => delete.header,
+        Response::Txn(txn) => txn.header,
+        _ => return false,
+    };
+    header.is_none_or(|header| header.cluster_id == 0 || header.member_id == 0)
 }
 
 /// Removes the member's identity from the header, and sorts the lists that have no defined order.

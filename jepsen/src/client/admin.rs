@@ -3,6 +3,7 @@
 
 use super::{AuthChannel, Client, Error, RESPONSE_BYTES_MAX, revision};
 use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
@@ -90,6 +91,24 @@ impl Client {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![peer_url.to_owned()], is_learner: learner };
         let answer = self.within(client.member_add(request)).await?.into_inner();
         answer.member.map(|member| member.id).ok_or_else(|| Error::Contract("MemberAdd returned no member".into()))
+    }
+
+    /// Replaces a member's peer URLs.
+    pub async fn update_member(&self, id: u64, peer_url: &str) -> Result<(), Error> {
+        let mut client = self.cluster();
+        let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![peer_url.to_owned()] };
+        self.within(client.member_update(request)).await.map(drop)
+    }
+
+    /// Returns true if the server reports an auth change, a lease or an alarm. None of them raises
+    /// the revision.
+    pub async fn reports_metadata(&self) -> bool {
+        let (mut auth, mut maintenance) = (AuthClient::new(self.channel.clone()), self.maintenance());
+        let status = self.within(auth.auth_status(pb::AuthStatusRequest {})).await;
+        let alarms = self.within(maintenance.alarm(pb::AlarmRequest::default())).await;
+        status.is_ok_and(|status| status.get_ref().auth_revision > 1)
+            || alarms.is_ok_and(|alarms| !alarms.get_ref().alarms.is_empty())
+            || self.leases().await.is_ok_and(|leases| !leases.is_empty())
     }
 
     /// Promotes a learner to a voter.

@@ -171,6 +171,11 @@ impl Cluster {
         self.template.arguments.iter().any(|argument| argument == LOW_RESPONSE_BUDGET)
     }
 
+    /// Returns true if the members run with `--self-heal`.
+    pub fn self_heals(&self) -> bool {
+        self.template.self_heals()
+    }
+
     /// Returns true if a member may exit when its disk is full.
     pub fn exits_when_full(&self) -> bool {
         self.exits_when_full

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio::sync::watch;
 
+use super::idle_learner::IdleLearner;
 use crate::api::{Driver, Outcome, Response, Scenario};
+use crate::client::{Client, Error};
 use crate::cluster::Cluster;
 use crate::nemesis::schedule::Kind;
-use crate::nemesis::{SUSPECT_PREFIX, Windows};
+use crate::nemesis::{HARNESS, SUSPECT_PREFIX, Windows};
 
 /// Makes periodic progress notifications frequent enough for the workload's short watches.
 pub const FREQUENT_PROGRESS: &str = "--watch-progress-notify-interval=100ms";
@@ -22,7 +24,7 @@ const WAIT_MAX: Duration = Duration::from_secs(40);
 /// busy host can starve a sequential client.
 const RESPONSES_MIN: u64 = 6000;
 /// Time limit for that.
-const OVERTIME_MAX: Duration = Duration::from_secs(20);
+const OVERTIME_MAX: Duration = Duration::from_secs(45);
 /// Load time before each scripted restart.
 const LOAD_TIME: Duration = Duration::from_millis(700);
 /// Time in which the members snapshot their state and truncate their logs.
@@ -31,6 +33,8 @@ const SNAPSHOT_TIME: Duration = Duration::from_millis(2500);
 const PADDING_ENTRIES: usize = 70;
 /// Attempts to find the leader. The first often fails, because the token is stale.
 const STATUS_ATTEMPTS: usize = 3;
+/// Delay before a member change is tried again.
+const CHANGE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// A run of the workload.
 pub struct Run {
@@ -41,6 +45,8 @@ pub struct Run {
     pub windows: Windows,
     /// The members' processes, if the harness started them.
     pub cluster: Option<Arc<Cluster>>,
+    /// The URL that member lists must show for the [`IdleLearner`].
+    pub learner_url: Option<String>,
 }
 
 impl Run {
@@ -65,7 +71,7 @@ impl Run {
             self.driver.session(self.rate).await;
             is_healthy = self.driver.checker.failure.is_none();
         }
-        for scenario in [Scenario::Contend, Scenario::Access, Scenario::Expire] {
+        for scenario in [Scenario::Retry, Scenario::Contend, Scenario::Access, Scenario::Expire] {
             is_healthy = is_healthy && self.play(scenario).await;
         }
         is_healthy = is_healthy
@@ -73,8 +79,12 @@ impl Run {
                 Some(cluster) => self.restarts(&cluster).await?,
                 None => self.play(Scenario::Grow).await && self.play(Scenario::Churn).await,
             };
-        if is_healthy && self.play(Scenario::Shrink).await {
-            self.verify_all("deleting the large state").await;
+        is_healthy =
+            is_healthy && self.play(Scenario::Shrink).await && self.verify_all("deleting the large state").await;
+        if !is_healthy && self.driver.checker.failure.is_none() {
+            // A fault can excuse the step that failed, but the run has still skipped checks.
+            let window = self.windows.open(format!("{HARNESS}the api workload's script"), &[]);
+            self.windows.close(window, "a step did not complete, so the later ones did not run");
         }
         self.driver.set_restricted(false, WAIT_MAX).await;
         Ok(())
@@ -83,9 +93,15 @@ impl Run {
     /// Restarts the members with a small state, and then with the large one.
     async fn restarts(&mut self, cluster: &Cluster) -> anyhow::Result<bool> {
         let has_spare_voter = self.nodes >= 3;
-        Ok((!has_spare_voter || self.install_snapshot(cluster, true).await?)
+        let learner = IdleLearner::new(if self.driver.needs_tokens { "https" } else { "http" })?;
+        let remove = async |client: &Client| learner.remove(client).await.map(|()| None);
+        // The autopilot acts on learners.
+        let adds_learner = has_spare_voter && !cluster.self_heals();
+        Ok((!adds_learner || self.change_members(cluster, async |client| learner.add(client).await).await?)
+            && (!has_spare_voter || self.install_snapshot(cluster, true).await?)
             && self.restart_all(cluster, Kind::Rolling, true).await?
             && self.restart_all(cluster, Kind::Rolling, false).await?
+            && (!adds_learner || self.change_members(cluster, remove).await?)
             && if has_spare_voter {
                 self.install_snapshot(cluster, false).await?
             } else {
@@ -94,6 +110,33 @@ impl Run {
             && self.play(Scenario::Churn).await
             && self.restart_all(cluster, Kind::Kill, true).await?
             && self.restart_all(cluster, Kind::Rolling, true).await?)
+    }
+
+    /// Repeats `change`, which returns the new [`Run::learner_url`], until it succeeds.
+    async fn change_members(
+        &mut self,
+        cluster: &Cluster,
+        change: impl AsyncFn(&Client) -> Result<Option<String>, Error>,
+    ) -> anyhow::Result<bool> {
+        let (client, started) = (cluster.client(0, WAIT_MAX)?, Instant::now());
+        let window = self.windows.open(format!("{SUSPECT_PREFIX}a member change did not complete"), &[]);
+        let result = loop {
+            match change(&client).await {
+                Ok(url) => break Ok(url),
+                Err(Error::Contract(text)) => break Err(text),
+                // etcd refuses changes until all members have been connected for a while.
+                Err(_) if started.elapsed() < WAIT_MAX => tokio::time::sleep(CHANGE_BACKOFF).await,
+                Err(error) => {
+                    self.windows.close(window, error.to_string());
+                    return Ok(false);
+                }
+            }
+        };
+        self.windows.abandon(window);
+        Ok(result
+            .map(|url| self.learner_url = url)
+            .map_err(|text| self.windows.broken("invalid member change", 0, text))
+            .is_ok())
     }
 
     async fn play(&mut self, scenario: Scenario) -> bool {
@@ -171,11 +214,10 @@ impl Run {
                 return false;
             }
         }
-        self.check_member_list();
         true
     }
 
-    /// Compares the last member list with the members that the harness runs, which all just served.
+    /// Compares the last member list with the members that the harness runs or has added.
     fn check_member_list(&self) {
         let last = self.driver.history.iter().flatten().rev().find_map(|record| match &record.outcome {
             Outcome::Ok(Response::MemberList(list)) => Some((record.node, &list.members)),
@@ -186,6 +228,11 @@ impl Run {
         let mut listed: Vec<_> =
             members.iter().map(|member| member.peer_ur_ls.join(",")).filter(|url| !spares.contains(url)).collect();
         let mut running: Vec<_> = (0..self.nodes).map(|member| cluster.peer_url(member)).collect();
+        running.extend(self.learner_url.clone());
+        let is_idle = |url| self.learner_url.as_ref() == Some(url);
+        if let Some(voter) = members.iter().find(|member| !member.is_learner && member.peer_ur_ls.iter().any(is_idle)) {
+            self.windows.broken("wrong member list", node, format!("{voter:?} was added as a learner"));
+        }
         listed.sort();
         running.sort();
         if listed != running {
@@ -196,6 +243,9 @@ impl Run {
     async fn verify(&mut self, node: u32, after: &str) -> bool {
         let window = self.windows.open(format!("{SUSPECT_PREFIX}no read-back after {after}"), &[node]);
         let is_done = self.driver.verify(node, WAIT_MAX).await;
+        if is_done {
+            self.check_member_list();
+        }
         self.conclude(window, is_done)
     }
 

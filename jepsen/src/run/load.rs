@@ -161,6 +161,10 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
     anyhow::ensure!(left.is_empty(), "a run requires an empty store, but the key count is {}", left.len());
     let is_api = options.kind == Kind::Api;
     anyhow::ensure!(!is_api || base == 1, "the api workload requires a new cluster, but the revision is {base}");
+    anyhow::ensure!(
+        !is_api || !clients[0].reports_metadata().await,
+        "the api workload requires a new cluster, but this one has users, roles, leases or alarms"
+    );
     if users.is_some() && !is_api {
         clients[0].enable_auth().await.context("creating users")?;
     }
@@ -188,7 +192,8 @@ pub async fn record(options: Options, cluster: Option<Arc<Cluster>>) -> anyhow::
         let transport = over_channels(channels.collect::<Result<_, _>>()?);
         let mut driver = Driver::new(transport, nodes, options.seed, Checker::new(HORIZON).tolerant());
         driver.needs_tokens = options.endpoints.iter().any(|url| url.starts_with("https:"));
-        let run = super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster };
+        let run =
+            super::api::Run { driver, nodes, rate: options.rate, windows: windows.clone(), cluster, learner_url: None };
         api = Some(tokio::spawn(run.load(stop)));
     }
     let pulse = OverloadMonitor::start(run_state.started);

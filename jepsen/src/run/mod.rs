@@ -5,6 +5,7 @@ pub mod chaos;
 pub mod crash;
 pub mod endurance;
 pub mod faults;
+mod idle_learner;
 pub mod load;
 pub mod operator;
 pub mod prove;

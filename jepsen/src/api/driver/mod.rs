@@ -7,7 +7,7 @@
 mod scenarios;
 mod watches;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
@@ -44,6 +44,8 @@ const WATCHED_REQUESTS_MAX: usize = 12;
 const INDETERMINATE_MAX: usize = 4;
 /// Repetitions of a lease read that disagrees with the model, because the leader may be stale.
 const LEASE_RETRIES: usize = 3;
+/// Maximum number of requests kept for [`Scenario::Retry`].
+const UNSERVED_MAX: usize = 64;
 /// The first record ID, above those of a run's other operations.
 const FIRST_ID: u64 = 1_000_000;
 
@@ -60,6 +62,8 @@ pub struct Driver {
     available_at: Vec<Instant>,
     /// Members whose next session starts with a read-back.
     unverified: BTreeSet<u32>,
+    /// The newest requests that were not served.
+    unserved: VecDeque<Request>,
     tokens: BTreeMap<String, String>,
     next_id: u64,
     /// Sends anonymous requests as root instead, because a TLS certificate would name a user.
@@ -82,6 +86,7 @@ impl Driver {
             node: 0,
             available_at: vec![started; nodes as usize],
             unverified: BTreeSet::new(),
+            unserved: VecDeque::new(),
             tokens: BTreeMap::new(),
             next_id: FIRST_ID,
             needs_tokens: false,
@@ -329,6 +334,7 @@ impl Driver {
                         self.tokens.clear();
                     }
                     self.unverified.insert(self.node);
+                    self.keep_for_retry(&record.request);
                     let waited = Duration::from_nanos(record.end - record.start).min(BARRIER_TIMEOUT);
                     self.available_at[self.node as usize] = Instant::now() + BACKOFF + waited;
                 }
@@ -337,6 +343,18 @@ impl Driver {
         let is_served = step.iter().all(Record::is_served);
         self.check(step);
         (is_served && self.checker.failure.is_none()).then_some(())
+    }
+
+    fn keep_for_retry(&mut self, request: &Request) {
+        let request = match request {
+            Request::WatchCancel(_) => return,
+            Request::WatchAdd(create) | Request::WatchEvents(create) => Request::WatchCreate(create.clone()),
+            _ => request.clone(),
+        };
+        if !self.unserved.contains(&request) {
+            self.unserved.truncate(UNSERVED_MAX - 1);
+            self.unserved.push_front(request);
+        }
     }
 
     /// Keeps only the token of `user`, as the revoked one.

@@ -21,6 +21,9 @@ const CHURN_REQUESTS: usize = 80;
 /// A fixed part of the workload.
 #[derive(Clone, Copy, Debug)]
 pub enum Scenario {
+    /// Repeats the requests that were not served. Under faults, one that always fails or hangs is
+    /// merely indeterminate. It must precede the other scenarios.
+    Retry,
     /// Builds the large state, and keeps random requests from deleting or compacting it.
     Grow,
     /// Reads, changes and watches the large state, and compacts half of its version chain.
@@ -46,6 +49,7 @@ impl Driver {
         let is_growing = matches!(scenario, Scenario::Grow);
         let growth = if is_growing { bulk::grow(self.generator.random()) } else { Vec::new() };
         let mut unsent = growth.chunk_by(PartialEq::eq).collect::<Vec<_>>().into_iter();
+        let mut first_revision = None;
         while Instant::now() < deadline && self.checker.failure.is_none() {
             self.next_node().await;
             if self.barrier().await.is_none() || self.set_up().await.is_none() {
@@ -55,13 +59,15 @@ impl Driver {
                 Scenario::Grow => {
                     self.generator.is_large = true;
                     let before = unsent.len();
-                    let done = self.grow(&mut unsent).await;
+                    let from = *first_revision.get_or_insert(self.checker.model().store.revision());
+                    let done = self.grow(from, &mut unsent).await;
                     if unsent.len() + 1 < before {
                         // Slow links need more time, which is no failure while writes succeed.
                         deadline = Instant::now() + limit;
                     }
                     done
                 }
+                Scenario::Retry => self.retry().await,
                 Scenario::Churn => self.churn().await,
                 Scenario::Shrink => self.shrink().await,
                 Scenario::Access => self.access().await,
@@ -73,6 +79,17 @@ impl Driver {
             }
         }
         false
+    }
+
+    async fn retry(&mut self) -> Option<()> {
+        // Newest first, because compaction overtakes old revisions.
+        while let Some(request) = self.unserved.front().cloned() {
+            let request = self.generator.replace_if_harmful(request, self.checker.model());
+            self.perform(ROOT, request, 0).await?;
+            self.unserved.pop_front();
+            self.set_up().await?;
+        }
+        Some(())
     }
 
     async fn send_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Option<()> {
@@ -88,8 +105,7 @@ impl Driver {
     }
 
     /// Sends the steps while a watch is left unread, so that it falls behind.
-    async fn grow(&mut self, steps: &mut std::vec::IntoIter<&[Request]>) -> Option<()> {
-        let start_revision = self.checker.model().store.revision();
+    async fn grow(&mut self, start_revision: i64, steps: &mut std::vec::IntoIter<&[Request]>) -> Option<()> {
         let create = pb::WatchCreateRequest {
             range_end: "\0".into(),
             start_revision,

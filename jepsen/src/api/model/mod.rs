@@ -213,8 +213,8 @@ impl Model {
     ) -> pb::LeaseTimeToLiveResponse {
         let missing = pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let Some(&granted_ttl) = self.leases.get(&request.id) else { return missing };
-        // No run lasts half a TTL, and a new leader adds an election timeout.
-        let ttl = seen.map_or(granted_ttl, |seen| seen.ttl.clamp(granted_ttl / 2, granted_ttl + 60));
+        // No run lasts a tenth of a TTL, and a new leader adds an election timeout.
+        let ttl = seen.map_or(granted_ttl, |seen| seen.ttl.clamp(granted_ttl / 10 * 9, granted_ttl + 60));
         let keys = if request.keys { self.store.attached(request.id) } else { Vec::new() };
         pb::LeaseTimeToLiveResponse { ttl, granted_ttl, keys, ..missing }
     }
