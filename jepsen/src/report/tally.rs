@@ -258,7 +258,8 @@ fn terms(ops: &[Op]) -> BTreeMap<u64, (u64, u32)> {
 fn recoveries(history: &History, answers: &[u64]) -> Vec<Recovery> {
     let terms = terms(&history.ops);
     let leader_at = |time: u64| terms.values().filter(|(since, _)| *since <= time).max().map(|(_, node)| *node);
-    let end = if history.plan.healed > 0 { history.plan.healed } else { u64::MAX };
+    // A run that stops at an anomaly has no healing time, and no load after its last response.
+    let end = if history.plan.healed > 0 { history.plan.healed } else { answers.last().copied().unwrap_or(0) };
     let mut all = Vec::new();
     for fault in
         history.faults.iter().filter(|fault| FAILOVER_FAULTS.contains(&fault.name.as_str()) && fault.effect > 0)
@@ -268,7 +269,10 @@ fn recoveries(history: &History, answers: &[u64]) -> Vec<Recovery> {
         let is_of_links = Kind::of(&fault.name).is_some_and(|kind| kind.lane() == FaultCategory::Network);
         let taken = if is_of_links { &fault.cut_off } else { &fault.nodes };
         let few = taken.len() * 2 < history.plan.nodes as usize;
-        if !few || leader_at(fault.start).is_none_or(|leader| !taken.contains(&leader)) {
+        if !few
+            || history.plan.healed == 0 && fault.start >= end
+            || leader_at(fault.start).is_none_or(|leader| !taken.contains(&leader))
+        {
             continue;
         }
         let disturbs = |other: &Fault| {
@@ -326,6 +330,10 @@ mod tests {
         history.faults = vec![cut(vec![leader]), cut(Vec::new())];
         let taken = recoveries(&history, &answers(&history.ops));
         assert_eq!(taken.iter().map(|one| one.fault.as_str()).collect::<Vec<_>>(), ["partition"]);
+        // The run stops at an anomaly while the fault is active.
+        history.plan.healed = 0;
+        assert!(recoveries(&history, &[end / 4]).is_empty());
+        assert!(recoveries(&history, &[end / 4, end * 3 / 4])[0].ms <= end / 1_000_000);
     }
 
     #[test]
