@@ -11,7 +11,7 @@ use super::message::Request;
 use super::model::{Model, PREHASHED, TTL_MAX_SECONDS, is_inverted};
 use super::random::Random;
 use super::requests::{COLD, LEASES, Now, Requests, cold};
-use super::{bulk, values};
+use super::{boundaries, bulk, values};
 use crate::proto::{authpb, etcdserverpb as pb};
 
 /// The password of root. It never changes, because nemeses also log in.
@@ -214,9 +214,7 @@ impl Generator {
         self.requests.now = Now { revision: model.store.revision(), compacted: model.store.oldest() };
         let mut request =
             if self.is_large && self.random().percent(60) { bulk::request(&mut self.requests) } else { self.any_kv() };
-        if let Request::Txn(txn) = &mut request {
-            self.aim_all(txn, model);
-        }
+        boundaries::aim(self.random(), &mut request, model);
         self.replace_if_harmful(request, model)
     }
 
@@ -275,35 +273,6 @@ impl Generator {
             false => Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
         };
         pb::TxnRequest { success: vec![wrap(write), wrap(invalid)], ..Default::default() }
-    }
-
-    fn aim_all(&mut self, txn: &mut pb::TxnRequest, model: &Model) {
-        // Long lists repeat one comparison, to reach a limit or a cost.
-        if txn.compare.len() <= 3 {
-            txn.compare.iter_mut().for_each(|compare| self.aim(compare, model));
-        }
-        for op in txn.success.iter_mut().chain(&mut txn.failure) {
-            if let Some(Op::RequestTxn(nested)) = &mut op.request {
-                self.aim_all(nested, model);
-            }
-        }
-    }
-
-    /// Often moves a comparison's operand to the key's actual value or next to it.
-    fn aim(&mut self, compare: &mut pb::Compare, model: &Model) {
-        use pb::compare::TargetUnion;
-        let kv = model.store.kvs().iter().find(|kv| kv.key >= compare.key);
-        let Some(kv) = kv.filter(|_| self.random().percent(60)) else { return };
-        let offset = self.random().pick(&[-1, 0, 0, 1]);
-        match &mut compare.target_union {
-            Some(TargetUnion::Version(version)) => *version = kv.version + offset,
-            Some(TargetUnion::CreateRevision(revision)) => *revision = kv.create_revision + offset,
-            Some(TargetUnion::ModRevision(revision)) => *revision = kv.mod_revision + offset,
-            // Several larger operands could exceed the request limit.
-            Some(TargetUnion::Value(value)) if values::padded_len(&kv.value) < 20_000 => *value = kv.value.clone(),
-            Some(TargetUnion::Lease(lease)) => *lease = kv.lease,
-            _ => {}
-        }
     }
 
     fn lease(&mut self, model: &Model) -> Request {
@@ -450,7 +419,14 @@ impl Generator {
             let purge =
                 Op::RequestDeleteRange(pb::DeleteRangeRequest { key: cold(0), range_end: cold(COLD), prev_kv: false });
             let [success, failure] = [put, purge].map(|op| vec![pb::RequestOp { request: Some(op) }]);
-            reads.push(Request::Txn(pb::TxnRequest { compare: Vec::new(), success, failure }));
+            let flat = pb::TxnRequest { compare: Vec::new(), success: success.clone(), failure };
+            let nested = vec![pb::RequestOp { request: Some(Op::RequestTxn(flat.clone())) }];
+            reads.extend([
+                Request::Txn(flat),
+                Request::Txn(pb::TxnRequest { success: nested, ..Default::default() }),
+                Request::Txn(pb::TxnRequest { failure: success, ..Default::default() }),
+                Request::LeaseGrant(pb::LeaseGrantRequest { id: STABLE_LEASE, ttl: TTL_SECONDS }),
+            ]);
             reads.push(Request::DeleteRange(pb::DeleteRangeRequest { key: "absent".into(), ..Default::default() }));
         }
         let mut reads: Vec<_> = reads.into_iter().map(|request| (ROOT.to_owned(), request)).collect();

@@ -6,6 +6,7 @@
 
 #[path = "../../../tests/differential/auth_requests.rs"]
 mod auth_requests;
+mod boundaries;
 mod bulk;
 mod checker;
 mod driver;

@@ -71,7 +71,7 @@ impl Run {
             self.driver.session(self.rate).await;
             is_healthy = self.driver.checker.failure.is_none();
         }
-        for scenario in [Scenario::Retry, Scenario::Contend, Scenario::Access, Scenario::Expire] {
+        for scenario in [Scenario::Retry, Scenario::Alarms, Scenario::Contend, Scenario::Access, Scenario::Expire] {
             is_healthy = is_healthy && self.play(scenario).await;
         }
         is_healthy = is_healthy

@@ -17,6 +17,8 @@ const BLOCKED_TIME: Duration = Duration::from_millis(100);
 const EXPIRY_TTL_SECONDS: i64 = 2;
 /// Random requests in [`Scenario::Churn`].
 const CHURN_REQUESTS: usize = 80;
+/// Sessions under each alarm in [`Scenario::Alarms`].
+const ALARM_SESSIONS: usize = 3;
 
 /// A fixed part of the workload.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +36,8 @@ pub enum Scenario {
     Contend,
     /// Each kind of access change takes effect, and root cannot be locked out.
     Access,
+    /// Random requests meet each alarm, which a short run may otherwise never raise under load.
+    Alarms,
     /// A lease expires while auth is enabled.
     Expire,
 }
@@ -71,6 +75,7 @@ impl Driver {
                 Scenario::Churn => self.churn().await,
                 Scenario::Shrink => self.shrink().await,
                 Scenario::Access => self.access().await,
+                Scenario::Alarms => self.alarms().await,
                 Scenario::Contend => self.contend().await,
                 Scenario::Expire => self.expire(deadline).await,
             };
@@ -119,6 +124,17 @@ impl Driver {
         }
         self.barrier().await?;
         self.continue_stream("", &mut stream, Request::WatchEvents(create)).await.map(drop)
+    }
+
+    async fn alarms(&mut self) -> Option<()> {
+        for is_corrupt in [false, true] {
+            self.generator.phase =
+                Phase { has_alarm: !is_corrupt, is_corrupt, changes_leases: true, compacts: true, ..Phase::default() };
+            for _ in 0..ALARM_SESSIONS {
+                self.random_requests().await?;
+            }
+        }
+        Some(())
     }
 
     async fn access(&mut self) -> Option<()> {
