@@ -41,11 +41,11 @@ const JEPSEN: Layers = &[
     &["chaosfs", "client", "model", "plan", "run_dir", "workload"],
     &["history"],
     &["api"],
-    &["log_pipe", "operator", "proto", "pulse", "resolver", "rng", "shrink"],
+    &["log_pipe", "operator", "overload", "proto", "resolver", "rng", "shrink"],
 ];
 
 const SIM: Layers = &[
-    &["many", "operator"],
+    &["operator", "sweep"],
     &["run"],
     &["nemesis"],
     &["repair"],
@@ -53,8 +53,8 @@ const SIM: Layers = &[
     &["member"],
     &["startup"],
     &["api", "clients", "network"],
-    &["copies", "disk", "witness"],
-    &["determinism", "invariant", "live", "plan", "trace", "writer_thread"],
+    &["disk", "duplicator", "monitor"],
+    &["determinism", "invariant", "plan", "services", "trace", "writer_thread"],
 ];
 
 /// The only upward import. It keeps the released path `config::logging` working.
