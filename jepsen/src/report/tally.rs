@@ -328,6 +328,7 @@ mod tests {
             ..Fault::default()
         };
         history.faults = vec![cut(vec![leader]), cut(Vec::new())];
+        history.plan.healed = end;
         let taken = recoveries(&history, &answers(&history.ops));
         assert_eq!(taken.iter().map(|one| one.fault.as_str()).collect::<Vec<_>>(), ["partition"]);
         // The run stops at an anomaly while the fault is active.
