@@ -15,6 +15,8 @@ mod histogram;
 mod measure;
 #[path = "load/options.rs"]
 mod options;
+#[path = "load/pod.rs"]
+mod pod;
 #[path = "load/process.rs"]
 mod process;
 #[path = "load/report.rs"]
@@ -42,8 +44,8 @@ use watchers::Watchers;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Time limit for a run that is otherwise bounded only by `--requests`.
-const TIME_MAX: Duration = Duration::from_secs(600);
+/// Time limit for a run that is otherwise bounded only by `--requests` or `--keys`.
+const TIME_MAX: Duration = Duration::from_secs(1_700);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 type Error = Box<dyn std::error::Error>;
@@ -68,15 +70,18 @@ async fn run_member(options: Arc<Options>) -> Result<bool, Error> {
     let clock = Clock::system();
     let counter = Counter::new();
     let mut channels = Vec::new();
-    for _ in 0..options.conns {
-        let mut channel = Channel::connect(options.endpoint).await?;
+    for endpoint in options.endpoints.iter().cycle().take(options.conns) {
+        let mut channel = Channel::connect(*endpoint).await?;
         if options.user.is_some() {
             let token = client::log_in(&mut channel, &options).await?;
             channel.show(&token);
         }
         channels.push(channel);
     }
-    let watched = matches!(options.workload, Workload::WatchFanOut | Workload::WatchPrefixes | Workload::PutWatched);
+    let watched = matches!(
+        options.workload,
+        Workload::WatchFanOut | Workload::WatchPrefixes | Workload::PutWatched | Workload::Churn
+    );
     let (watchers, readers) = if watched {
         let (watchers, readers) = watch(&options, &clock, &counter).await?;
         (Some(watchers), Some(readers))
@@ -141,8 +146,8 @@ async fn watch(
     counter: &Counter,
 ) -> Result<(Watchers, watchers::Readers), Error> {
     let mut channels = Vec::new();
-    for _ in 0..options.watch_conns {
-        channels.push(Channel::connect(options.endpoint).await?);
+    for endpoint in options.endpoints.iter().cycle().take(options.watch_conns) {
+        channels.push(Channel::connect(*endpoint).await?);
     }
     Ok(Watchers::create(options, clock, &channels, counter).await?)
 }

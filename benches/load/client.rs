@@ -9,6 +9,7 @@ use kelson::internal::base::clock::Clock;
 use super::grpc::{Channel, Error, Method, Receiver, Sender};
 use super::measure::{Counter, Stage, Turn};
 use super::options::{Options, Workload};
+use super::pod;
 use super::watchers::Watchers;
 use super::wire::{Fields, Message, Value, prefix_end, put};
 
@@ -16,6 +17,8 @@ use super::wire::{Fields, Message, Value, prefix_end, put};
 const LEASE_TTL_SECONDS: i64 = 3_600;
 /// Length of the send timestamp (in nanoseconds) at the start of each put's value.
 pub const TIMESTAMP_BYTES: usize = 8;
+/// Multiplier of `--scattered`. It is a prime above any key count, so it permutes the keys.
+const SCATTER_PRIME: u64 = 2_654_435_761;
 
 /// The mod revision of each key.
 pub type ModRevisions = BTreeMap<Vec<u8>, i64>;
@@ -139,7 +142,11 @@ impl Client {
     /// Runs one step of the workload and returns the number of operations it counts as.
     async fn operate(&mut self, turn: Turn) -> Result<u64, Error> {
         match self.options.workload {
-            Workload::Put | Workload::PutWatched | Workload::WatchPrefixes | Workload::WatchFanOut => {
+            Workload::Put
+            | Workload::PutWatched
+            | Workload::WatchPrefixes
+            | Workload::WatchFanOut
+            | Workload::Churn => {
                 self.put(turn).await?;
             }
             Workload::Get => self.get().await?,
@@ -167,12 +174,12 @@ impl Client {
     }
 
     async fn put(&mut self, turn: Turn) -> Result<(), Error> {
-        self.renew_value();
-        self.value[..TIMESTAMP_BYTES].copy_from_slice(&(turn.due.as_nanos() as u64).to_le_bytes());
         let index = match &self.watchers {
             Some(watchers) => self.random.below(watchers.keys()),
             None => self.random.below(self.options.keys),
         };
+        self.renew_value(index);
+        self.value[..TIMESTAMP_BYTES].copy_from_slice(&(turn.due.as_nanos() as u64).to_le_bytes());
         let mut key = self.key(index);
         if self.options.workload == Workload::WatchPrefixes {
             key.extend_from_slice(b"/object");
@@ -209,9 +216,10 @@ impl Client {
     /// Runs `If mod_revision(key) == known Then put Else get`. If the compare fails, retries with
     /// the revision that the get returned.
     async fn compare_and_swap(&mut self) -> Result<(), Error> {
-        self.renew_value();
         let own = self.random.below(self.mod_revisions.len() as u64);
-        let key = self.key(own * self.options.clients as u64 + self.id);
+        let index = own * self.options.clients as u64 + self.id;
+        self.renew_value(index);
+        let key = self.key(index);
         loop {
             let known = self.mod_revisions[own as usize];
             // Compare {result EQUAL, target MOD, key, mod_revision}.
@@ -254,6 +262,7 @@ impl Client {
             .bytes(2, &end)
             .int(3, limit)
             .int(7, i64::from(options.serializable))
+            .int(8, i64::from(options.keys_only))
             .int(9, i64::from(count_only));
         let answer = self.channel.unary(Method::Range, request.frame()).await?;
         let in_range = (options.keys - start) as i64;
@@ -277,7 +286,12 @@ impl Client {
         let (mut revision, mut pages) = (0, 0);
         for first in (0..options.keys).step_by(limit as usize) {
             let start = self.key(first);
-            let request = Message::with_capacity(128).bytes(1, &start).bytes(2, &end).int(3, limit).int(4, revision);
+            let request = Message::with_capacity(128)
+                .bytes(1, &start)
+                .bytes(2, &end)
+                .int(3, limit)
+                .int(4, revision)
+                .int(8, i64::from(options.keys_only));
             let answer = self.channel.unary(Method::Range, request.frame()).await?;
             if Fields::count(&answer, 2) as i64 != limit.min((options.keys - first) as i64) {
                 return Err(Error::Malformed("the range has not --keys keys; run fill first"));
@@ -291,7 +305,7 @@ impl Client {
     }
 
     async fn lease_life(&mut self) -> Result<(), Error> {
-        self.renew_value();
+        self.renew_value(self.id);
         let lease = self.grant().await?;
         let mut key = self.key(self.id);
         key.extend_from_slice(b"/leased");
@@ -327,7 +341,8 @@ impl Client {
         let last = self.options.keys.min(first + self.options.batch);
         let mut request = Message::with_capacity((self.value.len() + 64) * self.options.batch as usize);
         for index in first..last {
-            self.renew_value();
+            let index = if self.options.scattered { index * SCATTER_PRIME % self.options.keys } else { index };
+            self.renew_value(index);
             self.value[..TIMESTAMP_BYTES].copy_from_slice(&index.to_le_bytes());
             let operation =
                 Message::with_capacity(self.value.len() + 64).message(2, &put(&self.key(index), &self.value));
@@ -338,8 +353,10 @@ impl Client {
         Ok(last.saturating_sub(first))
     }
 
-    fn renew_value(&mut self) {
-        if self.options.incompressible {
+    fn renew_value(&mut self, key_index: u64) {
+        if self.options.pod_like {
+            pod::write(&mut self.value, key_index, &mut self.random);
+        } else if self.options.incompressible {
             for bytes in self.value.chunks_mut(size_of::<u64>()) {
                 let len = bytes.len();
                 bytes.copy_from_slice(&self.random.next().to_le_bytes()[..len]);

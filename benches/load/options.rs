@@ -29,6 +29,8 @@ pub enum Workload {
     /// Many watchers on one prefix. A single writer waits until all of them have received each
     /// event.
     WatchFanOut,
+    /// Puts of random keys under one watched prefix. Writers do not wait for the events.
+    Churn,
     /// One prefix per watcher. Each put matches exactly one watcher.
     WatchPrefixes,
     /// One key per watcher. Each put matches exactly one watcher.
@@ -47,7 +49,7 @@ pub enum Workload {
     Fill,
 }
 
-const WORKLOADS: [(&str, Workload, &str); 18] = [
+const WORKLOADS: [(&str, Workload, &str); 19] = [
     ("put", Workload::Put, "puts of random keys"),
     ("put-one-client", Workload::Put, "the same, --clients 1 --conns 1"),
     ("get", Workload::Get, "gets of random keys; needs fill"),
@@ -58,6 +60,7 @@ const WORKLOADS: [(&str, Workload, &str); 18] = [
     ("count", Workload::Count, "count_only of the prefix; needs fill"),
     ("range-full", Workload::RangeFull, "the whole prefix in one answer; needs fill"),
     ("watch-fan-out", Workload::WatchFanOut, "every watcher gets every event of one writer"),
+    ("churn", Workload::Churn, "puts of random keys, with a watcher of the prefix"),
     ("watch-prefixes", Workload::WatchPrefixes, "a prefix for each watcher, puts below all of them"),
     ("put-watched", Workload::PutWatched, "a key for each watcher, puts of all of them"),
     ("lease-cycle", Workload::LeaseCycle, "grant and revoke"),
@@ -75,8 +78,8 @@ pub struct Options {
     pub name: String,
     /// The workload to run.
     pub workload: Workload,
-    /// The server's client address.
-    pub endpoint: SocketAddr,
+    /// The servers' client addresses. Connections are assigned round-robin.
+    pub endpoints: Vec<SocketAddr>,
     /// Server processes whose CPU time and memory are measured.
     pub pids: Vec<u32>,
     /// Maximum number of operations in flight.
@@ -92,6 +95,12 @@ pub struct Options {
     /// Generate a new random value for every put. Otherwise each client reuses one value, which
     /// favours servers that compress.
     pub incompressible: bool,
+    /// Generate values that compress like Pods. Overrides `incompressible`.
+    pub pod_like: bool,
+    /// `fill` permutes the keys, so that revision order differs from key order.
+    pub scattered: bool,
+    /// Pages, lists and ranges omit the values.
+    pub keys_only: bool,
     /// Duration of the measured stage.
     pub time: Duration,
     /// Duration of the warm-up stage.
@@ -152,13 +161,17 @@ impl Options {
         };
         let clients = number("clients").unwrap_or(clients).max(1) as usize;
         let conns = (number("conns").unwrap_or(conns).max(1) as usize).min(clients);
-        let default_watchers = if workload == Workload::WatchFanOut { 1_000 } else { 10_000 };
+        let default_watchers = match workload {
+            Workload::Churn => 1,
+            Workload::WatchFanOut => 1_000,
+            _ => 10_000,
+        };
         let watchers = number("watchers").unwrap_or(default_watchers).max(1);
         let streams = number("streams").unwrap_or(10).clamp(1, watchers) as usize;
         Self {
             name: name.to_owned(),
             workload,
-            endpoint: *matches.get_one("endpoint").expect("has a default"),
+            endpoints: matches.get_many("endpoint").expect("has a default").copied().collect(),
             pids: matches.get_many::<u32>("pid").unwrap_or_default().copied().collect(),
             clients,
             conns,
@@ -166,6 +179,9 @@ impl Options {
             prefix: matches.get_one::<String>("prefix").expect("has a default").clone(),
             value_bytes: number("value-bytes").expect("has a default") as usize,
             incompressible: matches.get_flag("incompressible"),
+            pod_like: matches.get_flag("pod-like"),
+            scattered: matches.get_flag("scattered"),
+            keys_only: matches.get_flag("keys-only"),
             time: seconds("seconds"),
             warm_up: seconds("warm-up"),
             requests: number("requests"),
@@ -211,7 +227,8 @@ fn command() -> Command {
                 .value_name("ADDRESS:PORT")
                 .default_value("127.0.0.1:2379")
                 .value_parser(value_parser!(SocketAddr))
-                .help("Server under load"),
+                .action(ArgAction::Append)
+                .help("Server under load; repeat it to spread the connections"),
         )
         .arg(
             Arg::new("pid")
@@ -227,6 +244,9 @@ fn command() -> Command {
         .arg(Arg::new("prefix").long("prefix").value_name("TEXT").default_value("/bench/").help("Start of every key"))
         .arg(number("value-bytes", "Bytes of a value").default_value("256"))
         .arg(flag("incompressible", "Every value is new; else a client repeats his own"))
+        .arg(flag("pod-like", "Values have shared and changing parts; overrides --incompressible"))
+        .arg(flag("scattered", "fill writes the keys out of order"))
+        .arg(flag("keys-only", "Pages, lists and ranges omit the values"))
         .arg(fraction("seconds", "Length of the measured stage").default_value("5"))
         .arg(fraction("warm-up", "Seconds of load before it").default_value("0.5"))
         .arg(number("requests", "End the measured stage after so many operations"))

@@ -60,7 +60,7 @@ impl Watchers {
         channels: &[Channel],
         counter: &Counter,
     ) -> Result<(Self, Readers), Error> {
-        let fan_out = options.workload == Workload::WatchFanOut;
+        let fan_out = matches!(options.workload, Workload::WatchFanOut | Workload::Churn);
         let watchers = Self(Arc::new(Shared {
             workload: options.workload,
             watchers: options.watchers,
@@ -130,7 +130,7 @@ impl Watchers {
     }
 
     fn per_put(&self) -> u64 {
-        if self.0.workload == Workload::WatchFanOut { self.0.watchers } else { 1 }
+        if matches!(self.0.workload, Workload::WatchFanOut | Workload::Churn) { self.0.watchers } else { 1 }
     }
 
     async fn read(self, clock: Clock, mut receiver: Receiver) {
@@ -165,7 +165,9 @@ impl Watchers {
 fn create_request(options: &Options, watcher: u64) -> Message {
     let own = key(options, watcher);
     let (key, range_end) = match options.workload {
-        Workload::WatchFanOut => (options.prefix.clone().into_bytes(), prefix_end(options.prefix.as_bytes())),
+        Workload::WatchFanOut | Workload::Churn => {
+            (options.prefix.clone().into_bytes(), prefix_end(options.prefix.as_bytes()))
+        }
         Workload::WatchPrefixes => {
             let prefix = [&own[..], b"/"].concat();
             let end = prefix_end(&prefix);

@@ -9,12 +9,15 @@ import re
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 COMMAND_TIMEOUT_SECONDS = 1800
 POLL_SECONDS = 0.01
+SAMPLE_SECONDS = 0.25
 # Below the ephemeral range, so that no outgoing connection takes a stopped member's port.
 PORTS = range(10_000, 32_000)
 PORT_CANDIDATES = itertools.cycle(random.sample(PORTS, len(PORTS)))
@@ -72,8 +75,53 @@ def memory_mb(pid: int, field: str = "VmRSS") -> float:
     return int(found[1]) * 1024 / 1e6 if found else 0
 
 
+def written_bytes(pid: int) -> int:
+    """Returns the bytes that a process has written to storage. Writes to tmpfs do not count."""
+    return int(dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())["write_bytes"])
+
+
+def files(directory: Path) -> list[Path]:
+    if not directory.is_dir():
+        raise NotADirectoryError(directory)
+    return [Path(parent, name) for parent, _, names in os.walk(directory) for name in names]
+
+
 def disk_mb(directory: Path) -> float:
-    return int(run("du", "-sB1", directory).split()[0]) / 1e6
+    """Returns the allocated space. Unlike du(1), it tolerates files that a running member deletes."""
+    blocks = {}
+    for path in files(directory):
+        with contextlib.suppress(FileNotFoundError):
+            status = path.lstat()
+            blocks[status.st_ino] = status.st_blocks
+    return sum(blocks.values()) * 512 / 1e6
+
+
+def evict(directory: Path) -> None:
+    """Drops a directory's files from the page cache, except for pages that a process has mapped."""
+    for path in filter(Path.is_file, files(directory)):
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            # The kernel does not drop dirty pages.
+            os.fdatasync(file)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+@contextlib.contextmanager
+def sampling(read: Callable[[], float]) -> Iterator[list[float]]:
+    """Yields a list that receives a sample before the block, periodically during it, and after it."""
+    samples, done = [read()], threading.Event()
+
+    def poll() -> None:
+        while not done.wait(SAMPLE_SECONDS):
+            samples.append(read())
+
+    with ThreadPoolExecutor(1) as pool:
+        polling = pool.submit(poll)
+        try:
+            yield samples
+        finally:
+            done.set()
+        polling.result()
+    samples.append(read())
 
 
 def free_port() -> int:

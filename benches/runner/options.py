@@ -25,6 +25,7 @@ class Options:
     jepsen: Path | None
     attacks: str | None
     memory: float
+    memory_limit: str | None
     directory: Path
     results: Path
 
@@ -70,6 +71,7 @@ def parse(commands: dict[str, list[str]]) -> Options:
     add("--jepsen", type=file, metavar="BIN", help="siege: the test harness (built with cargo)")
     add("--attacks", metavar="A,B", help="siege: the attacks of `jepsen siege` to run (all)")
     add("--memory", type=amount, default=2, metavar="GB", help="large: each member's memory, or 0 for no limit (2)")
+    add("--memory-limit", metavar="SIZE", help="churn, history, large, restart: kelson's flag (history: 2GiB)")
     add("--directory", type=Path, default=REPOSITORY / "target", metavar="DIR", help="for the servers' data (target)")
     add("--results", type=Path, default=REPOSITORY / "target/bench-results", metavar="DIR",
         help="for the results (target/bench-results)")

@@ -67,6 +67,10 @@ class Trial:
         with self.generator(member, arguments) as process:
             return dict(json.loads(host.output(process)))
 
+    def once(self, member: Member, arguments: str) -> float:
+        """Returns the seconds of a single step of a workload, without a warm-up."""
+        return float(self.load(member, f"{arguments} --clients 1 --requests 1 --warm-up 0")["seconds"])
+
     def fill(self, member: Member, keys: int, arguments: str = "") -> Report:
         report = self.load(member, f"fill --keys {keys} {arguments}")
         if report["operations"] != keys:

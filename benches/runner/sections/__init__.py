@@ -4,7 +4,20 @@ from collections.abc import Callable
 
 from ..results import Samples
 from ..trial import Trial
-from . import background, catch_up, embedded, kubernetes, large, latency, migration, operations, scaling, siege, storage
+from . import (
+    background,
+    catch_up,
+    embedded,
+    kubernetes,
+    large,
+    latency,
+    migration,
+    operations,
+    pods,
+    scaling,
+    siege,
+    storage,
+)
 
 Section = Callable[[Trial], Samples]
 
@@ -21,9 +34,16 @@ REPORT: dict[str, Section] = {
 COMMANDS: dict[str, dict[str, Section]] = {
     "report": REPORT,
     "workloads": {"operations": operations.extended, "encryption": operations.encrypted},
-    "scaling": {"keys": scaling.keys, "watchers": scaling.watchers, "nodes": scaling.nodes},
+    "scaling": {
+        "keys": scaling.keys,
+        "small-values": scaling.small_values,
+        "watchers": scaling.watchers,
+        "nodes": scaling.nodes,
+    },
     "background": {"maintenance": background.maintenance, "backup": background.backup},
     "large": {"store": large.store, "new-member": large.new_member},
+    "churn": {"compressible": pods.compressible, "incompressible": pods.incompressible},
+    "history": {"history": pods.history},
     "restart": {"crashes": large.crashes},
     "recovery": {"snapshots": storage.large_snapshots, "live-migration": migration.live},
     "embedded": {"calls": embedded.calls},

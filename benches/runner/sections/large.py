@@ -1,6 +1,8 @@
 """A store of 3 GB: requests and catch-up with less memory than data, and restarts."""
 
 import contextlib
+import logging
+import shutil
 import time
 from collections.abc import Iterator
 
@@ -11,6 +13,7 @@ from ..trial import Trial
 from .catch_up import join
 from .operations import costs
 
+LOGGER = logging.getLogger(__name__)
 KEYS = 3_000_000
 VALUES = "--value-bytes 1000"
 QUOTA_BYTES = 64 << 30
@@ -19,10 +22,14 @@ WORKLOADS = {"Get": "get --clients 16", "Page of 500": "page-next", "Count": "co
 
 
 @contextlib.contextmanager
-def large_members(trial: Trial, count: int, memory_gb: float) -> Iterator[list[Member]]:
+def large_members(trial: Trial, count: int, memory_gb: float, memory_limit: str = "") -> Iterator[list[Member]]:
+    """`memory_gb` limits a cgroup. `memory_limit` is the default for kelson's flag, which etcd lacks."""
+    memory_limit = trial.options.memory_limit or memory_limit
     with contextlib.ExitStack() as limits, trial.members(count) as members:
         for member in members:
             member.quota_bytes, member.timeout_seconds = QUOTA_BYTES, TIMEOUT_SECONDS
+            if memory_limit and trial.server != "etcd":
+                member.flags.append(f"--memory-limit={memory_limit}")
             if memory_gb:
                 member.launcher = limits.enter_context(host.memory_limit(memory_gb))
         yield members
@@ -44,6 +51,27 @@ def store(trial: Trial) -> Samples:
         yield TIME, "Restart", member.start()
 
 
+def join_against_copy(trial: Trial, row: str, learner: Member, leader: Member) -> Samples:
+    """Times a new member and a copy of the data files, each from a cold page cache. Kills both members."""
+    host.evict(leader.data)
+    yield TIME, row, (joined := join(trial, learner, leader))
+    yield MEMORY, f"{row}, anonymous", host.memory_mb(learner.pid, "RssAnon")
+    learner.kill()
+    leader.kill()
+    shutil.rmtree(learner.data)
+    source = leader.data / ("member/snap" if trial.server == "etcd" else "member/state/data")
+    if not source.is_dir():
+        LOGGER.warning("skipping the copy time, because this build has no %s", source)
+        return
+    host.evict(leader.data)
+    # The baseline runs in the learner's cgroup, if any, so it cannot cache more than the learner.
+    copied = host.timed(lambda: host.run(*learner.launcher, "cp", "-r", "--reflink=never", source, learner.data))
+    copied += host.timed(lambda: host.run("sync", *host.files(learner.data), learner.data))
+    yield DISK, "Data files", host.disk_mb(source)
+    yield TIME, "Copying and syncing the data files", copied
+    yield "Multiple of the copy time", row, joined / copied
+
+
 def new_member(trial: Trial) -> Samples:
     keys = trial.scaled(KEYS)
     row = f"New member with {keys / 1e6:g} GB"
@@ -51,16 +79,7 @@ def new_member(trial: Trial) -> Samples:
         leader.start()
         trial.fill(leader, keys, VALUES)
         trial.settle(8)
-        yield TIME, row, (joined := join(trial, learner, leader))
-        yield MEMORY, f"{row}, anonymous", host.memory_mb(learner.pid, "RssAnon")
-        learner.kill()
-        # The baseline has the same memory limit, so it cannot keep the file cached either.
-        file, limited = leader.data.with_suffix(".db"), learner.launcher
-        host.run(*limited, trial.tool("etcdctl"), "snapshot", "save", file, f"--endpoints={leader.endpoint}")
-        leader.kill()
-        copied = host.timed(lambda: host.run(*limited, "dd", f"if={file}", f"of={file}.copy", "bs=1M", "conv=fsync"))
-        yield TIME, "Copying and syncing the snapshot file", copied
-        yield "Multiple of the copy time", row, joined / copied
+        yield from join_against_copy(trial, row, learner, leader)
 
 
 def crashes(trial: Trial) -> Samples:
@@ -81,7 +100,7 @@ def crashes(trial: Trial) -> Samples:
         member.start()
         trial.fill(member, keys, VALUES)
         if older:
-            # Without time to flush, the older build stops without writing an index image.
+            # The upgrade starts from a directory whose background work has finished.
             trial.settle(5)
             member.binary = trial.binary
             yield TIME, "First start after an upgrade", restart(graceful=True)
@@ -93,7 +112,7 @@ def crashes(trial: Trial) -> Samples:
         yield TIME, "`kill -9` right after a restart", restart()
         member.call("kv/compaction", revision=member.revision() - 1)
         yield TIME, "`kill -9` right after a compaction", restart()
-        # kelson responds when the index is compacted. Its backend removes the records after that.
+        # kelson responds when the index is compacted. Garbage collection of the data files follows.
         member.call("kv/compaction", revision=member.revision(), physical=True)
         time.sleep(1)
         yield TIME, "`kill -9` one second after a physical compaction", restart()

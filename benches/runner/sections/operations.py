@@ -57,9 +57,21 @@ def on_cluster(trial: Trial, size: int, workloads: dict[str, str], *flags: str) 
             yield from costs(trial, row, members, arguments)
 
 
+def spread_puts(trial: Trial) -> Samples:
+    if not trial.wants(row := "Put, 100 clients spread over three members"):
+        return
+    with trial.members(3) as stopped:
+        members = form(stopped)
+        trial.fill(members[0], KEYS)
+        trial.settle()
+        followers = " ".join(f"--endpoint={member.endpoint}" for member in members[1:])
+        yield from costs(trial, row, members, f"put --conns 9 {followers}")
+
+
 def basic(trial: Trial) -> Samples:
     yield from on_cluster(trial, 1, GETS | FAN_OUT | PUTS)
     yield from on_cluster(trial, 3, GETS | PUTS)
+    yield from spread_puts(trial)
 
 
 def extended(trial: Trial) -> Samples:

@@ -1,7 +1,7 @@
 """Growth of costs with the numbers of keys, watchers and Kubernetes nodes."""
 
 from .. import host
-from ..results import MEMORY, Samples
+from ..results import MEMORY, TIME, Samples
 from ..trial import Trial
 from . import kubernetes
 from .operations import costs
@@ -19,6 +19,23 @@ def keys(trial: Trial) -> Samples:
             yield MEMORY, f"{count:,} keys", host.memory_mb(member.pid)
             for name, workload in KEY_WORKLOADS.items():
                 yield from costs(trial, f"{name}, {count:,} keys", [member], f"{workload} --keys {count}")
+
+
+def small_values(trial: Trial) -> Samples:
+    """A list of keys that were written out of order reads the data files at random."""
+    count = trial.scaled(1_000_000)
+    for order, flag in (("sequential", ""), ("scattered", "--scattered")):
+        if not trial.wants(row := f"{count:,} values of 100 bytes, {order}"):
+            continue
+        with trial.members(1) as (member,):
+            member.start()
+            trial.fill(member, count, f"--value-bytes 100 {flag}")
+            trial.settle(5)
+            yield MEMORY, f"Idle, {row}", host.memory_mb(member.pid)
+            for name in ("First", "Second"):
+                yield TIME, f"{name} list in pages of 500, {row}", trial.once(member, f"list --keys {count}")
+            yield MEMORY, f"After the lists, {row}", host.memory_mb(member.pid)
+            yield MEMORY, f"Peak, {row}", host.memory_mb(member.pid, "VmHWM")
 
 
 def watchers(trial: Trial) -> Samples:
