@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::storage::fs::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
 use crate::base::mutants::{Mutant, planted};
+use crate::storage::fs::{Disk, File, Kind, Lock, OpenMode, Space};
 
 /// Wraps the WAL's disk and applies the enabled fsync mutant, if any.
 pub struct FakeSyncDisk(pub Arc<dyn Disk>);
@@ -82,10 +82,6 @@ impl File for FakeSyncFile {
 
     fn sync_all(&self) -> io::Result<()> {
         self.0.sync_all()
-    }
-
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        self.0.map()
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -124,12 +124,16 @@ pub struct SnapshotResponse {
     #[prost(message, optional, tag = "1")]
     pub vote: ::core::option::Option<Ballot>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchRequest {
     #[prost(message, optional, tag = "1")]
     pub envelope: ::core::option::Option<Envelope>,
     #[prost(uint64, tag = "2")]
     pub index: u64,
+    #[prost(uint32, tag = "3")]
+    pub transfer_format: u32,
+    #[prost(fixed64, repeated, tag = "4")]
+    pub received_files: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BarrierRequest {
@@ -153,6 +157,8 @@ pub struct ConfirmRequest {
     pub acknowledgements: ::prost::alloc::vec::Vec<Acknowledgement>,
     #[prost(bool, tag = "5")]
     pub is_rolled_back: bool,
+    #[prost(bool, tag = "6")]
+    pub precedes_snapshot: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Acknowledgement {
@@ -185,6 +191,10 @@ pub struct ConfirmResponse {
     pub has_caller_served: bool,
     #[prost(bool, tag = "9")]
     pub is_disk_hung: bool,
+    #[prost(uint32, tag = "10")]
+    pub transfer_format: u32,
+    #[prost(fixed64, repeated, tag = "11")]
+    pub received_files: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lineage {

@@ -47,7 +47,7 @@ pub use restore_point::parse_at;
 pub use uploader::run;
 
 /// The member's snapshot directory, which also stages files for upload.
-const SNAPSHOT_DIR: &str = "member/state/snapshot";
+const DATA_FILES_DIR: &str = "member/state/data";
 
 /// Maximum age of the last successful base backup, in backup intervals.
 const INTERVALS_MAX: u64 = 2;
@@ -59,7 +59,7 @@ const INTERVALS_MAX: u64 = 2;
 pub fn configured_store(config: &Config) -> Result<Option<Arc<dyn BackupStore>>, String> {
     let Backup { dir, url, .. } = &config.backup;
     if !url.is_empty() {
-        let staging_dir = config.data_dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(SNAPSHOT_DIR));
+        let staging_dir = config.data_dir.as_ref().map_or_else(std::env::temp_dir, |dir| dir.join(DATA_FILES_DIR));
         return open_url(url, staging_dir, config.disk_reserve).map(Some);
     }
     Ok(dir.as_ref().map(|dir| Arc::new(DirectoryStore::new(dir, config.disk_reserve)) as _))

@@ -7,16 +7,15 @@ use std::sync::Arc;
 
 use crate::persist::Storage;
 use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::flush_policy::blob_sink;
+use crate::persist::flush::spill;
 use crate::persist::snapshot::{self, StateView};
 use crate::persist::wal_entry::is_proposal;
-use crate::state::{Command, ResponseMode, Store};
+use crate::state::{ResponseMode, Store};
+use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::FileSummary;
 use crate::storage::fs::Disk;
+use crate::storage::fs::OpenMode;
 use crate::storage::wal::{self, LogEntry};
-
-/// Keys visited by one step of physical compaction.
-const COMPACTION_STEP_KEYS: usize = 10_000;
 
 /// A member's applied position at a wall-clock time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,6 +96,7 @@ pub fn has_commands(entry: &LogEntry) -> bool {
 
 /// A state loaded from a base backup, onto which log entries are replayed.
 pub struct ReplayState {
+    files: Arc<DataFiles>,
     store: Store,
     applied_state: AppliedState,
 }
@@ -107,8 +107,9 @@ impl ReplayState {
     /// # Errors
     /// Fails on I/O errors, or if the file is corrupt (usually [`io::ErrorKind::InvalidData`]).
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
-        let LoadedState { store, applied_state } = snapshot::load(disk, path, blob_sink(None))?;
-        Ok(Self { store, applied_state })
+        let files = DataFiles::temporary(disk.open(path, OpenMode::Read)?.len()?);
+        let LoadedState { store, applied_state } = snapshot::load(disk, path, &files)?;
+        Ok(Self { files, store, applied_state })
     }
 
     /// Returns the index of the last applied entry.
@@ -136,9 +137,7 @@ impl ReplayState {
         for command in self.applied_state.advance_raw(entry)? {
             // No client is waiting for the response.
             self.store.apply_with_mode(&command, ResponseMode::StatusOnly);
-            if matches!(command.split_caller().1, Command::Compact(_)) {
-                while !self.store.compact_slice(self.store.revision(), COMPACTION_STEP_KEYS).done {}
-            }
+            spill(&self.store, &self.files)?;
             if self.store.revision() >= revision {
                 return Ok(true);
             }

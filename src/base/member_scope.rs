@@ -10,7 +10,7 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::{io, thread};
 
@@ -39,25 +39,16 @@ struct State {
     failed: Notify,
 }
 
-/// The values behind the functions of [`mmap`](super::mmap), which documents them.
+/// The settings of [`memory_budget`](super::memory_budget), which documents them.
 #[derive(Debug)]
 pub(super) struct Memory {
     pub limit_bytes: AtomicU64,
-    pub hot_bytes_max: AtomicU64,
-    pub mapped_bytes: AtomicU64,
-    pub is_oversubscribed: AtomicBool,
-    pub maps_files: AtomicBool,
+    pub hot_bytes: AtomicU64,
 }
 
 impl State {
     const fn new(is_embedded: bool) -> Self {
-        let memory = Memory {
-            limit_bytes: AtomicU64::new(u64::MAX),
-            hot_bytes_max: AtomicU64::new(u64::MAX),
-            mapped_bytes: AtomicU64::new(0),
-            is_oversubscribed: AtomicBool::new(false),
-            maps_files: AtomicBool::new(true),
-        };
+        let memory = Memory { limit_bytes: AtomicU64::new(u64::MAX), hot_bytes: AtomicU64::new(u64::MAX) };
         Self { is_embedded, memory, failure: OnceLock::new(), failed: Notify::const_new() }
     }
 }
@@ -128,7 +119,7 @@ pub(super) fn with<T>(read: impl Fn(&MemberScope) -> T) -> T {
     CURRENT.try_with(|current| read(&current.borrow())).unwrap_or_else(|_| read(&MemberScope(None)))
 }
 
-/// Declares that kelson owns the process, so members get no scope. [`fatal`] calls `end_process`.
+/// Declares that kelson owns the process, so members get no scope. [`fail`] calls `end_process`.
 pub fn claim_process(end_process: fn() -> !) {
     END_PROCESS.get_or_init(|| end_process);
 }
@@ -152,7 +143,7 @@ pub async fn isolate<T, E>(start: impl Future<Output = Result<T, E>>, panicked: 
 }
 
 /// Makes the members that `start` starts use their files as the binary does. For in-process tests
-/// of the checkpoint.
+/// of the on-disk index.
 pub async fn standalone<F: Future>(start: F) -> F::Output {
     MemberScope::new(false).run(start).await
 }
@@ -221,13 +212,13 @@ pub fn fence() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::{memory_budget, mmap};
+    use crate::base::memory_budget;
 
     #[test]
     fn threads_inherit_the_budgets_of_their_own_member() {
         let members = [64_u64 << 20, 800 << 20].map(|limit| {
             let scope = MemberScope::new(true);
-            scope.enter(|| mmap::set_memory_limit(limit));
+            scope.enter(|| memory_budget::set_limit(limit));
             scope
         });
         let reserve = || thread::spawn(inherit(|| memory_budget::RESERVE.bytes())).join().unwrap();
@@ -242,6 +233,16 @@ mod tests {
         assert_eq!(broken.failed().await, "thread log panicked: a bug");
         assert!(catch_unwind(AssertUnwindSafe(|| broken.enter(fence))).is_err());
         assert_eq!((healthy.enter(failure), failure()), (None, None));
+    }
+
+    #[test]
+    fn zero_and_maximum_unset_hot_bytes() {
+        MemberScope::new(true).enter(|| {
+            for (bytes, expected) in [(1, Some(1)), (0, None), (u64::MAX, None)] {
+                memory_budget::set_hot_bytes(bytes);
+                assert_eq!(memory_budget::hot_bytes(), expected);
+            }
+        });
     }
 
     #[tokio::test]

@@ -3,10 +3,12 @@
 //! requests or evicting data.
 //!
 //! Budgets are ceilings, not reservations. They add up to more than the limit, because two are
-//! rarely exhausted at once. The key index takes what it needs, and mapped files use the remainder
-//! (see [`mmap`]). If total usage still reaches the [`RESERVE`], writes are rejected.
+//! rarely exhausted at once. The key index takes what it needs. If total usage still reaches the
+//! [`RESERVE`], writes are rejected.
 
-use crate::base::mmap;
+use std::sync::atomic::Ordering;
+
+use super::member_scope;
 
 const MIB: u64 = 1 << 20;
 
@@ -23,8 +25,6 @@ pub struct MemoryBudget {
 /// Reserved for reads, snapshots and operations that free memory. Writes are rejected once usage
 /// reaches it.
 pub const RESERVE: MemoryBudget = MemoryBudget::new(8, 0, u64::MAX);
-/// Kept free of mapped pages, to absorb growth between two checks of the resident set size.
-pub const MMAP_HEADROOM: MemoryBudget = MemoryBudget::new(16, 0, u64::MAX);
 /// Unflushed history at which writes stall.
 pub const HISTORY: MemoryBudget = MemoryBudget::new(8, 0, 512 * MIB);
 /// The minimum unflushed history at which applying Raft log entries stalls too.
@@ -42,12 +42,14 @@ pub const WAL_TAIL: MemoryBudget = MemoryBudget::new(32, MIB, 8 * MIB);
 /// Entries sent to one follower and not yet acknowledged.
 pub const IN_FLIGHT_ENTRIES: MemoryBudget = MemoryBudget::new(32, 2 * MIB, 16 * MIB);
 /// The backend's buffered writes and cached reads, and the size of one verification batch.
-pub const CHECKPOINT: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB);
-/// Replaces [`CHECKPOINT`] when the backend has so many entries that evicting them is slow.
+pub const INDEX_BACKEND: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB);
+/// Replaces [`INDEX_BACKEND`] when the backend has so many entries that evicting them is slow.
 #[cfg(any(feature = "full", test))]
-pub const LARGE_CHECKPOINT: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
-/// Key versions buffered for sorting while a store is rebuilt.
-pub const RESTORE_SORT: MemoryBudget = MemoryBudget::new(8, MIB, 104 * MIB);
+pub const LARGE_INDEX_BACKEND: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
+/// The cache of blocks read from data files, unless [`hot_bytes`] is set.
+pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 48 * MIB);
+/// The history that one flush writes.
+pub const FLUSH: MemoryBudget = MemoryBudget::new(32, MIB, 16 * MIB);
 /// The index of changed keys that resuming watchers share.
 pub const WATCH_CHANGE_INDEX: MemoryBudget = MemoryBudget::new(16, 0, 256 * MIB);
 /// Messages queued for the audit log.
@@ -68,8 +70,29 @@ impl MemoryBudget {
     /// limit has been set yet.
     #[inline]
     pub fn bytes(self) -> usize {
-        usize::try_from(self.for_limit(mmap::memory_limit_bytes())).unwrap_or(usize::MAX)
+        usize::try_from(self.for_limit(limit_bytes())).unwrap_or(usize::MAX)
     }
+}
+
+/// Sets the current member's memory limit. There is none until this call.
+pub fn set_limit(bytes: u64) {
+    member_scope::with(|scope| scope.memory().limit_bytes.store(bytes, Ordering::Relaxed));
+}
+
+/// Returns the limit set by [`set_limit`], or `u64::MAX`.
+pub fn limit_bytes() -> u64 {
+    member_scope::with(|scope| scope.memory().limit_bytes.load(Ordering::Relaxed))
+}
+
+/// Sets the current member's `--hot-bytes`. Both 0 and `u64::MAX` mean unset.
+pub fn set_hot_bytes(bytes: u64) {
+    member_scope::with(|scope| scope.memory().hot_bytes.store(bytes, Ordering::Relaxed));
+}
+
+/// Returns the block cache size requested by [`set_hot_bytes`], if any.
+pub fn hot_bytes() -> Option<u64> {
+    let bytes = member_scope::with(|scope| scope.memory().hot_bytes.load(Ordering::Relaxed));
+    (bytes != 0 && bytes != u64::MAX).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -77,7 +100,7 @@ mod tests {
     use super::*;
 
     /// Each budget with its row label in the manual.
-    const DOCUMENTED: [(&str, MemoryBudget); 12] = [
+    const DOCUMENTED: [(&str, MemoryBudget); 13] = [
         ("Reserve (writes are rejected below it)", RESERVE),
         ("Unflushed history", HISTORY),
         ("Unread responses", UNREAD_RESPONSES),
@@ -85,9 +108,10 @@ mod tests {
         ("WAL write queue", WAL_QUEUE),
         ("WAL tail cache", WAL_TAIL),
         ("In-flight entries per follower", IN_FLIGHT_ENTRIES),
-        ("Backend cache", CHECKPOINT),
-        ("Backend cache with millions of entries", LARGE_CHECKPOINT),
-        ("Startup sort buffer", RESTORE_SORT),
+        ("Backend cache", INDEX_BACKEND),
+        ("Backend cache with millions of entries", LARGE_INDEX_BACKEND),
+        ("Block cache", BLOCK_CACHE),
+        ("History per flush", FLUSH),
         ("Change index for resuming watchers", WATCH_CHANGE_INDEX),
         ("Audit log queue", AUDIT),
     ];
@@ -117,8 +141,9 @@ mod tests {
             WAL_QUEUE,
             WAL_TAIL,
             IN_FLIGHT_ENTRIES,
-            CHECKPOINT,
-            RESTORE_SORT,
+            INDEX_BACKEND,
+            BLOCK_CACHE,
+            FLUSH,
             AUDIT,
         ] {
             assert_eq!(budget.for_limit(2048 * MIB), budget.for_limit(u64::MAX), "{budget:?}");

@@ -1,4 +1,4 @@
-//! Foundations with no knowledge of the store: the clock, thread pools, mmap, memory budgets, DNS,
+//! Foundations with no knowledge of the store: the clock, thread pools, memory budgets, DNS,
 //! OS-specific calls, request batching and the mutants that the test harness injects.
 
 pub mod blocking;
@@ -9,7 +9,6 @@ pub mod host_lookup;
 pub mod log_backlog;
 pub mod member_scope;
 pub mod memory_budget;
-pub mod mmap;
 pub mod mutants;
 pub mod os;
 pub mod pending_io;

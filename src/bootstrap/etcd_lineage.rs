@@ -7,8 +7,11 @@
 //! run since the import. Otherwise the guard file must be present, because it prevents etcd from
 //! starting.
 
+use crate::persist::applied_state::AppliedState;
 use crate::persist::raft_types::StoredMembership;
-use crate::persist::snapshot::read_applied_state;
+use crate::persist::snapshot::{Snapshots, bbolt};
+use crate::persist::upgrade;
+use crate::storage::backend::RevisionKey;
 use crate::storage::data_dir::{DataDir, Error, EtcdFiles};
 use crate::storage::etcd_snapshot::{Bucket, SnapshotReader};
 use crate::storage::etcd_wal::Tail;
@@ -26,34 +29,41 @@ const NOT_IMPORTED: &str = "kelson's data did not come from etcd's files, so a r
 pub fn check(dir: &DataDir) -> Result<(), Error> {
     let Some(etcd) = dir.unrecorded_etcd()? else { return Ok(()) };
     let reject = |reason: &str| Err(dir.two_stores_error(reason.to_owned()));
-    let snapshot_dir = dir.snapshot_dir();
-    let mut names = match dir.disk().read_dir(&snapshot_dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        names => names.map_err(|source| Error::Io { what: "list", path: snapshot_dir.clone(), source })?,
-    };
-    names.retain(|name| name.ends_with(".db"));
+    let unreadable = |source| Error::Io { what: "read", path: dir.state_dir(), source };
+    let (paths, (_, copies)) =
+        (upgrade::snapshot_paths(dir).map_err(unreadable)?, Snapshots::scan_member(dir, false).map_err(unreadable)?);
     let ids = dir.ids().ok().flatten();
     // Every import writes a snapshot.
-    if names.is_empty() || etcd.wals.iter().any(|wal| ids.is_some_and(|ids| ids != wal.ids)) {
+    if paths.is_empty() && copies.newest.is_none() && copies.errors.is_empty()
+        || etcd.wals.iter().any(|wal| ids.is_some_and(|ids| ids != wal.ids))
+    {
         return reject(NOT_IMPORTED);
     }
     let disk = encrypted::wrap(dir.disk().clone(), dir.cipher());
-    let mut paths = names.iter().map(|name| snapshot_dir.join(name));
-    let oldest = paths.find_map(|path| Some((read_applied_state(&*disk, &path).ok()?, path)));
+    let last_revision = |file: &SnapshotReader| Some(RevisionKey::decode(&file.last_key(Bucket::Key).ok()??)?.main);
+    let oldest = paths.iter().find_map(|path| {
+        let file = SnapshotReader::open_on(&*disk, path).ok()?;
+        Some((bbolt::read_kelson_bucket(&file).ok()?.0, last_revision(&file)))
+    });
+    let oldest = oldest.or_else(|| {
+        let stored = copies.newest?;
+        Some((
+            AppliedState::decode(&stored.applied_state).ok()?,
+            stored.files.last().map(|file| file.meta.last_revision),
+        ))
+    });
     for wal in &etcd.wals {
         check_wal(wal, &etcd, oldest.as_ref().map(|(state, _)| &state.membership)).or_else(|reason| reject(&reason))?;
     }
     // Every restore with the same flags writes the same WAL, so only the databases differ.
-    if let (Some(database), Some((state, snapshot))) = (&etcd.database, &oldest)
+    if let (Some(database), Some((state, revision))) = (&etcd.database, &oldest)
         && etcd
             .wals
             .iter()
             .any(|wal| wal.is_fresh_restore() && state.log_id.is_some_and(|id| id.index == wal.last_index))
+        && SnapshotReader::open_on(&*disk, database).ok().map(|file| last_revision(&file)) != Some(*revision)
     {
-        let last_key = |path| SnapshotReader::open_on(&*disk, path).and_then(|file| file.last_key(Bucket::Key)).ok();
-        if last_key(database) != last_key(snapshot) {
-            return reject(NOT_IMPORTED);
-        }
+        return reject(NOT_IMPORTED);
     }
     Ok(())
 }

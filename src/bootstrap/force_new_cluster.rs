@@ -59,7 +59,8 @@ pub async fn apply_if_requested(
     };
     let replayed = crate::base::blocking::spawn(move || {
         let mut storage = storage;
-        force_new_cluster::replay(&storage.wal, &storage.store, &mut storage.applied_state).map(|()| storage)
+        force_new_cluster::replay(&storage.wal, &storage.store, &mut storage.applied_state, storage.snapshots.dir())
+            .map(|()| storage)
     });
     let storage = replayed.await.map_err(std::io::Error::other)??;
     let others: BTreeMap<u64, MemberInfo> = storage

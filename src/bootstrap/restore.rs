@@ -25,10 +25,11 @@ use crate::persist::snapshot::{SnapshotContent, Snapshots};
 use crate::proto::Record;
 use crate::raft::guards::divergence::restore_term_gap;
 use crate::raft::log_store;
-use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, RestoreError, UserMeta};
+use crate::state::meta::{AuthMeta, FORMAT, LeaseMeta, Meta, REVISION_MAX, UserMeta};
 use crate::state::{Revision, Store};
 use crate::storage::backend::RevisionKey;
 use crate::storage::data_dir::{self, DataDir};
+use crate::storage::data_file::DataFiles;
 use crate::storage::etcd_snapshot::{self, Bucket, SnapshotReader};
 use crate::storage::fs::{Disk, RealDisk, encrypted};
 use crate::storage::wal::{self, INDEX_MAX, Wal, WalOptions};
@@ -191,7 +192,7 @@ fn restore_on(
     let was_created = data_dir::begin_restore(&*disk, data_dir)?;
     let opened = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref()).map_err(Error::from);
     let result = opened.and_then(|dir| {
-        with_verified_file(config, source, |file| restore_into(&disk, config, dir, file, source, on_progress))
+        with_verified_file(config, source, |file| restore_into(config, dir, file, source, on_progress))
     });
     match result {
         Ok((mut dir, summary)) => {
@@ -216,7 +217,7 @@ pub fn restore_simulated(disk: &Arc<dyn Disk>, config: &Config, file: &SnapshotR
     let data_dir = check_target_on(&**disk, config)?;
     data_dir::begin_restore(&**disk, data_dir)?;
     let dir = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref())?;
-    let (mut dir, _) = restore_into(disk, config, dir, file, &Source::default(), &|_, _| ())?;
+    let (mut dir, _) = restore_into(config, dir, file, &Source::default(), &|_, _| ())?;
     Ok(dir.finish_restore()?)
 }
 
@@ -226,7 +227,6 @@ fn incomplete(data_dir: &Path, reason: String) -> Error {
 
 /// Writes the contents of `file` to `dir`. The caller marks the restore as complete.
 fn restore_into(
-    disk: &Arc<dyn Disk>,
     config: &Config,
     dir: DataDir,
     file: &SnapshotReader,
@@ -236,7 +236,7 @@ fn restore_into(
     let data_dir = dir.root().to_owned();
     let SnapshotHeader { meta, applied, bump_marker } = SnapshotHeader::read(file, source)?;
     // Normalize the metadata by passing it through a store.
-    let meta = build_store(meta, std::iter::empty(), source)?.meta();
+    let meta = build_store(meta, &DataFiles::in_memory(), std::iter::empty(), source)?.meta();
     // All members must start at the same log position, whichever tool restored them, so use
     // etcdutl's.
     let members = identity::initial_members(config).len() as u64;
@@ -261,7 +261,7 @@ fn restore_into(
         .map_err(|error| incomplete(&data_dir, error.to_string()))?;
     dir.set_restored(true).map_err(|error| incomplete(&data_dir, error.to_string()))?;
     let suffix = LogSuffix::after_restore(applied.leader_id.term);
-    write_wal_and_snapshot(&mut dir, disk.clone(), config.member_id(), &content, suffix)
+    write_wal_and_snapshot(&mut dir, config, config.member_id(), &content, suffix)
         .map_err(|reason| incomplete(&data_dir, reason))?;
     Ok((dir, summary))
 }
@@ -368,19 +368,26 @@ pub(crate) fn read(file: &SnapshotReader, source: &Source) -> Result<(Store, Log
     let records = file
         .records()?
         .map(|record| record.map(|(key, record)| (Revision { main: key.main, sub: key.sub }, key.tombstone, record)));
-    Ok((build_store(meta, records.chain(bump_marker.map(marker_record)), source)?, applied))
+    Ok((
+        build_store(
+            meta,
+            &DataFiles::temporary_if_large(file.used_bytes()),
+            records.chain(bump_marker.map(marker_record)),
+            source,
+        )?,
+        applied,
+    ))
 }
 
 fn build_store(
     meta: Meta,
+    dir: &Arc<DataFiles>,
     records: impl Iterator<Item = Result<(Revision, bool, Record), etcd_snapshot::Error>>,
     source: &Source,
 ) -> Result<Store, Error> {
-    Store::restore(meta, records).map_err(|error| match error {
-        RestoreError::Source(error) => Error::File(error),
-        RestoreError::Order { .. } | RestoreError::Revision(_) | RestoreError::Flush(_) => {
-            Error::Records { file: source.file.clone(), reason: error.to_string() }
-        }
+    Store::restore(meta, dir, records.map(|record| Ok(record?))).map_err(|error| match error.downcast() {
+        Ok(error) => Error::File(error),
+        Err(error) => Error::Records { file: source.file.clone(), reason: error.to_string() },
     })
 }
 
@@ -428,20 +435,20 @@ impl LogSuffix {
 /// Durably writes the initial WAL and snapshot. The caller marks the directory as complete.
 pub(crate) fn write_wal_and_snapshot(
     dir: &mut DataDir,
-    disk: Arc<dyn Disk>,
+    config: &Config,
     member_id: u64,
     content: &impl SnapshotContent,
     suffix: LogSuffix,
 ) -> Result<(), String> {
     let to_message = |error: &dyn std::fmt::Display| error.to_string();
-    let (wal, _) = open_wal(dir, disk.clone()).map_err(|error| to_message(&error))?;
+    let (wal, _) = open_wal(dir, dir.disk().clone()).map_err(|error| to_message(&error))?;
     let applied = content.applied_state().log_id.ok_or("the state has no applied entry")?;
     log_store::start_log_after(&wal, member_id, applied, suffix.term).map_err(|error: io::Error| to_message(&error))?;
     log_store::append(&wal, suffix.entries).map_err(|error: io::Error| to_message(&error))?;
     // Stop the WAL thread before the directory is marked as complete.
     drop(wal);
     let snapshots =
-        Snapshots::open_encrypted(disk, dir.snapshot_dir(), dir.cipher()).map_err(|error| to_message(&error))?;
+        Snapshots::for_replacement(dir, config.compresses_encrypted()).map_err(|error| to_message(&error))?;
     snapshots.save_initial(content).map_err(|error| to_message(&error))?;
     Ok(())
 }

@@ -48,7 +48,7 @@ pub async fn resync_state(
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
     let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
-    let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
+    let snapshots = Snapshots::for_replacement(&data_dir, config.compresses_encrypted())?;
     let fetching = async {
         let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
         let (from, ()) = fetched
@@ -105,10 +105,10 @@ async fn replace_all(
     // Reach a quorum before changing anything. Without one, the local data may be the only copy.
     let (_, index) = try_peers(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(to_error)?;
     let quarantine_name = data_dir.begin_resync()?;
-    let snapshots = Snapshots::open_encrypted(data_dir.disk().clone(), data_dir.snapshot_dir(), data_dir.cipher())?;
+    let snapshots = Snapshots::for_replacement(data_dir, config.compresses_encrypted())?;
     let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
     let (from, ()) = fetched.map_err(to_error)?;
-    let fetched = snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id);
+    let fetched = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     let last = fetched.ok_or_else(|| Error::Recovery("the received snapshot has no applied entry".to_owned()))?;
     let cipher = data_dir.cipher().cloned();
     let options = WalOptions { preallocate: false, cipher, ..WalOptions::new(Clock::system()) };

@@ -92,7 +92,7 @@ const MEMBER: &[Flag] = &[
         "max-snapshots",
         "5",
         Kind::Custom(ConfigBuilder::set_max_snapshots),
-        "Number of snapshot files to keep. Deprecated, as in etcd; kelson keeps one verified snapshot.",
+        "Number of snapshot files to keep. Deprecated, as in etcd; kelson's data files are its only snapshot.",
     ),
     Flag::new("max-wals", "5", Kind::Unused(Syntax::Uint), "Number of WAL files to keep.")
         .ignored("WAL files are kept as long as a snapshot or a follower needs them"),
@@ -766,8 +766,9 @@ const EXTENSIONS: &[Flag] = &[
         "snapshot-log-bytes",
         "0",
         Kind::U64(|b| &mut b.config.snapshot_log_bytes),
-        "Bytes of Raft log between snapshots, and retained after a snapshot. 0 means the size of the store, but \
-         at least 64 MiB.",
+        "Bytes of Raft log between snapshots, and retained after a snapshot. With 0, the WAL is purged after each \
+         flush (about 16 MiB), and retained for lagging followers up to the size of the data files, but at least \
+         64 MiB.",
     ),
     Flag::extension(
         "enable-ui",
@@ -848,10 +849,8 @@ const EXTENSIONS: &[Flag] = &[
         "hot-bytes",
         "0",
         Kind::Custom(ConfigBuilder::set_hot_bytes),
-        "Total size of records that is assumed to fit in memory. Above it, the member treats reads as disk reads \
-         and verifies each record's checksum every time. A sixteenth of this size, up to 8 MiB, is kept as recent \
-         history. 0 means two thirds of the memory limit. Values below 32MiB produce small files and are meant for \
-         tests.",
+        "Size of the block cache for data files, capped at a quarter of the memory limit. 0 means a sixteenth of the \
+         memory limit, but at most 48 MiB. Small values also produce smaller data files and are meant for tests.",
     ),
     Flag::extension(
         "unread-answer-bytes",
@@ -874,6 +873,13 @@ const EXTENSIONS: &[Flag] = &[
         Kind::Text(|b| &mut b.config.encryption.kms),
         "Socket of a Kubernetes KMS v2 plugin that holds the key for encryption at rest, such as \
          unix:///run/kms.sock.",
+    ),
+    Flag::extension(
+        "encryption-compress",
+        "false",
+        Kind::Bool(|b| &mut b.config.feature_gates.compresses_encrypted),
+        "Compress data files before encrypting them. This saves disk space, but the compressed lengths reveal \
+         information about the values.",
     ),
     Flag::extension(
         "backup-dir",

@@ -91,11 +91,17 @@ pub struct FeatureGates {
     gates: BTreeMap<&'static str, bool>,
     /// Stored here because a new field of `Config` would break programs that name all its fields.
     pub(super) autopilot: Autopilot,
+    /// `--encryption-compress`, stored here for the same reason.
+    pub(super) compresses_encrypted: bool,
 }
 
 impl Default for FeatureGates {
     fn default() -> Self {
-        Self { gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect(), autopilot: Autopilot::default() }
+        Self {
+            gates: GATES.iter().map(|gate| (gate.name, gate.default)).collect(),
+            autopilot: Autopilot::default(),
+            compresses_encrypted: false,
+        }
     }
 }
 

@@ -180,7 +180,8 @@ pub struct Config {
     pub snapshot_count: u64,
     /// Number of log entries retained before a snapshot, so that slow followers can catch up.
     pub snapshot_catchup_entries: u64,
-    /// Log bytes between snapshots, and retained before one; 0 scales with the size of the store.
+    /// Log bytes between snapshots, and retained before one. With 0, the WAL is purged after each
+    /// flush, and retained for lagging followers up to the size of the data files (at least 64 MiB).
     pub snapshot_log_bytes: u64,
 
     /// Store size at which writes are rejected; `None` disables the quota.
@@ -261,10 +262,8 @@ pub struct Config {
     /// An embedded member compares the limit with an estimate of its own heap, so neither its host
     /// nor other members count. The binary compares it with the whole process.
     pub memory_limit_bytes: u64,
-    /// Bytes of records assumed to fit in memory; 0 means two thirds of the memory limit. Kelson
-    /// extension.
-    ///
-    /// `u64::MAX` keeps all records on the heap; see [`Config::without_mapped_files`].
+    /// Size of the block cache, capped at a quarter of the memory limit. 0 and `u64::MAX` mean a
+    /// sixteenth of the limit, but at most 48 MiB. Kelson extension.
     pub hot_bytes: u64,
     /// Total memory for responses that clients have not read, and likewise for partly received
     /// requests; 0 means one eighth of the memory limit. Kelson extension.
@@ -596,17 +595,22 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Keeps all records on the heap instead of in memory-mapped files, so that a failing disk
-    /// cannot raise SIGBUS. The store, with its history, must then fit in memory. Sets `hot_bytes`
-    /// to `u64::MAX`. A data directory can change modes at any start.
+    /// Has no effect on how files are read, because no file is memory-mapped. Sets `hot_bytes` to
+    /// `u64::MAX`, which selects the default size of the block cache.
     #[must_use]
     pub fn without_mapped_files(self) -> Self {
         Self { hot_bytes: u64::MAX, ..self }
     }
 
-    /// Returns false after [`Config::without_mapped_files`].
+    /// Returns false after [`Config::without_mapped_files`]. No file is mapped in either case.
     pub fn maps_files(&self) -> bool {
         self.hot_bytes != u64::MAX
+    }
+
+    /// Returns true if data files are compressed before they are encrypted, which reveals their
+    /// compressed lengths. Assigning a new value to [`Config::feature_gates`] replaces this setting.
+    pub fn compresses_encrypted(&self) -> bool {
+        self.feature_gates.compresses_encrypted
     }
 
     /// Returns the source address for outgoing peer connections, which peers may check against this

@@ -19,13 +19,13 @@ pub enum Error {
     /// The WAL cannot be used.
     #[error(transparent)]
     Log(#[from] crate::storage::wal::Error),
-    /// The checkpoint cannot be used.
-    #[error("checkpoint: {0}")]
+    /// The index cannot be used.
+    #[error("index: {0}")]
     Checkpoint(#[from] crate::storage::backend::Error),
     /// The stored data is inconsistent.
     #[error("{0}")]
     Recovery(String),
-    /// Neither the checkpoint nor a snapshot reaches the start of the WAL.
+    /// No intact state reaches the start of the WAL.
     #[error("{reason}")]
     StateLost {
         /// The index up to which the state is needed.

@@ -45,8 +45,6 @@ impl Config {
     /// [`Config::default`] in these ways:
     ///
     /// - It has no listeners. Use [`Server::channel`].
-    /// - It [maps no files](Config::without_mapped_files), so a failing disk cannot raise SIGBUS.
-    ///   The data must fit in memory.
     /// - It compacts the history to the last 10,000 revisions every five minutes.
     /// - It serves calls on one thread, however many cores the machine has.
     pub fn embedded(data_dir: impl Into<PathBuf>) -> Self {

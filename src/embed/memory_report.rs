@@ -24,15 +24,15 @@ pub fn register(
     let (node, hub): (Weak<Node>, Weak<Hub>) = (Arc::downgrade(node), Arc::downgrade(hub));
     metrics.set_measure(clock, move || {
         let (Some(node), Some(hub)) = (node.upgrade(), hub.upgrade()) else { return Vec::new() };
-        let MemoryUsage { index_bytes, record_bytes, history_bytes, lease_bytes } = node.store().memory_usage();
+        let MemoryUsage { index_bytes, history_bytes, lease_bytes } = node.store().memory_usage();
         let wal = node.storage().wal.sizes();
         let parts = [
             ("index", index_bytes),
-            ("records", record_bytes),
+            ("records", node.storage().snapshots.dir().cached_bytes()),
             ("history", history_bytes),
             ("leases", lease_bytes),
             ("log", wal.cache_bytes + wal.offset_table_bytes),
-            ("checkpoint", node.storage().checkpoint.memory_bytes()),
+            ("checkpoint", node.storage().flusher.index().memory_bytes()),
             ("watchers", hub.watchers() as u64 * WATCHER_BYTES + hub.change_index_bytes() as u64),
             ("connections", clients.in_use() as u64 * CONNECTION_BYTES),
             ("requests", request_budget.bytes() as u64),

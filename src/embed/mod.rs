@@ -30,7 +30,7 @@ use crate::api::services::Services;
 use crate::autopilot;
 use crate::backup;
 use crate::base::clock::Clock;
-use crate::base::{blocking, member_scope, memory_budget, mmap, task};
+use crate::base::{blocking, member_scope, memory_budget, task};
 use crate::bootstrap::{
     self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, self_heal,
     wait_leader,
@@ -43,7 +43,7 @@ use crate::maintenance::{self, corrupt};
 use crate::metrics::Metrics;
 use crate::net::conn_limit::ConnLimits;
 use crate::net::io_threads::{IoThreads, RuntimeThread};
-use crate::persist::checkpoint::Checkpoint;
+use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::MemberInfo;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::transport::{self, Dial, Io, Links};
@@ -239,8 +239,7 @@ impl Server {
         let metrics = Arc::new(Metrics::new(&config));
         certificates.export_to(&metrics);
         set_limit(config.memory_limit_bytes);
-        mmap::set_enabled(config.maps_files());
-        mmap::set_hot_bytes_max(if config.hot_bytes == 0 { u64::MAX } else { config.hot_bytes });
+        memory_budget::set_hot_bytes(config.hot_bytes);
         let open = || {
             let (config, metrics, clock) = (config.clone(), metrics.clone(), clock.clone());
             let disk = overrides.disk.clone();
@@ -288,9 +287,7 @@ impl Server {
             None => open().await.map_err(io::Error::other)??,
         };
         let storage = match overrides.store.take().map(Arc::new) {
-            Some(store) => {
-                recover::MemberStorage { checkpoint: Checkpoint::memory_only(&store, clock.clone()), store, ..storage }
-            }
+            Some(store) => recover::MemberStorage { store, ..storage },
             None => storage,
         };
         let identity::ResolvedIdentity { identity, mut initial_members } =
@@ -321,7 +318,7 @@ impl Server {
             store: storage.store,
             applied_state: storage.applied_state,
             hub: hub.clone(),
-            checkpoint: storage.checkpoint.with_pauses(config.compaction_pauses),
+            flusher: Flusher::new(storage.snapshots.clone(), storage.index, config.compaction_pauses),
             snapshots: storage.snapshots,
             disk_space: storage.disk_space,
             dial,
@@ -338,8 +335,7 @@ impl Server {
         let files = StorageGuard::new(&parts, storage.data_dir);
         let raft = RuntimeThread::start("raft")?;
         let node = {
-            let (options, session_id) =
-                (raft_options(&config, initial_members, parts.checkpoint.has_blob_store()), random_u64()?);
+            let (options, session_id) = (raft_options(&config, initial_members), random_u64()?);
             let has_backups = backups.is_some();
             let settings = autopilot::Settings::new(&config, founders, self_heal::mounts(&config, rejoin::disk()));
             let start = async move {
@@ -562,16 +558,16 @@ impl Server {
     }
 
     /// Shuts down gracefully: transfers leadership, stops accepting connections, cancels watches,
-    /// drains in-flight calls and updates the checkpoint.
+    /// drains in-flight calls and commits a manifest.
     pub async fn shutdown(self) {
         self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
         self.stop().await;
     }
 
-    /// Returns the extra time that [`Server::shutdown`] may need for a large store: zero up to two
-    /// million keys, and at most 20 s.
+    /// Returns the additional time that a shutdown may take for a large store. This is zero, because a
+    /// shutdown writes only what has changed.
     pub fn extra_shutdown_time(&self) -> Duration {
-        crate::persist::checkpoint::extra_shutdown_time(self.node.store().sizes().keys)
+        Duration::ZERO
     }
 
     /// If this member is the leader, tries to transfer leadership within `timeout`.
@@ -607,7 +603,6 @@ impl Server {
         self.peer_listeners.close();
         let node = self.node.clone();
         let raft_stopped = self.raft.run(async move {
-            maintenance::supervisor::finish_repair(&node).await;
             node.shutdown().await;
         });
         // The node rejects the remaining calls as soon as its shutdown begins.
@@ -646,7 +641,7 @@ impl Server {
     }
 }
 
-fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, flushes_to_blobs: bool) -> raft::Options {
+fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>) -> raft::Options {
     raft::Options {
         initial_members,
         contacts: identity::other_peer_urls(config).map(identity::url_strings).collect(),
@@ -661,7 +656,7 @@ fn raft_options(config: &Config, initial_members: BTreeMap<u64, MemberInfo>, flu
         cluster_token: config.initial_cluster_token.clone(),
         warning_apply_duration: config.warning_apply_duration,
         quota_bytes: config.quota_backend_bytes,
-        history_bytes: flushes_to_blobs.then(|| memory_budget::HISTORY.bytes()),
+        history_bytes: Some(memory_budget::HISTORY.bytes()),
     }
 }
 

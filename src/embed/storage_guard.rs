@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use crate::persist::checkpoint::Checkpoint;
+use crate::persist::flusher::Flusher;
 use crate::persist::snapshot::Snapshots;
 use crate::raft::NodeParts;
 use crate::storage::data_dir::DataDir;
@@ -23,7 +23,7 @@ impl StorageGuard {
     /// Creates a guard for the writers in `parts`. `data_dir` is `None` for an in-memory member.
     pub fn new(parts: &NodeParts, data_dir: Option<DataDir>) -> Self {
         let writers = BackgroundWriters {
-            checkpoint: parts.checkpoint.clone(),
+            flusher: parts.flusher.clone(),
             snapshots: parts.snapshots.clone(),
             wal: parts.wal.clone(),
         };
@@ -35,14 +35,14 @@ impl StorageGuard {
 /// member's runtimes.
 #[derive(Clone)]
 struct BackgroundWriters {
-    checkpoint: Checkpoint,
+    flusher: Flusher,
     snapshots: Snapshots,
     wal: Arc<Wal>,
 }
 
 impl BackgroundWriters {
     fn stop(&self) {
-        self.checkpoint.abandon();
+        self.flusher.abandon();
         self.snapshots.close();
         self.wal.close();
     }

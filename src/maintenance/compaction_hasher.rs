@@ -9,7 +9,7 @@ use crate::persist::compaction_hash::{NO_HASH_MESSAGE, PendingCompaction};
 use crate::raft::Node;
 use crate::state::HashKv;
 
-/// Hashes each compaction and logs its result, until the checkpoint thread exits.
+/// Hashes each compaction and logs its result, until the flusher exits.
 pub(super) async fn run(node: Arc<Node>) {
     let storage = node.storage();
     let compacted_keys = &storage.state.metrics.mvcc.db_compaction_keys;
@@ -29,7 +29,7 @@ pub(super) async fn run(node: Arc<Node>) {
             tracing::info!(hash, revision, "compact-revision" = compact_revision, "storing new hash");
         }
         storage.state.compactions.finish(hash);
-        if !storage.checkpoint.compaction_done(revision).await {
+        if !storage.flusher.compaction_done(revision).await {
             return;
         }
         let (file_bytes, bytes) = (db_file_bytes(&node), node.db_bytes());

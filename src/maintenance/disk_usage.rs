@@ -17,14 +17,11 @@ use crate::storage::disk_usage::Usage;
 
 /// Interval between measurements.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Must be shorter than etcdctl's request timeout. The first commit after startup may have to open
-/// a large checkpoint.
+/// Must be shorter than etcdctl's request timeout.
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Returns the equivalent of etcd's database size: the last measured size of the checkpoint.
-///
-/// Mapped copies of records are excluded, or etcd's alerts would report every member as
-/// fragmented. The result is at least [`Node::db_bytes`], because the checkpoint may be
+/// Returns the equivalent of etcd's database size: the last measured size of the data files and the
+/// index. The result is at least [`Node::db_bytes`], because they may be
 /// compressed or lagging, and an in-memory member has none.
 pub fn db_file_bytes(node: &Node) -> u64 {
     node.meter().metrics.disk.checkpoint_bytes.get().unsigned_abs().max(node.db_bytes())
@@ -57,11 +54,9 @@ impl DiskUsage {
     /// not block other requests.
     pub async fn reclaim(&self) {
         let reclaimed = async {
-            if self.storage.checkpoint.compaction_done(self.storage.state.store.compact_revision()).await {
-                // The versions are gone from memory. The next commit ends once they are gone from
-                // the backend too.
-                self.storage.checkpoint.flush().await;
-                self.measure_files().await;
+            match self.storage.flusher.defragment().await {
+                Ok(()) => self.measure_files().await,
+                Err(error) => tracing::debug!(%error, "defragmentation has failed"),
             }
         };
         if tokio::time::timeout(RECLAIM_WAIT_MAX, reclaimed).await.is_err() {
@@ -73,10 +68,9 @@ impl DiskUsage {
         let (dirs, metrics) = (self.dirs.clone().lock_owned().await, self.storage.state.metrics.clone());
         let measure = move || {
             let (data_dir, wal_dir) = &*dirs;
-            let Usage { state_bytes, checkpoint_bytes, snapshot_bytes, wal_bytes } =
-                Usage::measure(data_dir, wal_dir.as_deref())?;
+            let Usage { state_bytes, snapshot_bytes, wal_bytes } = Usage::measure(data_dir, wal_dir.as_deref())?;
             metrics.disk.state_bytes.set(state_bytes.cast_signed());
-            metrics.disk.checkpoint_bytes.set(checkpoint_bytes.cast_signed());
+            metrics.disk.checkpoint_bytes.set(state_bytes.cast_signed());
             metrics.disk.snapshot_bytes.set(snapshot_bytes.cast_signed());
             metrics.disk.wal_bytes.set(wal_bytes.cast_signed());
             io::Result::Ok(())

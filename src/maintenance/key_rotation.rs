@@ -4,9 +4,9 @@
 //! Nothing is overwritten in place. New data always uses the current key, and old files are
 //! replaced through the normal mechanisms:
 //!
-//! 1. A new snapshot replaces the old one.
+//! 1. Garbage collection rewrites the data files, and a new manifest replaces the old one.
 //! 2. The WAL starts a segment with the new key and is purged up to it.
-//! 3. An empty checkpoint replaces the old one and is rebuilt from memory.
+//! 3. An empty index replaces the old one and is rebuilt from the data files.
 //!
 //! A crash during rotation therefore needs no special recovery, and the next start resumes the
 //! work. Old keys are durably deleted once no file needs them.
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::task::Task;
-use crate::persist::{Storage, snapshot};
+use crate::persist::Storage;
 use crate::storage::disk_usage;
 use crate::storage::encryption::{self, Cipher};
 
@@ -52,15 +52,12 @@ pub(super) struct KeyRotation {
 struct StaleData {
     wal_bytes: u64,
     snapshot_bytes: u64,
-    checkpoint_bytes: u64,
-    /// True if nothing is stale. Zero sizes do not imply this, because a component may not have a
-    /// size yet.
-    is_done: bool,
+    index_bytes: u64,
 }
 
 impl StaleData {
     fn bytes(&self) -> u64 {
-        self.wal_bytes + self.snapshot_bytes + self.checkpoint_bytes
+        self.wal_bytes + self.snapshot_bytes + self.index_bytes
     }
 }
 
@@ -128,23 +125,24 @@ impl KeyRotation {
         }
     }
 
-    /// Advances key rotation by one step. Returns true if it needs a new snapshot.
-    pub(super) async fn advance(&mut self) -> bool {
+    /// Advances key rotation by one step. Returns true if it needs a snapshot after `snapshot_index`.
+    pub(super) async fn advance(&mut self, snapshot_index: u64) -> bool {
         let Some(cipher) = self.storage.wal.cipher().cloned() else { return false };
         self.poll_key_provider(&cipher, self.storage.state.clock.now()).await;
         let (provider, key_id) = encryption::active_key(Some(&cipher));
         let (storage, key) = (self.storage.clone(), cipher.current_id());
-        let inspect = move || Ok((storage.snapshots.stale_files(key)?, find_leftovers(&storage)?));
+        let inspect = move || Ok((storage.snapshots.outdated_bytes(), find_leftovers(&storage)?));
         let result = crate::base::blocking::spawn(inspect).await.map_err(io::Error::other);
         let (snapshot, (leftovers, leftover_bytes)) = match result.and_then(|result| result) {
             Ok(found) => found,
             Err(error) => {
-                tracing::debug!(%error, "encryption: cannot check the keys of the snapshots");
+                tracing::debug!(%error, "encryption: cannot list the leftovers");
                 return false;
             }
         };
-        let (stale, wants_snapshot) = self.replace_stale_data(key, snapshot);
-        let StaleData { wal_bytes, snapshot_bytes, checkpoint_bytes, is_done } = stale;
+        let (stale, wants_snapshot) = self.replace_stale_data(key, snapshot, snapshot_index);
+        let StaleData { wal_bytes, snapshot_bytes, index_bytes } = stale;
+        let is_done = stale.bytes() == 0;
         self.storage
             .state
             .metrics
@@ -174,7 +172,7 @@ impl KeyRotation {
                 key_id,
                 wal_bytes,
                 snapshot_bytes,
-                checkpoint_bytes,
+                index_bytes,
                 "encryption: key rotation in progress"
             );
         }
@@ -193,9 +191,8 @@ impl KeyRotation {
         wants_snapshot
     }
 
-    /// Measures the stale data, and starts replacing the WAL and the checkpoint when their turn
-    /// comes. The flag is true if a new snapshot is needed first.
-    fn replace_stale_data(&self, key: u64, snapshot: snapshot::StaleSnapshots) -> (StaleData, bool) {
+    /// Measures the stale data, and starts replacing the WAL. The flag is true if a new snapshot is needed first.
+    fn replace_stale_data(&self, key: u64, snapshot_bytes: u64, snapshot_index: u64) -> (StaleData, bool) {
         let wal = self.storage.wal.stale_segments(key);
         if wal.includes_active {
             self.storage.wal.rekey(Box::new(|rekeyed| {
@@ -204,17 +201,10 @@ impl KeyRotation {
                 }
             }));
         }
-        let is_wal_uncovered =
-            wal.last_index > self.storage.snapshot_index() && wal.last_index <= self.storage.state.applied_index();
-        let wants_snapshot = snapshot.needs_snapshot || is_wal_uncovered;
-        let is_checkpoint_new = self.storage.checkpoint.uses_key(key);
-        self.storage.checkpoint.allow_rekey(!is_checkpoint_new && !wants_snapshot);
-        let stale = StaleData {
-            wal_bytes: wal.bytes,
-            snapshot_bytes: snapshot.bytes,
-            checkpoint_bytes: if is_checkpoint_new { 0 } else { self.storage.checkpoint.size_on_disk() },
-            is_done: wal.bytes + snapshot.bytes == 0 && is_checkpoint_new,
-        };
-        (stale, wants_snapshot)
+        let is_wal_uncovered = wal.last_index > snapshot_index && wal.last_index <= self.storage.state.applied_index();
+        // The index's memory stands in for its size. It is small, and must only not count as 0.
+        let index = self.storage.flusher.index();
+        let index_bytes = if index.uses_key(key) { 0 } else { index.memory_bytes().max(1) };
+        (StaleData { wal_bytes: wal.bytes, snapshot_bytes, index_bytes }, is_wal_uncovered)
     }
 }

@@ -6,7 +6,7 @@ mod compaction_hasher;
 pub mod compactor;
 pub mod corrupt;
 pub mod disk_usage;
-mod evictor;
+
 mod key_rotation;
 pub mod prefix_stats;
 pub mod retention;
@@ -23,10 +23,8 @@ use crate::raft::Node;
 ///
 /// `has_backups` is true if the backup uploader reads the WAL.
 pub fn start_storage_tasks(node: &Arc<Node>, has_backups: bool) {
-    let (storage, clock) = (node.storage(), &node.meter().clock);
     node.spawn(retention::Retention::new(node.clone(), has_backups).run());
-    node.spawn(scrub::Scrubber::new(storage.clone()).run());
-    node.spawn(scrub::expire_verifications(clock.clone()));
-    node.spawn(evictor::run(storage.checkpoint.blob_store(), clock.clone()));
+    node.spawn(scrub::Scrubber::new(node.storage().clone()).run());
+
     node.spawn(compaction_hasher::run(node.clone()));
 }

@@ -1,42 +1,27 @@
-//! The background scrubber. It slowly and continuously rereads the WAL, blob files, checkpoint and
-//! snapshot, to find corruption while the in-memory state can still replace the data.
+//! The background scrubber. It slowly and continuously rereads the WAL, the manifest and the data
+//! files, to find corruption while a peer or a backup still has the data.
 //!
 //! | Corruption in | Repair |
 //! |---|---|
-//! | the snapshot | A new snapshot is written. |
-//! | the checkpoint | The checkpoint is rebuilt. |
-//! | a WAL entry | A snapshot is written, and the WAL is purged through the end of that segment. |
-//! | a blob file | The member exits, because blob files back the state that all repairs use. |
+//! | a WAL entry | A manifest is written, and the WAL is purged through the end of that segment. |
+//! | the manifest | It is written again. |
+//! | a data file, outside live records | The file is rewritten. |
+//! | a live record | The member stops, and its next start fetches the state from a peer. |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::blocking::DeferredDrop;
-use crate::base::clock::Clock;
-use crate::base::mmap;
 use crate::persist::Storage;
-use crate::storage::etcd_snapshot::{self, HashCheck};
-use crate::storage::{backend, wal};
+use crate::storage::data_file::is_data_loss;
+use crate::storage::wal;
 
 /// Delay before the first pass. Later passes are `INTERVAL` apart.
 const INITIAL_DELAY: Duration = Duration::from_secs(60);
 const INTERVAL: Duration = Duration::from_secs(600);
-/// Time for which a verified record can be read without another checksum check, as long as all blob
-/// files fit in memory.
-const VERIFICATION_TTL: Duration = Duration::from_secs(10);
 /// Size of one read. `BYTES_PER_SECOND` limits the rate.
 const SLICE_BYTES: usize = 1 << 20;
 const BYTES_PER_SECOND: u64 = 4 << 20;
-
-/// Periodically expires cached checksum results, so that readers verify records again. This does
-/// not run on the checkpoint thread, which can be busy for minutes.
-pub(super) async fn expire_verifications(clock: Clock) {
-    loop {
-        tokio::time::sleep(clock.until_next(VERIFICATION_TTL)).await;
-        mmap::advance_checksum_epoch();
-    }
-}
 
 /// The scrub task.
 pub struct Scrubber {
@@ -61,9 +46,8 @@ impl Scrubber {
     /// Runs one pass over all files.
     pub(crate) async fn scrub(&self) {
         self.scrub_wal().await;
-        self.scrub_blob_files().await;
-        self.scrub_checkpoint().await;
-        self.scrub_snapshot().await;
+        self.scrub_manifest().await;
+        self.scrub_data_files().await;
     }
 
     async fn scrub_wal(&self) {
@@ -100,57 +84,38 @@ impl Scrubber {
         }
     }
 
-    async fn scrub_blob_files(&self) {
-        for file in self.storage.checkpoint.live_blob_files() {
-            match crate::base::blocking::spawn(move || file.verify()).await {
-                Ok(Ok(bytes)) => self.throttle(bytes).await,
-                Ok(Err(error)) => {
-                    self.storage.state.metrics.disk.scrub_corruptions.inc();
-                    tracing::error!(
-                        %error,
-                        "checksum mismatch in a blob file; exiting. The next start rebuilds the state without this \
-                         file."
-                    );
-                    return self.storage.checkpoint.mark_corrupt();
-                }
-                Err(error) => return tracing::debug!(%error, "blob file scrub aborted"),
-            }
+    async fn scrub_manifest(&self) {
+        let snapshots = self.storage.snapshots.clone();
+        match crate::base::blocking::spawn(move || snapshots.verify_manifest())
+            .await
+            .map_err(std::io::Error::other)
+            .flatten()
+        {
+            Ok(true) => {}
+            Ok(false) => self.report_corruption("a copy of the manifest"),
+            Err(error) => tracing::debug!(%error, "manifest scrub aborted"),
         }
     }
 
-    /// Verifies the checkpoint, which uses its own thread and rate limit.
-    async fn scrub_checkpoint(&self) {
-        match self.storage.checkpoint.verify().await {
-            Ok(bytes) => self.storage.state.metrics.disk.scrubbed_bytes.inc_by(bytes),
-            Err(error @ backend::Error::NoRoom { .. }) => tracing::debug!(%error, "checkpoint scrub aborted"),
-            Err(error) => self.report_corruption(&format!("the checkpoint: {error}")),
-        }
-    }
-
-    async fn scrub_snapshot(&self) {
-        let Some(snapshot) = self.storage.snapshots.finished().map(DeferredDrop::new) else { return };
-        let mut in_progress = None;
-        loop {
-            let (file, check) = (snapshot.snapshot.clone(), in_progress.take());
-            // Quarantining does I/O, so it also runs on the blocking pool.
-            let read = crate::base::blocking::spawn(move || {
-                let step = || {
-                    let mut check: HashCheck = check.map_or_else(|| file.begin_verify(), Ok)?;
-                    let is_done = check.step(SLICE_BYTES)?;
-                    Ok::<_, etcd_snapshot::Error>((!is_done).then_some(check))
-                };
-                step().inspect_err(|error| file.quarantine_if_corrupt(error))
-            });
-            match read.await {
-                Ok(Ok(Some(unfinished))) => in_progress = Some(unfinished),
-                Ok(Ok(None)) => return,
-                Ok(Err(error)) if error.is_corruption() => {
-                    return self.report_corruption(&format!("the snapshot: {error}"));
-                }
-                Ok(Err(error)) => return tracing::debug!(%error, "snapshot scrub aborted"),
-                Err(error) => return tracing::debug!(%error, "snapshot scrub aborted"),
+    async fn scrub_data_files(&self) {
+        // A pass takes long, and must not keep replaced files on the disk.
+        let files: Vec<_> = self.storage.state.store.files().iter().map(Arc::downgrade).collect();
+        for file in files {
+            let Some(file) = file.upgrade() else { continue };
+            let bytes = file.bytes();
+            let verify = move || {
+                file.verify().inspect_err(|error| {
+                    if is_data_loss(error) {
+                        file.mark_damaged();
+                    }
+                })
+            };
+            match crate::base::blocking::spawn(verify).await.map_err(std::io::Error::other).flatten() {
+                Ok(()) => {}
+                Err(error) if is_data_loss(&error) => self.report_corruption(&error.to_string()),
+                Err(error) => tracing::debug!(%error, "cannot scrub a data file"),
             }
-            self.throttle(SLICE_BYTES as u64).await;
+            self.throttle(bytes).await;
         }
     }
 
@@ -161,6 +126,6 @@ impl Scrubber {
 
     fn report_corruption(&self, detail: &str) {
         self.storage.state.metrics.disk.scrub_corruptions.inc();
-        tracing::error!(detail, "scrub found a corrupt file; rebuilding it from memory");
+        tracing::error!(detail, "scrub found a corrupt file; repairing it");
     }
 }

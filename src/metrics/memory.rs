@@ -47,7 +47,7 @@ pub(super) struct Memory {
 struct Rss {
     /// Anonymous memory.
     anon_bytes: u64,
-    /// File-backed memory, such as the binary and mapped records, which the kernel can reclaim.
+    /// File-backed memory, such as the binary, which the kernel can reclaim.
     file_bytes: u64,
 }
 

@@ -49,7 +49,7 @@ pub struct Metrics {
     pub mvcc: Mvcc,
     /// Keys, bytes, writes and watchers by key prefix.
     pub prefixes: Prefixes,
-    /// The WAL, the checkpoint and snapshots.
+    /// The WAL, data files, the index and snapshots.
     pub disk: Disk,
     /// Backups.
     pub backup: Backup,
@@ -154,13 +154,13 @@ pub struct Mvcc {
     pub slow_watchers: IntGauge,
 }
 
-/// The WAL, the checkpoint and snapshots.
+/// The WAL, data files, the index and snapshots.
 #[expect(missing_docs, reason = "each field is described by its help text")]
 pub struct Disk {
     pub wal_fsync_seconds: Histogram,
     pub wal_write_seconds: Histogram,
     pub wal_write_bytes: IntGauge,
-    /// Times checkpoint flushes, which correspond to bbolt commits.
+    /// Times manifest commits, which correspond to bbolt commits.
     pub backend_commit_seconds: Histogram,
     pub backend_snapshot_seconds: Histogram,
     pub backend_defrag_seconds: Histogram,
@@ -456,7 +456,7 @@ impl Mvcc {
                 .gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values that were put."),
             db_total_bytes: registrar.gauge(
                 "etcd_mvcc_db_total_size_in_bytes",
-                "Disk space used by the checkpoint, in bytes; never less than the size in use.",
+                "Disk space used by the data files and the index, in bytes; never less than the size in use.",
             ),
             db_in_use_bytes: registrar
                 .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes that count against the storage quota."),
@@ -519,7 +519,7 @@ impl Disk {
             wal_write_bytes: registrar.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
             backend_commit_seconds: latency(
                 "etcd_disk_backend_commit_duration_seconds",
-                "Latency of checkpoint flushes.",
+                "Latency of manifest commits.",
             ),
             backend_snapshot_seconds: registrar.histogram(
                 "etcd_disk_backend_snapshot_duration_seconds",
@@ -555,15 +555,18 @@ impl Disk {
                 .counter("kelson_snapshot_failures_total", "Failed attempts to write a local snapshot."),
             scrubbed_bytes: registrar.counter(
                 "kelson_scrubbed_bytes_total",
-                "Bytes of WAL, blob files, checkpoint and snapshots verified by the scrubber.",
+                "Bytes of WAL, data files, manifests and index verified by the scrubber.",
             ),
             scrub_corruptions: registrar.counter("kelson_scrub_damage_total", "Corruptions found by the scrubber."),
             wal_bytes: registrar
                 .gauge("kelson_disk_log_bytes", "Disk space used by the WAL, including preallocated segments."),
-            snapshot_bytes: registrar.gauge("kelson_disk_snapshot_bytes", "Disk space used by local snapshots."),
-            state_bytes: registrar
-                .gauge("kelson_disk_state_bytes", "Disk space used by the checkpoint and the blob files."),
-            checkpoint_bytes: registrar.gauge("kelson_disk_checkpoint_bytes", "Disk space used by the checkpoint."),
+            snapshot_bytes: registrar
+                .gauge("kelson_disk_snapshot_bytes", "Disk space used by manifests and temporary transfer files."),
+            state_bytes: registrar.gauge("kelson_disk_state_bytes", "Disk space used by the data files and the index."),
+            checkpoint_bytes: registrar.gauge(
+                "kelson_disk_checkpoint_bytes",
+                "Disk space used by the data files and the index; equals kelson_disk_state_bytes.",
+            ),
             encryption_info: registrar.gauge_vec(
                 "kelson_encryption_info",
                 "1 for the key that encrypts new data. The provider is file, kms, or none without encryption.",
@@ -583,8 +586,8 @@ impl Disk {
                 "Bytes on disk that are unencrypted or encrypted with an old key, and have yet to be rewritten.",
             ),
             checkpoint_failures: registrar
-                .gauge("kelson_checkpoint_failures_total", "Failed attempts to update the checkpoint."),
-            hung: registrar.gauge("kelson_disk_hung", "1 while a write to the WAL or the checkpoint is overdue."),
+                .gauge("kelson_checkpoint_failures_total", "Failed attempts to update the on-disk index."),
+            hung: registrar.gauge("kelson_disk_hung", "1 while a write to the WAL or the data files is overdue."),
         }
     }
 }

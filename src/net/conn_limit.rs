@@ -18,19 +18,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::io_threads::IoThreads;
 use super::overflow::Overflow;
 use crate::api::grpc::peer::PeerAuthFlag;
-use crate::base::{member_scope, mmap};
+use crate::base::{member_scope, memory_budget};
 use crate::config::{Config, QUOTA_BYTES_DEFAULT};
+use crate::storage::data_file;
 use crate::storage::wal::SEGMENT_BYTES;
 
 /// Estimated memory of an idle connection that has served a call. Measured with 5,000 connections.
 pub const CONNECTION_BYTES: u64 = 23 << 10;
 
-/// Descriptors reserved for files other than the WAL: about 30 for blob files, snapshots and
-/// backups, plus 85 per checkpoint. Two checkpoints are open during a rebuild.
+/// Descriptors reserved for files other than the WAL and the data files: about 30 for manifests,
+/// transfers and backups, plus 85 per sled index. Two indexes are open during a rebuild.
 const RESERVED_FILES: usize = 200;
-/// The WAL keeps every segment open, and grows to this multiple of the state's size. It gets at most
-/// half as many descriptors as the clients.
-const WAL_PER_STATE: u64 = 4;
 /// Descriptors of one tokio runtime, and the number of runtimes besides the I/O threads.
 const FILES_PER_RUNTIME: usize = 4;
 const OTHER_RUNTIMES: usize = 4;
@@ -182,8 +180,8 @@ impl ConnLimits {
         let [clients, peers, probes, overflow] = split_descriptors(files_max, config);
         let clients = clients.min(match config.max_connections {
             // The host program needs descriptors too.
-            0 if member_scope::is_embedded() => clients_for_memory(mmap::memory_limit_bytes()).min(files_max / 2),
-            0 => clients_for_memory(mmap::memory_limit_bytes()),
+            0 if member_scope::is_embedded() => clients_for_memory(memory_budget::limit_bytes()).min(files_max / 2),
+            0 => clients_for_memory(memory_budget::limit_bytes()),
             configured => configured,
         });
         let overflow = Some(Overflow::new(overflow));
@@ -200,7 +198,7 @@ fn clients_for_memory(limit_bytes: u64) -> usize {
     usize::try_from(limit_bytes / 2 / CONNECTION_BYTES).unwrap_or(usize::MAX).max(CLIENTS_MIN)
 }
 
-/// Returns the descriptors that a member needs besides its WAL and its inbound connections.
+/// Returns the descriptors that a member needs besides its WAL, data files and inbound connections.
 fn fixed_descriptors(config: &Config) -> usize {
     let urls = [
         &config.listen_client_urls,
@@ -221,8 +219,11 @@ fn split_descriptors(files_max: usize, config: &Config) -> [usize; 4] {
     let overflow = (files_max / 16).clamp(OVERFLOW_MIN, OVERFLOW_MAX);
     let rest = files_max.saturating_sub(fixed_descriptors(config) + peers + probes + overflow);
     let state_bytes = config.quota_backend_bytes.unwrap_or(u64::MAX).max(QUOTA_BYTES_DEFAULT);
-    let wal = (state_bytes / SEGMENT_BYTES * WAL_PER_STATE).min(rest as u64 / 3) as usize;
-    [(rest - wal).max(CLIENTS_MIN), peers, probes, overflow]
+    // The WAL keeps every segment open, and grows to at most the state's size. Together with the
+    // data files, it gets at most half as many descriptors as the clients.
+    let wanted = state_bytes / SEGMENT_BYTES + data_file::open_files_max(files_max) as u64;
+    let storage = wanted.min(rest as u64 / 3) as usize;
+    [(rest - storage).max(CLIENTS_MIN), peers, probes, overflow]
 }
 
 #[cfg(test)]
@@ -240,13 +241,13 @@ mod tests {
             (256, 1, [CLIENTS_MIN, PEERS_MIN, PROBES_MIN, OVERFLOW_MIN]),
             (1024, 1, [416, 64, 16, 64]),
             (1024, 64, [248, 64, 16, 64]),
-            (65_536, 1, [64_128, PEERS_MAX, PROBES_MAX, OVERFLOW_MAX]),
+            (65_536, 1, [60_416, PEERS_MAX, PROBES_MAX, OVERFLOW_MAX]),
         ] {
             let config = Config { io_threads, ..Config::default() };
             assert_eq!(split_descriptors(files_max, &config), expected, "{files_max} files");
         }
         let large = Config { io_threads: 1, quota_backend_bytes: Some(8 << 30), ..Config::default() };
-        assert_eq!(split_descriptors(65_536, &large)[0], 62_592);
+        assert_eq!(split_descriptors(65_536, &large)[0], 60_032);
     }
 
     #[test]

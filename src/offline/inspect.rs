@@ -62,10 +62,9 @@ pub fn inspect(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> R
         return Ok(Inspection { is_etcd: true, ids, positions, term: etcd.term, wal_bytes, members, store });
     }
     let member = StoppedMember::open(dir, wal_dir, encryption)?;
-    let ReplayedState { state: LoadedState { store, applied_state }, wal, snapshot_index, stored_index } =
-        member.replay()?;
+    let ReplayedState { state: LoadedState { store, applied_state }, wal, stored_index } = member.replay()?;
     let positions = vec![
-        ("snapshot", snapshot_index),
+        ("snapshot", stored_index),
         ("state", stored_index),
         ("log begins", wal.first_index()),
         ("log", applied_state.log_id.map_or(0, |id| id.index)),

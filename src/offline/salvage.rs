@@ -1,13 +1,15 @@
 //! Last-resort recovery: creates a member of a new cluster from the readable data of a corrupt
 //! member that has no peers left. Called by `kelson recover`.
 //!
-//! It loads the newest intact state (index image, checkpoint or snapshot) and replays the WAL up to
+//! It loads the newest intact state  and replays the WAL up to
 //! the first gap. Entries after a gap are discarded, because a put would get a different revision
 //! and a transaction could have a different outcome.
+//! If that ends before the manifest, it starts from what is left of the data files instead.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::damaged_files;
 use super::stopped_member::{StoppedMember, read_only_disk};
 use crate::bootstrap::restore::{self, LogSuffix};
 use crate::bootstrap::{etcd_lineage, identity, recover};
@@ -15,11 +17,10 @@ use crate::config::Config;
 use crate::persist::applied_state::{AppliedState, LoadedState};
 use crate::persist::snapshot::StateView;
 use crate::raft::force_new_cluster;
-use crate::state::Store;
 use crate::state::meta::Meta;
 use crate::storage::data_dir::{self, DataDir};
-use crate::storage::fs::{Disk, RealDisk, encrypted};
-use crate::storage::temp_dir::ScratchDir;
+use crate::storage::data_file::{DataFiles, is_data_loss};
+use crate::storage::fs::{Disk, RealDisk};
 use crate::storage::wal::salvage::{SalvageResult, last_synced, salvage};
 use crate::storage::wal::{self, Wal};
 
@@ -38,6 +39,8 @@ pub struct SalvageReport {
     pub lost: Option<(u64, u64)>,
     /// A description of each unreadable file or region.
     pub corruptions: Vec<String>,
+    /// A description of each key or range of revisions that the data files have lost.
+    pub lost_records: Vec<String>,
 }
 
 /// Creates `config.data_dir` from the intact data in `source_dir` and `source_wal_dir`, which are
@@ -54,7 +57,7 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
     }
     let dir = DataDir::open_for_salvage(read_only_disk(), source_dir, source_wal_dir);
     let dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(to_message)?;
-    check_encryption_keys(&dir)?;
+
     etcd_lineage::check(&dir).map_err(to_message)?;
     let data_dir = config.data_dir.clone().unwrap_or_default();
     let was_created = data_dir::begin_restore(&*disk, &data_dir).map_err(to_message)?;
@@ -76,22 +79,32 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
 /// Reads the intact data in `dir`. Temporary files go to the target, `data_dir`.
 fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateView, SalvageReport), String> {
     let to_message = |error: &dyn std::fmt::Display| error.to_string();
-    let temp_dir = ScratchDir::create_in(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
-    let member = StoppedMember::new(dir, temp_dir);
+    let files = DataFiles::temporary_in(data_dir).map_err(|error| format!("{}: {error}", data_dir.display()))?;
+    let member = StoppedMember { dir, files };
     let dir = &member.dir;
     let (loaded, mut corruptions) = newest_state(&member)?;
-    let (store, mut applied_state) = match loaded {
-        Some(LoadedState { store, applied_state }) => (store, applied_state),
-        // Without a stored state, the WAL must start at the first entry.
-        None => (Store::new(), AppliedState::default()),
-    };
     let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
+    // Without a stored state, the WAL must start at the first entry.
+    let (mut state, mut lost_records) = (loaded.unwrap_or_default(), Vec::new());
     let SalvageResult { mut entries, undecryptable, corruption: wal_corruptions } =
-        salvage(&**dir.disk(), dir.wal_dir(), next_index(&applied_state), dir.cipher())
+        salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
             .map_err(|error| to_message(&error))?;
-    while let Some(entry) = entries.remove(&next_index(&applied_state)) {
-        force_new_cluster::apply(entry, &store, &mut applied_state).map_err(|error| to_message(&error))?;
+    let mut replay = |state: &mut LoadedState| {
+        while let Some(entry) = entries.remove(&next_index(&state.applied_state)) {
+            force_new_cluster::apply(entry, &state.store, &mut state.applied_state, &member.files)
+                .map_err(|error| to_message(&error))?;
+        }
+        Ok::<_, String>(())
+    };
+    replay(&mut state)?;
+    if let Some((damaged, losses)) =
+        damaged_files::load(&member, state.applied_state.index()).map_err(|error| to_message(&error))?
+    {
+        state = damaged;
+        replay(&mut state)?;
+        (state.store, lost_records) = losses.remove_from(state.store, &member).map_err(|error| to_message(&error))?;
     }
+    let LoadedState { store, applied_state } = state;
     corruptions.extend(if wal_corruptions.is_empty() {
         wal_scan_error(&member).into_iter().collect()
     } else {
@@ -109,22 +122,16 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let meta = Meta { alarms: Vec::new(), members: Vec::new(), ..store.meta() };
     let membership = restore::membership(config, applied).map_err(|error| to_message(&error))?;
     let applied_state = AppliedState { log_id: Some(applied), membership, ..AppliedState::default() };
-    let report =
-        SalvageReport { data_dir: data_dir.to_owned(), revision, keys, index: applied.index, lost, corruptions };
+    let report = SalvageReport {
+        data_dir: data_dir.to_owned(),
+        revision,
+        keys,
+        index: applied.index,
+        lost,
+        corruptions,
+        lost_records,
+    };
     Ok((StateView { applied_state, meta, view: store.view() }, report))
-}
-
-/// Fails if the key of an encrypted snapshot is missing. Otherwise the snapshot would count as
-/// corrupt, and an older state would be recovered.
-fn check_encryption_keys(dir: &DataDir) -> Result<(), String> {
-    for name in dir.disk().read_dir(&dir.snapshot_dir()).unwrap_or_default() {
-        let path = dir.snapshot_dir().join(&name);
-        if name.ends_with(".db") {
-            let checked = encrypted::check_key(&**dir.disk(), &path, dir.cipher());
-            checked.map_err(|error| format!("{}: {error}", path.display()))?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the error that startup would report for a WAL whose remaining records are all readable.
@@ -139,25 +146,28 @@ fn wal_scan_error(member: &StoppedMember) -> Option<String> {
 /// states.
 fn newest_state(member: &StoppedMember) -> Result<(Option<LoadedState>, Vec<String>), String> {
     let (mut newest, mut corruptions) = (None::<LoadedState>, Vec::new());
-    member.for_each_state(|name, loaded| match loaded {
-        Ok(Some(loaded))
+    let mut failure = None;
+    let listed = member.for_each_state(|name, loaded| match loaded {
+        Ok(loaded)
             if newest.as_ref().is_none_or(|newest| newest.applied_state.log_id < loaded.applied_state.log_id) =>
         {
             newest = Some(loaded);
         }
         Ok(_) => {}
-        Err(reason) => corruptions.push(format!("{name}: {reason}")),
-    })?;
-    Ok((newest, corruptions))
+        Err(error) if is_data_loss(&error) => corruptions.push(format!("{name}: {error}")),
+        // A missing key, for example, must not lead to an older state.
+        Err(error) => failure = Some(error),
+    });
+    listed.err().or(failure).map_or(Ok((newest, corruptions)), |error| Err(error.to_string()))
 }
 
 fn write_data_dir(config: &Config, disk: Arc<dyn Disk>, data_dir: &Path, state: &StateView) -> Result<(), String> {
     let to_message = |error: data_dir::Error| error.to_string();
-    let dir = DataDir::open_for_restore(disk.clone(), data_dir, config.wal_dir.as_deref());
+    let dir = DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref());
     let mut dir = dir.and_then(|dir| dir.unlock(&config.encryption)).map_err(to_message)?;
     identity::save_ids(&dir, config.member_id(), config.cluster_id()).map_err(|error| error.to_string())?;
     dir.set_restored(true).map_err(to_message)?;
     let term = state.applied_state.log_id.map_or(0, |id| id.leader_id.term);
-    restore::write_wal_and_snapshot(&mut dir, disk, config.member_id(), state, LogSuffix::after_restore(term))?;
+    restore::write_wal_and_snapshot(&mut dir, config, config.member_id(), state, LogSuffix::after_restore(term))?;
     dir.finish_restore().map_err(to_message)
 }

@@ -10,17 +10,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use bytes::BytesMut;
 use pb::request_op::Request;
 
-use crate::base::clock::Clock;
+use crate::bootstrap::recover::{self, MemberStorage};
 use crate::bootstrap::restore::{self, LogSuffix, Source};
 use crate::bootstrap::{Error, identity};
 use crate::config::Config;
-use crate::persist::applied_state::{AppliedState, LoadedState};
-use crate::persist::raft_types::{Entry, LogId, Payload, Proposal, log_id};
+use crate::persist::applied_state::AppliedState;
+use crate::persist::flush::spill;
+use crate::persist::raft_types::{Entry, Payload, Proposal, log_id};
 use crate::persist::snapshot::{Snapshots, StateView};
 use crate::proto::{Record, etcdserverpb as pb, mvccpb};
 use crate::raft::{force_new_cluster, log_store};
@@ -28,7 +28,7 @@ use crate::state::auth::Caller;
 use crate::state::{Command, HashKv, ResponseMode, Store};
 use crate::storage::data_dir::{self, DataDir};
 use crate::storage::fs::{self, Disk, OpenMode, RealDisk, encrypted};
-use crate::storage::wal::{Wal, WalOptions};
+use crate::storage::wal::Wal;
 
 /// Stores the ID of the source cluster.
 const SOURCE_FILE: &str = "follows";
@@ -66,14 +66,12 @@ pub struct Standby {
 
 struct State {
     source: u64,
-    store: Store,
+    store: Arc<Store>,
     applied_state: AppliedState,
-    wal: Wal,
+    wal: Arc<Wal>,
     snapshots: Snapshots,
     /// Commands that are applied but not yet in the WAL.
     pending: Option<BytesMut>,
-    /// The thread that is writing a snapshot, and the entry up to which the WAL can then be purged.
-    snapshot_task: Option<(LogId, JoinHandle<io::Result<()>>)>,
 }
 
 impl Standby {
@@ -94,8 +92,9 @@ impl Standby {
             }
             data_dir::begin_restore(&*disk, data_dir)?;
         }
-        let dir = DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
-        let state = if dir.is_new() { None } else { Some(State::open(&dir)?) };
+        let mut dir =
+            DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
+        let state = if dir.is_new() { None } else { Some(State::open(&config, &mut dir)?) };
         let mut standby = Self { config: config.clone(), dir, state };
         // Resume an interrupted snapshot installation from the local file, because the source may
         // be gone.
@@ -144,18 +143,18 @@ impl Standby {
         let (member_id, disk) = (self.config.member_id(), self.dir.disk().clone());
         identity::save_ids(&self.dir, member_id, self.config.cluster_id())?;
         let suffix = LogSuffix { term: applied.leader_id.term, entries: Vec::new() };
-        restore::write_wal_and_snapshot(&mut self.dir, disk.clone(), member_id, &state, suffix)
+        restore::write_wal_and_snapshot(&mut self.dir, &self.config, member_id, &state, suffix)
             .map_err(recovery_error)?;
         self.dir.commit()?;
         disk.remove(&path)?;
         drop(state);
-        self.state = Some(State::open(&self.dir)?);
+        self.state = Some(State::open(&self.config, &mut self.dir)?);
         Ok(())
     }
 
     /// Returns the replicated state, or `None` before the first snapshot.
     pub fn state(&self) -> Option<&Store> {
-        self.state.as_ref().map(|state| &state.store)
+        self.state.as_ref().map(|state| &*state.store)
     }
 
     /// Returns the ID of the source cluster.
@@ -361,61 +360,26 @@ impl Standby {
 }
 
 impl State {
-    /// Snapshots the state and purges the WAL once it has grown large. The snapshot is written in
-    /// the background, so that replication does not stall.
+    /// Flushes the state, and purges the WAL once it has grown large.
     fn maybe_compact_wal(&mut self, member_id: u64) -> Result<(), Error> {
-        if let Some((saved, snapshot_task)) =
-            self.snapshot_task.take_if(|(_, snapshot_task)| snapshot_task.is_finished())
-        {
-            snapshot_task.join().map_err(|_| recovery_error("the snapshot thread panicked"))??;
-            log_store::start_log_after(&self.wal, member_id, saved, saved.leader_id.term)?;
-        }
-        let bytes = self.wal.sizes().entry_bytes;
-        if self.snapshot_task.is_none()
-            && bytes > WAL_BYTES_MAX
-            && bytes > self.store.sizes().live_bytes
-            && let Some(last) = self.applied_state.log_id
-        {
-            let state = StateView {
-                applied_state: self.applied_state.clone(),
-                meta: self.store.meta(),
-                view: self.store.view(),
-            };
-            let snapshots = self.snapshots.clone();
-            let save = move || snapshots.save(&state).map(drop);
-            self.snapshot_task = Some((last, std::thread::Builder::new().name("snapshot".to_owned()).spawn(save)?));
+        spill(&self.store, self.snapshots.dir())?;
+        if let Some(last) = self.applied_state.log_id.filter(|_| self.wal.sizes().entry_bytes > WAL_BYTES_MAX) {
+            self.snapshots.save(&self.store, self.applied_state.clone())?;
+            log_store::start_log_after(&self.wal, member_id, last, last.leader_id.term)?;
         }
         Ok(())
     }
 
-    fn open(dir: &DataDir) -> Result<Self, Error> {
-        let disk = dir.disk();
+    fn open(config: &Config, dir: &mut DataDir) -> Result<Self, Error> {
         // Without a source file, this is an ordinary restore that was interrupted at its last step.
         let source = read_source_id(dir)?.ok_or_else(|| data_dir::Error::Restoring(dir.root().to_owned()))?;
-        let cipher = dir.cipher().cloned();
-        let options = WalOptions { must_exist: true, cipher, ..WalOptions::new(Clock::system()) };
-        let (wal, _) = Wal::open(disk.clone(), dir.wal_dir(), options)?;
+        let MemberStorage { wal, store, mut applied_state, snapshots, .. } = recover::open_for_tool(config, dir)?;
         // Fail on a full disk instead of waiting. The caller reports the error, and the next run
         // resumes.
         wal.stop_waiting_for_space();
-        let snapshots = Snapshots::open_encrypted(disk.clone(), dir.snapshot_dir(), dir.cipher())?;
-        let Some(LoadedState { store, mut applied_state }) = snapshots.load()? else {
-            let reason = snapshots.corruption_errors().join("; ");
-            return Err(recovery_error(format!("{} has no readable snapshot: {reason}", dir.snapshot_dir().display())));
-        };
-        force_new_cluster::replay(&wal, &store, &mut applied_state)?;
-        Ok(Self { source, store, applied_state, wal, snapshots, pending: None, snapshot_task: None })
-    }
-}
 
-impl Drop for State {
-    fn drop(&mut self) {
-        // Join the snapshot thread, because the caller may clear the directory next.
-        if let Some((_, snapshot_task)) = self.snapshot_task.take()
-            && let Ok(Err(error)) = snapshot_task.join()
-        {
-            tracing::warn!(%error, "cannot write a snapshot; the WAL still holds all data");
-        }
+        force_new_cluster::replay(&wal, &store, &mut applied_state, snapshots.dir())?;
+        Ok(Self { source, store, applied_state, wal, snapshots, pending: None })
     }
 }
 

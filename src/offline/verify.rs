@@ -42,17 +42,18 @@ pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Re
         Finding { component: "identity".to_owned(), result: verify_identity(&member.dir) },
         Finding { component: "log".to_owned(), result: verify_wal(&member) },
     ];
-    member.for_each_state(|component, loaded| {
-        let result = loaded.map(|loaded| {
-            let Some(LoadedState { store, applied_state }) = loaded else { return "empty".to_owned() };
-            let index = applied_state.log_id.map_or(0, |id| id.index);
-            let hash = store.hash_kv(0).map_or(0, |hash| hash.hash);
-            let keys = store.sizes().keys;
-            let noun = if keys == 1 { "key" } else { "keys" };
-            format!("entry {index}, revision {}, {keys} {noun}, hash {hash}", store.revision())
-        });
-        findings.push(Finding { component, result });
-    })?;
+    member
+        .for_each_state(|component, loaded| {
+            let result = loaded.map_err(|error| error.to_string()).map(|LoadedState { store, applied_state }| {
+                let index = applied_state.log_id.map_or(0, |id| id.index);
+                let hash = store.hash_kv(0).map_or(0, |hash| hash.hash);
+                let keys = store.sizes().keys;
+                let noun = if keys == 1 { "key" } else { "keys" };
+                format!("entry {index}, revision {}, {keys} {noun}, hash {hash}", store.revision())
+            });
+            findings.push(Finding { component, result });
+        })
+        .map_err(|error| error.to_string())?;
     if let Err(error) = cluster_guards::reject_rolled_back(&RealDisk, dir).and_then(|()| member.survey(Purpose::Rejoin))
     {
         let result = Err(error.to_string());

@@ -1,8 +1,7 @@
 //! The Raft metadata of the state machine: the applied index, the membership and the proposer
 //! sessions.
 //!
-//! It advances with each applied entry and is stored with the key-value state in the checkpoint and
-//! in snapshots.
+//! It advances with each applied entry and is stored with the key-value state in the manifest and in backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,17 +25,6 @@ pub struct AppliedState {
     pub removed: BTreeSet<u64>,
     /// The last applied batch of each proposer session.
     pub batches: BTreeMap<u64, LastBatch>,
-}
-
-/// The position up to which the checkpoint is durable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DurablePosition {
-    /// Index of the last entry included.
-    pub index: u64,
-    /// The last revision included, or 0 if the checkpoint is empty.
-    pub revision: i64,
-    /// The revision up to which compaction has finished, both in the backend and in memory.
-    pub compacted: i64,
 }
 
 /// The last applied batch of a proposer session, used for deduplication (Raft thesis §6.3).
@@ -69,7 +57,12 @@ struct StoredAppliedState {
 }
 
 impl AppliedState {
-    /// Encodes the state for the checkpoint and for snapshots.
+    /// Returns the index of the last applied entry, or 0 if there is none.
+    pub fn index(&self) -> u64 {
+        self.log_id.map_or(0, |id| id.index)
+    }
+
+    /// Encodes the state for the manifest and for snapshot files.
     pub fn encode(&self) -> Vec<u8> {
         let stored = StoredAppliedState {
             log_id: self.log_id,
@@ -163,20 +156,13 @@ pub struct ClusterMembers {
     pub removed: BTreeSet<u64>,
 }
 
-/// A state loaded from a checkpoint or a snapshot.
+/// A state loaded from a manifest or a snapshot file.
+#[derive(Default)]
 pub struct LoadedState {
     /// The key-value store.
     pub store: Store,
     /// The Raft metadata that belongs to `store`.
     pub applied_state: AppliedState,
-}
-
-impl DurablePosition {
-    /// Returns the position of a checkpoint that holds all of `loaded`.
-    pub fn of(loaded: &LoadedState) -> Self {
-        let index = loaded.applied_state.log_id.map_or(0, |id| id.index);
-        Self { index, revision: loaded.store.revision(), compacted: 0 }
-    }
 }
 
 #[cfg(test)]

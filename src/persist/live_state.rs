@@ -1,5 +1,5 @@
 //! [`LiveState`]: the in-memory state that `persist` copies to disk. The Raft layer's applier
-//! writes it; the checkpoint, snapshots and backups read it.
+//! writes it; the flusher and backups read it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Write counters per key prefix. The checkpoint thread updates them off the request path, because
+//! Write counters per key prefix. The flusher updates them off the request path, because
 //! it visits every revision anyway. `maintenance::prefix_stats` reports them.
 
 use std::collections::HashMap;
@@ -10,9 +10,6 @@ use crate::state::{Store, prefix_of};
 /// Maximum number of prefixes with their own write counter. The rest are counted under the empty
 /// prefix.
 const PREFIXES_MAX: usize = 1024;
-/// Maximum number of revisions read at a time. `CHUNK_BYTES` limits their size.
-const CHUNK_REVISIONS: usize = 4096;
-const CHUNK_BYTES: usize = 4 << 20;
 
 /// Write counters per key prefix.
 pub struct PrefixWrites(Mutex<WriteCounts>);
@@ -36,16 +33,14 @@ impl PrefixWrites {
         }
     }
 
-    /// Counts the revisions added since the last call. Must run before compaction drops them.
+    /// Counts the revisions added since the last call. Must run before a flush drops them.
     pub(crate) fn catch_up(&self, store: &Store) {
-        loop {
-            let last_revision = self.0.lock().last_revision;
-            let batches = store.backlog(last_revision, CHUNK_REVISIONS, CHUNK_BYTES);
-            let Some(last) = batches.last().map(|batch| batch.revision) else { return };
+        let last_revision = self.0.lock().last_revision;
+        for batch in store.heap_batches(last_revision) {
             let mut counts = self.0.lock();
-            counts.last_revision = last;
-            for change in batches.iter().flat_map(|batch| &batch.changes) {
-                counts.add(prefix_of(change.record.key()));
+            if counts.last_revision < batch.revision {
+                counts.last_revision = batch.revision;
+                batch.changes.iter().for_each(|change| counts.add(prefix_of(change.record.key())));
             }
         }
     }

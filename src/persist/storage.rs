@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 
 use tokio::sync::Notify;
 
-use super::checkpoint::Checkpoint;
+use super::flusher::Flusher;
 use super::live_state::LiveState;
 use super::snapshot::{ClientSnapshot, Snapshots, StateView};
 use crate::storage::disk_space::DiskSpace;
@@ -20,9 +20,9 @@ pub struct Storage {
     pub state: Arc<LiveState>,
     /// The WAL that stores the Raft log.
     pub wal: Arc<Wal>,
-    /// The checkpoint, which trails the log.
-    pub checkpoint: Checkpoint,
-    /// The snapshot files.
+    /// The thread that writes data files and manifests.
+    pub flusher: Flusher,
+    /// The manifest and its data files.
     pub snapshots: Snapshots,
     /// Free space on the member's file systems.
     pub disk_space: Arc<DiskSpace>,
@@ -45,7 +45,7 @@ impl Storage {
 
     /// Returns the current disk problems that do not stop this member from serving.
     pub fn warnings(&self) -> Vec<String> {
-        [self.snapshots.last_error(), self.checkpoint.last_error()].into_iter().flatten().collect()
+        [self.flusher.last_error(), self.flusher.index().last_error()].into_iter().flatten().collect()
     }
 
     /// Returns true if this member encrypts the data that it writes to disk.
@@ -64,8 +64,8 @@ impl Storage {
         }
     }
 
-    /// Returns the last index of the newest finished snapshot, or 0 if there is none.
+    /// Returns the last index of the current manifest, or 0 if there is none.
     pub fn snapshot_index(&self) -> u64 {
-        self.snapshots.finished().and_then(|snapshot| snapshot.meta.last_log_id).map_or(0, |id| id.index)
+        self.snapshots.manifest().map_or(0, |manifest| manifest.applied_state.index())
     }
 }

@@ -4,17 +4,17 @@
 //! This module only encodes and decodes; `api::grpc` interprets the fields. Any higher layer may
 //! use it.
 
-mod block_checksum;
 mod codec;
 mod record_buf;
+mod record_loader;
 #[cfg_attr(not(feature = "full"), path = "redact/absent.rs")]
 pub mod redact;
 pub mod txn;
+mod version;
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use prost::DecodeError;
@@ -22,12 +22,12 @@ use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_varint, encoded_len_varint, skip_field,
 };
 
-use crate::base::mmap;
 use record_buf::RecordBuf;
 
-pub use block_checksum::BlockChecksums;
 pub use codec::Codec;
-pub use record_buf::Block;
+pub use record_buf::RecordSource;
+pub use record_loader::{Loader, unreadable_status};
+pub use version::{Revision, Version, take_varint};
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].
 pub mod mvccpb {
@@ -81,13 +81,13 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/descriptors
 
 /// An immutable, shared, encoded `mvccpb.KeyValue`.
 ///
-/// A record is encoded once, when its change is applied. The index, history, watch events, range
-/// responses, checkpoint and snapshots all use the same bytes. Cloning increments a reference
+/// A record is encoded once, when its change is applied. The history, watch events, range
+/// responses, data files and snapshots all use the same bytes. Cloning increments a reference
 /// count.
 ///
 /// Invariant: the bytes are a valid `KeyValue` in canonical form (fields in order, zero values
 /// omitted). Only [`Record::put`], [`Record::tombstone`], [`Record::from_bytes`] and decoding
-/// (which re-encodes) create records, and [`Record::from_block`] refers to one that was stored
+/// (which re-encodes) create records, and [`Record::stored`] refers to one that was stored
 /// earlier.
 #[derive(Clone)]
 pub struct Record(RecordBuf);
@@ -110,12 +110,6 @@ pub struct Fields {
     /// True if the field numbers were strictly ascending.
     ascending: bool,
 }
-
-/// Records prefetched per batch by [`Record::page_in`].
-const PAGE_IN_BATCH: usize = 64;
-/// [`Record::fields`] skips verifying values of at least this size. For shorter values, one check
-/// of the whole record is cheaper than two around the value.
-const SKIP_VERIFY_BYTES_MIN: usize = 512;
 
 const KEY: u32 = 1;
 const CREATE_REVISION: u32 = 2;
@@ -182,7 +176,7 @@ impl Record {
         Self::put(Put { key, mod_revision, ..Put::default() })
     }
 
-    /// Copies an encoded record from a checkpoint, snapshot file or peer. Non-canonical encodings
+    /// Copies an encoded record from a data file, snapshot or peer. Non-canonical encodings
     /// are accepted and re-encoded.
     ///
     /// # Errors
@@ -197,103 +191,22 @@ impl Record {
         Ok(Self::put(put))
     }
 
-    /// Returns the record stored at `range` in `block`, without copying or validating it. The
-    /// caller must know that a record was written there.
-    pub fn from_block(block: &Arc<Block>, range: Range<usize>) -> Self {
-        RecordBuf::from_block(block, range).map_or_else(Self::default, Self)
-    }
-
-    /// Returns the block that holds the record, or `None` for a heap record.
-    pub fn block(&self) -> Option<&Arc<Block>> {
-        self.0.block()
-    }
-
-    /// Returns the block that holds the record and the record's byte range in it.
-    pub fn block_range(&self) -> Option<(&Arc<Block>, Range<usize>)> {
-        self.0.block_range()
-    }
-
-    /// Returns the encoded size without touching the bytes.
-    #[inline]
-    pub fn size(&self) -> usize {
-        self.0.size()
-    }
-
-    /// Returns the size of the record's heap allocation, or 0 if it is stored in a block.
-    pub fn heap_bytes(&self) -> usize {
-        if self.block().is_some() { 0 } else { size_of::<[usize; 2]>() + self.size() }
-    }
-
-    /// Returns true if the records do not all fit in memory, so that it pays to check
-    /// [residency](Record::is_resident) and to [prefetch](Record::prefetch). The result differs
-    /// between members, so it may affect how a response is computed but never its content.
-    #[inline]
-    pub fn may_be_paged_out() -> bool {
-        mmap::is_oversubscribed()
-    }
-
-    /// Returns true if the record can be read without disk I/O.
-    pub fn is_resident(&self) -> bool {
-        self.0.is_resident()
-    }
-
-    /// Starts readahead of the record if it is stored in a block.
-    pub fn prefetch(&self) {
-        if let Some((block, range)) = self.block_range() {
-            block.prefetch(range);
-        }
-    }
-
-    /// Blocks until `records` are resident, overlapping their disk reads.
-    pub fn page_in(records: &[Self]) {
-        for records in records.chunks(PAGE_IN_BATCH) {
-            records.iter().for_each(Self::prefetch);
-            records.iter().for_each(|record| mmap::page_in(record.unverified_bytes()));
-        }
-    }
-
-    /// Adds the record's size to its block's live bytes, until [`Record::mark_dead`]. Does nothing
-    /// for a heap record.
-    pub fn mark_live(&self) {
-        self.0.mark_live();
-    }
-
-    /// Subtracts the record's size from its block's live bytes.
-    pub fn mark_dead(&self) {
-        self.0.mark_dead();
-    }
-
     /// Returns the record without its value, for `keys_only` responses.
     pub fn without_value(&self) -> Self {
         let fields = self.fields();
         if fields.value.is_empty() {
             return self.clone();
         }
-        // `fields` has verified everything but the value.
-        Self::put(Put { value: &[], ..put_from_fields(self.unverified_bytes(), &fields) })
-    }
 
-    /// Returns the encoded bytes without verifying their checksum. Use them for sizing or paging
-    /// in, and never trust their content.
-    #[inline]
-    pub fn unverified_bytes(&self) -> &[u8] {
-        self.0.unverified_bytes()
-    }
-
-    /// Returns the encoded bytes. Like all field accessors, this [verifies](Block::read)
-    /// file-backed bytes against their checksum.
-    #[inline]
-    pub fn as_bytes(&self) -> &[u8] {
-        self.0.as_bytes()
+        Self::put(Put { value: &[], ..put_from_fields(self.as_bytes(), &fields) })
     }
 
     /// Returns the key.
     #[inline]
     pub fn key(&self) -> &[u8] {
         // Fast path: the key is the first field and is usually short enough for a two-byte header.
-        match self.unverified_bytes() {
-            // Verify the header together with the key.
-            bytes @ [0x0a, len @ 0..0x80, ..] => &self.0.read(0..bytes.len().min(2 + usize::from(*len)))[2..],
+        match self.as_bytes() {
+            [0x0a, len @ 0..0x80, rest @ ..] => &rest[..usize::from(*len)],
             bytes => &bytes[self.fields().key],
         }
     }
@@ -308,9 +221,12 @@ impl Record {
         self.fields().create_revision
     }
 
-    /// Returns the revision of the last modification.
+    /// Returns the revision of the last modification. Reads no file.
     pub fn mod_revision(&self) -> i64 {
-        self.fields().mod_revision
+        match &self.0 {
+            RecordBuf::Heap(_) => self.fields().mod_revision,
+            RecordBuf::Stored(stored) => stored.version.main,
+        }
     }
 
     /// Returns the number of puts since the key was created, or 0 for a tombstone.
@@ -325,21 +241,7 @@ impl Record {
 
     /// Parses all fields in one pass.
     pub fn fields(&self) -> Fields {
-        let fields = Fields::parse(self.unverified_bytes());
-        // Verify the parsed bytes before trusting them. Skip a large value, which was not read and
-        // may be paged out.
-        match &fields {
-            Ok(Fields { value, .. }) if value.len() >= SKIP_VERIFY_BYTES_MIN => {
-                self.0.read(0..value.start);
-                if value.end < self.size() {
-                    self.0.read(value.end..self.size());
-                }
-            }
-            _ => {
-                self.as_bytes();
-            }
-        }
-        fields.expect("a record holds a valid KeyValue")
+        Fields::parse(self.as_bytes()).expect("a record holds a valid KeyValue")
     }
 
     fn as_put<'a>(&'a self, fields: &Fields) -> Put<'a> {

@@ -1,110 +1,41 @@
-//! Backing storage for a record: its own heap allocation, or a range of a shared [`Block`].
+//! Backing storage for a record: its own heap allocation, or a reference into a data file.
+//!
+//! A reference lets a response or an event name any number of records without holding their values.
+//! The code that sends them loads a few at a time, with a [`Loader`](super::Loader).
 
-use std::num::NonZeroU32;
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::io;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use triomphe::ThinArc;
 
-use super::block_checksum::BlockChecksums;
-use crate::base::{member_scope, mmap};
+use super::{Record, Version};
+use crate::base::member_scope;
 
-/// A buffer or memory-mapped file that holds many records. It is released when the last reference
-/// to any of them is dropped.
-#[derive(Debug)]
-pub struct Block {
-    bytes: Bytes,
-    /// The total size of the records that are marked live.
-    live_bytes: AtomicU64,
-    /// Set if the block is backed by a file.
-    checksums: OnceLock<BlockChecksums>,
+/// A file that holds records.
+pub trait RecordSource: Send + Sync {
+    /// Returns the record of `version` if it can be read without waiting for the disk.
+    fn try_read(&self, version: &Version) -> Option<Record>;
+
+    /// Returns the record of `version`. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the record is unreadable or corrupt. The source has then told its member to stop.
+    fn read(&self, version: &Version) -> io::Result<Record>;
 }
 
-/// The bytes of one record. Kept to two words, because there is one per version of each key.
+/// The bytes of one record.
 #[derive(Clone)]
 pub(super) enum RecordBuf {
     Heap(ThinArc<(), u8>),
-    Block { block: Arc<Block>, start: u32, len: NonZeroU32 },
+    Stored(Arc<Stored>),
 }
 
-const _: () = assert!(size_of::<RecordBuf>() == 16, "a record buffer must be two words");
-
-impl Block {
-    /// Creates a block with no live records.
-    ///
-    /// # Panics
-    /// Panics if `bytes` is 4 GiB or larger.
-    pub fn new(bytes: Bytes) -> Arc<Self> {
-        assert!(u32::try_from(bytes.len()).is_ok(), "block too large: {} bytes", bytes.len());
-        Arc::new(Self { bytes, live_bytes: AtomicU64::new(0), checksums: OnceLock::new() })
-    }
-
-    /// Makes all later [reads](Block::read) verify their bytes against `checksums`.
-    ///
-    /// # Panics
-    /// Panics if checksums are already set.
-    pub fn set_checksums(&self, checksums: BlockChecksums) {
-        assert!(self.checksums.set(checksums).is_ok(), "block checksums are already set");
-    }
-
-    /// Returns the block's checksums, if set.
-    pub fn checksums(&self) -> Option<&BlockChecksums> {
-        self.checksums.get()
-    }
-
-    /// Returns the verified bytes at `range`. A checksum mismatch is
-    /// [fatal](member_scope::fatal), because there is no correct data to serve or apply.
-    #[inline]
-    pub fn read(&self, range: Range<usize>) -> &[u8] {
-        if let Some(checksums) = self.checksums.get()
-            && !checksums.is_verified(&range, mmap::checksum_epoch())
-        {
-            self.verify(checksums, range.clone());
-        }
-        &self.bytes[range]
-    }
-
-    /// Returns all bytes without verifying them. Use this for the block's address and length, not
-    /// its content.
-    pub fn unverified_bytes(&self) -> &Bytes {
-        &self.bytes
-    }
-
-    /// Starts readahead of `range`.
-    pub fn prefetch(&self, range: Range<usize>) {
-        mmap::prefetch(&self.bytes[range]);
-    }
-
-    /// Evicts the block's pages if it is a mapped file. The next read faults them in again.
-    pub fn evict(&self) {
-        mmap::evict(&self.bytes);
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn verify(&self, checksums: &BlockChecksums, range: Range<usize>) {
-        mmap::record_access(&self.bytes[range.clone()]);
-        // Load the epoch first. Oversubscription sets its flag before advancing the epoch, so a
-        // thread that sees the new epoch also sees the flag.
-        let (epoch, cache_result) = (mmap::checksum_epoch(), !mmap::is_oversubscribed());
-        if let Err(at) = checksums.verify(&self.bytes, &range, epoch, cache_result) {
-            tracing::error!(
-                at,
-                file_bytes = self.bytes.len(),
-                "checksum mismatch in a blob file; exiting. The next start rebuilds the state without this file."
-            );
-            mmap::mark_corrupt(&self.bytes);
-            member_scope::fatal("checksum mismatch in a blob file");
-        }
-    }
-
-    /// Returns the total size of the records that were [marked live](super::Record::mark_live) and
-    /// not yet [marked dead](super::Record::mark_dead).
-    pub fn live_bytes(&self) -> u64 {
-        self.live_bytes.load(Ordering::Relaxed)
-    }
+/// A record in a file, which this reference keeps from being deleted.
+pub(super) struct Stored {
+    source: Arc<dyn RecordSource>,
+    pub version: Version,
+    /// Set by the first access that borrows the bytes.
+    loaded: OnceLock<Record>,
 }
 
 impl RecordBuf {
@@ -125,76 +56,64 @@ impl RecordBuf {
     pub(super) fn copy_from_slice(bytes: &[u8]) -> Self {
         Self::Heap(ThinArc::from_header_and_slice((), bytes))
     }
+}
 
-    /// Refers to `range` in `block`. Returns `None` if the range is empty.
-    pub(super) fn from_block(block: &Arc<Block>, range: Range<usize>) -> Option<Self> {
-        let len = NonZeroU32::new(block.bytes[range.clone()].len() as u32)?;
-        Some(Self::Block { block: block.clone(), start: range.start as u32, len })
+impl Record {
+    /// The memory that a [stored](Record::stored) record takes.
+    pub const STORED_BYTES: usize = size_of::<Self>() + size_of::<[usize; 2]>() + size_of::<Stored>();
+
+    /// Refers to the record of `version` in `source`, without reading it.
+    pub fn stored(source: Arc<dyn RecordSource>, version: Version) -> Self {
+        Self(RecordBuf::Stored(Arc::new(Stored { source, version, loaded: OnceLock::new() })))
     }
 
+    /// Returns true if the record only refers to a file.
     #[inline]
-    pub(super) fn as_bytes(&self) -> &[u8] {
-        match self {
-            Self::Heap(bytes) => &bytes.slice,
-            Self::Block { block, start, len } => block.read(*start as usize..*start as usize + len.get() as usize),
+    pub fn is_stored(&self) -> bool {
+        matches!(self.0, RecordBuf::Stored(_))
+    }
+
+    /// Returns the record on the heap, unless that needs a wait for the disk.
+    pub fn try_load(&self) -> Option<Self> {
+        match &self.0 {
+            RecordBuf::Heap(_) => Some(self.clone()),
+            RecordBuf::Stored(stored) => stored.source.try_read(&stored.version),
         }
     }
 
-    /// Like [`Block::read`], with `range` relative to the record. Requires
-    /// `range.end <= self.size()`.
+    /// Returns the record on the heap. Blocks.
+    ///
+    /// # Errors
+    /// See [`RecordSource::read`].
+    pub fn load(&self) -> io::Result<Self> {
+        match &self.0 {
+            RecordBuf::Heap(_) => Ok(self.clone()),
+            RecordBuf::Stored(stored) => stored.source.read(&stored.version),
+        }
+    }
+
+    /// Like [`Record::load`], for a caller that has no correct result without the record. A failure
+    /// is [fatal](member_scope::fatal).
+    pub fn must_load(&self) -> Self {
+        self.load().unwrap_or_else(|error| member_scope::fatal(&error.to_string()))
+    }
+
+    /// Returns the encoded bytes. A stored record is [loaded](Record::must_load) first, and then
+    /// stays in memory with this reference.
     #[inline]
-    pub(super) fn read(&self, range: Range<usize>) -> &[u8] {
-        match self {
-            Self::Heap(bytes) => &bytes.slice[range],
-            Self::Block { block, start, .. } => block.read(*start as usize + range.start..*start as usize + range.end),
+    pub fn as_bytes(&self) -> &[u8] {
+        match &self.0 {
+            RecordBuf::Heap(bytes) => &bytes.slice,
+            RecordBuf::Stored(stored) => stored.loaded.get_or_init(|| self.must_load()).as_bytes(),
         }
     }
 
-    /// See [`Block::unverified_bytes`].
+    /// Returns the encoded size. Reads no file.
     #[inline]
-    pub(super) fn unverified_bytes(&self) -> &[u8] {
-        match self {
-            Self::Heap(bytes) => &bytes.slice,
-            Self::Block { block, start, len } => &block.bytes[*start as usize..][..len.get() as usize],
-        }
-    }
-
-    #[inline]
-    pub(super) fn size(&self) -> usize {
-        match self {
-            Self::Heap(bytes) => bytes.slice.len(),
-            Self::Block { len, .. } => len.get() as usize,
-        }
-    }
-
-    pub(super) fn block_range(&self) -> Option<(&Arc<Block>, Range<usize>)> {
-        match self {
-            Self::Heap(_) => None,
-            Self::Block { block, start, len } => Some((block, *start as usize..*start as usize + len.get() as usize)),
-        }
-    }
-
-    /// Returns true if the bytes can be read without disk I/O.
-    pub(super) fn is_resident(&self) -> bool {
-        self.block().is_none() || mmap::is_resident(self.unverified_bytes())
-    }
-
-    pub(super) fn mark_live(&self) {
-        if let Self::Block { block, len, .. } = self {
-            block.live_bytes.fetch_add(len.get().into(), Ordering::Relaxed);
-        }
-    }
-
-    pub(super) fn mark_dead(&self) {
-        if let Self::Block { block, len, .. } = self {
-            block.live_bytes.fetch_sub(len.get().into(), Ordering::Relaxed);
-        }
-    }
-
-    pub(super) fn block(&self) -> Option<&Arc<Block>> {
-        match self {
-            Self::Heap(_) => None,
-            Self::Block { block, .. } => Some(block),
+    pub fn size(&self) -> usize {
+        match &self.0 {
+            RecordBuf::Heap(bytes) => bytes.slice.len(),
+            RecordBuf::Stored(stored) => stored.version.size as usize,
         }
     }
 }

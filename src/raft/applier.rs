@@ -38,7 +38,7 @@ pub type LeaseObserver = Box<dyn Fn(LeaseChange) + Send + Sync>;
 
 /// The replicated state and its consumers. Shared by the state machine and the node.
 pub struct Applier {
-    /// The store and its applied position, shared with the checkpoint and snapshots.
+    /// The store and its applied position, shared with the flusher and snapshots.
     pub state: Arc<LiveState>,
     /// The watch hub, which receives events.
     pub hub: Arc<Hub>,
@@ -147,7 +147,7 @@ impl Applier {
     /// an entry. Returns the old store, so that the caller can drop it in the background.
     ///
     /// The hub receives the new revision without events. Watchers catch up from the new state's
-    /// history, which is complete from its compaction revision. The checkpoint detects the
+    /// history, which is complete from its compaction revision. The flusher detects the
     /// replacement by itself.
     pub(super) fn replace(&self, loaded: LoadedState) -> io::Result<Store> {
         let mut applied_state = self.state.applied_state.lock();

@@ -13,9 +13,11 @@ use std::sync::Arc;
 
 use super::log_store::{LogStore, save_self_vote, start_log_after};
 use crate::persist::applied_state::AppliedState;
+use crate::persist::flush::spill;
 use crate::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
-use crate::persist::snapshot::{Snapshots, StateView};
+use crate::persist::snapshot::Snapshots;
 use crate::state::{ResponseMode, Store};
+use crate::storage::data_file::DataFiles;
 use crate::storage::wal::{LogEntry, Wal, WalState};
 
 /// Bytes of entries read at a time.
@@ -52,7 +54,7 @@ pub fn make_single_member(
     // Save the vote before the snapshot, so that a crash cannot leave a state in the new term
     // without this member's vote in that term.
     save_self_vote(wal, member_id, removal.leader_id.term)?;
-    snapshots.save(&StateView { applied_state, meta: store.meta(), view: store.view() })?;
+    snapshots.save(store, applied_state)?;
     start_log_after(wal, member_id, removal, removal.leader_id.term)
 }
 
@@ -60,25 +62,25 @@ pub fn make_single_member(
 ///
 /// # Errors
 /// Fails on I/O errors, or if an entry cannot be decoded.
-pub fn replay(wal: &Wal, store: &Store, applied_state: &mut AppliedState) -> io::Result<()> {
+pub fn replay(wal: &Wal, store: &Store, applied_state: &mut AppliedState, dir: &Arc<DataFiles>) -> io::Result<()> {
     loop {
         let next = applied_state.log_id.map_or(0, |id| id.index + 1).max(wal.state().first_index);
         let entries = wal.read(next, u64::MAX, READ_BYTES).map_err(io::Error::other)?;
         if entries.is_empty() {
             return Ok(());
         }
-        entries.into_iter().try_for_each(|entry| apply(entry, store, applied_state))?;
+        entries.into_iter().try_for_each(|entry| apply(entry, store, applied_state, dir))?;
     }
 }
 
-/// Applies the next entry on a stopped member.
+/// Applies the next entry on a stopped member. Records move from the heap to files in `dir`.
 ///
 /// # Errors
-/// Fails if the entry cannot be decoded.
-pub fn apply(entry: LogEntry, store: &Store, applied_state: &mut AppliedState) -> io::Result<()> {
+/// Fails on an I/O error, or if the entry cannot be decoded.
+pub fn apply(entry: LogEntry, store: &Store, applied_state: &mut AppliedState, dir: &Arc<DataFiles>) -> io::Result<()> {
     for command in applied_state.advance_raw(entry)? {
         // No client is waiting for the response.
         store.apply_with_mode(&command, ResponseMode::StatusOnly);
     }
-    Ok(())
+    spill(store, dir)
 }

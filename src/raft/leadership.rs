@@ -155,13 +155,11 @@ impl Node {
         if let Some(reason) = self.origin_failure().or_else(|| self.history_failure()) {
             return Some(reason);
         }
-        if self.storage.checkpoint.is_corrupt() {
-            return Some(
-                "the state on disk is corrupt; the next start rebuilds it from the snapshot and the WAL".to_owned(),
-            );
+        if let Some(reason) = self.storage.snapshots.corruption() {
+            return Some(reason.to_owned());
         }
-        if self.storage.checkpoint.has_exited() {
-            return Some("the checkpoint thread has exited; without it the WAL would grow without bound".to_owned());
+        if self.storage.flusher.has_exited() {
+            return Some("the flusher thread has exited; without it the WAL would grow without bound".to_owned());
         }
         let running = self.raft.metrics().borrow_watched().running_state.clone();
         running.err().map(|error| error.to_string())

@@ -45,10 +45,10 @@ use crate::base::member_scope;
 use crate::base::task::{self, Task};
 use crate::metrics::Metrics;
 use crate::persist::applied_state::AppliedState;
-use crate::persist::checkpoint::Checkpoint;
+use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{self, TypeConfig};
 use crate::persist::snapshot::Snapshots;
-use crate::persist::{Storage, flush_policy};
+use crate::persist::{Storage, write_stall};
 use crate::proto::etcdserverpb as pb;
 use crate::state::auth::Caller;
 use crate::state::command::FIRST_ENTRY_FORMAT;
@@ -202,8 +202,8 @@ pub struct NodeParts {
     pub applied_state: AppliedState,
     /// The watch hub, which receives events.
     pub hub: Arc<Hub>,
-    /// The checkpoint, which trails the log, and its thread.
-    pub checkpoint: Checkpoint,
+    /// The flusher, not yet running.
+    pub flusher: Flusher,
     /// The snapshot files.
     pub snapshots: Snapshots,
     /// Free space on the member's file systems.
@@ -332,9 +332,9 @@ impl Node {
         let applier = Arc::new(applier.with_quota(Quota::new(options.quota_bytes)));
         #[cfg(feature = "simulation")]
         applier.set_observer(parts.observer);
-        parts.checkpoint.attach(applier.state.clone());
+        parts.flusher.start(applier.state.clone(), parts.disk_space.clone()).map_err(|error| fatal(&error))?;
         let config = raft_config(&options, parts.identity.cluster_id).validate().map_err(|error| fatal(&error))?;
-        let state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.checkpoint.clone())
+        let state_machine = StateMachine::new(applier.clone(), parts.snapshots.clone(), parts.flusher.clone())
             .with_history_limit(options.history_bytes);
         let network = Network(peers.clone(), log_store.clone(), batcher.clone());
         let raft = Raft::new(parts.identity.member_id, Arc::new(config), network, log_store.clone(), state_machine)
@@ -346,7 +346,7 @@ impl Node {
         let storage = Arc::new(Storage {
             state: applier.state.clone(),
             wal: parts.wal,
-            checkpoint: parts.checkpoint,
+            flusher: parts.flusher,
             snapshots: parts.snapshots,
             disk_space: parts.disk_space,
             snapshot_requested: tokio::sync::Notify::new(),
@@ -422,7 +422,7 @@ impl Node {
     }
 
     /// Runs `task` on the current runtime. [`Node::shutdown`] aborts it after Raft has stopped and
-    /// before the checkpoint closes.
+    /// before the flusher closes.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.lock().push(task::spawn(member_scope::supervise_task(Box::pin(task))));
     }
@@ -506,21 +506,14 @@ impl Node {
         self.applier.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the delay for a write if history grows faster than the checkpoint flushes it. The
+    /// Returns the delay for a write if history grows faster than the flusher writes it. The
     /// delay grows with the excess until the two rates match.
     fn write_stall(&self) -> Option<Duration> {
-        let (history_limit, heap_bytes) = (self.options.history_bytes?, self.store().history_heap_bytes());
-        let allowed = flush_policy::write_stall_bytes(
-            history_limit,
-            heap_bytes,
-            self.applier.spare_bytes.load(Ordering::Relaxed),
-        );
+        let (history_limit, heap_bytes) = (self.options.history_bytes?, self.store().unflushed_bytes());
+        let allowed =
+            write_stall::write_stall_bytes(history_limit, heap_bytes, self.applier.spare_bytes.load(Ordering::Relaxed));
         let excess = heap_bytes.checked_sub(allowed)?;
-        if heap_bytes >= flush_policy::HISTORY_BYTES_MIN {
-            // There is enough to justify a flush now. Writes should not stall while the checkpoint
-            // is idle.
-            self.storage.checkpoint.request_commit();
-        }
+
         Some(WRITE_STALL_MAX.mul_f64((excess as f64 / allowed as f64).min(1.0)))
     }
 
@@ -716,7 +709,7 @@ impl Node {
     /// # Errors
     /// [`Error::Stopped`] if the member shuts down first.
     pub async fn compaction_done(&self, revision: i64) -> Result<(), Error> {
-        if !self.storage.checkpoint.compaction_done(revision).await {
+        if !self.storage.flusher.compaction_done(revision).await {
             return Err(Error::Stopped);
         }
         // Wait for the compaction hash too, so that a subsequent request for it gets the
@@ -743,7 +736,7 @@ impl Node {
         self.applier.progress.notify_waiters();
     }
 
-    /// Rejects new commands, stops Raft and checkpoints up to the last applied entry.
+    /// Rejects new commands, stops Raft and commits a manifest of the last applied entry.
     pub async fn shutdown(&self) {
         self.reject_proposals();
         self.storage.snapshots.stop();
@@ -754,6 +747,6 @@ impl Node {
         for task in std::mem::take(&mut *self.tasks.lock()) {
             task.abort();
         }
-        self.storage.checkpoint.close().await;
+        self.storage.flusher.close().await;
     }
 }

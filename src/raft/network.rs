@@ -28,12 +28,12 @@ use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::{IntervalStream, ReceiverStream};
 use tonic::Code;
 
-use crate::base::blocking::DeferredDrop;
 use crate::base::memory_budget;
 use crate::base::pending_io::PendingIo;
 use crate::base::task::{self, Task};
 use crate::persist::raft_types::{LogId, MemberInfo, TypeConfig, Vote};
-use crate::persist::snapshot::SnapshotFile;
+use crate::persist::snapshot::SnapshotData;
+use crate::persist::snapshot::transfer::Outgoing;
 use crate::proto::peer;
 use crate::raft::batcher::Batcher;
 use crate::raft::log_store::LogStore;
@@ -452,7 +452,7 @@ async fn next_response(
 }
 
 impl RaftNetworkV2<TypeConfig> for RaftClient {
-    type SnapshotData = SnapshotFile;
+    type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
@@ -513,7 +513,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>,
+        snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -556,20 +556,26 @@ impl RaftClient {
     async fn send_snapshot(
         &self,
         vote: Vote,
-        snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>,
+        snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotData>,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        // If a newer snapshot supersedes this one, the last reference deletes the file. Do that off
-        // this thread.
-        let snapshot = DeferredDrop::new(snapshot);
-        // Probe the peer first. The whole file is verified before it is sent, and openraft retries
-        // twice per second while a member is down.
-        let request = peer::ConfirmRequest { envelope: self.0.envelope(), ..peer::ConfirmRequest::default() };
-        if let Err(failure) = self.0.call_control(self.0.response_timeout * 2, &request).await {
-            return Err(StreamingError::Unreachable(unreachable(&failure)));
-        }
-        let unreadable = |error: io::Error| {
-            StreamingError::Unreachable(unreachable(&format!("{}: {error}", snapshot.snapshot.path().display())))
+        // Probe the peer first, because openraft retries twice per second while a member is down.
+        let request = peer::ConfirmRequest {
+            envelope: self.0.envelope(),
+            precedes_snapshot: true,
+            ..peer::ConfirmRequest::default()
         };
+        let receiver = self
+            .0
+            .call_control(self.0.response_timeout * 2, &request)
+            .await
+            .map_err(|failure| StreamingError::Unreachable(unreachable(&failure)))?;
+        let unreadable = |error: io::Error| StreamingError::Unreachable(unreachable(&error));
+        let manifest = snapshot.snapshot.manifest;
+        let prepare = crate::base::blocking::spawn(move || {
+            Outgoing::new(&manifest, receiver.transfer_format, &receiver.received_files)
+        });
+        let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(unreadable)?;
+        let bytes = outgoing.bytes;
         let header = |bytes| {
             let (envelope, vote) = (self.0.envelope(), Some(codec::encode_vote(&vote)));
             let head =
@@ -577,15 +583,11 @@ impl RaftClient {
             peer::SnapshotRequest { head: Some(head), chunk: Bytes::new() }
         };
         if self.0.is_out_of_space.load(Ordering::Relaxed) {
-            let file = snapshot.snapshot.clone();
-            let bytes = crate::base::blocking::spawn(move || file.open()?.len()).await.map_err(io::Error::other);
-            self.probe_free_space(header(bytes.and_then(|bytes| bytes).map_err(unreadable)?)).await?;
+            self.probe_free_space(header(bytes)).await?;
         }
-        let file = snapshot.snapshot.open_verified(&self.1.catch_up_io).await.map_err(unreadable)?;
-        let bytes = file.len().map_err(unreadable)?;
         tracing::info!(to = format!("{:x}", self.0.id), bytes, "sending a snapshot");
         let (transfer, started) = (self.0.metrics.snapshots_sent.begin(), self.0.now());
-        let (reader, chunks) = stream_file(file, self.1.catch_up_io.clone());
+        let (reader, chunks) = stream_snapshot(outgoing, self.1.catch_up_io.clone());
         let requests = stream::once(ready(header(bytes))).chain(chunks);
         let response = self.0.send_file(snapshot_timeout(bytes), requests).await;
         self.0.is_out_of_space.store(is_rejected_with(&response, Code::ResourceExhausted), Ordering::Relaxed);
@@ -606,7 +608,7 @@ impl RaftClient {
     }
 
     /// Sends only the snapshot header to a peer that had no space for the previous snapshot. This
-    /// avoids reading the whole file for another rejection.
+    /// avoids reading the files for another rejection.
     async fn probe_free_space(&self, header: peer::SnapshotRequest) -> Result<(), StreamingError<TypeConfig>> {
         let response = self.0.send_file(self.0.response_timeout * 2, stream::once(ready(header))).await;
         if is_rejected_with(&response, Code::InvalidArgument) {
@@ -632,32 +634,27 @@ fn snapshot_timeout(bytes: u64) -> Duration {
     INSTALL_TIMEOUT + Duration::from_secs(bytes / SNAPSHOT_BYTES_PER_SECOND_MIN)
 }
 
-/// Streams a file at the snapshot rate limit. Returns the reader task and the chunks.
-pub(crate) fn stream_file(
-    file: Arc<dyn File>,
+/// Streams a snapshot at the rate limit. Returns the reader task and the chunks.
+pub(crate) fn stream_snapshot(
+    outgoing: Outgoing,
     disk: PendingIo,
 ) -> (Task<io::Result<()>>, impl Stream<Item = peer::SnapshotRequest> + Send + 'static) {
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    (task::spawn(read_chunks(file, disk, sender)), throttled(ReceiverStream::new(chunks)))
+    (task::spawn(read_chunks(outgoing, disk, sender)), throttled(ReceiverStream::new(chunks)))
 }
 
-/// Reads a file into `chunks` until the file ends or the receiver is dropped. Holds no thread while
-/// it waits for a slow receiver.
+/// Reads a snapshot into `chunks` until it ends or the receiver is dropped. Holds no thread while it
+/// waits for a slow receiver.
 async fn read_chunks(
-    file: Arc<dyn File>,
+    mut outgoing: Outgoing,
     disk: PendingIo,
     chunks: mpsc::Sender<peer::SnapshotRequest>,
 ) -> io::Result<()> {
-    let (file, mut offset) = (DeferredDrop::new(file), 0);
     loop {
-        let file = Arc::clone(&file);
-        let read = disk.spawn(move || {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            file.read_at(offset, &mut chunk).map(|read| Bytes::from(chunk).slice(..read))
-        });
-        let chunk = read.await.map_err(io::Error::other)??;
-        offset += chunk.len() as u64;
-        if chunk.is_empty() || chunks.send(peer::SnapshotRequest { head: None, chunk }).await.is_err() {
+        let chunk;
+        (chunk, outgoing) = disk.spawn(move || (outgoing.next(), outgoing)).await.map_err(io::Error::other)?;
+        let Some(chunk) = chunk.transpose()? else { return Ok(()) };
+        if chunks.send(peer::SnapshotRequest { head: None, chunk }).await.is_err() {
             return Ok(());
         }
     }

@@ -20,6 +20,7 @@ use crate::base::blocking::DeferredDrop;
 use crate::base::task;
 use crate::persist::raft_types::{LogId, Proposal, TypeConfig, Vote};
 use crate::persist::snapshot::Snapshot;
+use crate::persist::snapshot::{snapshot_of, transfer};
 use crate::proto::peer;
 use crate::state::command::ENTRY_FORMAT;
 
@@ -221,16 +222,12 @@ impl Node {
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
         let snapshots = self.storage.snapshots.clone();
         let disk = self.log_store.catch_up_io.clone();
-        let opened =
-            disk.spawn(move || match snapshots.receivable_bytes()?.filter(|free_bytes| header.bytes > *free_bytes) {
-                Some(free_bytes) => Ok(Err(free_bytes)),
-                None => snapshots.receive().map(Ok),
-            });
-        let opened = opened.await.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?;
-        let mut file = DeferredDrop::new(opened.map_err(|free_bytes| {
+        let shortage = disk.spawn(move || snapshots.lacks_space_for(header.bytes)).await;
+        if let Some(free_bytes) = shortage.map_err(io::Error::other).flatten().map_err(to_fatal)? {
             tracing::warn!(bytes = header.bytes, free_bytes, "rejecting a peer's snapshot: not enough disk space");
-            Rejection::NoSpace { bytes: header.bytes, free_bytes }
-        })?);
+            return Err(Rejection::NoSpace { bytes: header.bytes, free_bytes }.into());
+        }
+        let mut file = DeferredDrop::new(self.storage.snapshots.receive());
         let mut received = 0;
         while let Ok(Some(chunk)) = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await {
             received += chunk.len() as u64;
@@ -246,10 +243,7 @@ impl Node {
             return Err(Malformed(format!("received {received} bytes of a snapshot of {} bytes", header.bytes)).into());
         }
         let file = file.into_inner();
-        let received = read_on_own_thread(move || {
-            let snapshot = disk.track(|| file.finish_unverified())?;
-            Ok(Snapshot { meta: snapshot.meta()?, snapshot })
-        });
+        let received = read_on_own_thread(move || disk.track(|| file.finish()).map(snapshot_of));
         let snapshot = received.await.map_err(|error| {
             tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "rejecting a peer's snapshot");
             to_fatal(error)
@@ -271,24 +265,27 @@ impl Node {
         Ok(peer::SnapshotResponse { vote: Some(codec::encode_vote(&vote)) })
     }
 
-    /// Verifies and loads a received snapshot, passes it to Raft, and returns the resulting vote.
+    /// Loads a received snapshot, passes it to Raft, and returns the resulting vote.
     /// An unreadable snapshot is rejected here, because a storage error inside Raft is fatal.
     fn install_received(
         &self,
         snapshot: Snapshot,
         vote: Vote,
     ) -> impl Future<Output = Result<Vote, Error>> + Send + use<> {
-        let (raft, applier, snapshots) = (self.raft.clone(), self.applier.clone(), self.storage.snapshots.clone());
+        let (raft, applier) = (self.raft.clone(), self.applier.clone());
         let install_permit = self.install_permit.clone();
         async move {
-            // If Raft discards the snapshot, delete the file off this thread.
+            // If Raft discards the snapshot, free its state off this thread.
             let _deferred_drop = DeferredDrop::new(snapshot.snapshot.clone());
             let _permit = install_permit.acquire().await.map_err(|_| Error::Stopped)?;
-            let (received, applied_index) = (snapshot.clone(), applier.applied_index());
-            read_on_own_thread(move || snapshots.preload(&received, applied_index)).await.map_err(|error| {
-                tracing::warn!(%error, "rejecting a peer's snapshot");
-                Error::Fatal(format!("snapshot: {error}"))
-            })?;
+            let received = Some(snapshot.snapshot.clone())
+                .filter(|received| received.manifest.applied_state.index() > applier.applied_index());
+            read_on_own_thread(move || received.map_or(Ok(()), |received| received.preload())).await.map_err(
+                |error| {
+                    tracing::warn!(%error, "rejecting a peer's snapshot");
+                    Error::Fatal(format!("snapshot: {error}"))
+                },
+            )?;
             // The leader takes the response as an acknowledgement of the snapshot's last entry. If
             // the log has that entry, this waits until it is durable. If the log conflicts there,
             // this truncates it from there on; openraft's install would truncate acknowledged
@@ -327,6 +324,12 @@ impl Node {
         peer::ConfirmResponse {
             vote: self.latest_vote(),
             entry_format: ENTRY_FORMAT,
+            transfer_format: transfer::FORMAT,
+            received_files: if request.precedes_snapshot {
+                self.storage.snapshots.received_files()
+            } else {
+                Vec::new()
+            },
             is_disk_hung: self.is_disk_hung(self.identity.member_id),
             ..handshake.unwrap_or_default()
         }

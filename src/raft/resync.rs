@@ -2,7 +2,7 @@
 //! member's snapshot before it rejoins. This module has the serving side, and the client that
 //! `bootstrap::resync` uses.
 //!
-//! # Corrupt checkpoint and snapshot
+//! # Corrupt manifest or data file
 //!
 //! The intact WAL still holds the member's votes and unpurged entries. Only the state up to the
 //! purge point is missing. That state is committed and identical on all members, so any snapshot
@@ -35,12 +35,12 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use super::error::Error;
-use super::network::{CHUNK_TIMEOUT, stream_file};
+use super::network::{CHUNK_TIMEOUT, stream_snapshot};
 use super::peer_handler::confirm_secret;
 use super::transport::lineage::Lineage;
 use super::transport::{self, Dial, GROUP};
-use crate::base::blocking::DeferredDrop;
 use crate::persist::snapshot::Snapshots;
+use crate::persist::snapshot::transfer::{self, Outgoing};
 use crate::proto::peer::{self, Envelope};
 use crate::state::Command;
 
@@ -82,14 +82,14 @@ impl Node {
     /// # Errors
     /// Fails if there is no such snapshot. If `index` is applied, this also triggers a snapshot for
     /// the peer's retry.
-    pub async fn handle_fetch(&self, index: u64) -> Result<ChunkStream, Error> {
-        let covers_index = |snapshot: &crate::persist::snapshot::Snapshot| {
-            snapshot.meta.last_log_id.is_some_and(|last| last.index >= index)
-        };
+    pub async fn handle_fetch(&self, request: peer::FetchRequest) -> Result<ChunkStream, Error> {
+        let index = request.index;
         if index > self.applier.applied_index() {
             return Err(Error::Fatal(format!("entry {index} is not applied on this member")));
         }
-        let Some(snapshot) = self.storage.snapshots.finished().filter(covers_index) else {
+        let Some(manifest) =
+            self.storage.snapshots.manifest().filter(|manifest| manifest.applied_state.index() >= index)
+        else {
             if self.try_rate_limit(&self.resync_limits.last_snapshot_at, SNAPSHOT_INTERVAL) {
                 self.snapshot_now().await?;
             }
@@ -98,12 +98,13 @@ impl Node {
         let send_permit =
             self.resync_limits.send_permit.clone().try_acquire_owned().map_err(|_| Error::TooManyRequests)?;
         let to_fatal = |error: io::Error| Error::Fatal(format!("snapshot: {error}"));
-        let file = snapshot.snapshot.open_verified(&self.log_store.catch_up_io).await.map_err(to_fatal)?;
-        let (_, chunks) = stream_file(file, self.log_store.catch_up_io.clone());
-        // The stream holds the snapshot, so that its file is not deleted during the transfer.
-        let state = (Box::pin(chunks), (DeferredDrop::new(snapshot), send_permit));
-        Ok(Box::pin(stream::unfold(state, async |(mut chunks, snapshot)| {
-            Some((chunks.next().await?, (chunks, snapshot)))
+        let prepare = crate::base::blocking::spawn(move || {
+            Outgoing::new(&manifest, request.transfer_format, &request.received_files)
+        });
+        let outgoing = prepare.await.map_err(io::Error::other).flatten().map_err(to_fatal)?;
+        let (_, chunks) = stream_snapshot(outgoing, self.log_store.catch_up_io.clone());
+        Ok(Box::pin(stream::unfold((Box::pin(chunks), send_permit), async |(mut chunks, permit)| {
+            Some((chunks.next().await?, (chunks, permit)))
         })))
     }
 
@@ -197,13 +198,18 @@ impl ResyncClient {
     /// or on I/O errors.
     pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<()> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
-        let request = peer::FetchRequest { envelope, index };
+        let request = peer::FetchRequest {
+            envelope,
+            index,
+            transfer_format: transfer::FORMAT,
+            received_files: snapshots.received_files(),
+        };
         let requests = futures_util::stream::once(std::future::ready(request));
         let mut chunks = transport::connection_to(self.dial.clone(), urls)
             .streaming("Fetch", requests)
             .await
             .map_err(to_io_error)?;
-        let mut file = snapshots.receive()?;
+        let mut file = snapshots.receive();
         loop {
             let message = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await;
             let message: Option<Result<peer::SnapshotRequest, _>> =
@@ -215,12 +221,12 @@ impl ResyncClient {
         }
         let snapshots = snapshots.clone();
         let install = move || {
-            let file = file.finish()?;
-            let meta = file.meta()?;
-            if meta.last_log_id.is_none_or(|last| last.index < index) {
-                return Err(io::Error::other(format!("the snapshot ends at {meta}, before entry {index}")));
+            let manifest = file.finish()?;
+            let last = manifest.load()?.applied_state.index();
+            if last < index {
+                return Err(io::Error::other(format!("the snapshot ends at entry {last}, before entry {index}")));
             }
-            snapshots.install(&meta, &file).map(drop)
+            snapshots.commit(manifest)
         };
         crate::base::blocking::spawn(install).await.map_err(io::Error::other)?
     }

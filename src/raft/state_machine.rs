@@ -11,19 +11,16 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 
 use super::applier::Applier;
-use crate::base::{memory_budget, mmap};
-use crate::persist::checkpoint::Checkpoint;
-use crate::persist::flush_policy;
+use crate::base::memory_budget;
+use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::persist::snapshot::{Snapshot, SnapshotBuilder, SnapshotFile, Snapshots};
-use crate::proto::Record;
+use crate::persist::snapshot::{Snapshot, SnapshotData, Snapshots};
+use crate::persist::write_stall;
 use crate::state::Command;
 
 /// An entry with more work than this (see `Store::estimate_cost`) takes several milliseconds, and
 /// is applied off the thread that sends heartbeats.
 const INLINE_WORK_MAX: u64 = 5000;
-/// Replaces `INLINE_WORK_MAX` under memory pressure, when each key may need a disk read.
-const COLD_INLINE_WORK_MAX: u64 = 100;
 
 /// Polling interval while apply is stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -35,18 +32,18 @@ const STALL_POLLS_MAX: u32 = 20;
 pub struct StateMachine {
     applier: Arc<Applier>,
     snapshots: Snapshots,
-    checkpoint: Checkpoint,
+    flusher: Flusher,
     /// The write stall limit, from `Options::history_bytes`.
     history_bytes: Option<usize>,
 }
 
 impl StateMachine {
     /// Creates a state machine without backpressure.
-    pub fn new(applier: Arc<Applier>, snapshots: Snapshots, checkpoint: Checkpoint) -> Self {
-        Self { applier, snapshots, checkpoint, history_bytes: None }
+    pub fn new(applier: Arc<Applier>, snapshots: Snapshots, flusher: Flusher) -> Self {
+        Self { applier, snapshots, flusher, history_bytes: None }
     }
 
-    /// Slows apply down to the checkpoint's flush rate, based on the write stall limit
+    /// Slows apply down to the flusher's rate, based on the write stall limit
     /// `history_bytes`. This is the only backpressure on a follower that is catching up.
     #[must_use]
     pub fn with_history_limit(self, history_bytes: Option<usize>) -> Self {
@@ -54,19 +51,21 @@ impl StateMachine {
     }
 
     /// Waits while unflushed history exceeds both its memory budget and twice the write stall
-    /// limit. Starts the flush at half that size, so that flushing and applying overlap.
+    /// limit. Wakes the flusher as soon as a flush is due.
     async fn await_flush(&self) {
+        if self.applier.state.store.unflushed_bytes() < self.snapshots.dir().file_bytes()
+            || self.flusher.last_error().is_some()
+        {
+            return;
+        }
+        self.flusher.wake();
         let Some(history_limit) = self.history_bytes else { return };
         for _ in 0..STALL_POLLS_MAX {
-            let heap_bytes = self.applier.state.store.history_heap_bytes();
+            let heap_bytes = self.applier.state.store.unflushed_bytes();
             let spare_bytes = self.applier.spare_bytes.load(Ordering::Relaxed);
-            let write_stall_bytes = flush_policy::write_stall_bytes(history_limit, heap_bytes, spare_bytes);
+            let write_stall_bytes = write_stall::write_stall_bytes(history_limit, heap_bytes, spare_bytes);
             let stall_bytes = write_stall_bytes.saturating_mul(2).max(memory_budget::APPLY_STALL_HISTORY.bytes());
-            let flush_bytes = (stall_bytes / 2).max(flush_policy::HISTORY_BYTES_MIN).min(stall_bytes);
-            if heap_bytes < flush_bytes || self.checkpoint.last_error().is_some() {
-                return;
-            }
-            self.checkpoint.request_commit();
+
             if heap_bytes < stall_bytes {
                 return;
             }
@@ -75,7 +74,7 @@ impl StateMachine {
         }
     }
 
-    async fn install(&self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
+    async fn install(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
         let install = {
             let (snapshots, meta) = (self.snapshots.clone(), meta.clone());
             move || snapshots.install(&meta, &snapshot)
@@ -89,7 +88,7 @@ impl StateMachine {
         }
         // Dropping a large state is slow, so do it in the background.
         crate::base::blocking::spawn(move || drop(replaced));
-        self.checkpoint.request_commit();
+        self.flusher.wake();
         tracing::info!(applied_index = index, revision, "snapshot installed");
         self.applier.progress.notify_waiters();
         Ok(())
@@ -97,8 +96,8 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = SnapshotBuilder;
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Snapshots;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied_state = self.applier.state.applied_state.lock();
@@ -117,19 +116,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
                 EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
             };
-            let cold_records = self.applier.state.store.paged_out_records(&commands);
-            if !cold_records.is_empty() {
-                // Prefetch on another thread, so that page faults block neither this thread nor
-                // readers.
-                self.applier.progress.notify_waiters();
-                crate::base::blocking::run_on_thread("apply", move || Record::page_in(&cold_records)).await;
-            }
+
             let work = commands
                 .iter()
                 .map(|command| self.applier.state.store.estimate_cost(command))
                 .fold(0, u64::saturating_add);
-            let work_max = if mmap::is_oversubscribed() { COLD_INLINE_WORK_MAX } else { INLINE_WORK_MAX };
-            let is_cheap = work <= work_max && !self.applier.is_widely_watched(&commands);
+            let is_cheap = work <= INLINE_WORK_MAX && !self.applier.is_widely_watched(&commands);
             if is_cheap {
                 self.applier.apply(entry, &commands)?;
             } else {
@@ -148,18 +140,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// Offers openraft the latest finished snapshot. openraft sets `force` only at startup, if the
-    /// log has been purged and there is no snapshot file.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let finished = if force { None } else { Some(self.snapshots.finished()?) };
-        Some(SnapshotBuilder::new(self.applier.state.clone(), self.snapshots.clone(), finished))
+    /// Offers openraft the current manifest. Recovery has ensured that a purged log has one.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Snapshots> {
+        (force || self.snapshots.manifest().is_some()).then(|| self.snapshots.clone())
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder::new(self.applier.state.clone(), self.snapshots.clone(), None)
+    async fn get_snapshot_builder(&mut self) -> Snapshots {
+        self.snapshots.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
         let in_progress = self.applier.meter.metrics.server.snapshot_apply_in_progress.clone();
         in_progress.set(1);
         let installed = self.install(meta, snapshot).await;

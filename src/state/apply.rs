@@ -17,11 +17,10 @@ use crate::proto::{Record, etcdserverpb as pb};
 /// A command that costs more than this modifies a copy of the index and swaps it in, so that it
 /// does not block readers.
 const IN_PLACE_COST_MAX: u64 = 1000;
-/// Replaces [`IN_PLACE_COST_MAX`] when each key may need a disk read.
-const PAGED_OUT_IN_PLACE_COST_MAX: u64 = 20;
-/// The most keys checked for residency before an entry is applied. This many checks take a few
-/// milliseconds.
-const RESIDENCY_CHECKS_MAX: usize = 4096;
+/// The cost of a command that may wait for a data file. It exceeds every limit on inline work.
+const DISK_READ_COST: u64 = 1 << 20;
+/// The most record bytes that a command reads from cached files without counting as a disk read.
+const CACHED_READ_BYTES_MAX: usize = 256 << 10;
 /// Keys moved between leases per acquisition of the lease table's lock.
 const LEASE_MOVES_PER_LOCK: usize = 1000;
 
@@ -105,6 +104,9 @@ impl Store {
     /// microsecond or two), or comparing or reading several. The time to compute the estimate does
     /// not grow with the result.
     pub fn estimate_cost(&self, command: &Command) -> u64 {
+        if self.may_wait_for_disk(command.split_caller().1) {
+            return DISK_READ_COST;
+        }
         match command.split_caller().1 {
             Command::DeleteRange(request) => match KeyRange::new(&request.key, &request.range_end) {
                 KeyRange::One(_) => 1,
@@ -124,40 +126,25 @@ impl Store {
         }
     }
 
-    /// Returns the non-resident records that `commands` will read under the lock, so that the
-    /// caller can page them in first. Returns none while all records fit in memory.
-    pub fn paged_out_records(&self, commands: &[Command]) -> Vec<Record> {
-        let mut paged_out = Vec::new();
-        if Record::may_be_paged_out() {
-            let revoked = commands.iter().filter_map(|command| match command.split_caller().1 {
-                Command::LeaseRevoke(request) => Some(request.id),
-                _ => None,
-            });
-            let leases = self.leases.read();
-            let leased_keys = revoked.flat_map(|id| leases.keys(id).map(<[u8]>::to_vec));
-            let leased_keys: Vec<Vec<u8>> = leased_keys.take(RESIDENCY_CHECKS_MAX).collect();
-            drop(leases);
-            let data = self.data.read();
-            let mut checks = 0;
-            let mut check_key = |key: &[u8]| {
-                checks += 1;
-                if checks > RESIDENCY_CHECKS_MAX {
-                    return;
-                }
-                let needed = data.index.records_needed_to_write(key);
-                paged_out.extend(needed.filter(|record| !record.is_resident()).cloned());
-            };
-            leased_keys.iter().for_each(|key| check_key(key));
-            for command in commands {
-                match command.split_caller().1 {
-                    Command::Put(request) => check_key(&request.key),
-                    Command::DeleteRange(request) => check_key(&request.key),
-                    Command::Txn(request) => txn::for_each_key(request, &mut check_key),
-                    _ => {}
-                }
-            }
+    /// Returns true if the command needs a value that is not cached. Only comparisons by value and
+    /// `ignore_value` need any. The result differs between members, so it may affect where a command
+    /// runs but never its outcome.
+    fn may_wait_for_disk(&self, command: &Command) -> bool {
+        let mut bytes = 0;
+        let mut is_cold = |range: KeyRange<'_>| {
+            let view = self.data.read().view();
+            let KeyRange::One(key) = range else { return !view.records.files().is_empty() };
+            let record = view.index.get(key).and_then(|entry| entry.live()).map(|version| view.records.get(version));
+            record.filter(Record::is_stored).is_some_and(|record| {
+                bytes += record.size();
+                bytes > CACHED_READ_BYTES_MAX || record.try_load().is_none()
+            })
+        };
+        match command {
+            Command::Put(put) => put.ignore_value && is_cold(KeyRange::One(&put.key)),
+            Command::Txn(request) => txn::needs_values(request, &mut is_cold),
+            _ => false,
         }
-        paged_out
     }
 
     /// Runs a command that may change keys.
@@ -167,14 +154,13 @@ impl Store {
         cost: u64,
         run: impl FnOnce(&mut WriteTxn<'_>) -> Result<Response, Error>,
     ) -> (ApplyResult, Effects) {
-        let cost_max = if Record::may_be_paged_out() { PAGED_OUT_IN_PLACE_COST_MAX } else { IN_PLACE_COST_MAX };
-        let (response, outcome, revision) = if cost <= cost_max {
+        let (mut response, outcome, revision) = if cost <= IN_PLACE_COST_MAX {
             let mut data = self.data.write();
             if let Err(error) = data.check_alarms(alarm_check) {
                 return (ApplyResult { revision: data.revision, response: Err(error) }, Effects::default());
             }
-            let (revision, compact_revision) = (data.revision, data.compact_revision);
-            let mut write_txn = WriteTxn::new(&mut data.index, revision, compact_revision, Some(&self.leases));
+            let StoreData { index, records, revision, compact_revision, .. } = &mut *data;
+            let mut write_txn = WriteTxn::new(index, records, *revision, *compact_revision, Some(&self.leases));
             let response = run(&mut write_txn);
             let outcome = write_txn.finish();
             let revision = data.publish(&outcome);
@@ -190,7 +176,8 @@ impl Store {
                 data.view()
             };
             let mut index = view.index;
-            let mut write_txn = WriteTxn::new(&mut index, view.revision, view.compact_revision, Some(&self.leases));
+            let mut write_txn =
+                WriteTxn::new(&mut index, &view.records, view.revision, view.compact_revision, Some(&self.leases));
             let response = run(&mut write_txn);
             let outcome = write_txn.finish();
             let mut data = self.data.write();
@@ -201,6 +188,9 @@ impl Store {
             drop(index);
             (response, outcome, revision)
         };
+        if let Ok(Response::DeferredTxn(deferred)) = &mut response {
+            deferred.records = self.data.read().records.clone();
+        }
         let WriteOutcome { batch: events, moves, operations, .. } = outcome;
         for moves in moves.chunks(LEASE_MOVES_PER_LOCK) {
             self.leases.write().apply_moves(moves);

@@ -1,17 +1,9 @@
-//! Revisions and change events, in the form shared by the history, watchers and the checkpoint.
+//! Change events, in the form shared by the history and watchers.
 
 use std::sync::Arc;
 
 use crate::proto::Record;
-
-/// An MVCC revision, as in etcd: `main` identifies a write command, and `sub` a change within it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Revision {
-    /// Increases with each command that changes keys. The first such command gets 2.
-    pub main: i64,
-    /// The position of the change within its command, starting at 0.
-    pub sub: i64,
-}
+pub use crate::proto::Revision;
 
 /// The type of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,11 +6,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::image_codec::{ImageReader, ImageWriter};
 use super::meta::LeaseMeta;
 use crate::proto::Record;
 
-/// The maximum TTL in seconds, as in etcd. TTLs from peers, the log, checkpoints and snapshots are
+/// The maximum TTL in seconds, as in etcd. TTLs from peers, the log, manifests and snapshots are
 /// all clamped to it, so that deadline arithmetic cannot overflow.
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
@@ -124,26 +123,6 @@ impl Leases {
         Self { leases: leases.collect(), remaining_ttls, attached_key_count: 0 }
     }
 
-    /// Writes the attached keys to an index image.
-    pub fn write_to(&self, output: &mut ImageWriter<'_>) {
-        for lease in self.leases.values() {
-            output.write_varint(lease.keys.len() as u64);
-            lease.keys.iter_from(&[]).for_each(|key| output.write_bytes(key));
-        }
-    }
-
-    /// Restores the leases in `metas` and reads their keys from an index image.
-    pub fn read_from(metas: &[LeaseMeta], input: &mut ImageReader<'_>) -> Option<Self> {
-        let mut leases = Self::new(metas);
-        for lease in leases.leases.values_mut() {
-            for _ in 0..input.read_count()? {
-                lease.keys.insert(input.read_bytes()?);
-            }
-            leases.attached_key_count += lease.keys.len();
-        }
-        Some(leases)
-    }
-
     /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.leases.len()
@@ -189,13 +168,18 @@ impl Leases {
     /// Detaches and attaches keys according to `moves`, in order.
     pub fn apply_moves(&mut self, moves: &[LeaseMove]) {
         for LeaseMove { record, from, to } in moves {
-            if let Some(lease) = self.leases.get_mut(from) {
-                let old_len = lease.keys.len();
-                lease.keys.remove(record.key());
-                self.attached_key_count -= old_len - lease.keys.len();
-            }
-            self.attach(*to, record.key());
+            self.move_key(record.key(), *from, *to);
         }
+    }
+
+    /// Detaches a key from lease `from` and attaches it to lease `to`, as far as they exist.
+    pub fn move_key(&mut self, key: &[u8], from: i64, to: i64) {
+        if let Some(lease) = self.leases.get_mut(&from) {
+            let old_len = lease.keys.len();
+            lease.keys.remove(key);
+            self.attached_key_count -= old_len - lease.keys.len();
+        }
+        self.attach(to, key);
     }
 
     /// Attaches a key, if the lease exists.

@@ -1,10 +1,9 @@
-//! Store metadata: all replicated state other than records, and its encoding in checkpoints and
+//! Store metadata: all replicated state other than records, and its encoding in manifests and
 //! snapshot files.
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::event::Revision;
 use crate::config::ETCD_CLUSTER_VERSION;
 use crate::proto::{authpb, etcdserverpb as pb};
 
@@ -111,28 +110,6 @@ pub enum MetaError {
     /// The bytes are not a valid protobuf message.
     #[error("invalid state metadata: {0}")]
     Bytes(#[from] prost::DecodeError),
-}
-
-/// An error rebuilding a store.
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError<E> {
-    /// The source of the records failed.
-    #[error("record source: {0}")]
-    Source(E),
-    /// A blob file could not be written.
-    #[error("{0}")]
-    Flush(#[source] std::io::Error),
-    /// The main revision is negative, or the sub-revision does not fit in 32 bits.
-    #[error("record has invalid revision {}/{}", .0.main, .0.sub)]
-    Revision(Revision),
-    /// The records are not in ascending revision order.
-    #[error("record at revision {}/{} does not follow {}/{}", found.main, found.sub, after.main, after.sub)]
-    Order {
-        /// The revision of the offending record.
-        found: Revision,
-        /// The revision of the preceding record.
-        after: Revision,
-    },
 }
 
 impl Meta {

@@ -10,7 +10,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::data_dir::{checkpoint_path, snapshot_path, state_path, wal_path};
+use super::data_dir::{data_files_path, state_path, wal_path};
+use super::data_file::number_of;
+use super::fs::{Disk, RealDisk};
 use crate::base::os;
 
 /// The unit of `st_blocks`, regardless of the file system's block size.
@@ -19,11 +21,9 @@ const BLOCK_BYTES: u64 = 512;
 /// A member's disk usage by component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The checkpoint and all blob files, including garbage and quarantined data.
+    /// The data files and the index, including garbage and quarantined data.
     pub state_bytes: u64,
-    /// The checkpoint and the blob files that it refers to.
-    pub checkpoint_bytes: u64,
-    /// Local snapshots, including one that is being written.
+    /// The manifest, and temporary files next to it.
     pub snapshot_bytes: u64,
     /// The WAL, including preallocated segments.
     pub wal_bytes: u64,
@@ -36,13 +36,14 @@ impl Usage {
     /// Returns I/O errors other than a missing file or permission.
     pub fn measure(data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<Self> {
         let mut seen = BTreeSet::new();
-        // Count the innermost directories first. Snapshots are inside the state directory, and
-        // `--wal-dir` can be anywhere.
-        let snapshot_bytes = allocated_bytes(&snapshot_path(data_dir), &mut seen)?;
-        let checkpoint_bytes = allocated_bytes(&checkpoint_path(data_dir), &mut seen)?;
-        let state_bytes = checkpoint_bytes + allocated_bytes(&state_path(data_dir), &mut seen)?;
+        let (dir, mut snapshot_bytes) = (data_files_path(data_dir), 0);
+        let names = if dir.exists() { RealDisk.read_dir(&dir)? } else { Vec::new() };
+        for name in names.iter().filter(|name| number_of(name).is_none()) {
+            snapshot_bytes += allocated_bytes(&dir.join(name), &mut seen)?;
+        }
+        let state_bytes = allocated_bytes(&state_path(data_dir), &mut seen)?;
         let wal_bytes = allocated_bytes(&wal_path(data_dir, wal_dir), &mut seen)?;
-        Ok(Self { state_bytes, checkpoint_bytes, snapshot_bytes, wal_bytes })
+        Ok(Self { state_bytes, snapshot_bytes, wal_bytes })
     }
 }
 

@@ -1,12 +1,13 @@
-//! On-disk storage: the WAL, the backend, blob files, the data directory, encryption at rest and
+//! On-disk storage: the WAL, the backend, data files, the data directory, encryption at rest and
 //! etcd's file formats.
 //!
 //! This layer is independent of clients and of the Raft protocol. Its main users are `persist`,
 //! `raft` and `bootstrap`.
 
 pub mod backend;
-pub mod blob_store;
+
 pub mod data_dir;
+pub mod data_file;
 pub mod disk_space;
 pub mod disk_usage;
 pub mod encryption;

@@ -49,6 +49,11 @@ pub trait History: Send + Sync {
     /// Returns the compacted revision, or at most 0 if never compacted.
     fn compact_revision(&self) -> i64;
 
+    /// Returns false if reading the history after revision `after` may block on the disk.
+    fn is_in_memory(&self, _after: i64) -> bool {
+        true
+    }
+
     /// Returns the batches with revisions in `(after, up_to]`, oldest first. The result has at most
     /// `revisions_max` batches and about `bytes_max` bytes, but at least one batch if any is in
     /// range.
@@ -131,6 +136,10 @@ impl History for crate::state::Store {
 
     fn compact_revision(&self) -> i64 {
         Self::compact_revision(self)
+    }
+
+    fn is_in_memory(&self, after: i64) -> bool {
+        self.is_history_on_heap(after)
     }
 
     fn history(

@@ -13,7 +13,6 @@ use super::change_index::{Lookup, Segment};
 use super::hub::Hub;
 use super::range_index::KeyRange;
 use super::{CompactedAt, SLICE_REVISIONS_MAX};
-use crate::base::mmap;
 use crate::state::SharedBatch;
 
 /// The most segments of the change index that one slice covers.
@@ -22,8 +21,6 @@ const SEGMENTS_MAX: usize = 64;
 const SCAN_RATIO: usize = 4;
 /// Cost of reading a change or of searching a segment, in the units of a stream's work budget.
 const READ_COST: usize = 20;
-/// Cost of reading a change whose records may be on disk.
-const COLD_READ_COST: usize = 300;
 
 /// The history that a watcher needs next.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,6 +146,6 @@ impl Reader<'_> {
     }
 
     fn charge(&mut self, changes: usize) {
-        *self.cost += changes * if mmap::is_oversubscribed() { COLD_READ_COST } else { READ_COST };
+        *self.cost += changes * READ_COST;
     }
 }

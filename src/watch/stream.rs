@@ -12,6 +12,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::ready;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use super::synced::{self, SyncedDispatcher};
 use super::unsynced::{self, UnsyncedQueue};
 use super::watch_set::WatchSet;
 use super::watcher::{Progress, Watcher};
+use crate::proto::Loader;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::Event;
@@ -108,6 +110,7 @@ struct ResponseQueue {
     first: Option<pb::WatchResponse>,
     /// Deallocated whenever the stream parks.
     overflow: VecDeque<pb::WatchResponse>,
+    loader: Loader,
 }
 
 impl ResponseQueue {
@@ -120,6 +123,12 @@ impl ResponseQueue {
             0 => self.first = Some(response),
             _ => self.overflow.push_back(response),
         }
+    }
+
+    /// Loads the previous records of the next response from the data files.
+    fn poll_load(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let Some(next) = self.first.as_mut().or(self.overflow.front_mut()) else { return Poll::Ready(Ok(())) };
+        self.loader.poll_load(cx, next.events.iter_mut().filter_map(|event| event.prev_kv.as_mut()))
     }
 
     fn pop_front(&mut self) -> Option<pb::WatchResponse> {
@@ -212,8 +221,14 @@ where
         }
         let mut work = 0;
         loop {
+            if let Err(status) = ready!(state.ready.poll_load(cx)) {
+                return state.finish(status);
+            }
             if let Some(response) = state.ready.pop_front() {
                 return Poll::Ready(Some(Ok(response)));
+            }
+            if let Err(status) = ready!(state.unsynced.poll_read(cx)) {
+                return state.finish(status);
             }
             if work >= WORK_PER_POLL {
                 cx.waker().wake_by_ref();

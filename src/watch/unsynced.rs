@@ -5,24 +5,32 @@
 //! which consecutive watchers with the same query share.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use super::CompactedAt;
 use super::group::CursorStatus;
 use super::hub::Hub;
 use super::slice::{self, Query, Slice};
 use super::watch_set::WatchSet;
+use crate::base::blocking;
+use crate::base::task::Task;
 use crate::proto::mvccpb::Event;
+use crate::proto::unreadable_status;
 
 /// Number of stale queue entries that is too small to justify pruning.
 const STALE_MIN: usize = 64;
 
 /// Round-robin queue of a stream's unsynced watchers.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct UnsyncedQueue {
     /// `(watch ID, serial)` in service order. An entry is stale, and skipped, if its watcher has
     /// been removed or is synced.
     queue: VecDeque<(i64, u32)>,
     slice: Option<Slice>,
+    /// The read of the first watcher's slice, if it needs the data files.
+    reading: Option<Box<Task<Option<Slice>>>>,
 }
 
 /// Outcome of [`UnsyncedQueue::step`].
@@ -58,9 +66,22 @@ impl UnsyncedQueue {
         self.queue.len()
     }
 
+    /// Waits for the read that the last step has started, if any.
+    ///
+    /// # Errors
+    /// Fails if a data file is unreadable, which stops the member.
+    pub fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), tonic::Status>> {
+        if let Some(reading) = &mut self.reading {
+            let result = ready!(Pin::new(&mut **reading).poll(cx));
+            self.reading = None;
+            self.slice = result.map_err(|_| unreadable_status())?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
     /// Serves the next watcher. If the watcher becomes synced and its group has events for it, its
     /// subscription ID is appended to `pending`.
-    pub fn step(&mut self, hub: &Hub, set: &mut WatchSet, pending: &mut VecDeque<usize>) -> Step {
+    pub fn step(&mut self, hub: &Arc<Hub>, set: &mut WatchSet, pending: &mut VecDeque<usize>) -> Step {
         let Some((id, serial)) = self.queue.pop_front() else {
             // Most streams never use the queue again.
             *self = Self::default();
@@ -78,6 +99,13 @@ impl UnsyncedQueue {
         let mut changes = 1;
         // A slice that covers no revision would never advance the watcher.
         let shared = self.slice.take().filter(|slice| slice.query == query && slice.to >= from);
+        if shared.is_none() && from >= compacted && !hub.history.is_in_memory(from - 1) {
+            let hub = hub.clone();
+            // After a concurrent compaction, the next step reports the error.
+            self.reading = Some(Box::new(blocking::spawn(move || slice::read(&hub, query, &mut 0).ok().flatten())));
+            self.queue.push_front((id, serial));
+            return Step::Advanced(changes);
+        }
         let slice = match shared.map_or_else(|| slice::read(hub, query, &mut changes), |slice| Ok(Some(slice))) {
             Ok(Some(slice)) => &*self.slice.insert(slice),
             Ok(None) => {

@@ -147,7 +147,7 @@ impl Watcher {
             ChangeKind::Delete => EventType::Delete,
         };
         let previous = change.previous.as_ref().filter(|_| self.has_flag(PREV_KV) && prev_kv_available);
-        let prev_kv = previous.and_then(|previous| prev_kvs.resolve(batch, previous)).cloned();
+        let prev_kv = previous.and_then(|previous| prev_kvs.resolve(batch, change.record.key(), previous)).cloned();
         Some(Event { r#type: kind.into(), kv: Some(change.record.clone()), prev_kv })
     }
 
@@ -249,7 +249,7 @@ struct PrevKvCache<'a>(BTreeMap<&'a [u8], Option<&'a Record>>);
 
 impl<'a> PrevKvCache<'a> {
     /// Returns the `prev_kv` of a change that replaced `previous`.
-    fn resolve(&mut self, batch: &'a EventBatch, previous: &'a Record) -> Option<&'a Record> {
+    fn resolve(&mut self, batch: &'a EventBatch, key: &[u8], previous: &'a Record) -> Option<&'a Record> {
         if previous.mod_revision() < batch.revision {
             return Some(previous);
         }
@@ -257,6 +257,6 @@ impl<'a> PrevKvCache<'a> {
             // Iterate in reverse so that the first change to each key wins.
             self.0.extend(batch.changes.iter().rev().map(|change| (change.record.key(), change.previous.as_ref())));
         }
-        self.0.get(previous.key()).copied().flatten()
+        self.0.get(key).copied().flatten()
     }
 }

@@ -52,16 +52,14 @@ async fn serve_twice(calls: &[c_long], action: u32) -> String {
 
 #[tokio::test]
 async fn member_skips_only_the_calls_that_would_kill_it() {
-    for (call, name) in [(libc::SYS_mincore, "mincore"), (libc::SYS_setpriority, "setpriority")] {
-        let log = serve_twice(&[call], libc::SECCOMP_RET_KILL_PROCESS).await;
-        let skipped: Vec<_> = log.lines().filter(|line| line.contains("optional system call")).collect();
-        assert!(skipped.len() == 2 && skipped.iter().all(|line| line.contains(name)), "{log}");
-    }
+    let log = serve_twice(&[libc::SYS_setpriority], libc::SECCOMP_RET_KILL_PROCESS).await;
+    let skipped: Vec<_> = log.lines().filter(|line| line.contains("optional system call")).collect();
+    assert!(skipped.len() == 2 && skipped.iter().all(|line| line.contains("setpriority")), "{log}");
 }
 
 #[tokio::test]
 async fn member_starts_and_restarts_without_optional_file_system_calls() {
-    let calls = [libc::SYS_fallocate, libc::SYS_statfs, libc::SYS_linkat, libc::SYS_madvise];
+    let calls = [libc::SYS_fallocate, libc::SYS_statfs, libc::SYS_linkat, libc::SYS_madvise, libc::SYS_preadv2];
     for errno in [libc::ENOSYS, libc::EPERM] {
         serve_twice(&calls, libc::SECCOMP_RET_ERRNO | errno.cast_unsigned()).await;
     }

@@ -4,8 +4,6 @@ use crate::source::{SRC, Source, load};
 use crate::{expect_none, locations, paths};
 
 const OS_MODULE: &str = "src/base/os";
-/// A signal handler may make only raw, async-signal-safe calls. This one's are all POSIX.
-const SIGNAL_HANDLER: &str = "src/bin/kelson/process/sigbus.rs";
 
 const OS_SPECIFIC: &[&str] = &[
     "\"/proc",
@@ -52,9 +50,7 @@ fn unportable_code(sources: &[Source]) -> Vec<String> {
         }
         findings.extend(source.forbid(OS_SPECIFIC, "belongs in base::os"));
         findings.extend(forbid_items(source, "rustix", &OS_SPECIFIC_IN_RUSTIX, "this call belongs in base::os"));
-        if source.path != SIGNAL_HANDLER {
-            findings.extend(source.forbid(&["libc::"], "belongs in base::os"));
-        }
+        findings.extend(source.forbid(&["libc::"], "belongs in base::os"));
         for (offset, _) in numbers_after(&source.code, "raw_os_error() == Some(") {
             findings.push(source.finding(offset, "errno numbers differ between systems; use `Errno`"));
         }

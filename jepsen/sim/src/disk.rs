@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kelson::internal::storage::backend::memory::MemoryBackend;
 use kelson::internal::storage::backend::{Backend, Error, Visitor, WriteBatch};
-use kelson::internal::storage::fs::{Disk, File, Kind, Lock, Mapping, OpenMode, SimDisk};
+use kelson::internal::storage::fs::{Disk, File, Kind, Lock, OpenMode, SimDisk};
 use parking_lot::Mutex;
 
 use crate::trace::Trace;
@@ -204,10 +204,6 @@ impl File for TracedFile {
 
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
-    }
-
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        self.inner.map()
     }
 
     fn len(&self) -> io::Result<u64> {

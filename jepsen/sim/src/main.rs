@@ -160,7 +160,7 @@ fn simulate(
         println!("{heading}");
     }
     if args.cold {
-        kelson::internal::base::mmap::set_hot_bytes_max(0);
+        kelson::internal::base::memory_budget::set_hot_bytes(1);
     }
     install_panic_hook();
     determinism::begin(seed);

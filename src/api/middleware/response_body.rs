@@ -2,7 +2,8 @@
 //!
 //! A small response is a single buffer. A large one, such as a range of 100,000 keys, keeps
 //! references to the store's records and encodes `FRAME_BYTES` each time HTTP/2 polls. A stalled
-//! client therefore pins no encoded copy, and encoding never blocks the thread for long. The output
+//! client therefore pins no encoded copy, and encoding never blocks the thread for long. Records in data
+//! files are loaded for one frame at a time. The output
 //! is identical to prost's.
 
 use std::collections::VecDeque;
@@ -20,7 +21,8 @@ use tonic::Status;
 use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
-use crate::base::{blocking, mmap};
+use crate::base::blocking;
+use crate::proto::Loader;
 use crate::proto::txn::{self, len_with_header, put_field_header};
 use crate::proto::{Record, etcdserverpb as pb, peer};
 
@@ -41,18 +43,35 @@ pub trait UnaryResponse: Message + Sized {
         segments.push_message(&self);
     }
 
+    /// Visits the records in the message.
+    fn for_each_record<'a>(&'a mut self, _visit: &mut dyn FnMut(&'a mut Record)) {}
+
     /// Returns the "request count" and "response count" fields of etcd's request log: the number of
     /// operations and of keys.
     fn counts(&self) -> (i64, i64);
 }
 
 impl UnaryResponse for pb::PutResponse {
+    fn append_to(mut self, segments: &mut Segments) {
+        let prev_kv = self.prev_kv.take();
+        segments.push_message(&self);
+        segments.push_records(2, prev_kv.into_iter().collect());
+    }
+
+    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
+        self.prev_kv.iter_mut().for_each(visit);
+    }
+
     fn counts(&self) -> (i64, i64) {
         (1, 0)
     }
 }
 
 impl UnaryResponse for pb::RangeResponse {
+    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
+        self.kvs.iter_mut().for_each(visit);
+    }
+
     fn append_to(mut self, segments: &mut Segments) {
         let kvs = std::mem::take(&mut self.kvs);
         segments.push_message(&Self { header: self.header.take(), ..Self::default() });
@@ -66,6 +85,10 @@ impl UnaryResponse for pb::RangeResponse {
 }
 
 impl UnaryResponse for pb::DeleteRangeResponse {
+    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
+        self.prev_kvs.iter_mut().for_each(visit);
+    }
+
     fn append_to(mut self, segments: &mut Segments) {
         let prev_kvs = std::mem::take(&mut self.prev_kvs);
         segments.push_message(&self);
@@ -78,6 +101,17 @@ impl UnaryResponse for pb::DeleteRangeResponse {
 }
 
 impl UnaryResponse for pb::TxnResponse {
+    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
+        for op in self.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
+            match op {
+                Op::ResponseRange(range) => range.for_each_record(visit),
+                Op::ResponsePut(put) => put.for_each_record(visit),
+                Op::ResponseDeleteRange(deleted) => deleted.for_each_record(visit),
+                Op::ResponseTxn(nested) => nested.for_each_record(visit),
+            }
+        }
+    }
+
     fn append_to(self, segments: &mut Segments) {
         let mut lengths = txn::nested_lengths(&self);
         append_txn(self, &mut lengths, segments);
@@ -86,6 +120,17 @@ impl UnaryResponse for pb::TxnResponse {
     fn counts(&self) -> (i64, i64) {
         (self.responses.len() as i64, 0)
     }
+}
+
+/// Loads all records of `response`, for a caller that encodes it at once.
+///
+/// # Errors
+/// Fails if a data file is unreadable.
+pub async fn load<R: UnaryResponse>(mut response: R) -> Result<R, Status> {
+    let mut records = Vec::new();
+    response.for_each_record(&mut |record| records.push(record));
+    Loader::load(records).await?;
+    Ok(response)
 }
 
 /// Appends a transaction response. `lengths` yields the encoded lengths of its nested transactions.
@@ -106,7 +151,11 @@ fn append_txn(mut response: pb::TxnResponse, lengths: &mut vec::IntoIter<usize>,
                 segments.push_op_prefix(4, lengths.next().expect("every nested transaction has a length"));
                 append_txn(nested, lengths, segments);
             }
-            Some(Op::ResponsePut(_)) | None => {
+            Some(Op::ResponsePut(put)) => {
+                segments.push_op_prefix(2, put.encoded_len());
+                put.append_to(segments);
+            }
+            None => {
                 put_field_header(3, op.encoded_len(), segments.tail_buffer());
                 segments.push_message(&op);
             }
@@ -183,11 +232,7 @@ impl Segments {
             match self.0.pop_front() {
                 Some(Segment::Encoded(bytes)) if frame.is_empty() => frame = bytes,
                 Some(Segment::Encoded(bytes)) => frame.extend_from_slice(&bytes),
-                // Copy under memory pressure. Before the client reads the record, its pages could
-                // be evicted and read back from disk without checksum verification.
-                Some(Segment::Record(record)) if mmap::is_oversubscribed() => {
-                    frame.extend_from_slice(record.as_bytes())
-                }
+
                 Some(Segment::Record(record)) if frame.is_empty() => {
                     return Some(Bytes::from_owner(RecordBytes(record)));
                 }
@@ -234,6 +279,21 @@ fn fill_frame(frame: &mut BytesMut, field: u32, records: &mut vec::IntoIter<Reco
 }
 
 impl Segments {
+    /// Returns the records that the next frame may contain.
+    fn upcoming(&mut self) -> impl Iterator<Item = &mut Record> {
+        let mut bytes = 0;
+        let records = self.0.iter_mut().flat_map(|segment| match segment {
+            Segment::Records(_, records) => records.as_mut_slice(),
+            Segment::Record(record) => std::slice::from_mut(record),
+            Segment::Encoded(_) => &mut [],
+        });
+        records.take_while(move |record| {
+            let has_space = bytes < FRAME_BYTES;
+            bytes += record.size();
+            has_space
+        })
+    }
+
     /// Returns the number of records not yet encoded.
     fn records_left(&self) -> usize {
         self.0.iter().map(|segment| if let Segment::Records(_, records) = segment { records.len() } else { 0 }).sum()
@@ -253,6 +313,7 @@ pub struct UnaryBody {
     small: Option<Bytes>,
     /// The unsent segments of a large response, and their charge against the response budget.
     large: Option<Reclaimable<(Segments, Charge)>>,
+    loader: Loader,
     is_finished: bool,
 }
 
@@ -261,29 +322,46 @@ impl UnaryBody {
     ///
     /// # Errors
     /// Fails if the message's length does not fit gRPC's 32-bit prefix.
-    pub fn new(response: impl UnaryResponse, response_budget: &ResponseBudget) -> Result<Self, Status> {
+    pub fn new(mut response: impl UnaryResponse, response_budget: &ResponseBudget) -> Result<Self, Status> {
         let len = response.encoded_len();
         let Ok(len_field) = u32::try_from(len) else {
             return Err(Status::resource_exhausted(format!(
                 "response of {len} bytes exceeds the maximum gRPC message size"
             )));
         };
-        let is_small = len <= FRAME_BYTES;
+        let (mut is_small, mut held_bytes, mut stored_bytes_max) = (len <= FRAME_BYTES, 0, 0);
+        response.for_each_record(&mut |record| {
+            if is_small && record.is_stored() {
+                match record.try_load() {
+                    Some(loaded) => *record = loaded,
+                    None => is_small = false,
+                }
+            }
+
+            held_bytes += if record.is_stored() { Record::STORED_BYTES } else { size_of::<Record>() };
+            stored_bytes_max = stored_bytes_max.max(if record.is_stored() { record.size() } else { 0 });
+        });
         let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + if is_small { len } else { 0 });
         buffer.put_u8(0);
         buffer.put_u32(len_field);
         if is_small {
             response.encode_raw(&mut buffer);
-            return Ok(Self { small: Some(buffer.freeze()), large: None, is_finished: false });
+            return Ok(Self {
+                small: Some(buffer.freeze()),
+                large: None,
+                loader: Loader::default(),
+                is_finished: false,
+            });
         }
         let mut segments = Segments(VecDeque::from([Segment::Encoded(buffer)]));
         response.append_to(&mut segments);
-        let charge = response_budget.charge(segments.records_left() * size_of::<Record>());
+        let charge = response_budget.charge(held_bytes + stored_bytes_max);
         let response_budget = response_budget.clone();
         let is_contended = move || response_budget.is_full();
         Ok(Self {
             small: None,
             large: Some(Reclaimable::new((segments, charge), SLOW_CLIENT_TIMEOUT, is_contended)),
+            loader: Loader::default(),
             is_finished: false,
         })
     }
@@ -309,7 +387,12 @@ impl http_body::Body for UnaryBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Self { large: Some(large), loader, .. } = &mut *self
+            && let Some(loaded) = large.consume(|(segments, _)| (loader.poll_load(cx, segments.upcoming()), 0))
+        {
+            std::task::ready!(loaded)?;
+        }
         if let Some(part) = self.next_chunk() {
             return Poll::Ready(Some(part.map(Frame::data)));
         }

@@ -1,4 +1,4 @@
-//! Long-lived background workers, such as the WAL writer and the checkpoint. Each blocks on its own
+//! Long-lived background workers, such as the WAL writer and the flusher. Each blocks on its own
 //! thread. The `tasks` module has the same API for the simulation.
 
 use std::future::{Ready, ready};

@@ -1,4 +1,4 @@
-//! Direct I/O, preallocation and file system properties. Called by `storage`.
+//! Direct I/O, non-blocking reads, preallocation and file system properties. Called by `storage`.
 //!
 //! # Durability
 //! On macOS, `fsync` leaves data in the drive's cache, and only `F_FULLFSYNC` flushes it. The
@@ -16,6 +16,10 @@ use rustix::io::Errno;
 
 use super::optional::Call;
 use super::read_kernel_file;
+
+/// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
+#[cfg(target_os = "linux")]
+const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Returns true if the file system or a seccomp filter does not offer the call that failed. Use it
 /// only for calls that have a fallback, and never for a sync.
@@ -68,6 +72,26 @@ pub fn preallocate(file: &File, len: u64) -> io::Result<()> {
     if file.metadata()?.len() < len { file.set_len(len) } else { Ok(()) }
 }
 
+/// Returns true if it filled `buffer` from the page cache, without waiting for the disk. The
+/// fallback returns false.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "the fallback does nothing"))]
+pub fn try_read_at(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
+    #[cfg(target_os = "linux")]
+    if super::is_linux() {
+        use rustix::io::{ReadWriteFlags, pread, preadv2};
+        let len = buffer.len();
+        let is_in_memory =
+            || rustix::fs::fstatfs(file).is_ok_and(|stat| MEMORY_FILE_SYSTEMS.contains(&(stat.f_type as u32)));
+        let read = preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT);
+        return match read {
+            // tmpfs rejects the flag, but has no disk to wait for.
+            Err(Errno::OPNOTSUPP) if is_in_memory() => pread(file, buffer, offset) == Ok(len),
+            read => read == Ok(len),
+        };
+    }
+    false
+}
+
 /// Returns true if `dir` is on tmpfs or ramfs. The fallback returns false.
 ///
 /// # Errors
@@ -75,8 +99,6 @@ pub fn preallocate(file: &File, len: u64) -> io::Result<()> {
 pub fn is_memory_backed(dir: &Path) -> io::Result<bool> {
     #[cfg(target_os = "linux")]
     if super::is_linux() {
-        /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of statfs(2).
-        const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
         return Ok(MEMORY_FILE_SYSTEMS.contains(&(rustix::fs::statfs(dir)?.f_type as u32)));
     }
     dir.metadata().map(|_| false)
@@ -98,8 +120,7 @@ pub fn is_mount_point(dir: &Path) -> bool {
     dir.parent().is_none_or(|parent| device(parent) != device(dir))
 }
 
-/// Returns an identifier that changes when the machine restarts. The fallback returns `None`, so
-/// every start assumes that the page cache was lost.
+/// Returns an identifier that changes when the machine restarts. The fallback returns `None`.
 pub fn boot_id() -> Option<String> {
     read_kernel_file("/proc/sys/kernel/random/boot_id")
 }

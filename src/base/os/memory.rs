@@ -4,13 +4,7 @@
 use rustix::param::page_size;
 
 pub use super::memory_limit::limit_bytes;
-use super::optional::Call;
 use super::{is_linux, read_kernel_file};
-
-/// Pages queried per `mincore` call.
-const MINCORE_PAGES: usize = 64;
-/// Bytes per `MADV_WILLNEED` call. One call starts no more I/O than the kernel's default readahead.
-const PREFETCH_CHUNK_BYTES: usize = 128 << 10;
 
 /// The process's resident set size, by kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,53 +36,6 @@ impl ResidentSet {
 /// Returns the text of `/proc/self/status`. The fallback returns `None`.
 pub fn status() -> Option<String> {
     read_kernel_file("/proc/self/status")
-}
-
-/// Returns the number of mappings that a process may have, if the system limits it.
-pub fn mappings_max() -> Option<u64> {
-    read_kernel_file("/proc/sys/vm/max_map_count")?.trim().parse().ok()
-}
-
-/// Returns true if `bytes` can be read without disk I/O. Returns false if the kernel cannot tell.
-#[expect(unsafe_code, reason = "mincore has no safe wrapper")]
-pub fn is_resident(bytes: &[u8]) -> bool {
-    if !Call::Mincore.is_safe() {
-        return false;
-    }
-    let (start, len) = page_span(bytes);
-    let chunk_bytes = MINCORE_PAGES * page_size();
-    (0..len).step_by(chunk_bytes).all(|offset| {
-        let mut residency = [1_u8; MINCORE_PAGES];
-        let chunk_len = (len - offset).min(chunk_bytes);
-        // SAFETY: `mincore` reads none of our memory. It writes one byte per page of the chunk, and
-        // a chunk has at most as many pages as `residency` has bytes.
-        let status =
-            unsafe { libc::mincore((start + offset) as *mut libc::c_void, chunk_len, residency.as_mut_ptr().cast()) };
-        status == 0 && residency.iter().all(|page| page & 1 == 1)
-    })
-}
-
-/// Starts readahead of the mapped `bytes` without waiting for it.
-#[expect(unsafe_code, reason = "madvise is the only way for one thread to read several ranges concurrently")]
-pub fn prefetch(bytes: &[u8]) {
-    let (start, len) = page_span(bytes);
-    for offset in (0..len).step_by(PREFETCH_CHUNK_BYTES) {
-        // SAFETY: `MADV_WILLNEED` changes no memory. If the advice is ignored, the later access
-        // faults the pages in.
-        unsafe {
-            libc::madvise(
-                (start + offset) as *mut libc::c_void,
-                PREFETCH_CHUNK_BYTES.min(len - offset),
-                libc::MADV_WILLNEED,
-            )
-        };
-    }
-}
-
-/// Returns the address and length of `bytes`, extended down to a page boundary.
-fn page_span(bytes: &[u8]) -> (usize, usize) {
-    let start = bytes.as_ptr().addr() & !(page_size() - 1);
-    (start, bytes.as_ptr().addr() + bytes.len() - start)
 }
 
 /// Returns the full pages within a zeroed range to the kernel, which zero-fills them on demand. The

@@ -13,8 +13,6 @@ static IS_SAFE: [OnceLock<bool>; Call::ALL.len()] = [const { OnceLock::new() }; 
 /// An optional system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// Not in systemd's `@system-service`.
-    Mincore,
     /// In `@resources`.
     SetPriority,
     /// In `@privileged`.
@@ -23,12 +21,11 @@ pub enum Call {
 
 impl Call {
     /// All variants.
-    pub const ALL: [Self; 3] = [Self::Mincore, Self::SetPriority, Self::Lchown];
+    pub const ALL: [Self; 2] = [Self::SetPriority, Self::Lchown];
 
     /// Returns the kernel's name for the call.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Mincore => "mincore",
             Self::SetPriority => "setpriority",
             Self::Lchown => "lchown",
         }

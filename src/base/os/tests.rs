@@ -55,6 +55,16 @@ fn preallocation_extends_but_never_truncates() {
 }
 
 #[test]
+fn non_blocking_read_succeeds_only_if_it_fills_the_buffer() {
+    // Support for the flag varies among disk file systems, so use tmpfs.
+    let Ok(file) = tempfile::tempfile_in("/dev/shm") else { return };
+    file.write_all_at(b"cached", 0).unwrap();
+    let mut buffer = [0; 4];
+    assert_eq!(fs::try_read_at(&file, 2, &mut buffer).then_some(&buffer), expects_linux().then_some(b"ched"));
+    assert!(!fs::try_read_at(&file, 3, &mut buffer));
+}
+
+#[test]
 fn reserved_port_refuses_connections_until_it_has_a_listener() {
     let (port, holder) = net::reserve_port().unwrap();
     assert_eq!(holder.is_some(), expects_linux());

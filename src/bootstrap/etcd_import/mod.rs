@@ -121,7 +121,8 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
     let (state, log_tail) = imported.finish(&files.wal).map_err(migration_error)?;
     let log_tail = if is_fresh_restore { LogSuffix::after_restore(log_tail.term) } else { log_tail };
     let uncommitted = log_tail.entries.len();
-    restore::write_wal_and_snapshot(&mut dir, disk, files.wal.member_id, &state, log_tail).map_err(migration_error)?;
+    restore::write_wal_and_snapshot(&mut dir, config, files.wal.member_id, &state, log_tail)
+        .map_err(migration_error)?;
     dir.finish_import()?;
     tracing::info!(
         "local-member-id" = format!("{:x}", files.wal.member_id),

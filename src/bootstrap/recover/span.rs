@@ -1,7 +1,7 @@
 //! The range of entries in the WAL, and the rules that check a stored state against it. Recovery
-//! applies the same rules to the index image, the checkpoint and the snapshot files.
+//! applies the same rules to the manifest and to the files of earlier releases.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use crate::bootstrap::Error;
 use crate::persist::applied_state::AppliedState;
@@ -10,7 +10,7 @@ use crate::raft::log_store::LogStore;
 use crate::storage::wal::{Wal, WalState};
 
 /// The range of entries that the WAL covers.
-#[derive(Clone, Default)]
+
 pub(super) struct Span {
     /// The last entry that was purged; 0 if none was.
     pub purged: u64,
@@ -20,13 +20,8 @@ pub(super) struct Span {
     pub purged_id: Option<LogId>,
     /// `None` if the data directory stores no member ID.
     pub member_id: Option<u64>,
-    /// Weak, because a thread that opens a corrupt checkpoint may hang forever.
-    pub wal: Weak<Wal>,
-}
 
-/// Returns the index of the last entry applied to `state`, or 0 if there is none.
-pub(super) fn index_of(state: &AppliedState) -> u64 {
-    state.log_id.map_or(0, |id| id.index)
+    pub wal: Arc<Wal>,
 }
 
 impl Span {
@@ -35,15 +30,15 @@ impl Span {
         // Only to decode the log ids; the node creates its own.
         let log_store = LogStore::new(wal.clone(), recovered).map_err(|error| Error::Recovery(error.to_string()))?;
         let (purged_id, last) = (log_store.purged(), log_store.last_index());
-        Ok(Self { purged: purged_id.map_or(0, |id| id.index), last, purged_id, member_id, wal: Arc::downgrade(wal) })
+        Ok(Self { purged: purged_id.map_or(0, |id| id.index), last, purged_id, member_id, wal: wal.clone() })
     }
 
     /// The term of an entry, if the WAL still has it and can read it.
-    fn term_at(&self, index: u64) -> Option<u64> {
+    pub fn term_at(&self, index: u64) -> Option<u64> {
         if let Some(purged) = self.purged_id.filter(|id| id.index == index) {
             return Some(purged.leader_id.term);
         }
-        let entries = self.wal.upgrade()?.read(index, index + 1, 1).ok()?;
+        let entries = self.wal.read(index, index + 1, 1).ok()?;
         entries.first().filter(|entry| entry.index == index).map(|entry| entry.term)
     }
 
@@ -72,7 +67,7 @@ impl Span {
     /// Fails if `state` proves that the WAL has lost entries. `source` names the state in the
     /// error.
     pub fn check_covers(&self, source: &str, state: &AppliedState) -> Result<(), Error> {
-        let (Some(applied), Some(wal)) = (state.log_id, self.wal.upgrade()) else { return Ok(()) };
+        let Some(applied) = state.log_id else { return Ok(()) };
         if !self.has_lost_entries(state) {
             return Ok(());
         }
@@ -81,7 +76,7 @@ impl Span {
              segment is missing or an older copy",
             self.last, applied.index, applied.leader_id.term
         );
-        Err(wal.lost_tail_error(reason).into())
+        Err(self.wal.lost_tail_error(reason).into())
     }
 
     /// Returns true if the WAL has a later term at the applied index of `state`. An applied entry
@@ -95,7 +90,7 @@ impl Span {
 
     /// Checks that the WAL can be replayed on top of `state`.
     pub fn check_continues(&self, state: &AppliedState) -> Result<(), String> {
-        let applied = index_of(state);
+        let applied = state.index();
         if applied < self.purged {
             return Err(format!("it ends at entry {applied}, but the WAL begins after entry {}", self.purged));
         }
@@ -106,12 +101,5 @@ impl Span {
             return Err(format!("it is from another history: the WAL has a later term at entry {applied}"));
         }
         Ok(())
-    }
-
-    /// Returns true if the snapshot at index `snapshot` was installed over `state`: the snapshot is
-    /// ahead, and the WAL does not cover the gap. Otherwise replaying the WAL is enough.
-    pub fn is_superseded(&self, state: &AppliedState, snapshot: u64) -> bool {
-        let applied = index_of(state);
-        snapshot > applied && (applied < self.purged || self.last < snapshot)
     }
 }

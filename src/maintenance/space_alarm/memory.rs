@@ -8,7 +8,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use crate::base::{member_scope, memory_budget, mmap, os};
+use crate::base::{member_scope, memory_budget, os};
 use crate::storage::disk_usage;
 
 /// The limit if neither the operator nor the system gives one.
@@ -32,18 +32,7 @@ impl Limits {
 
     /// Sets the current member's limit from which the memory budgets are derived.
     fn publish(self) {
-        let limit = self.member_bytes();
-        mmap::set_memory_limit(limit);
-        if member_scope::is_embedded() {
-            return;
-        }
-        // The kernel evicts mapped pages to enforce its own limit, and chooses them better.
-        let must_evict = self.system_bytes.is_some_and(|system| limit < system);
-        mmap::set_resident_bytes_max(if must_evict {
-            limit - memory_budget::MMAP_HEADROOM.for_limit(limit)
-        } else {
-            u64::MAX
-        });
+        memory_budget::set_limit(self.member_bytes());
     }
 }
 
@@ -54,12 +43,12 @@ pub fn set_limit(configured_bytes: u64) {
 
 /// Returns the current member's limit, which is `u64::MAX` until a member starts.
 pub fn allowed_bytes() -> u64 {
-    mmap::memory_limit_bytes()
+    memory_budget::limit_bytes()
 }
 
-/// Returns the process's resident memory without mapped files, if the system reports it.
+/// Returns the process's anonymous resident memory, if the system reports it.
 pub fn used_bytes() -> Option<u64> {
-    mmap::ResidentSet::current().map(|resident| resident.anon_bytes)
+    os::memory::ResidentSet::current().map(|resident| resident.anon_bytes)
 }
 
 /// The memory guard of one member.

@@ -1,33 +1,29 @@
-//! Converts an etcd or kelson snapshot into a new kelson snapshot, record by record.
+//! Converts an etcd or kelson snapshot into a new member's data files, record by record.
 //!
 //! Restore uses this because loading the records into a store first would be slower and need as
 //! much memory as there is data.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::io;
 
-use super::{SnapshotContent, write_buckets};
+use super::SnapshotContent;
 use crate::persist::applied_state::AppliedState;
 use crate::proto::Fields;
+use crate::proto::{Record, Revision};
 use crate::state::meta::Meta;
 use crate::storage::backend::RevisionKey;
-use crate::storage::etcd_snapshot::{
-    Bucket, Error, FileSummary, Layout, LiveKeySummary, LiveKeys, SnapshotReader, SnapshotWriter, WriteOptions,
-};
-use crate::storage::fs::Disk;
+use crate::storage::data_file::Writer;
+use crate::storage::etcd_snapshot::{Bucket, Error, LiveKeySummary, LiveKeys, SnapshotReader};
 
-/// Maximum number of passes over the records: validate, measure what survives compaction, and
-/// write.
-const PASSES: u64 = 3;
+/// The passes over the records: validate and write.
+const PASSES: u64 = 2;
 
-/// A validated and measured conversion that is ready to be written.
+/// A validated conversion that is ready to be written.
 pub struct Conversion<'a> {
     applied_state: AppliedState,
     meta: Meta,
     records: RecordSource<'a>,
     /// For each source record, true if it survives compaction.
     keep_mask: Vec<bool>,
-    layout: Layout,
     keys: usize,
 }
 
@@ -43,31 +39,30 @@ pub struct RecordSource<'a> {
 }
 
 impl<'a> Conversion<'a> {
-    /// Validates and measures all records, so that nothing is written for an invalid source.
+    /// Validates all records, so that nothing is written for an invalid source.
     /// Blocks.
     ///
     /// # Errors
     /// Fails if the source is unreadable or corrupt.
     pub fn new(applied_state: AppliedState, meta: Meta, records: RecordSource<'a>) -> Result<Self, Error> {
         let (mut keys, mut keep_mask, mut last) = (LiveKeys::default(), Vec::new(), None);
-        let (mut measured, mut marker_index) = (SnapshotWriter::measuring(), None);
-        write_buckets(&mut measured, &applied_state, &meta, |to| {
-            records.copy(to, 0, |index, key, value| {
-                let revision = RevisionKey::decode(key).filter(|revision| u32::try_from(revision.sub).is_ok())?;
-                let current = Some((revision.main, revision.sub));
-                let record = Fields::parse(value).ok().filter(|_| current > last)?;
-                last = current;
-                if record.key.is_empty() {
-                    marker_index = (!revision.tombstone).then_some(index);
-                }
-                keys.add(&value[record.key], revision.tombstone, revision.main <= meta.compact_revision);
-                // The same rule as in `state::mvcc::hash`: keep each key's latest version at the
-                // compact revision, but a tombstone only if it is at exactly that revision.
-                keep_mask.push(!revision.tombstone || revision.main >= meta.compact_revision);
-                Some(true)
-            })
+        let mut marker_index = None;
+        records.for_each(0, |index, key, value| {
+            let invalid = || records.file.corrupt(format!("key/{}", key.escape_ascii()));
+            let revision =
+                RevisionKey::decode(key).filter(|revision| u32::try_from(revision.sub).is_ok()).ok_or_else(invalid)?;
+            let current = Some((revision.main, revision.sub));
+            let record = Fields::parse(value).ok().filter(|_| current > last).ok_or_else(invalid)?;
+            last = current;
+            if record.key.is_empty() {
+                marker_index = (!revision.tombstone).then_some(index);
+            }
+            keys.add(&value[record.key], revision.tombstone, revision.main <= meta.compact_revision);
+            // The same rule as in `state::mvcc::hash`: keep each key's latest version at the
+            // compact revision, but a tombstone only if it is at exactly that revision.
+            keep_mask.push(!revision.tombstone || revision.main >= meta.compact_revision);
+            Ok::<_, Error>(())
         })?;
-        let mut layout = measured.finish_stream()?;
         let LiveKeySummary { keys, superseded } = keys.finish();
         keep_mask.iter_mut().zip(superseded).for_each(|(is_kept, is_superseded)| *is_kept &= !is_superseded);
         // A keyless record only marks a revision, and the new marker replaces it.
@@ -75,14 +70,8 @@ impl<'a> Conversion<'a> {
             keep_mask[marker_index] = false;
         }
         let keys = keys - usize::from(marker_index.is_some());
-        if keep_mask.contains(&false) {
-            let mut measured = SnapshotWriter::measuring();
-            write_buckets(&mut measured, &applied_state, &meta, |to| {
-                records.copy(to, 1, |index, _, _| keep_mask.get(index).copied())
-            })?;
-            layout = measured.finish_stream()?;
-        }
-        Ok(Self { applied_state, meta, records, keep_mask, layout, keys })
+
+        Ok(Self { applied_state, meta, records, keep_mask, keys })
     }
 
     /// Returns the number of live keys.
@@ -96,42 +85,41 @@ impl SnapshotContent for Conversion<'_> {
         &self.applied_state
     }
 
-    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, Error> {
-        let options = WriteOptions { hash_in_parallel: true, ..WriteOptions::default() };
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.layout, options)?;
-        write_buckets(&mut file, &self.applied_state, &self.meta, |to| {
-            self.records.copy(to, PASSES - 1, |index, _, _| self.keep_mask.get(index).copied())
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    fn write_records(&self, to: &mut Writer) -> io::Result<()> {
+        self.records.for_each(1, |index, key, value| match (self.keep_mask.get(index), RevisionKey::decode(key)) {
+            (Some(true), Some(RevisionKey { main, sub, tombstone })) => {
+                to.push(Revision { main, sub }, tombstone, &Record::from_bytes(value)?)
+            }
+            (Some(false), _) => Ok(()),
+            _ => Err(self.records.file.corrupt("the file has changed").into()),
         })?;
-        file.finish()
+        self.records
+            .marker_revision
+            .map_or(Ok(()), |main| to.push(Revision { main, sub: 0 }, false, &Record::default()))
     }
 }
 
 impl RecordSource<'_> {
-    /// Copies records unchanged as pass number `pass`, counted from 0. `filter` receives each
-    /// record's index, key and value. It returns true to keep the record, or `None` if the record
-    /// is invalid.
-    fn copy(
+    /// Visits each record's index, key and value, as pass number `pass`, counted from 0.
+    fn for_each<E: From<Error>>(
         &self,
-        to: &mut SnapshotWriter,
         pass: u64,
-        mut filter: impl FnMut(usize, &[u8], &[u8]) -> Option<bool>,
-    ) -> Result<(), Error> {
+        mut visit: impl FnMut(usize, &[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
         let records = self.file.bucket(Bucket::Key)?;
         let (mut records, mut index) = (records.ok_or_else(|| self.file.corrupt("the key bucket is missing"))?, 0);
         let (mut bytes, total) = (0, self.file.used_bytes());
         while let Some((key, value)) = records.advance()? {
-            let bad = || self.file.corrupt(format!("key/{}", key.escape_ascii()));
-            if filter(index, key, value).ok_or_else(bad)? {
-                to.put(key, value)?;
-            }
+            visit(index, key, value)?;
             index += 1;
             bytes += (key.len() + value.len()) as u64;
             (self.on_progress)((pass * total + bytes) / PASSES, total);
         }
-        match self.marker_revision {
-            Some(main) => to.put_record(RevisionKey { main, sub: 0, tombstone: false }, &[]),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 

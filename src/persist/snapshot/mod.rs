@@ -1,291 +1,314 @@
-//! Raft snapshots (Raft thesis §5.1): the state as one verified file in etcd's format, which allows
-//! the WAL to be purged.
+//! Raft snapshots (Raft thesis §5.1). A member's snapshot is its [`Manifest`] with the data files
+//! that it names, so taking one costs only what has changed.
 //!
-//! A snapshot is written from memory rather than from the checkpoint, so that corruption in one
-//! cannot spread to the other. It holds the buckets that etcd's tools read, plus a kelson bucket
-//! with the applied state and the store metadata. The leader sends the same file, byte for byte, to
-//! a follower that needs purged entries.
-//!
-//! [`files`] manages the files, [`build`] provides them to openraft, and [`convert`] creates a
-//! snapshot from another snapshot file.
+//! [`Snapshots`] holds the current one, and [`transfer`] copies it to another member. [`bbolt`]
+//! writes and reads etcd's format, for clients, backups and peers of earlier releases, and
+//! [`convert`] prepares such a file for a restore. Every method that returns an [`io::Result`]
+//! blocks, and fails on an I/O error.
 
-pub mod build;
+pub mod bbolt;
+mod build;
 pub mod convert;
-pub mod files;
 mod throttle;
+pub mod transfer;
 
-use std::io::{self, Write};
+use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
+
+pub use self::bbolt::{ClientSnapshot, SnapshotProducer, StateView, load};
+use self::throttle::Throttle;
 use super::applied_state::{AppliedState, LoadedState};
-use super::raft_types::TypeConfig;
-use crate::base::tunable::Tunable;
-use crate::persist::LiveState;
-use crate::proto::{Record, leasepb};
-use crate::state::meta::Meta;
-use crate::state::{FlushFn, RecordAccess, Revision, Store, View};
-use crate::storage::backend::RevisionKey;
-use crate::storage::etcd_snapshot::{
-    self, Bucket, ConfState, FileSummary, Layout, SnapshotReader, SnapshotWriter, WriteOptions,
-};
-use crate::storage::fs::{Disk, File};
+use super::flush::flush;
+use super::manifest::{Committer, Copies, Manifest, NAMES};
+use super::raft_types::{SnapshotMeta, TypeConfig};
+use crate::base::clock::Clock;
+use crate::state::{Meta, Store};
+use crate::storage::data_dir::{DataDir, remove_all};
+use crate::storage::data_file::{self, DataFile, DataFiles, Writer, invalid};
+use crate::storage::etcd_snapshot::WriteOptions;
+use crate::storage::fs::{Disk, File, OpenMode, RealDisk, encrypted, parent_of};
+use crate::storage::temp_dir::ScratchDir;
+use crate::storage::write_gate::WriteGate;
 
-pub use build::SnapshotBuilder;
-pub use files::{IncomingSnapshot, SnapshotFile, Snapshots, StaleSnapshots};
+/// The prefix of temporary files in the directory, which a start deletes.
+const TEMPORARY_PREFIX: &str = "sending-";
 
-/// A snapshot as openraft sees it: metadata and a handle to the file.
-pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
+/// A snapshot as openraft sees it.
+pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// Keys in the kelson bucket.
-const APPLIED_STATE_KEY: &[u8] = b"mark";
-const META_KEY: &[u8] = b"state";
-/// Files of at least this size are verified on a second thread while they are loaded.
-const PARALLEL_VERIFY_BYTES_MIN: Tunable<u64> = Tunable::new(8 << 20, 1);
+/// A handle that keeps a snapshot's files from being deleted.
+#[derive(Clone)]
+pub struct SnapshotData {
+    /// The snapshot's content.
+    pub manifest: Arc<Manifest>,
+    /// The state from [`SnapshotData::preload`].
+    loaded: Arc<Mutex<Option<LoadedState>>>,
+}
 
-/// Data from which a snapshot file can be written.
+impl SnapshotData {
+    /// Loads the state ahead of [`Snapshots::install`], where openraft treats a failure as fatal.
+    pub fn preload(&self) -> io::Result<()> {
+        *self.loaded.lock() = Some(self.manifest.load()?);
+        Ok(())
+    }
+}
+
+/// Wraps a manifest for openraft.
+pub fn snapshot_of(manifest: Arc<Manifest>) -> Snapshot {
+    let AppliedState { log_id, membership, .. } = &manifest.applied_state;
+    let meta = SnapshotMeta { last_log_id: *log_id, last_membership: membership.clone() };
+    Snapshot { meta, snapshot: SnapshotData { manifest, loaded: Arc::default() } }
+}
+
+/// Data from which a new member's first snapshot can be written.
 pub trait SnapshotContent {
-    /// Returns the applied state that the snapshot will have.
+    /// Returns the Raft metadata.
     fn applied_state(&self) -> &AppliedState;
 
-    /// Writes the file at full speed, for a process that is not serving. It appears at `path` only
-    /// once it is complete and durable.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error>;
+    /// Returns the store's metadata.
+    fn meta(&self) -> &Meta;
+
+    /// Writes all records.
+    fn write_records(&self, to: &mut Writer) -> io::Result<()>;
 }
 
-/// A consistent point-in-time view of the state, to be written as a snapshot.
-pub struct StateView {
-    /// The Raft metadata at that point.
-    pub applied_state: AppliedState,
-    /// The store's metadata, such as leases, users and alarms.
-    pub meta: Meta,
-    /// The records.
-    pub view: View,
+/// A shared handle to a member's manifest and data files.
+#[derive(Clone)]
+pub struct Snapshots(Arc<Inner>);
+
+struct Inner {
+    dir: Arc<DataFiles>,
+    is_in_memory: bool,
+    // Held during a commit, and taken before `current`.
+    committer: Mutex<Committer>,
+    // Held only briefly.
+    current: Mutex<Option<Arc<Manifest>>>,
+    /// The complete files of an interrupted transfer.
+    received: Mutex<Vec<Arc<DataFile>>>,
+    /// True once exports must be cancelled.
+    has_stopped: AtomicBool,
 }
 
-impl StateView {
-    /// Captures the current state. Blocks while an entry is being applied, which can take a long
-    /// time.
-    pub fn capture(live: &LiveState) -> Self {
-        let applied_state = live.applied_state.lock();
-        let meta = live.store.meta();
-        Self { applied_state: applied_state.clone(), meta, view: live.store.view() }
+impl Snapshots {
+    /// Creates the snapshots of an in-memory member.
+    pub fn memory_only() -> Self {
+        Self::new(DataFiles::in_memory(), true, Committer::default())
     }
 
-    /// Writes the file at full speed, for a process that is not serving. It appears at `path` only
-    /// once it is complete and durable.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
-        self.write_with(disk, path, WriteOptions { hash_in_parallel: true, ..WriteOptions::default() }, |_, _| Ok(()))
+    fn new(dir: Arc<DataFiles>, is_in_memory: bool, committer: Committer) -> Self {
+        let (current, received, has_stopped) = Default::default();
+        Self(Arc::new(Inner { dir, is_in_memory, committer: Mutex::new(committer), current, received, has_stopped }))
     }
 
-    /// Like [`StateView::write`], with options. `on_record` receives each record and its size, and
-    /// can abort the write by returning an error.
-    fn write_with(
+    /// Reads the manifest in `dir`, and changes nothing. There is no current snapshot until
+    /// [`Snapshots::adopt`] or a commit.
+    pub fn scan(dir: Arc<DataFiles>) -> io::Result<(Self, Copies)> {
+        let copies = Copies::read(&dir)?;
+        // A missing file's number must not go to another file.
+        copies.newest.iter().flat_map(|stored| &stored.files).for_each(|file| dir.reserve_number(file.meta.number));
+        let sequence = copies.newest.as_ref().map_or(0, |stored| stored.sequence);
+        let committer = Committer { sequence, key_id: copies.are_equal.then_some(copies.key_id), files: Vec::new() };
+        Ok((Self::new(dir, false, committer), copies))
+    }
+
+    /// Like [`Snapshots::scan`], for a member's directory.
+    pub fn scan_member(data_dir: &DataDir, compresses_encrypted: bool) -> io::Result<(Self, Copies)> {
+        let (cipher, write_gate) = (data_dir.cipher().cloned(), data_dir.write_gate().clone());
+        let options = data_file::Options { cipher, compresses_encrypted, write_gate };
+        Self::scan(DataFiles::open(data_dir.disk().clone(), data_dir.data_files_dir(), options)?)
+    }
+
+    /// Opens a member's directory in order to commit a snapshot that replaces whatever it holds.
+    pub fn for_replacement(data_dir: &DataDir, compresses_encrypted: bool) -> io::Result<Self> {
+        let (snapshots, _) = Self::scan_member(data_dir, compresses_encrypted)?;
+        data_dir.disk().create_dir_all(snapshots.dir().path())?;
+
+        Ok(snapshots)
+    }
+
+    /// Continues from the manifest that [`Snapshots::scan`] found, or from none, and deletes all
+    /// other data files. The caller must have shown that they are redundant.
+    pub fn adopt(&self, manifest: Option<Manifest>) -> io::Result<()> {
+        let dir = self.dir();
+        dir.disk().create_dir_all(dir.path())?;
+        if manifest.is_none() {
+            self.remove_where(|name| NAMES.contains(&name))?;
+        }
+        // A killed process may have renamed the manifest into place without making that durable.
+        dir.disk().sync_dir(dir.path())?;
+        let files = manifest.as_ref().map(|manifest| manifest.files.clone()).unwrap_or_default();
+        let named: BTreeSet<String> = files.iter().map(|file| file.meta().name()).collect();
+        self.0.committer.lock().files = files;
+        *self.0.current.lock() = manifest.map(Arc::new);
+        self.remove_where(|name| {
+            data_file::number_of(name).is_some() && !named.contains(name)
+                || name.starts_with(TEMPORARY_PREFIX)
+                || name.strip_suffix(".new").is_some_and(|name| NAMES.contains(&name))
+        })
+    }
+
+    fn remove_where(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
+        let (dir, names) = (self.dir(), self.dir().list()?);
+        let mut paths = names.iter().filter(|name| is_selected(name)).map(|name| dir.path().join(name));
+        paths.try_for_each(|path| remove_all(&**dir.disk(), &path).map_err(|error| data_file::with_path(&path, error)))
+    }
+
+    /// Returns the directory of the data files.
+    pub fn dir(&self) -> &Arc<DataFiles> {
+        &self.0.dir
+    }
+
+    /// Returns true if the files do not outlive the member.
+    pub fn is_in_memory(&self) -> bool {
+        self.0.is_in_memory
+    }
+
+    /// Returns the newest durable manifest.
+    pub fn manifest(&self) -> Option<Arc<Manifest>> {
+        self.0.current.lock().clone()
+    }
+
+    /// Returns [`Snapshots::manifest`] as a Raft snapshot.
+    pub fn current(&self) -> Option<Snapshot> {
+        self.manifest().map(snapshot_of)
+    }
+
+    /// See [`DataFiles::corruption`].
+    pub fn corruption(&self) -> Option<&str> {
+        self.dir().corruption()
+    }
+
+    /// Durably makes `manifest` the current snapshot, unless an install has overtaken it.
+    pub fn commit(&self, manifest: Arc<Manifest>) -> io::Result<()> {
+        let mut committer = self.0.committer.lock();
+        if self.manifest().is_none_or(|current| current.applied_state.log_id <= manifest.applied_state.log_id) {
+            committer.commit(self.dir(), &manifest)?;
+            // Dropped outside the lock.
+            let _previous = self.0.current.lock().replace(manifest);
+            self.0.received.lock().clear();
+        }
+        Ok(())
+    }
+
+    /// Flushes and commits a store that has no flusher, and whose files are in this directory.
+    pub fn save(&self, store: &Store, applied_state: AppliedState) -> io::Result<()> {
+        let files = flush(store, &store.unflushed(), self.dir(), 0)?;
+        self.commit(Arc::new(Manifest::new(applied_state, &store.meta(), files)))?;
+        self.dir().remove_unused();
+        Ok(())
+    }
+
+    /// Writes and commits the first snapshot of a member that has not started yet.
+    pub fn save_initial(&self, content: &impl SnapshotContent) -> io::Result<()> {
+        let mut writer = Writer::new(self.dir());
+        content.write_records(&mut writer)?;
+        self.commit(Arc::new(Manifest::new(content.applied_state().clone(), content.meta(), writer.finish()?)))
+    }
+
+    /// Commits a snapshot that this member has received, which must match `meta`. The caller then
+    /// replaces the member's state with the result.
+    pub fn install(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<LoadedState> {
+        let found = snapshot_of(data.manifest.clone()).meta;
+        if found != *meta {
+            return Err(invalid(format!("received snapshot {found}, expected {meta}")));
+        }
+        let loaded = data.loaded.lock().take().map_or_else(|| data.manifest.load(), Ok)?;
+        self.commit(data.manifest.clone())?;
+        Ok(loaded)
+    }
+
+    /// Returns true if a copy of the manifest is damaged or has an old key. Blocks.
+    pub fn needs_rewrite(&self) -> bool {
+        self.0.committer.lock().key_id != Some(self.dir().key_id()) && self.manifest().is_some()
+    }
+
+    /// Rereads the manifest. Returns false if a copy is damaged, which makes a rewrite due.
+    pub fn verify_manifest(&self) -> io::Result<bool> {
+        let mut committer = self.0.committer.lock();
+        if self.manifest().is_none() || committer.key_id.is_none() {
+            return Ok(true);
+        }
+        let copies = Copies::read(self.dir())?;
+        let is_intact = copies.are_equal && copies.newest.is_some_and(|stored| stored.sequence == committer.sequence);
+        committer.key_id = committer.key_id.filter(|_| is_intact);
+        Ok(is_intact)
+    }
+
+    /// Makes a rewrite due for the manifest and each of its files that has been deleted.
+    pub fn find_missing_files(&self) -> io::Result<()> {
+        let Some(manifest) = self.manifest().filter(|_| !self.is_in_memory()) else { return Ok(()) };
+        let (dir, names) = (self.dir(), self.dir().list()?);
+        manifest.files.iter().filter(|file| !names.contains(&file.meta().name())).for_each(|file| file.mark_damaged());
+        if !NAMES.iter().all(|name| names.contains(*name)) {
+            self.0.committer.lock().key_id = None;
+        }
+        if names.is_empty() && !dir.disk().exists(dir.path())? {
+            let _guard = self.write_gate().enter()?;
+            dir.disk().create_dir(dir.path())?;
+            dir.disk().sync_dir(parent_of(dir.path()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the manifest and the data files that lack the current key. Blocks.
+    pub fn outdated_bytes(&self) -> u64 {
+        // No transfer is worth keeping an old key for.
+        self.0.received.lock().retain(|file| !file.is_outdated());
+        self.dir().outdated_bytes()
+            + self.manifest().filter(|_| self.needs_rewrite()).map_or(0, |manifest| manifest.bytes())
+    }
+
+    /// Cancels in-flight exports.
+    pub fn stop(&self) {
+        self.0.has_stopped.store(true, Ordering::Release);
+    }
+
+    /// Returns the member's write gate, for blocking tasks that change its other files.
+    pub fn write_gate(&self) -> &Arc<WriteGate> {
+        &self.dir().options().write_gate
+    }
+
+    /// Cancels in-flight writes, blocks until they have stopped, and rejects new ones.
+    pub fn close(&self) {
+        self.stop();
+        self.write_gate().close();
+    }
+
+    /// Writes `state`, which has `bytes` of records, in etcd's format and at a limited rate. Fails
+    /// with [`io::ErrorKind::Interrupted`] after [`Snapshots::stop`].
+    pub fn export_throttled(
         &self,
+        state: &StateView,
         disk: &Arc<dyn Disk>,
         path: &Path,
-        options: WriteOptions,
-        mut on_record: impl FnMut(&Record, u64) -> io::Result<()>,
-    ) -> Result<FileSummary, etcd_snapshot::Error> {
-        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(), options)?;
-        let write_error = etcd_snapshot::io_error("write", path);
-        self.write_to(&mut file, RecordAccess::Bytes, |record, bytes| on_record(record, bytes).map_err(&write_error))?;
-        file.finish()
+        bytes: u64,
+        clock: &Clock,
+    ) -> io::Result<()> {
+        let has_stopped = || self.0.has_stopped.load(Ordering::Acquire);
+        let mut throttle = Throttle::begin(clock, &**disk, parent_of(path), bytes, &has_stopped)?;
+        state.write_with(disk, path, WriteOptions::default(), |bytes| throttle.consume(bytes))?;
+        Ok(())
     }
 
-    /// Writes all buckets to `file`. A writer that only measures the layout needs just the record
-    /// sizes.
-    fn write_to(
-        &self,
-        file: &mut SnapshotWriter,
-        access: RecordAccess,
-        mut on_record: impl FnMut(&Record, u64) -> Result<(), etcd_snapshot::Error>,
-    ) -> Result<(), etcd_snapshot::Error> {
-        write_buckets(file, &self.applied_state, &self.meta, |file| {
-            for (revision, tombstone, record) in self.view.iter_by_revision(access) {
-                let key = RevisionKey { main: revision.main, sub: revision.sub, tombstone };
-                // etcd stores only the key in a tombstone.
-                let key_only = tombstone.then(|| Record::tombstone(record.key(), 0));
-                let written = key_only.as_ref().unwrap_or(&record);
-                let bytes = if access == RecordAccess::Sizes { written.unverified_bytes() } else { written.as_bytes() };
-                file.put_record(key, bytes)?;
-                on_record(&record, bytes.len() as u64)?;
-            }
-            Ok(())
-        })
+    /// Prepares `state` for streaming to clients.
+    pub fn prepare_for_client(&self, state: StateView) -> io::Result<ClientSnapshot> {
+        let (bytes, produce) = state.stream();
+        Ok(ClientSnapshot { bytes, file: self.create_spool()?, produce })
     }
 
-    /// Returns the size of the database and a closure that streams it sequentially. `on_record`
-    /// receives each record and can abort the stream by returning an error.
-    fn stream(
-        self,
-        mut on_record: impl FnMut(&Record) -> io::Result<()> + Send + 'static,
-    ) -> (u64, impl FnOnce(Box<dyn Write + Send>) -> Result<(), etcd_snapshot::Error>) {
-        let layout = self.measure();
-        let write = move |out: Box<dyn Write + Send>| -> Result<(), etcd_snapshot::Error> {
-            let mut file = SnapshotWriter::streaming(out, &layout)?;
-            let read_error = etcd_snapshot::io_error("read", Path::new("records"));
-            self.write_to(&mut file, RecordAccess::Bytes, |record, _| on_record(record).map_err(&read_error))?;
-            let written = file.finish_stream()?;
-            assert_eq!(written, layout, "the written layout must match the measured one");
-            Ok(())
-        };
-        (layout.bytes(), write)
-    }
-
-    /// Computes the file layout without writing anything.
-    fn measure(&self) -> Layout {
-        let mut measured = SnapshotWriter::measuring();
-        let layout =
-            self.write_to(&mut measured, RecordAccess::Sizes, |_, _| Ok(())).and_then(|()| measured.finish_stream());
-        layout.expect("measuring does no I/O")
-    }
-}
-
-impl SnapshotContent for StateView {
-    fn applied_state(&self) -> &AppliedState {
-        &self.applied_state
-    }
-
-    fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
-        StateView::write(self, disk, path)
-    }
-}
-
-/// Writes all buckets of a snapshot. `put_records` fills the key bucket.
-fn write_buckets(
-    file: &mut SnapshotWriter,
-    applied_state: &AppliedState,
-    meta: &Meta,
-    put_records: impl FnOnce(&mut SnapshotWriter) -> Result<(), etcd_snapshot::Error>,
-) -> Result<(), etcd_snapshot::Error> {
-    file.write_alarms(&meta.alarms)?;
-    if let Some(auth) = &meta.auth {
-        file.write_auth(&etcd_snapshot::Auth {
-            enabled: auth.enabled,
-            revision: auth.revision,
-            users: auth.users.iter().filter_map(|user| user.user.clone()).collect(),
-            roles: auth.roles.clone(),
-        })?;
-    }
-    file.write_cluster(meta.cluster_version(), meta.downgrade.as_deref())?;
-    file.start_bucket(Bucket::Kelson)?;
-    file.put(APPLIED_STATE_KEY, &applied_state.encode())?;
-    file.put(META_KEY, &meta.encode())?;
-    file.start_bucket(Bucket::Key)?;
-    put_records(file)?;
-    file.write_leases(meta.leases.iter().map(|lease| leasepb::Lease {
-        id: lease.id,
-        ttl: lease.ttl,
-        remaining_ttl: lease.remaining_ttl,
-    }))?;
-    file.write_members(&members(applied_state, meta))?;
-    let compacted =
-        (meta.compact_revision > 0).then_some(RevisionKey { main: meta.compact_revision, sub: 0, tombstone: false });
-    let voters = applied_state.membership.voter_ids().collect();
-    file.write_meta(&etcd_snapshot::Meta {
-        consistent_index: applied_state.log_id.map_or(0, |id| id.index),
-        term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
-        conf_state: ConfState { voters, ..ConfState::default() },
-        storage_version: meta.cluster_version().to_owned(),
-        scheduled_compact: compacted,
-        finished_compact: compacted,
-    })
-}
-
-fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Member> {
-    let membership = applied_state.membership.membership();
-    let members = membership.nodes().map(|(&id, info)| {
-        let published = meta.members.iter().find(|member| member.id == id).cloned().unwrap_or_default();
-        etcd_snapshot::Member {
-            id,
-            peer_urls: info.peer_urls.clone(),
-            is_learner: membership.learner_ids().any(|learner| learner == id),
-            name: published.name,
-            client_urls: published.client_ur_ls,
+    /// Creates an unlinked file, which is encrypted like the member's other files.
+    fn create_spool(&self) -> io::Result<Arc<dyn File>> {
+        if self.is_in_memory() {
+            return RealDisk.open(&ScratchDir::create()?.path().join("spool"), OpenMode::Create);
         }
-    });
-    members.collect()
-}
-
-/// Verifies and loads a snapshot file. `sink` decides where the records are stored.
-///
-/// # Errors
-/// Fails if the file is unreadable, its hash does not match, or kelson did not write it.
-pub fn load(disk: &dyn Disk, path: &Path, sink: FlushFn) -> io::Result<LoadedState> {
-    let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
-    let read = || {
-        let (applied_state, meta) = read_kelson_bucket(path, &reader)?;
-        Ok(LoadedState { store: restore(&reader, meta, sink)?, applied_state })
-    };
-    if reader.used_bytes() < PARALLEL_VERIFY_BYTES_MIN.get() || cfg!(feature = "simulation") {
-        reader.verify_hash().map_err(io::Error::other)?;
-        return read();
+        let (_guard, dir) = (self.write_gate().enter()?, self.dir());
+        let path = dir.path().join(format!("{TEMPORARY_PREFIX}{}", dir.next_number()));
+        let file = encrypted::wrap(dir.disk().clone(), dir.options().cipher.as_ref()).open(&path, OpenMode::Create)?;
+        dir.disk().remove(&path).map(|()| file)
     }
-    let (verified, loaded) = reader.while_verifying(disk, read).map_err(io::Error::other)?;
-    verified.map_err(io::Error::other)?;
-    loaded
 }
-
-/// Verifies a file against its trailing hash.
-fn verify(disk: &dyn Disk, path: &Path) -> io::Result<SnapshotReader> {
-    let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
-    reader.verify_hash().map_err(io::Error::other)?;
-    Ok(reader)
-}
-
-/// Reads a snapshot's applied state without verifying the hash or reading the records.
-pub(crate) fn read_applied_state(disk: &dyn Disk, path: &Path) -> io::Result<AppliedState> {
-    let reader = SnapshotReader::open_on(disk, path).map_err(io::Error::other)?;
-    read_kelson_bucket(path, &reader).map(|(applied_state, _)| applied_state)
-}
-
-fn read_kelson_bucket(path: &Path, reader: &SnapshotReader) -> io::Result<(AppliedState, Meta)> {
-    let (mut applied_state, mut meta) = (None, None);
-    if let Some(mut bucket) = reader.bucket(Bucket::Kelson).map_err(io::Error::other)? {
-        while let Some((key, value)) = bucket.advance().map_err(io::Error::other)? {
-            match key {
-                APPLIED_STATE_KEY => applied_state = Some(AppliedState::decode(value)?),
-                META_KEY => meta = Some(Meta::decode(value).map_err(io::Error::other)?),
-                _ => {}
-            }
-        }
-    }
-    applied_state.zip(meta).ok_or_else(|| {
-        let reason = format!("{}: not written by kelson; use `kelson snapshot restore`", path.display());
-        io::Error::new(io::ErrorKind::InvalidData, reason)
-    })
-}
-
-/// Builds a store from an open snapshot.
-///
-/// # Errors
-/// Fails if a record is unreadable or out of order.
-pub fn restore(reader: &SnapshotReader, meta: Meta, sink: FlushFn) -> io::Result<Store> {
-    let records = reader.records().map_err(io::Error::other)?.map(|record| {
-        record.map(|(key, record)| {
-            let record = if key.tombstone { Record::tombstone(record.key(), key.main) } else { record };
-            (Revision { main: key.main, sub: key.sub }, key.tombstone, record)
-        })
-    });
-    Store::restore_with(meta, sink, records).map_err(io::Error::other)
-}
-
-/// A snapshot to be streamed to clients, without the trailing hash.
-pub struct ClientSnapshot {
-    /// Total size of the stream.
-    pub bytes: u64,
-    /// An empty, unlinked spool file for the data that slow clients have not read yet.
-    pub file: Arc<dyn File>,
-    /// Produces the stream.
-    pub produce: SnapshotProducer,
-}
-
-/// Writes a snapshot sequentially to the given stream.
-pub type SnapshotProducer = Box<dyn FnOnce(Box<dyn Write + Send>) -> io::Result<()> + Send>;

@@ -1,4 +1,4 @@
-//! Rate limiting and free-space checks for snapshots that a serving member writes. They leave disk
+//! Rate limiting and free-space checks for the backups that a serving member writes. They leave disk
 //! bandwidth and space for the WAL.
 
 use std::io;
@@ -20,7 +20,7 @@ const WAL_HEADROOM_BYTES: u64 = 4 << 20;
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::StorageFull`] if it does not, or any error from querying the disk.
-pub fn check_snapshot_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
+fn check_snapshot_space(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
     disk_space::require_free_space(disk, dir, bytes + bytes / 4 + FILE_OVERHEAD_BYTES + WAL_HEADROOM_BYTES)
 }
 

@@ -14,7 +14,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const WAL_ELECTION_TIMEOUTS: u32 = 2;
 const WAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Other disk operations get this many times as long, because they are large and have a low priority.
-const CHECKPOINT_FACTOR: u32 = 8;
+const FLUSH_FACTOR: u32 = 8;
 /// Election timeouts for which a leader with a hung disk tries to hand over, and then pauses.
 const RESIGN_ELECTION_TIMEOUTS: u32 = 3;
 const RETRY_ELECTION_TIMEOUTS: u32 = 10;
@@ -26,8 +26,8 @@ pub enum Hang {
     #[error("the disk is hung or full: a WAL write has been in progress for more than {0:?}")]
     Wal(Duration),
     /// A write or sync of the state, which may be on another disk.
-    #[error("the disk is hung: a checkpoint write has been in progress for more than {0:?}")]
-    Checkpoint(Duration),
+    #[error("the disk is hung: a data file write has been in progress for more than {0:?}")]
+    Flush(Duration),
     /// A read of the log, or the I/O of a snapshot transfer.
     #[error("the disk is hung: a read or write for a lagging member has been in progress for more than {0:?}")]
     CatchUp(Duration),
@@ -62,7 +62,7 @@ impl Node {
     /// Returns true if member `id`, which may be this one, last reported a hung disk.
     pub fn is_disk_hung(&self, id: u64) -> bool {
         if id == self.identity.member_id {
-            return matches!(self.hang(), Some(Hang::Wal(_) | Hang::Checkpoint(_) | Hang::CatchUp(_)));
+            return matches!(self.hang(), Some(Hang::Wal(_) | Hang::Flush(_) | Hang::CatchUp(_)));
         }
         self.peers.get(id).is_some_and(|peer| peer.is_disk_hung())
     }
@@ -70,20 +70,20 @@ impl Node {
     /// Keeps [`Node::hang`] up to date.
     pub(crate) async fn run_hang_monitor(self: Arc<Self>) {
         let wal_timeout = (self.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
-        let (checkpoint_timeout, apply_timeout) = (wal_timeout * CHECKPOINT_FACTOR, self.request_timeout());
-        let [mut wal, mut checkpoint, mut catch_up, mut apply, mut calm] = <[StallTimer; 5]>::default();
+        let (flush_timeout, apply_timeout) = (wal_timeout * FLUSH_FACTOR, self.request_timeout());
+        let [mut wal, mut flush, mut catch_up, mut apply, mut calm] = <[StallTimer; 5]>::default();
         loop {
             tokio::time::sleep(self.meter().clock.until_next(SAMPLE_INTERVAL)).await;
             let applied = self.applier.applied_index();
             let has_backlog = self.log_store.last_index() > applied && self.leadership().leader.is_some();
             let wal = wal.sample(self.storage.wal.pending_io().position());
-            let checkpoint = checkpoint.sample(self.storage.checkpoint.pending_io().position());
+            let flush = flush.sample(self.storage.flusher.pending_io().position());
             let catch_up = catch_up.sample(self.log_store.catch_up_io.position());
             let apply = apply.sample(has_backlog.then_some(applied));
             let hang = (wal >= wal_timeout)
                 .then_some(Hang::Wal(wal_timeout))
-                .or((checkpoint >= checkpoint_timeout).then_some(Hang::Checkpoint(checkpoint_timeout)))
-                .or((catch_up >= checkpoint_timeout).then_some(Hang::CatchUp(checkpoint_timeout)))
+                .or((flush >= flush_timeout).then_some(Hang::Flush(flush_timeout)))
+                .or((catch_up >= flush_timeout).then_some(Hang::CatchUp(flush_timeout)))
                 .or((apply >= apply_timeout).then_some(Hang::Apply(apply_timeout)));
             // On a very slow disk, the next write needs this long to become overdue as well.
             let is_settling = calm.sample(hang.is_none().then_some(0)) < wal_timeout * 3 / 2 && hang.is_none();

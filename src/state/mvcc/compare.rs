@@ -19,53 +19,44 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use super::key_index::{KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::compare_steps;
-use crate::proto::{Fields, Record, etcdserverpb as pb};
+use crate::proto::Version;
+use crate::proto::etcdserverpb as pb;
 
 /// All comparison targets.
 const TARGETS: [CompareTarget; 5] =
     [CompareTarget::Version, CompareTarget::Create, CompareTarget::Mod, CompareTarget::Value, CompareTarget::Lease];
-
-/// One side of a comparison. A given target always yields the same variant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Operand<'a> {
-    Number(i64),
-    Value(&'a [u8]),
-}
-
-impl Operand<'_> {
-    /// Truncates a value to `bytes_max` bytes. Numbers are unchanged.
-    fn truncate(self, bytes_max: usize) -> Self {
-        match self {
-            Self::Number(_) => self,
-            Self::Value(value) => Self::Value(&value[..value.len().min(bytes_max)]),
-        }
-    }
-}
 
 /// Returns true if the comparison holds for every key in its range. If the range has no keys,
 /// compares against an all-zero record, except that a value comparison then always fails.
 pub fn evaluate(reader: Reader<'_>, compare: &pb::Compare) -> bool {
     let mut has_keys = false;
     let range = KeyRange::new(&compare.key, &compare.range_end);
-    if !reader.check_residency(range, NEWEST) {
-        return false;
-    }
+
     let flow = reader.index.scan(range, NEWEST, |entry| {
-        let Some(record) = entry.live() else { return condition(reader.charge(1)) };
+        let Some(version) = entry.live() else { return condition(reader.charge(1)) };
         has_keys = true;
-        if !reader.charge(compare_steps(record.size().min(operand_bytes(compare)))) {
+        if !reader.charge(compare_steps((version.size as usize).min(operand_bytes(compare)))) {
             return ControlFlow::Break(());
         }
-        condition(accepts(compare, compare_record(compare, record)))
+        let order = match compare.target == CompareTarget::Value as i32 {
+            true => reader.load(version).map(|record| record.value().cmp(value_operand(compare))),
+            false => Some(compare_number(compare, &version)),
+        };
+        condition(order.is_some_and(|order| accepts(compare, order)))
     });
     if has_keys { flow.is_continue() } else { evaluate_missing(compare) }
 }
 
 /// Returns the operand's length for a value comparison, and 0 for other targets.
 pub fn operand_bytes(compare: &pb::Compare) -> usize {
+    value_operand(compare).len()
+}
+
+/// Returns the operand of a value comparison. One that is missing or of another type counts as empty.
+fn value_operand(compare: &pb::Compare) -> &[u8] {
     match &compare.target_union {
-        Some(TargetUnion::Value(operand)) if compare.target == CompareTarget::Value as i32 => operand.len(),
-        _ => 0,
+        Some(TargetUnion::Value(operand)) if compare.target == CompareTarget::Value as i32 => operand,
+        _ => &[],
     }
 }
 
@@ -97,38 +88,36 @@ fn condition(should_continue: bool) -> ControlFlow<()> {
 }
 
 fn evaluate_missing(compare: &pb::Compare) -> bool {
-    compare.target != CompareTarget::Value as i32 && accepts(compare, compare_record(compare, &Record::default()))
+    compare.target != CompareTarget::Value as i32 && accepts(compare, compare_number(compare, &Version::default()))
 }
 
-/// Orders the record's target field relative to the comparison's operand.
-fn compare_record(compare: &pb::Compare, record: &Record) -> Ordering {
-    match CompareTarget::try_from(compare.target) {
-        Ok(target) => record_operand(target, record, &record.fields()).cmp(&request_operand(target, compare)),
-        Err(_) => Ordering::Equal,
-    }
+/// Orders the version's target field, which is not the value, relative to the comparison's operand.
+fn compare_number(compare: &pb::Compare, version: &Version) -> Ordering {
+    CompareTarget::try_from(compare.target)
+        .ok()
+        .and_then(|target| Some(number(target, version)?.cmp(&number_operand(target, compare))))
+        .unwrap_or(Ordering::Equal)
 }
 
-fn record_operand<'a>(target: CompareTarget, record: &'a Record, fields: &Fields) -> Operand<'a> {
+/// Returns the version's target field, or `None` for the value.
+fn number(target: CompareTarget, version: &Version) -> Option<i64> {
     match target {
-        CompareTarget::Version => Operand::Number(fields.version),
-        CompareTarget::Create => Operand::Number(fields.create_revision),
-        CompareTarget::Mod => Operand::Number(fields.mod_revision),
-        CompareTarget::Lease => Operand::Number(fields.lease),
-        CompareTarget::Value => Operand::Value(&record.as_bytes()[fields.value.clone()]),
+        CompareTarget::Version => Some(version.number),
+        CompareTarget::Create => Some(version.create_revision),
+        CompareTarget::Mod => Some(version.main),
+        CompareTarget::Lease => Some(version.lease),
+        CompareTarget::Value => None,
     }
 }
 
-/// Returns the comparison's operand. An operand that is missing or does not match the target counts
-/// as 0 or empty.
-fn request_operand(target: CompareTarget, compare: &pb::Compare) -> Operand<'_> {
+/// Returns the comparison's operand. One that is missing or does not match the target counts as 0.
+fn number_operand(target: CompareTarget, compare: &pb::Compare) -> i64 {
     match (target, &compare.target_union) {
-        (CompareTarget::Value, Some(TargetUnion::Value(operand))) => Operand::Value(operand),
-        (CompareTarget::Value, _) => Operand::Value(&[]),
         (CompareTarget::Version, Some(TargetUnion::Version(operand)))
         | (CompareTarget::Create, Some(TargetUnion::CreateRevision(operand)))
         | (CompareTarget::Mod, Some(TargetUnion::ModRevision(operand)))
-        | (CompareTarget::Lease, Some(TargetUnion::Lease(operand))) => Operand::Number(*operand),
-        _ => Operand::Number(0),
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(operand))) => *operand,
+        _ => 0,
     }
 }
 
@@ -158,18 +147,20 @@ struct Intervals<'a> {
 
 /// The per-interval results of scanning the keys.
 struct ScanSummary<'a> {
+    /// The distinct value operands, sorted.
+    values: Vec<&'a [u8]>,
     /// One tree per target. The tree is empty if no comparison uses that target.
-    extremes: [MinMaxTree<'a>; TARGETS.len()],
+    extremes: [MinMaxTree; TARGETS.len()],
     /// For each target and operand of a `!=` comparison, the sorted intervals in which some key
     /// equals the operand.
-    equals: BTreeMap<(usize, Operand<'a>), Vec<usize>>,
+    equals: BTreeMap<(usize, i64), Vec<usize>>,
 }
 
 /// A segment tree of each interval's minimum and maximum. The leaves are the second half of
 /// `nodes`, and node `i` covers nodes `2 * i` and `2 * i + 1`.
 #[derive(Default)]
-struct MinMaxTree<'a> {
-    nodes: Vec<Option<(Operand<'a>, Operand<'a>)>>,
+struct MinMaxTree {
+    nodes: Vec<Option<(i64, i64)>>,
 }
 
 impl<'a> Intervals<'a> {
@@ -203,18 +194,19 @@ impl<'a> Intervals<'a> {
 
     /// Scans every key in the covered intervals once.
     fn summarize<'b>(&self, reader: Reader<'b>, compares: &[&'b pb::Compare]) -> ScanSummary<'b> {
-        let mut summary = ScanSummary { extremes: Default::default(), equals: BTreeMap::new() };
+        let values: BTreeSet<_> = compares.iter().map(|compare| value_operand(compare)).collect();
+        let mut summary =
+            ScanSummary { values: values.into_iter().collect(), extremes: Default::default(), equals: BTreeMap::new() };
         for compare in compares.iter().filter(|compare| span(compare).is_some()) {
             let Some(target_index) = TARGETS.iter().position(|target| *target as i32 == compare.target) else {
                 continue;
             };
             summary.extremes[target_index].nodes.resize(2 * self.boundaries.len(), None);
             if compare.result == CompareResult::NotEqual as i32 {
-                summary.equals.entry((target_index, request_operand(TARGETS[target_index], compare))).or_default();
+                summary.equals.entry((target_index, summary.operand(TARGETS[target_index], compare))).or_default();
             }
         }
-        // One byte beyond the longest operand is enough to order a value against every operand.
-        let bytes_max = compares.iter().map(|compare| operand_bytes(compare)).max().unwrap_or(0) + 1;
+
         let used_targets: Vec<usize> =
             (0..TARGETS.len()).filter(|target_index| !summary.extremes[*target_index].nodes.is_empty()).collect();
         for run in self.covered(compares) {
@@ -222,16 +214,17 @@ impl<'a> Intervals<'a> {
             let range =
                 KeyRange::Span { start: self.boundaries[run.start], end: self.boundaries.get(run.end).copied() };
             let flow = reader.index.scan(range, NEWEST, |entry| {
-                let Some(record) = entry.live() else { return ControlFlow::Continue(()) };
-                while self.boundaries.get(interval + 1).is_some_and(|boundary| *boundary <= entry.key()) {
+                let Some(version) = entry.live() else { return ControlFlow::Continue(()) };
+                while self.boundaries.get(interval + 1).is_some_and(|boundary| **boundary <= *entry.key()) {
                     interval += 1;
                 }
-                let fields = record.fields();
+
                 for &target_index in &used_targets {
+                    let rank = || summary.rank(reader.record(version).must_load().value());
                     summary.observe(
                         target_index,
                         interval,
-                        record_operand(TARGETS[target_index], record, &fields).truncate(bytes_max),
+                        number(TARGETS[target_index], &version).unwrap_or_else(rank),
                     );
                 }
                 ControlFlow::<()>::Continue(())
@@ -243,8 +236,18 @@ impl<'a> Intervals<'a> {
     }
 }
 
-impl<'a> ScanSummary<'a> {
-    fn observe(&mut self, target_index: usize, interval: usize, value: Operand<'a>) {
+impl ScanSummary<'_> {
+    /// Maps a value to a number that has the same order relative to every operand, so that the scan
+    /// keeps no value in memory.
+    fn rank(&self, value: &[u8]) -> i64 {
+        self.values.binary_search(&value).map_or_else(|next| 2 * next, |equal| 2 * equal + 1) as i64
+    }
+
+    fn operand(&self, target: CompareTarget, compare: &pb::Compare) -> i64 {
+        if target == CompareTarget::Value { self.rank(value_operand(compare)) } else { number_operand(target, compare) }
+    }
+
+    fn observe(&mut self, target_index: usize, interval: usize, value: i64) {
         let leaf = self.extremes[target_index].nodes.len() / 2 + interval;
         MinMaxTree::widen(&mut self.extremes[target_index].nodes[leaf], (value, value));
         if let Some(intervals) = self.equals.get_mut(&(target_index, value))
@@ -264,7 +267,7 @@ impl<'a> ScanSummary<'a> {
         let Some((min, max)) = self.extremes[target_index].query(range.clone()) else {
             return evaluate_missing(compare);
         };
-        let operand = request_operand(TARGETS[target_index], compare);
+        let operand = self.operand(TARGETS[target_index], compare);
         let has_equal = self.equals.get(&(target_index, operand)).is_some_and(|matching| {
             let first = matching.partition_point(|interval| *interval < range.start);
             matching.get(first).is_some_and(|interval| *interval < range.end)
@@ -275,8 +278,8 @@ impl<'a> ScanSummary<'a> {
     }
 }
 
-impl<'a> MinMaxTree<'a> {
-    fn widen(node: &mut Option<(Operand<'a>, Operand<'a>)>, (min, max): (Operand<'a>, Operand<'a>)) {
+impl MinMaxTree {
+    fn widen(node: &mut Option<(i64, i64)>, (min, max): (i64, i64)) {
         *node = Some(node.map_or((min, max), |(low, high)| (low.min(min), high.max(max))));
     }
 
@@ -290,7 +293,7 @@ impl<'a> MinMaxTree<'a> {
     }
 
     /// Returns the minimum and maximum over `intervals`, or `None` if they contain no keys.
-    fn query(&self, intervals: Range<usize>) -> Option<(Operand<'a>, Operand<'a>)> {
+    fn query(&self, intervals: Range<usize>) -> Option<(i64, i64)> {
         let leaves = self.nodes.len() / 2;
         let (mut low, mut high) = (intervals.start + leaves, intervals.end + leaves);
         let mut result = None;

@@ -57,8 +57,11 @@ impl View {
             // Add up the keys directly under a top-level prefix while scanning. Stop at a
             // sub-prefix, to sum it and skip over it.
             let stop = self.index.scan(KeyRange::Span { start: &from, end: None }, NEWEST, |entry| {
-                let Some(record) = entry.live() else { return ControlFlow::Continue(()) };
-                let (outer, inner) = split_prefixes(record.key());
+                if !entry.is_live() {
+                    return ControlFlow::Continue(());
+                }
+                let key = entry.key();
+                let (outer, inner) = split_prefixes(&key);
                 let visit_count = get_or_insert_default(&mut visits, outer);
                 (*visit_count, total_visits) = (*visit_count + 1, total_visits + 1);
                 let (name, end) = match inner {
@@ -71,11 +74,11 @@ impl View {
                         return ControlFlow::Continue(());
                     }
                 };
-                ControlFlow::Break((record.key(), name, end))
+                ControlFlow::Break((name.to_vec(), key, end))
             });
-            let ControlFlow::Break((first, name, end)) = stop else { break };
-            let (keys, bytes) = self.index.count_and_bytes(KeyRange::Span { start: first, end: end.as_deref() });
-            let sum = get_or_insert_default(&mut totals, name);
+            let ControlFlow::Break((name, first, end)) = stop else { break };
+            let (keys, bytes) = self.index.count_and_bytes(KeyRange::Span { start: &first, end: end.as_deref() });
+            let sum = get_or_insert_default(&mut totals, &name);
             *sum = (sum.0 + keys, sum.1 + bytes);
             next = end;
         }

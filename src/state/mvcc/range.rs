@@ -1,27 +1,36 @@
 //! Executes range requests against the index, with etcd's rules for limits, sorting and filters.
 //! Called by `view`, and by `write_txn` for ranges inside a transaction.
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use pb::range_request::{SortOrder, SortTarget};
 
+use super::key_index::Entry;
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::read_budget::{self, LOOKUP_STEPS, ReadBudget};
+use super::records::Records;
+use crate::base::tunable::Tunable;
+use crate::proto::Version;
 use crate::proto::{Record, etcdserverpb as pb};
+use crate::state::Change;
 use crate::state::error::Error;
 
-/// The records paged in between two cancellation checks, and the budget steps charged for such a
-/// batch.
-const PAGE_IN_BATCH: usize = 64;
-const STEPS_PER_PAGE_IN: u64 = 10_000;
+/// Budget steps for reading a record from a cached file: a fixed part, and one per so many bytes.
+const LOAD_STEPS: u64 = 64;
+const LOADED_BYTES_PER_STEP: u64 = 32;
+/// A sort by value holds this much of the values' beginnings, and reads values again to break ties.
+const SORTED_PREFIX_BYTES: Tunable<usize> = Tunable::new(16 << 20, 8);
 
 /// The state that a read runs against.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     /// The key index.
     pub index: &'a KeyIndex,
+    /// The records of published revisions.
+    pub records: &'a Records,
+    /// The changes of revision `revision`, while a transaction is still making them.
+    pub pending: &'a [Change],
     /// The newest revision.
     pub revision: i64,
     /// The compacted revision.
@@ -31,7 +40,7 @@ pub struct Reader<'a> {
     pub budget: Option<&'a ReadBudget>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
     /// Validates a requested revision and returns the revision to read the index at. A
     /// `revision <= 0` means [`NEWEST`].
     ///
@@ -91,12 +100,6 @@ impl Reader<'_> {
         let response = self.execute(request)?;
         if let Some(budget) = self.budget {
             budget.charge_records(response.kvs.len());
-            if budget.may_block() && Record::may_be_paged_out() {
-                // Page the records in here, because the thread that sends the response must not
-                // block.
-                let mut batches = response.kvs.chunks(PAGE_IN_BATCH);
-                batches.by_ref().take_while(|_| self.charge(STEPS_PER_PAGE_IN)).for_each(Record::page_in);
-            }
         }
         Ok(response)
     }
@@ -107,15 +110,12 @@ impl Reader<'_> {
         if !self.charge(LOOKUP_STEPS) {
             return Ok(pb::RangeResponse::default());
         }
-        let is_count_only = request.count_only && matches!(range, KeyRange::Span { .. });
-        if !is_count_only && !self.check_residency(range, at_rev) {
-            return Ok(pb::RangeResponse::default());
-        }
+
         if let KeyRange::One(key) = range {
             let found = self.index.get(key).and_then(|entry| entry.live_at(at_rev));
             let count = i64::from(found.is_some());
-            let kvs = found.filter(|_| !request.count_only).filter(|record| matches_filters(request, record));
-            let kvs = kvs.map(|record| response_record(record, request.keys_only)).into_iter().collect();
+            let kvs = found.filter(|_| !request.count_only).filter(|version| matches_filters(request, version));
+            let kvs = kvs.map(|version| self.response_record(request, version, || key.to_vec())).into_iter().collect();
             return Ok(pb::RangeResponse { header: None, kvs, more: false, count });
         }
         if !self.charge(self.index.count_steps(at_rev, self.budget.map_or(0, ReadBudget::remaining))) {
@@ -138,18 +138,19 @@ impl Reader<'_> {
         // Without a sort order, etcd applies the limit first but still sorts afterwards.
         let fetch_limit =
             if order == SortOrder::None && !has_filters(request) { limit.saturating_add(1) } else { usize::MAX };
-        let mut records = self.collect(request, range, at_rev, count, fetch_limit);
-        let bytes = if target == SortTarget::Value { records.iter().map(|record| record.size()).sum() } else { 0 };
-        if !self.charge(read_budget::sort_steps(records.len(), bytes)) {
+        let mut found = self.collect(request, range, at_rev, count, fetch_limit);
+        let bytes =
+            if target == SortTarget::Value { found.iter().map(|(_, version)| version.size as usize).sum() } else { 0 };
+        if !self.charge(read_budget::sort_steps(found.len(), bytes)) {
             return Ok(response);
         }
-        sort(&mut records, target, order == SortOrder::Descend);
-        response.more = records.len() > limit;
-        records.truncate(limit);
-        if request.keys_only {
-            records.iter_mut().for_each(|record| *record = record.without_value());
-        }
-        response.kvs = records;
+        self.sort(&mut found, target, order == SortOrder::Descend);
+        response.more = found.len() > limit;
+        response.kvs = found
+            .iter()
+            .take(limit)
+            .map(|(entry, version)| self.response_record(request, *version, || entry.key()))
+            .collect();
         Ok(response)
     }
 
@@ -169,18 +170,18 @@ impl Reader<'_> {
         }
         let mut records = Vec::with_capacity(capacity);
         let filtered = has_filters(request);
-        let visit = |entry: super::key_index::Entry<'_>| {
+        let visit = |entry: Entry<'_>| {
             if !self.charge(1) {
                 return ControlFlow::Break(());
             }
-            let Some(record) = entry.live_at(at_rev).filter(|record| !filtered || matches_filters(request, record))
+            let Some(version) = entry.live_at(at_rev).filter(|version| !filtered || matches_filters(request, version))
             else {
                 return ControlFlow::Continue(());
             };
             if records.len() == limit {
                 return ControlFlow::Break(());
             }
-            records.push(response_record(record, request.keys_only));
+            records.push(self.response_record(request, version, || entry.key()));
             // Without filters the count already says whether more remain.
             if !filtered && records.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
@@ -193,7 +194,7 @@ impl Reader<'_> {
         (records, more)
     }
 
-    /// Returns up to `fetch_limit` records in key order, including their values.
+    /// Returns up to `fetch_limit` versions in key order.
     fn collect(
         &self,
         request: &pb::RangeRequest,
@@ -201,7 +202,7 @@ impl Reader<'_> {
         at_rev: i64,
         count: u64,
         fetch_limit: usize,
-    ) -> Vec<Record> {
+    ) -> Vec<(Entry<'a>, Version)> {
         let capacity = initial_capacity(request, count, fetch_limit);
         if !self.require_budget(capacity) {
             return Vec::new();
@@ -211,8 +212,12 @@ impl Reader<'_> {
             if !self.charge(1) {
                 return ControlFlow::Break(());
             }
-            records
-                .extend(entry.live_at(at_rev).filter(|record| matches_filters(request, record)).map(Cow::into_owned));
+            records.extend(
+                entry
+                    .live_at(at_rev)
+                    .filter(|version| matches_filters(request, version))
+                    .map(|version| (entry, version)),
+            );
             if records.len() >= fetch_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         let is_exhausted = self.budget.is_some_and(ReadBudget::is_exhausted);
@@ -223,21 +228,68 @@ impl Reader<'_> {
         records
     }
 
-    /// Returns true if the read may proceed. If it must not block and the records may be paged out,
-    /// exhausts the budget and returns false.
-    pub fn check_residency(&self, range: KeyRange<'_>, at_rev: i64) -> bool {
-        let Some(budget) = self.budget.filter(|budget| Record::may_be_paged_out() && !budget.may_block()) else {
-            return true;
-        };
-        let is_resident = match range {
-            KeyRange::One(key) => self.index.records_needed_to_read(key, at_rev).all(|record| record.is_resident()),
-            // Checking every record costs more than retrying the read on the blocking pool.
-            KeyRange::Span { .. } => false,
-        };
-        if !is_resident {
+    /// Returns the record of a version in the index. Reads no file, so it may be [stored](Record::stored).
+    pub fn record(&self, version: Version) -> Record {
+        match self.pending.get(version.sub as usize).filter(|_| version.main == self.revision) {
+            Some(change) => change.record.clone(),
+            None => self.records.get(version),
+        }
+    }
+
+    /// Returns the record of a version as `request` wants it. With `keys_only`, that is from the index.
+    pub fn response_record(
+        &self,
+        request: &pb::RangeRequest,
+        version: Version,
+        key: impl FnOnce() -> Vec<u8>,
+    ) -> Record {
+        if request.keys_only { version.without_value(&key()) } else { self.record(version) }
+    }
+
+    /// Returns the record of a version on the heap, or `None` if the budget is exhausted. A wait for
+    /// the disk exhausts a budget that must not block.
+    pub fn load(&self, version: Version) -> Option<Record> {
+        let record = self.record(version);
+        if record.is_stored() && !self.charge(LOAD_STEPS + u64::from(version.size) / LOADED_BYTES_PER_STEP) {
+            return None;
+        }
+        let Some(budget) = self.budget.filter(|budget| !budget.may_block()) else { return Some(record.must_load()) };
+        let loaded = record.try_load();
+        if loaded.is_none() {
             budget.exhaust();
         }
-        is_resident
+        loaded
+    }
+
+    /// Sorts by a target other than the key. The sort is stable, so ties stay in key order.
+    fn sort(&self, found: &mut Vec<(Entry<'a>, Version)>, target: SortTarget, descend: bool) {
+        let directed = |order: Ordering| if descend { order.reverse() } else { order };
+        let field: fn(&Version) -> i64 = match target {
+            SortTarget::Key => return,
+            SortTarget::Value => return self.sort_by_value(found, directed),
+            SortTarget::Version => |version| version.number,
+            SortTarget::Create => |version| version.create_revision,
+            SortTarget::Mod => |version| version.main,
+        };
+        found.sort_by(|(_, a), (_, b)| directed(field(a).cmp(&field(b))));
+    }
+
+    fn sort_by_value(&self, found: &mut Vec<(Entry<'a>, Version)>, directed: impl Fn(Ordering) -> Ordering) {
+        if found.len() < 2 {
+            return;
+        }
+        let prefix_bytes = SORTED_PREFIX_BYTES.get() / found.len();
+        let with_prefix = |(entry, version)| {
+            let record = self.load(version)?;
+            Some((record.value()[..prefix_bytes.min(record.value().len())].to_vec(), entry, version))
+        };
+        let Some(mut items) = found.drain(..).map(with_prefix).collect::<Option<Vec<_>>>() else { return };
+        let load = |version: &Version| self.record(*version).must_load();
+        items.sort_by(|(prefix, _, a), (other, _, b)| match prefix.cmp(other) {
+            Ordering::Equal if prefix.len() == prefix_bytes => directed(load(a).value().cmp(load(b).value())),
+            order => directed(order),
+        });
+        found.extend(items.into_iter().map(|(_, entry, version)| (entry, version)));
     }
 
     /// Charges `steps` to the budget. Returns false if it is exhausted.
@@ -263,10 +315,6 @@ fn initial_capacity(request: &pb::RangeRequest, count: u64, limit: usize) -> usi
     if has_filters(request) { 0 } else { usize::try_from(count).unwrap_or(usize::MAX).min(limit) }
 }
 
-fn response_record(record: Cow<'_, Record>, keys_only: bool) -> Record {
-    if keys_only { record.without_value() } else { record.into_owned() }
-}
-
 fn has_filters(request: &pb::RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
@@ -274,25 +322,8 @@ fn has_filters(request: &pb::RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-fn matches_filters(request: &pb::RangeRequest, record: &Record) -> bool {
-    if !has_filters(request) {
-        return true;
-    }
-    let fields = record.fields();
+fn matches_filters(request: &pb::RangeRequest, version: &Version) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
-    within(fields.mod_revision, request.min_mod_revision, request.max_mod_revision)
-        && within(fields.create_revision, request.min_create_revision, request.max_create_revision)
-}
-
-/// Sorts by a target other than the key. The sort is stable, so ties stay in key order.
-fn sort(records: &mut [Record], target: SortTarget, descend: bool) {
-    let directed = |order: Ordering| if descend { order.reverse() } else { order };
-    let field: fn(&Record) -> i64 = match target {
-        SortTarget::Key => return,
-        SortTarget::Value => return records.sort_by(|a, b| directed(a.value().cmp(b.value()))),
-        SortTarget::Version => Record::version,
-        SortTarget::Create => Record::create_revision,
-        SortTarget::Mod => Record::mod_revision,
-    };
-    records.sort_by(|a, b| directed(field(a).cmp(&field(b))));
+    within(version.main, request.min_mod_revision, request.max_mod_revision)
+        && within(version.create_revision, request.min_create_revision, request.max_create_revision)
 }

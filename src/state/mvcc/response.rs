@@ -12,6 +12,7 @@ use pb::response_op::Response;
 use super::key_index::KeyIndex;
 use super::range::Reader;
 use super::read_budget::ReadBudget;
+use super::records::Records;
 use crate::proto::etcdserverpb as pb;
 
 /// Selects how much of a command's response is built while it is applied.
@@ -46,19 +47,21 @@ pub struct DeferredTxn {
     response: pb::TxnResponse,
     /// `None` if there were too many ranges to defer.
     deferred: Option<VecDeque<DeferredRange>>,
+    /// Set once the transaction has been published.
+    pub(in crate::state) records: Records,
 }
 
 impl DeferredTxn {
     pub(in crate::state) fn new(response: pb::TxnResponse, deferred: Option<Vec<DeferredRange>>) -> Self {
-        Self { response, deferred: deferred.map(VecDeque::from) }
+        Self { response, deferred: deferred.map(VecDeque::from), records: Records::default() }
     }
 
     /// Reads the deferred ranges and returns the complete response. This is slow, so call it off
     /// the serving threads. If the budget is exhausted afterwards, the response must be discarded.
     pub fn resolve(self, budget: Option<&ReadBudget>) -> pb::TxnResponse {
-        let Self { mut response, deferred } = self;
+        let Self { mut response, deferred, records } = self;
         match deferred {
-            Some(mut deferred) => fill_deferred(&mut response, &mut 0, &mut deferred, budget),
+            Some(mut deferred) => fill_deferred(&mut response, &mut 0, &mut deferred, &records, budget),
             // Report the response as too large.
             None => budget.into_iter().for_each(|budget| budget.charge_records(usize::MAX)),
         }
@@ -77,17 +80,18 @@ fn fill_deferred(
     response: &mut pb::TxnResponse,
     ranges_seen: &mut u64,
     deferred: &mut VecDeque<DeferredRange>,
+    records: &Records,
     budget: Option<&ReadBudget>,
 ) {
     for op in response.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
         match op {
-            Response::ResponseTxn(nested) => fill_deferred(nested, ranges_seen, deferred, budget),
+            Response::ResponseTxn(nested) => fill_deferred(nested, ranges_seen, deferred, records, budget),
             Response::ResponseRange(range) => {
                 *ranges_seen += 1;
                 if let Some(deferred) = deferred.pop_front_if(|deferred| deferred.ordinal == *ranges_seen) {
                     let DeferredRange { request, index, revision, compact_revision, .. } = &deferred;
                     let (revision, compact_revision) = (*revision, *compact_revision);
-                    let reader = Reader { index, revision, compact_revision, budget };
+                    let reader = Reader { index, records, pending: &[], revision, compact_revision, budget };
                     let result =
                         reader.range(request).expect("the revision was validated when the transaction was applied");
                     *range = pb::RangeResponse { header: range.header.take(), ..result };

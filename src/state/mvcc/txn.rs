@@ -98,17 +98,17 @@ fn cost_breakdown(reader: Reader<'_>, request: &pb::TxnRequest) -> TxnCost {
     })
 }
 
-/// Calls `visit` with every key and range start in a transaction, in all branches.
-pub fn for_each_key(request: &pb::TxnRequest, visit: &mut impl FnMut(&[u8])) {
-    request.compare.iter().for_each(|compare| visit(&compare.key));
-    for op in request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref()) {
-        match op {
-            Request::RequestPut(put) => visit(&put.key),
-            Request::RequestDeleteRange(delete) => visit(&delete.key),
-            Request::RequestRange(range) => visit(&range.key),
-            Request::RequestTxn(txn) => for_each_key(txn, visit),
-        }
-    }
+/// Returns true if `is_cold` holds for a range whose values the transaction may need while it is
+/// applied.
+pub fn needs_values(request: &pb::TxnRequest, is_cold: &mut impl FnMut(KeyRange<'_>) -> bool) -> bool {
+    let mut by_value =
+        request.compare.iter().filter(|compare| compare.target == pb::compare::CompareTarget::Value as i32);
+    by_value.any(|compare| is_cold(KeyRange::new(&compare.key, &compare.range_end)))
+        || request.success.iter().chain(&request.failure).any(|op| match &op.request {
+            Some(Request::RequestPut(put)) => put.ignore_value && is_cold(KeyRange::One(&put.key)),
+            Some(Request::RequestTxn(nested)) => needs_values(nested, is_cold),
+            Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
+        })
 }
 
 /// Returns true if either branch contains a put, at any depth.

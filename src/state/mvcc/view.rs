@@ -9,9 +9,10 @@ use super::history;
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
-use super::revision_iter::{RecordAccess, VersionedRecord};
+use super::records::Records;
 use super::txn;
 use super::write_txn::WriteTxn;
+use crate::proto::Version;
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::error::Error;
 use crate::state::event::{Revision, SharedBatch};
@@ -30,6 +31,7 @@ pub struct Page {
 #[derive(Clone, Debug)]
 pub struct View {
     pub(in crate::state) index: KeyIndex,
+    pub(in crate::state) records: Records,
     pub(in crate::state) revision: i64,
     pub(in crate::state) compact_revision: i64,
 }
@@ -85,7 +87,7 @@ impl View {
 
     fn execute(&self, request: &pb::TxnRequest, budget: Option<&ReadBudget>) -> Result<pb::TxnResponse, Error> {
         let mut index = self.index.clone();
-        let write_txn = WriteTxn::new(&mut index, self.revision, self.compact_revision, None);
+        let write_txn = WriteTxn::new(&mut index, &self.records, self.revision, self.compact_revision, None);
         txn::execute(&mut write_txn.with_budget(budget), request)
     }
 
@@ -112,47 +114,46 @@ impl View {
         let mut page = Page::default();
         let mut bytes = 0;
         let range = KeyRange::new(&request.key, &request.range_end);
-        if !reader.check_residency(range, at_rev) {
-            return Ok(page);
-        }
+
         let flow = self.index.scan(range, at_rev, |entry| {
             if !reader.charge(1) {
                 return ControlFlow::Break(Bytes::new());
             }
-            let Some(record) = entry.live_at(at_rev) else { return ControlFlow::Continue(()) };
+            let Some(version) = entry.live_at(at_rev) else { return ControlFlow::Continue(()) };
             if !page.records.is_empty() && (page.records.len() >= keys_max || bytes >= bytes_max) {
-                return ControlFlow::Break(Bytes::copy_from_slice(entry.key()));
+                return ControlFlow::Break(entry.key().into());
             }
-            let record = if request.keys_only { record.without_value() } else { record.into_owned() };
+            let record = reader.response_record(request, version, || entry.key());
             bytes += record.size();
             page.records.push(record);
             ControlFlow::Continue(())
         });
         page.next = flow.break_value();
-        if Record::may_be_paged_out() && budget.is_none_or(ReadBudget::may_block) {
-            // Page the records in here, because the thread that sends the response must not block.
-            Record::page_in(&page.records);
-        }
+
         Ok(page)
     }
 
     /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
     /// distinct `keys`. Returns `None` if `after` is below the compacted revision.
     pub fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
-        (after >= self.compact_revision).then(|| history::read_keys(&self.index, keys, after, up_to))
+        (after >= self.compact_revision).then(|| history::read_keys(self, keys, after, up_to))
     }
 
-    /// Iterates over a snapshot's content: all retained records, including tombstones, in revision
-    /// order. The result does not depend on the progress of physical compaction. Uses 19 MB of
-    /// memory or 2.3 bytes per record, whichever is more.
-    pub fn iter_by_revision(&self, access: RecordAccess) -> impl Iterator<Item = VersionedRecord<'_>> {
-        hash::retained_versions(&self.index, self.compact_revision, self.revision, access)
+    /// Iterates over a snapshot's content: all retained versions, including tombstones, in revision
+    /// order. The result does not depend on the progress of physical compaction. Reads no file.
+    pub fn versions(&self) -> impl Iterator<Item = Version> {
+        hash::retained_versions(&self.index, self.compact_revision, self.revision)
     }
 
-    /// Collects [`View::iter_by_revision`], at 40 bytes per record. Intended for tests.
+    /// Like [`View::versions`], with the records. Blocks, and yields an error for an unreadable one.
+    pub fn read_records(&self) -> impl Iterator<Item = std::io::Result<(Version, Record)>> {
+        self.records.read_all(self.versions())
+    }
+
+    /// Collects the records of [`View::versions`]. Intended for tests.
     pub fn records(&self) -> Vec<(Revision, bool, Record)> {
-        self.iter_by_revision(RecordAccess::Sizes)
-            .map(|(revision, tombstone, record)| (revision, tombstone, record.into_owned()))
+        self.versions()
+            .map(|version| (version.revision(), version.is_tombstone, self.records.get(version).must_load()))
             .collect()
     }
 
@@ -183,7 +184,7 @@ impl View {
     }
 
     fn reader<'a>(&'a self, budget: Option<&'a ReadBudget>) -> Reader<'a> {
-        let Self { index, revision, compact_revision } = self;
-        Reader { index, revision: *revision, compact_revision: *compact_revision, budget }
+        let Self { index, records, revision, compact_revision } = self;
+        Reader { index, records, pending: &[], revision: *revision, compact_revision: *compact_revision, budget }
     }
 }

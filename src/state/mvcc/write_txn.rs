@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::key_index::{KeyIndex, KeyRange, NEWEST, Version};
+use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
+use super::records::Records;
 use crate::base::tunable::Tunable;
+use crate::proto::Version;
 use crate::proto::{Put, Record, etcdserverpb as pb};
 use crate::state::error::Error;
 use crate::state::event::{Change, ChangeKind, EventBatch, Revision, SharedBatch};
@@ -28,6 +30,7 @@ const DEFERRED_RANGES_MAX: usize = 4096;
 #[derive(Debug)]
 pub struct WriteTxn<'a> {
     index: &'a mut KeyIndex,
+    records: &'a Records,
     /// The store's revision before the command.
     base_revision: i64,
     compact_revision: i64,
@@ -86,6 +89,7 @@ impl<'a> WriteTxn<'a> {
     /// Begins a transaction on `index`, which is at `base_revision`.
     pub fn new(
         index: &'a mut KeyIndex,
+        records: &'a Records,
         base_revision: i64,
         compact_revision: i64,
         leases: Option<&'a RwLock<Leases>>,
@@ -94,6 +98,7 @@ impl<'a> WriteTxn<'a> {
         let (response_mode, budget, deferred) = (ResponseMode::Full, None, Some(Vec::new()));
         Self {
             index,
+            records,
             base_revision,
             compact_revision,
             leases,
@@ -134,7 +139,14 @@ impl<'a> WriteTxn<'a> {
     /// Returns a reader that sees the transaction's own writes.
     pub fn reader(&self) -> Reader<'_> {
         let (revision, compact_revision) = (self.revision(), self.compact_revision);
-        Reader { index: self.index, revision, compact_revision, budget: self.budget }
+        Reader {
+            index: self.index,
+            records: self.records,
+            pending: &self.changes,
+            revision,
+            compact_revision,
+            budget: self.budget,
+        }
     }
 
     /// Executes a range request. Returns an empty placeholder if the response mode skips or defers
@@ -154,7 +166,7 @@ impl<'a> WriteTxn<'a> {
         let keys = reader.estimate_keys_read(request);
         let keys_read = self.keys_read.saturating_add(keys);
         // Never defer a single key, because reading it is cheaper than pinning the index.
-        let may_block = Record::may_be_paged_out() && !request.range_end.is_empty() && !request.count_only;
+        let may_block = request.sort_target == pb::range_request::SortTarget::Value as i32;
         if keys <= 1 || keys_read <= INLINE_KEYS_READ_MAX.get() && !may_block {
             let response = reader.range(request);
             self.keys_read = keys_read;
@@ -205,8 +217,9 @@ impl<'a> WriteTxn<'a> {
         let mut written = None;
         let mut lease_change = (0, request.lease);
         self.index.write(&request.key, |entry| {
-            previous = entry.and_then(|entry| entry.live()).cloned();
-            let old = previous.as_ref().map(|previous| (previous, previous.fields()));
+            let old = entry.and_then(|entry| entry.live());
+            previous = old.map(|old| record_of(old, self.records, &self.changes, self.base_revision));
+            let kept = previous.as_ref().filter(|_| request.ignore_value).map(Record::must_load);
             let mut put = Put {
                 key: &request.key,
                 value: &request.value,
@@ -215,17 +228,15 @@ impl<'a> WriteTxn<'a> {
                 version: 1,
                 lease: request.lease,
             };
-            if let Some((old, fields)) = &old {
-                put.create_revision = fields.create_revision;
+            if let Some(old) = old {
+                put.create_revision = old.create_revision;
                 // Saturate, because a restored file can contain any version.
-                put.version = fields.version.saturating_add(1);
-                put.value = if request.ignore_value { &old.as_bytes()[fields.value.clone()] } else { put.value };
-                put.lease = if request.ignore_lease { fields.lease } else { put.lease };
-                lease_change = (fields.lease, put.lease);
+                put.version = old.number.saturating_add(1);
+                put.value = kept.as_ref().map_or(put.value, Record::value);
+                put.lease = if request.ignore_lease { old.lease } else { put.lease };
+                lease_change = (old.lease, put.lease);
             }
-            let record = Record::put(put);
-            written = Some(record.clone());
-            Version::new(record, revision, false)
+            Version::of(revision, false, written.insert(Record::put(put)))
         });
         let record = written.expect("the index always calls the closure");
         self.record_lease_move(&record, lease_change);
@@ -261,21 +272,19 @@ impl<'a> WriteTxn<'a> {
     /// Deletes every key in `range`, in key order.
     pub fn delete(&mut self, range: KeyRange<'_>) {
         self.operations.deletes += 1;
-        let Self { index, changes, moves, bytes, base_revision, .. } = self;
+        let Self { index, records, changes, moves, bytes, base_revision, .. } = self;
         index.delete_range(range, |entry| {
             let revision = Revision { main: *base_revision + 1, sub: changes.len() as i64 };
-            let record = Record::tombstone(entry.key(), revision.main);
-            let previous = entry.live().cloned();
-            if let Some(previous) = &previous {
-                bytes.live -= size(previous);
-                bytes.history += size(previous) + size(&record);
-                let lease = previous.lease();
-                if lease != 0 {
-                    moves.push(LeaseMove { record: record.clone(), from: lease, to: 0 });
-                }
+            let record = Record::tombstone(&entry.key(), revision.main);
+            let old = entry.newest();
+            let previous = record_of(old, records, changes, *base_revision);
+            bytes.live -= size(&previous);
+            bytes.history += size(&previous) + size(&record);
+            if old.lease != 0 {
+                moves.push(LeaseMove { record: record.clone(), from: old.lease, to: 0 });
             }
-            changes.push(Change { kind: ChangeKind::Delete, record: record.clone(), previous });
-            Version::new(record, revision, true)
+            changes.push(Change { kind: ChangeKind::Delete, record: record.clone(), previous: Some(previous) });
+            Version::of(revision, true, &record)
         });
     }
 
@@ -292,4 +301,9 @@ impl<'a> WriteTxn<'a> {
 
 fn size(record: &Record) -> i64 {
     record.size() as i64
+}
+
+/// Returns the record of a version, which may be one of the `changes` after `base_revision`.
+fn record_of(version: Version, records: &Records, changes: &[Change], base_revision: i64) -> Record {
+    if version.main > base_revision { changes[version.sub as usize].record.clone() } else { records.get(version) }
 }

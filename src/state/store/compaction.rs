@@ -1,11 +1,13 @@
-//! Physical compaction: drops the versions and history that the compacted revision has made
-//! unreachable. It works in short slices, so that it does not stall writes. Called by
-//! `persist::checkpoint`, and by the backup and standby code for their own stores.
+//! Physical compaction: drops the versions that the compacted revision has made unreachable from the
+//! index, and marks their records as dead. It works in short slices, so that it does not stall
+//! writes. Called by `persist`, which then collects the garbage in the files.
+//!
+//! A slice drops a key's tombstone together with all its older versions, and a manifest records the
+//! marks between two slices. A deleted key therefore cannot return at a restart, whichever of its
+//! files are rewritten first.
 
 use super::Store;
-use crate::state::event::Revision;
 use crate::state::mvcc::compaction_cursor::CompactionPass;
-use crate::state::mvcc::history;
 use crate::state::mvcc::key_index::Garbage;
 
 /// The result of one slice of physical compaction.
@@ -16,19 +18,13 @@ pub struct CompactSlice {
     /// The main revision up to which compaction is complete. Older versions remain only if they are
     /// visible at it.
     pub completed_revision: i64,
-    /// The revision and tombstone flag of each dropped version, in no particular order. The
-    /// checkpoint deletes these from the backend.
-    pub dropped: Vec<(Revision, bool)>,
-    /// The total size of the dropped records.
-    pub dropped_bytes: u64,
-    /// The total size of the records in the dropped history batches. Those that are still current
-    /// remain on the heap.
-    pub released_history_bytes: u64,
+    /// The number of dropped versions.
+    pub dropped: usize,
 }
 
 impl Store {
-    /// Runs one slice of physical compaction, visiting about `keys_max` keys and history batches.
-    /// Drops nothing newer than `up_to`, the compacted revision known to the checkpoint, which must
+    /// Runs one slice of physical compaction, visiting about `keys_max` keys.
+    /// Drops nothing newer than `up_to`,  which must
     /// never decrease.
     ///
     /// May run concurrently with `apply`, which waits for at most one slice.
@@ -36,9 +32,7 @@ impl Store {
         let mut cursor = self.writer.lock();
         let mut garbage = Garbage::default();
         let mut data = self.data.write();
-        // A watcher may start at the compacted revision itself, so the batch there stays.
-        let before = data.compact_revision.min(up_to.saturating_add(1));
-        let (batches, blob_files) = data.history.drop_before(before, keys_max.max(1));
+
         let compacted = data.compact_revision;
         let target = compacted.min(up_to);
         let mut pruned_log = None;
@@ -57,20 +51,21 @@ impl Store {
                 cursor.current = None;
             }
         }
-        let generation = data.generation;
+        let (generation, records, flushed) = (data.generation, data.records.clone(), data.flushed.clone());
         drop(data);
         let (completed_revision, is_pass_finished) = (cursor.completed_revision, cursor.current.is_none());
         drop(cursor);
         // Count and free the garbage outside the locks.
-        let done = is_pass_finished && completed_revision >= target && batches.len() < keys_max.max(1);
-        let released_history_bytes = batches.iter().map(|batch| history::batch_bytes(batch) as u64).sum();
-        drop((pruned_log, batches, blob_files));
-        let mut bytes = 0;
-        let mut dropped = Vec::new();
+        let done = is_pass_finished && completed_revision >= target;
+        drop(pruned_log);
+        let (mut bytes, mut dropped) = (0, 0);
         for version in garbage.versions() {
-            bytes += version.size() as u64;
-            version.record().mark_dead();
-            dropped.push((version.revision(), version.is_tombstone()));
+            (bytes, dropped) = (bytes + u64::from(version.size), dropped + 1);
+            if version.main <= flushed.revision {
+                records.file_of(&version).mark_dead(version.revision());
+            } else {
+                flushed.dropped.lock().insert(version.revision());
+            }
         }
         if bytes > 0 {
             let mut data = self.data.write();
@@ -79,6 +74,6 @@ impl Store {
                 data.sizes.history_bytes = data.sizes.history_bytes.saturating_sub(bytes);
             }
         }
-        CompactSlice { done, completed_revision, dropped, dropped_bytes: bytes, released_history_bytes }
+        CompactSlice { done, completed_revision, dropped }
     }
 }

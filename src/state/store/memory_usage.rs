@@ -1,17 +1,13 @@
 //! Estimates the store's memory usage by component, for memory reports.
 
 use super::Store;
-use crate::state::mvcc::blob_file::BlobFile;
 
-/// Memory usage in bytes. Records in mapped files are excluded, because the kernel decides how many
-/// of them are resident.
+/// Memory usage in bytes. The block cache is excluded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// The key index, including its key count log, and the checksums of blob files.
+    /// The key index, including its key count log, and the block indexes of the data files.
     pub index_bytes: u64,
-    /// Keys and values that are not in files.
-    pub record_bytes: u64,
-    /// Event batches, excluding records shared with the index.
+    /// The event batches on the heap, with their records.
     pub history_bytes: u64,
     /// Leases and their keys, estimated from their counts.
     pub lease_bytes: u64,
@@ -22,15 +18,13 @@ impl Store {
     /// about a millisecond per million keys and holds no lock.
     pub fn memory_usage(&self) -> MemoryUsage {
         let lease_bytes = self.leases.read().estimated_bytes();
-        let (index, history_bytes, blob_file_bytes, checksum_bytes) = {
-            let data = self.data.read();
-            let blob_file_bytes: u64 = data.blob_files.iter().map(BlobFile::heap_bytes).sum();
-            let checksum_bytes: u64 = data.blob_files.iter().map(BlobFile::checksum_bytes).sum();
-            (data.index.clone(), data.history.overhead_bytes(), blob_file_bytes, checksum_bytes)
-        };
-        let (index_bytes, heap_record_bytes) = index.memory_usage();
-        let index_bytes = index_bytes + checksum_bytes;
-        MemoryUsage { index_bytes, record_bytes: heap_record_bytes + blob_file_bytes, history_bytes, lease_bytes }
+        let view = self.data.read().view();
+        let file_bytes: u64 = view.records.files().iter().map(|file| file.memory_bytes()).sum();
+        MemoryUsage {
+            index_bytes: view.index.memory_usage() + file_bytes,
+            history_bytes: view.records.heap_bytes(),
+            lease_bytes,
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 //! The MVCC store: one writer applies commands, and any number of readers take views. Called by
-//! `raft`, `watch`, `api::grpc`, the lessor, the compactor and the checkpoint, and depends on none
+//! `raft`, `watch`, `api::grpc`, the lessor, the compactor and the flusher, and depends on none
 //! of them.
 //!
 //! # Locks
@@ -13,7 +13,7 @@
 
 pub mod compaction;
 pub mod flush;
-pub mod index_image;
+
 pub mod memory_usage;
 pub mod restore;
 
@@ -22,10 +22,9 @@ use std::collections::BTreeMap;
 use parking_lot::{Mutex, RwLock};
 
 use super::event::SharedBatch;
-use super::mvcc::blob_file::BlobFile;
 use super::mvcc::compaction_cursor::CompactionCursor;
 use super::mvcc::hash::HashKv;
-use super::mvcc::history::{self, History, ReadLimits};
+use super::mvcc::history::{self, ReadLimits};
 use super::mvcc::key_index::KeyIndex;
 use super::mvcc::range::Reader;
 use super::mvcc::view::View;
@@ -39,6 +38,7 @@ use crate::state::command::Command;
 use crate::state::error::Error;
 use crate::state::lease::{LeaseInfo, Leases};
 use crate::state::meta::{FORMAT, FORMAT_WITH_AUTH, Meta};
+use crate::state::mvcc::records::Records;
 use crate::state::permission;
 
 /// The requested history has been compacted. Holds the compacted revision.
@@ -79,10 +79,10 @@ pub(crate) struct StoreData {
     pub revision: i64,
     /// The compacted revision, or 0 if never compacted.
     pub compact_revision: i64,
-    /// Holds at least every batch with `revision >= compact_revision`.
-    pub history: History,
-    /// The files that hold all flushed records.
-    pub blob_files: Vec<BlobFile>,
+    /// The records of all versions in `index`.
+    pub records: Records,
+    /// The progress of flushing.
+    pub flushed: flush::Flushed,
     /// `sizes.keys` is not maintained here; it comes from the index.
     pub sizes: Sizes,
     /// The active alarms.
@@ -108,8 +108,8 @@ impl Store {
             index: KeyIndex::default(),
             revision: 1,
             compact_revision: 0,
-            history: History::default(),
-            blob_files: Vec::new(),
+            records: Records::default(),
+            flushed: flush::Flushed::default(),
             sizes: Sizes::default(),
             alarms: Alarms::default(),
             members: BTreeMap::new(),
@@ -195,7 +195,7 @@ impl Store {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, true, |data| data.compact_revision)
+        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, true)
     }
 
     /// Like [`Store::history`], but omits previous records that would have to be looked up.
@@ -209,45 +209,33 @@ impl Store {
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, false, |data| data.compact_revision)
+        self.batches_after(after, ReadLimits { up_to, revisions_max, bytes_max }, false)
     }
 
-    /// Like [`Store::history`] without an upper bound, for the checkpoint, which must see every
-    /// batch once. It also returns batches below the compacted revision, which
-    /// [`Store::compact_slice`] keeps until they are checkpointed.
-    pub fn backlog(&self, after: i64, revisions_max: usize, bytes_max: usize) -> Vec<SharedBatch> {
-        let limits = ReadLimits { up_to: i64::MAX, revisions_max, bytes_max };
-        self.batches_after(after, limits, true, |_| 0).expect("no revision is below 0")
+    /// Returns true if the history after revision `after` can be read without blocking.
+    pub fn is_history_on_heap(&self, after: i64) -> bool {
+        let data = self.data.read();
+        data.records.files().is_empty() || after >= data.revision.min(data.records.first_heap_revision() - 1)
     }
 
-    /// Implements [`Store::history`]. `oldest_readable` returns the lowest revision that may be
-    /// requested.
+    /// Returns the batches after revision `after` that are on the heap, even if they are compacted.
+    pub fn heap_batches(&self, after: i64) -> impl Iterator<Item = SharedBatch> + use<> {
+        let View { records, revision, .. } = self.view();
+        (records.first_heap_revision().max(after + 1)..=revision).map_while(move |main| records.batch(main).cloned())
+    }
+
     fn batches_after(
         &self,
-        mut after: i64,
+        after: i64,
         limits: ReadLimits,
         needs_previous: bool,
-        oldest_readable: impl Fn(&StoreData) -> i64,
     ) -> Result<Vec<SharedBatch>, CompactedAt> {
-        loop {
-            let (blob_file, view) = {
-                let data = self.data.read();
-                let oldest_readable = oldest_readable(&data);
-                if after.saturating_add(1) < oldest_readable {
-                    return Err(CompactedAt(oldest_readable));
-                }
-                match data.history.blob_file_after(after, limits.up_to) {
-                    None => return Ok(data.history.slice(after, limits)),
-                    Some(blob_file) => (blob_file.clone(), data.view()),
-                }
-            };
-            let batches = history::read_batches(&blob_file, needs_previous.then_some(&view.index), after, limits);
-            if !batches.is_empty() {
-                return Ok(batches);
-            }
-            // A restored state may have gaps in its revisions, so try the next file.
-            after = blob_file.last_revision();
+        let view = self.data.read().view();
+        if after.saturating_add(1) < view.compact_revision {
+            return Err(CompactedAt(view.compact_revision));
         }
+        Ok(history::read(&view, after, limits, needs_previous)
+            .unwrap_or_else(|error| member_scope::fatal(&error.to_string())))
     }
 
     /// Returns the key count and logical size.
@@ -361,7 +349,7 @@ impl Store {
         self.view().hash_kv(revision)
     }
 
-    /// Returns the metadata that accompanies the records in a checkpoint or snapshot. Waits for any
+    /// Returns the metadata that accompanies the records in a manifest or snapshot. Waits for any
     /// command in progress, so that the result is consistent.
     pub fn meta(&self) -> Meta {
         let _writer = self.writer.lock();
@@ -383,7 +371,12 @@ impl Store {
 impl StoreData {
     /// Pins the newest state.
     pub fn view(&self) -> View {
-        View { index: self.index.clone(), revision: self.revision, compact_revision: self.compact_revision }
+        View {
+            index: self.index.clone(),
+            records: self.records.clone(),
+            revision: self.revision,
+            compact_revision: self.compact_revision,
+        }
     }
 
     /// See [`Store::cluster_version`].
@@ -393,14 +386,21 @@ impl StoreData {
 
     /// Returns a reader of the latest state, for use under the lock.
     pub fn reader(&self) -> Reader<'_> {
-        Reader { index: &self.index, revision: self.revision, compact_revision: self.compact_revision, budget: None }
+        Reader {
+            index: &self.index,
+            records: &self.records,
+            pending: &[],
+            revision: self.revision,
+            compact_revision: self.compact_revision,
+            budget: None,
+        }
     }
 
     /// Publishes a command's outcome and returns the resulting revision.
     pub fn publish(&mut self, outcome: &WriteOutcome) -> i64 {
         if let Some(batch) = &outcome.batch {
             self.revision = batch.revision;
-            self.history.push(batch.clone());
+            self.records.push(batch.clone());
             self.sizes.add(outcome.bytes);
         }
         self.revision

@@ -41,7 +41,6 @@ impl Backend for MemoryBackend {
     }
 
     fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
-        assert!(batch.blobs().next().is_none(), "the in-memory backend has no blob files");
         for (key, value) in batch.changes() {
             assert_key(key);
             let old = set(&mut self.entries, key, value.map(<[u8]>::to_vec));

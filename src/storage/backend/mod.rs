@@ -1,16 +1,13 @@
-//! The backend: the key-value store that holds checkpoints of the applied state. This module
-//! defines the [`Backend`] trait, its [`WriteBatch`], and the key layout ([`RevisionKey`],
-//! [`PageKey`], [`meta_key`]).
+//! The backend: the key-value store that holds the on-disk index. This module defines the
+//! [`Backend`] trait, its [`WriteBatch`], and the key layout ([`RevisionKey`], [`meta_key`]).
 //!
-//! The backend is not on the request path. A lost backend is rebuilt from a snapshot file and the
-//! WAL. The only writer is the checkpoint thread in `persist::checkpoint`.
+//! The backend is not on the request path. A lost backend is rebuilt from the data files. The only
+//! writer is the index thread.
 //!
 //! ```text
 //! meta     := 00 00 00 00 00 00 00 00  'm'  name
 //! reserved := 00 00 00 00 00 00 00 00  [ff ...]               internal, see is_reserved
 //! revision := main:u64be  '_'  sub:u64be  ['t' = tombstone]   main >= 1, as in etcd's mvcc
-//! page     := last:u64be  'p'                                 small records of PAGE_REVISIONS
-//!                                                             main revisions
 //! ```
 //!
 //! Revision keys sort last and only increase, so a B-tree inserts only at its right edge. The few
@@ -97,18 +94,6 @@ impl Error {
 /// scan.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Error> + 'a;
 
-/// Callback for [`Backend::scan_lazy`].
-pub type LazyVisitor<'a> = dyn FnMut(&[u8], LazyValue<'_>) -> Result<ControlFlow<()>, Error> + 'a;
-
-/// A value as seen by [`Backend::scan_lazy`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LazyValue<'a> {
-    /// The value's bytes.
-    Inline(&'a [u8]),
-    /// A reference into a blob file. The caller must verify the checksum when it reads the value.
-    Blob(BlobRef),
-}
-
 /// An ordered key-value store with a single writer.
 ///
 /// # Contract
@@ -135,20 +120,6 @@ pub trait Backend: Send {
     /// Fails if a read fails or the visitor returns an error.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error>;
 
-    /// Like [`Backend::scan`], but yields references to values in [blob
-    /// files](Backend::allocate_blob_file) without reading them.
-    ///
-    /// # Errors
-    /// See [`Backend::scan`].
-    fn scan_lazy(&self, from: &[u8], to: &[u8], visit: &mut LazyVisitor<'_>) -> Result<(), Error> {
-        self.scan(from, to, &mut |key, value| visit(key, LazyValue::Inline(value)))
-    }
-
-    /// Returns the path of a blob file, or `None` if this backend has no blob files.
-    fn blob_path(&self, _number: u32) -> Option<PathBuf> {
-        None
-    }
-
     /// Applies a batch atomically, in memory.
     ///
     /// # Errors
@@ -160,11 +131,6 @@ pub trait Backend: Send {
     /// # Errors
     /// After an error, any unflushed batch may or may not be durable.
     fn flush(&mut self) -> Result<(), Error>;
-
-    /// Records the index of the last WAL entry that the next flush covers, so that startup can read
-    /// it without opening the backend. The index is only a hint, so a failure is logged and not
-    /// returned.
-    fn set_applied_hint(&mut self, _index: u64) {}
 
     /// Returns the ID of the data key that encrypts values, or 0 if they are unencrypted.
     fn key_id(&self) -> u64 {
@@ -183,27 +149,6 @@ pub trait Backend: Send {
         0
     }
 
-    /// Allocates the number and path of a blob file of the given size, for use with
-    /// [`WriteBatch::put_blob`]. Returns `None` if the backend stores all values inline.
-    ///
-    /// The caller writes the file and must fsync it before a batch refers to it. The backend syncs
-    /// the directory. From then on the file is immutable, and may be unlinked while it still has
-    /// readers.
-    ///
-    /// # Errors
-    /// Fails if the disk is full or the blob directory cannot be created.
-    fn allocate_blob_file(&mut self, _bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
-        Ok(None)
-    }
-
-    /// Reclaims the disk space of blob files that are mostly garbage.
-    ///
-    /// # Errors
-    /// Fails if the live values cannot be read or rewritten.
-    fn collect_blob_garbage(&mut self) -> Result<(), Error> {
-        Ok(())
-    }
-
     /// Releases the memory counted by [`Backend::cached_bytes`] if it exceeds the given limit. May
     /// be slow.
     ///
@@ -220,39 +165,12 @@ pub trait Backend: Send {
     fn size_on_disk(&self) -> Result<u64, Error>;
 }
 
-/// The location of a value in a blob file from [`Backend::allocate_blob_file`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlobRef {
-    /// Blob file number.
-    pub file: u32,
-    /// Byte offset of the value in the file.
-    pub offset: u32,
-    /// Length of the value.
-    pub bytes: u32,
-    /// CRC32 of the value.
-    pub crc: u32,
-}
-
-impl BlobRef {
-    /// Returns the value's byte range in the file.
-    pub fn range(&self) -> Range<usize> {
-        self.offset as usize..self.offset as usize + self.bytes as usize
-    }
-
-    /// Returns the value from the file's content, or `None` if it is out of bounds or fails its
-    /// checksum.
-    pub fn read<'a>(&self, file: &'a [u8]) -> Option<&'a [u8]> {
-        file.get(self.range()).filter(|value| crc32fast::hash(value) == self.crc)
-    }
-}
-
 /// Puts and deletes that a backend applies atomically. Keys and values are copied into a single
 /// buffer, which [`WriteBatch::clear`] retains for reuse.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     bytes: Vec<u8>,
     changes: Vec<(Range<usize>, Option<Range<usize>>)>,
-    blobs: Vec<(Range<usize>, BlobRef)>,
 }
 
 impl WriteBatch {
@@ -263,13 +181,6 @@ impl WriteBatch {
         self.changes.push((key, Some(value)));
     }
 
-    /// Adds a put whose value is already in a blob file. The batch must contain no other change to
-    /// this key.
-    pub fn put_blob(&mut self, key: &[u8], value: BlobRef) {
-        let key = self.append(key);
-        self.blobs.push((key, value));
-    }
-
     /// Adds a delete. Deleting a missing key is not an error.
     pub fn delete(&mut self, key: &[u8]) {
         let key = self.append(key);
@@ -278,15 +189,15 @@ impl WriteBatch {
 
     /// Returns the number of changes.
     pub fn len(&self) -> usize {
-        self.changes.len() + self.blobs.len()
+        self.changes.len()
     }
 
     /// Returns true if the batch has no changes.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.blobs.is_empty()
+        self.changes.is_empty()
     }
 
-    /// Returns the total size of the keys and inline values.
+    /// Returns the total size of the keys and values.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -295,15 +206,9 @@ impl WriteBatch {
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.changes.clear();
-        self.blobs.clear();
     }
 
-    /// Returns the keys and references added by [`WriteBatch::put_blob`].
-    pub fn blobs(&self) -> impl Iterator<Item = (&[u8], &BlobRef)> {
-        self.blobs.iter().map(|(key, value)| (&self.bytes[key.clone()], value))
-    }
-
-    /// Returns the net inline changes in key order: each key once, with its new value or `None` for
+    /// Returns the net changes in key order: each key once, with its new value or `None` for
     /// a delete.
     pub fn changes(&self) -> Vec<(&[u8], Option<&[u8]>)> {
         let slice = |range: &Range<usize>| &self.bytes[range.clone()];
@@ -401,7 +306,7 @@ impl RevisionKey {
     }
 }
 
-/// An encoded [`RevisionKey`] or [`PageKey`], stored inline.
+/// An encoded [`RevisionKey`], stored inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EncodedKey {
     bytes: [u8; RevisionKey::TOMBSTONE_BYTES],
@@ -413,56 +318,6 @@ impl std::ops::Deref for EncodedKey {
 
     fn deref(&self) -> &[u8] {
         &self.bytes[..self.len]
-    }
-}
-
-/// Number of main revisions per page. Must be a power of two.
-pub const PAGE_REVISIONS: i64 = 16;
-
-/// Key of a page: one entry that packs the small records of consecutive revisions (a record group
-/// in `persist::checkpoint`). The key sorts after the page's last revision, so it is never below
-/// [`REVISIONS_START`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PageKey(i64);
-
-impl PageKey {
-    const TAG: u8 = b'p';
-    const BYTES: usize = 9;
-
-    /// Returns the page that contains the main revision `main`.
-    pub fn containing(main: i64) -> Self {
-        Self(main | (PAGE_REVISIONS - 1))
-    }
-
-    /// Returns the page for an encoded page key or revision key.
-    pub fn for_key(key: &[u8]) -> Option<Self> {
-        key.first_chunk::<8>().map(|main| Self::containing(i64::from_be_bytes(*main)))
-    }
-
-    /// Returns the page's lowest main revision. For the first page this is 0, which has no record.
-    pub fn first_revision(&self) -> i64 {
-        self.0 & !(PAGE_REVISIONS - 1)
-    }
-
-    /// Returns a key that sorts before this page and its revisions, and after all keys of earlier
-    /// pages.
-    pub fn lower_bound(&self) -> [u8; 8] {
-        self.first_revision().to_be_bytes()
-    }
-
-    /// Encodes the key. Byte order matches page order.
-    pub fn encode(&self) -> EncodedKey {
-        let mut bytes = [0; RevisionKey::TOMBSTONE_BYTES];
-        bytes[..8].copy_from_slice(&self.0.to_be_bytes());
-        bytes[8] = Self::TAG;
-        EncodedKey { bytes, len: Self::BYTES }
-    }
-
-    /// Decodes a key. Returns `None` if `bytes` is not a page key.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (last, tag) = bytes.split_first_chunk::<8>()?;
-        let last = i64::from_be_bytes(*last);
-        (tag == [Self::TAG] && last > 0 && Self::containing(last).0 == last).then_some(Self(last))
     }
 }
 
@@ -496,21 +351,8 @@ mod tests {
         }
 
         #[test]
-        fn page_keys_sort_in_revision_order(a in 1i64.., b in 1i64..) {
-            let (page, other) = (PageKey::containing(a), PageKey::containing(b));
-            prop_assert_eq!(page.cmp(&other), page.encode().cmp(&other.encode()));
-            prop_assert_eq!(PageKey::decode(&page.encode()), Some(page));
-            prop_assert_eq!(RevisionKey::decode(&page.encode()), None);
-            prop_assert!(page.first_revision() <= a && a < page.first_revision().saturating_add(PAGE_REVISIONS));
-            prop_assert!(*page.encode() >= *REVISIONS_START && *page.encode() < *REVISIONS_END);
-        }
-
-        #[test]
         fn only_canonical_keys_decode(bytes in proptest::collection::vec(any::<u8>(), 0..20)) {
             if let Some(key) = RevisionKey::decode(&bytes) {
-                prop_assert_eq!(&*key.encode(), &bytes[..]);
-            }
-            if let Some(key) = PageKey::decode(&bytes) {
                 prop_assert_eq!(&*key.encode(), &bytes[..]);
             }
         }

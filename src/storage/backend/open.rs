@@ -67,14 +67,14 @@ pub fn discard(options: &Options) -> Result<(), Error> {
 }
 
 /// Returns the index of the last WAL entry that the backend probably holds, without opening the
-/// backend.
+/// backend. Only earlier releases wrote this hint.
 pub fn applied_hint(options: &Options) -> Option<u64> {
     SledBackend::applied_hint(&options.dir)
 }
 
 /// Copies the backend to the new directory `to` and returns the options that open the copy. Opening
-/// a backend writes to it, so read-only callers open a copy. The copy shares the original's blob
-/// files.
+/// a backend writes to it, so read-only callers open a copy. The copy shares the blob files of an
+/// earlier release.
 ///
 /// # Errors
 /// Returns I/O errors other than corruption, or [`io::ErrorKind::FileTooLarge`] if the copy would

@@ -38,7 +38,7 @@ impl DataDir {
     /// call a KMS.
     ///
     /// After [`DataDir::open`] on an existing member, a new data key is durable only once
-    /// [`DataDir::commit`] has returned. No WAL segment or checkpoint may be written before that.
+    /// [`DataDir::commit`] has returned. No WAL segment or index may be written before that.
     ///
     /// # Errors
     /// Returns [`Error::Encryption`], which names the missing key.
@@ -97,7 +97,7 @@ impl DataDir {
     }
 
     /// Like [`DataDir::unlock`], for salvaging a corrupt member. Writes nothing. A corrupt key list
-    /// is treated as absent, because snapshots embed their own wrapped key.
+    /// is treated as absent, because data files embed their own wrapped key.
     ///
     /// # Errors
     /// See [`DataDir::unlock`].

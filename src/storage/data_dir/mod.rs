@@ -12,7 +12,7 @@
 //! member/self-heal         progress of bootstrapping, joining or quarantine (`lifecycle`)
 //! member/damaged-N/        a former member that --self-heal has quarantined
 //! member/log/              the WAL, unless --wal-dir names another directory
-//! member/state/            snapshots, checkpoint, blob files and index image
+//! member/state/            `data/` with the data files and the manifest, and `index/`
 //! member/wal/              a guard file that stops etcd from starting; an imported etcd WAL
 //! member/snap/             an imported etcd database, renamed from `db`
 //!
@@ -71,8 +71,8 @@ pub use self::lifecycle::{Lifecycle, Stage};
 pub use self::survey::{Contents, classify, is_restoring};
 pub use self::volumes::Volumes;
 
-/// Layout version. Releases that kept `version` only next to `member/` read the same format.
-pub const FORMAT: u32 = 1;
+/// Layout version. Version 1 had snapshot files and a checkpoint; see `persist::upgrade`.
+pub const FORMAT: u32 = 2;
 /// The database of an etcd member.
 pub const ETCD_DB: &str = "member/snap/db";
 /// The WAL of an etcd member without `--wal-dir`.
@@ -81,6 +81,7 @@ pub const ETCD_WAL: &str = "member/wal";
 pub const LOST_AND_FOUND: &str = "lost+found";
 
 const MEMBER: &str = "member";
+const INDEX: &str = "index";
 const ETCD_SNAP: &str = "member/snap";
 /// File names under `member/`. `VERSION` and `RESTORING` also exist next to `member/`.
 const VERSION: &str = "version";
@@ -274,8 +275,9 @@ impl DataDir {
         // etcd.
         ensure_dir(&*self.disk, &self.paths.root.join(ETCD_SNAP))?;
         let path = self.paths.member.join(VERSION);
-        if kind(&*self.disk, &path)?.is_none() {
-            fs::replace(&*self.disk, &path, format!("{FORMAT}\n").as_bytes()).map_err(io_error("write", &path))?;
+        let text = format!("{FORMAT}\n");
+        if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text.as_bytes()) {
+            fs::replace(&*self.disk, &path, text.as_bytes()).map_err(io_error("write", &path))?;
         }
         Ok(())
     }
@@ -297,7 +299,7 @@ impl DataDir {
         }
     }
 
-    /// Writes `version` next to `member/`. Earlier releases refuse to start without it.
+    /// Writes `version` next to `member/`. Earlier releases learn from it that they cannot start.
     fn write_outer_version(&self) {
         let (path, text) = (self.paths.root.join(VERSION), format!("{FORMAT}\n"));
         if !fs::read(&*self.disk, &path).is_ok_and(|existing| existing == text.as_bytes())
@@ -385,17 +387,27 @@ impl DataDir {
         &self.paths.wal
     }
 
-    /// The directory of the checkpoint and the member's snapshots.
+    /// The directory of the data files and the index.
     pub fn state_dir(&self) -> PathBuf {
         self.paths.state.clone()
     }
 
-    /// The directory of the checkpoint.
+    /// The directory of the data files and the manifest.
+    pub fn data_files_dir(&self) -> PathBuf {
+        data_files_path(&self.paths.root)
+    }
+
+    /// The directory of the index.
+    pub fn index_dir(&self) -> PathBuf {
+        self.paths.state.join(INDEX)
+    }
+
+    /// The directory of an earlier release's checkpoint.
     pub fn checkpoint_dir(&self) -> PathBuf {
         checkpoint_path(&self.paths.root)
     }
 
-    /// The directory of the member's snapshots.
+    /// The directory of an earlier release's snapshots.
     pub fn snapshot_dir(&self) -> PathBuf {
         snapshot_path(&self.paths.root)
     }
@@ -469,7 +481,7 @@ fn ignore_not_writable(result: Result<(), Error>) -> Result<(), Error> {
 }
 
 /// Removes a file or a directory tree, without syncing.
-fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_all(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.kind(path)? != Some(Kind::Dir) {
         return disk.remove(path);
     }
@@ -508,4 +520,9 @@ pub(super) fn checkpoint_path(data_dir: &Path) -> PathBuf {
 /// See [`DataDir::snapshot_dir`].
 pub(super) fn snapshot_path(data_dir: &Path) -> PathBuf {
     state_path(data_dir).join("snapshot")
+}
+
+/// See [`DataDir::data_files_dir`].
+pub(super) fn data_files_path(data_dir: &Path) -> PathBuf {
+    state_path(data_dir).join("data")
 }

@@ -233,7 +233,11 @@ impl<'a> Survey<'a> {
     fn has_state_beyond_restore(&self) -> Result<bool, Error> {
         let snapshots = list(self.disk, &snapshot_path(&self.paths.root))?;
         let has_checkpoint = !list(self.disk, &checkpoint_path(&self.paths.root))?.is_empty();
-        Ok(has_checkpoint || snapshots.iter().filter(|name| name.ends_with(".db")).count() > 1)
+        let has_index = !list(self.disk, &self.paths.state.join(super::INDEX))?.is_empty();
+        let has_manifest = kind(self.disk, &super::data_files_path(&self.paths.root).join("MANIFEST"))?.is_some();
+        Ok(has_checkpoint
+            || has_index
+            || snapshots.iter().filter(|name| name.ends_with(".db")).count() + usize::from(has_manifest) > 1)
     }
 
     fn check_version(&self) -> Result<(), Error> {

@@ -37,7 +37,7 @@ const SALT_BYTES: usize = 16;
 const COUNTER_BYTES: usize = 8;
 const TAG_BYTES: usize = 16;
 const KDF_LABEL: &[u8] = b"kelson at rest";
-/// Capacity of the subkey cache. A checkpoint can hold data written by many processes.
+/// Capacity of the subkey cache. The data files can hold data written by many processes.
 const CACHED_SUBKEYS_MAX: usize = 1024;
 
 type Salt = [u8; SALT_BYTES];

@@ -46,6 +46,11 @@ impl BoltFile {
     /// Fails if the file is unreadable, truncated or not a bbolt database.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         let file = disk.open(path, OpenMode::Read).and_then(compressed::reader).map_err(io_error("open", path))?;
+        Self::from_file(file, path)
+    }
+
+    /// Like [`BoltFile::open`], for an open file. `path` is for errors.
+    pub fn from_file(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
         let bytes = file.len().map_err(io_error("stat", path))?;
         let has_hash = bytes % SECTOR_BYTES == HASH_BYTES as u64;
         let image_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };

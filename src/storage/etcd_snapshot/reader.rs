@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use prost::Message;
 
@@ -10,7 +11,7 @@ use super::{Auth, Bucket, Cursor, Error, Member, Meta, STORAGE_VERSION_KEY};
 use crate::proto::leasepb::Lease;
 use crate::proto::{Record, authpb, etcdserverpb as pb};
 use crate::storage::backend::RevisionKey;
-use crate::storage::fs::{Disk, RealDisk};
+use crate::storage::fs::{Disk, File, RealDisk};
 
 /// Reads a kelson or etcd snapshot, or a bare bbolt database without the hash. Pages are read on
 /// demand and are not cached.
@@ -36,6 +37,14 @@ impl SnapshotReader {
     /// See [`SnapshotReader::open`].
     pub fn open_on(disk: &dyn Disk, path: &Path) -> Result<Self, Error> {
         Ok(Self { bolt: BoltFile::open(disk, path)?, path: path.to_owned() })
+    }
+
+    /// Like [`SnapshotReader::open`], for an open file. `path` is for errors.
+    ///
+    /// # Errors
+    /// See [`SnapshotReader::open`].
+    pub fn from_file(file: Arc<dyn File>, path: &Path) -> Result<Self, Error> {
+        Ok(Self { bolt: BoltFile::from_file(file, path)?, path: path.to_owned() })
     }
 
     /// Reads the entire file, verifies its hash and returns the hash.

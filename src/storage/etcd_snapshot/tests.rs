@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::proto::{Put, Record};
-use crate::storage::fs::RealDisk;
+use crate::storage::fs::{RealDisk, compressed};
 
 /// Written by etcd 3.7.3: three puts, a delete, a leased key, a 9,000-byte value, a compaction at
 /// 3, a user, a role.
@@ -198,19 +198,15 @@ fn all_write_modes_produce_the_same_dense_image() {
         (reader.verify_hash().unwrap(), entries)
     };
     for hash_in_parallel in [false, true] {
-        let write = |is_compressed| {
-            let options = WriteOptions { hash_in_parallel, is_compressed };
-            let mut writer = SnapshotWriter::create_measured_on(Arc::new(RealDisk), &path, &layout, options).unwrap();
-            fill(&mut writer);
-            writer.finish().unwrap()
-        };
-        let summary = write(false);
+        let options = WriteOptions { hash_in_parallel };
+        let mut writer = SnapshotWriter::create_measured_on(Arc::new(RealDisk), &path, &layout, options).unwrap();
+        fill(&mut writer);
+        assert_eq!(writer.finish().unwrap().bytes, file.len() as u64);
         assert!(fs::read(&path).unwrap() == file);
-        let uncompressed = entries();
-        assert_eq!(write(true), summary);
-        assert!(fs::metadata(&path).unwrap().len() < summary.bytes / 10);
-        assert!(entries() == uncompressed, "the compressed file has the same content");
     }
+    let uncompressed = entries();
+    fs::write(&path, compressed::encode(&file)).unwrap();
+    assert!(entries() == uncompressed, "the compressed file has the same content");
     assert_eq!(streamed.len() as u64, layout.bytes());
     assert!(layout.bytes() < 3000 * 2100 * 11 / 10, "{} bytes", layout.bytes());
 }

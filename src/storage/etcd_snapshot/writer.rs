@@ -9,18 +9,15 @@ use serde::Serialize;
 
 use super::bolt_writer::BoltWriter;
 use super::{Auth, Bucket, Error, Layout, Member, Meta, STORAGE_VERSION_KEY, io_error};
-use crate::base::tunable::Tunable;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::leasepb::Lease;
 use crate::storage::backend::RevisionKey;
-use crate::storage::fs::{Disk, File, OpenMode, RealDisk, compressed, parent_of};
+use crate::storage::fs::{Disk, File, OpenMode, RealDisk, parent_of};
 
 /// Stands in for the path in errors about a streamed snapshot.
 const STREAM: &str = "snapshot stream";
 /// Suffix of a file that is still being written.
 const TMP_SUFFIX: &str = ".tmp";
-/// Smaller images are not worth compressing.
-const COMPRESSED_BYTES_MIN: Tunable<u64> = Tunable::small_in_simulation(8 << 20, 1 << 20);
 
 /// A pending cluster downgrade, in etcd's JSON format.
 #[derive(Serialize)]
@@ -44,9 +41,6 @@ pub struct FileSummary {
 pub struct WriteOptions {
     /// Hashes in parallel with writing. Intended for a process that has no other work.
     pub hash_in_parallel: bool,
-    /// Allows a large image to be [`compressed`]. `SnapshotReader` reads such files, but etcd's
-    /// tools do not.
-    pub is_compressed: bool,
 }
 
 /// Writes a snapshot one bucket at a time. Buckets may come in any order, but keys within a bucket
@@ -96,11 +90,7 @@ impl SnapshotWriter {
         layout: &Layout,
         options: WriteOptions,
     ) -> Result<Self, Error> {
-        // Only a member's own snapshots are compressed. They are read back immediately, so they
-        // should go through the page cache.
-        Self::create_with(disk, path, !options.is_compressed, |file, path| {
-            let is_compressed = options.is_compressed && layout.bytes() >= COMPRESSED_BYTES_MIN.get();
-            let file = if is_compressed { compressed::writer(file).map_err(io_error("write", path))? } else { file };
+        Self::create_with(disk, path, true, |file, path| {
             BoltWriter::measured(file, path, layout, options.hash_in_parallel)
         })
     }

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 
-use super::{File, Mapping, PAGE_BYTES};
+use super::{File, PAGE_BYTES};
 use crate::base::tunable::Tunable;
 use crate::base::{os, pending_io};
 
@@ -185,10 +185,6 @@ impl File for DirectWriter {
 
     fn sync_all(&self) -> io::Result<()> {
         self.flushed()?.sync_all()
-    }
-
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        self.disable_direct_io()?.map()
     }
 
     fn len(&self) -> io::Result<u64> {

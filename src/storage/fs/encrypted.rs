@@ -20,7 +20,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::{Disk, File, Kind, Lock, Mapping, OpenMode, PAGE_BYTES, RealDisk, Space};
+use super::{Disk, File, Kind, Lock, OpenMode, PAGE_BYTES, RealDisk, Space};
 use crate::config::Encryption;
 use crate::proto::keys::WrappedKey;
 use crate::storage::encryption::{Cipher, DataKey, OVERHEAD_BYTES};
@@ -293,10 +293,6 @@ impl File for EncryptedFile {
 
     fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
-    }
-
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        Err(io::ErrorKind::Unsupported.into())
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -6,7 +6,6 @@
 //! operating system. [`SimDisk`] is in memory and can simulate a power failure at any write. It
 //! also backs a server that has no data directory.
 
-#[cfg_attr(not(feature = "full"), path = "compressed/absent.rs")]
 pub mod compressed;
 mod direct_writer;
 pub mod encrypted;
@@ -131,10 +130,6 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir(&self, path: &Path) -> io::Result<()>;
     /// Renames a file, replacing any file at `to`. A directory can replace only an empty directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Creates a hard link at a path that does not exist yet. Not every file system supports this.
-    fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
     /// Unlinks a file. Its space is freed when the last handle is dropped.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Removes an empty directory.
@@ -215,6 +210,11 @@ pub trait File: Send + Sync {
     /// Reads at `offset` until the buffer is full or the file ends. Returns the number of bytes
     /// read.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
+    /// Returns true if it filled `buffer` from `offset` without waiting for the disk. Otherwise the
+    /// buffer's content is unspecified, and the caller uses [`File::read_at`], which reports errors.
+    fn try_read_at(&self, _offset: u64, _buffer: &mut [u8]) -> bool {
+        false
+    }
     /// Writes all of `bytes` at `offset`. After an error, any part of them may have been written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Extends the file with zeroes to at least `len` bytes, reserving the space if the file system
@@ -226,29 +226,12 @@ pub trait File: Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
     /// Like [`File::sync_data`], but also syncs all metadata (`fsync`).
     fn sync_all(&self) -> io::Result<()>;
-    /// Memory-maps the entire file. The file must not be written or truncated afterwards.
-    fn map(&self) -> io::Result<Arc<dyn Mapping>>;
     /// Returns the length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Returns true if the length is 0.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-}
-
-/// A read-only memory-mapped file, paged in on demand.
-///
-/// # Contract
-/// A read error kills the process with SIGBUS. Map only data that the next startup can recover from
-/// another copy.
-pub trait Mapping: Send + Sync {
-    /// Returns the file's content.
-    fn bytes(&self) -> &[u8];
-    /// Drops the resident pages (`MADV_DONTNEED`). They are faulted in again on the next access.
-    fn evict(&self);
-    /// Enables or disables read-ahead on page faults. Read-ahead helps sequential scans but is
-    /// wasteful under memory pressure.
-    fn set_read_ahead(&self, enabled: bool);
 }
 
 impl std::fmt::Debug for dyn File {

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Disk, File, Kind, Lock, Mapping, OpenMode, Space};
+use super::{Disk, File, Kind, Lock, OpenMode, Space};
 
 /// Receives the completed and the total number of bytes. May be called on any thread.
 pub type ProgressCallback = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 /// Wraps `disk` so that every read and write reports the running total to `on_progress`, capped at
-/// `expected_bytes`. Files cannot be mapped, because reads through a mapping cannot be counted.
+/// `expected_bytes`.
 pub fn wrap(disk: Arc<dyn Disk>, expected_bytes: u64, on_progress: ProgressCallback) -> Arc<dyn Disk> {
     Arc::new(ProgressDisk {
         disk,
@@ -112,10 +112,6 @@ impl File for ProgressFile {
 
     fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
-    }
-
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        Err(io::ErrorKind::Unsupported.into())
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -2,15 +2,14 @@
 
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::{fs, io};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::direct_writer::DirectWriter;
-use super::{Disk, File, FileStat, Kind, Lock, Mapping, OpenMode, Space};
+use super::{Disk, File, FileStat, Kind, Lock, OpenMode, Space};
 use crate::base::{os, pending_io};
 
 /// As in etcd, only the owner may access a member's files.
@@ -22,34 +21,6 @@ const DIR_MODE: u32 = 0o700;
 pub struct RealDisk;
 
 struct RealFile(fs::File);
-
-struct RealMapping {
-    map: memmap2::Mmap,
-    _permit: MappingPermit,
-}
-
-/// Number of files that this process has mapped.
-static MAPPINGS: AtomicU64 = AtomicU64::new(0);
-/// Three quarters of `vm.max_map_count`. The allocator and thread stacks also need mappings, and
-/// the process dies if they get none.
-static MAPPINGS_MAX: LazyLock<u64> =
-    LazyLock::new(|| os::memory::mappings_max().map_or(u64::MAX, |allowed| allowed / 4 * 3));
-
-/// Counts one mapping against [`MAPPINGS_MAX`] until dropped.
-struct MappingPermit;
-
-impl MappingPermit {
-    fn new() -> io::Result<Self> {
-        let (permit, in_use) = (Self, MAPPINGS.fetch_add(1, Ordering::Relaxed));
-        if in_use < *MAPPINGS_MAX { Ok(permit) } else { Err(Errno::NOMEM.into()) }
-    }
-}
-
-impl Drop for MappingPermit {
-    fn drop(&mut self) {
-        MAPPINGS.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// An `flock`, held for as long as the file is open. The kernel releases it when the process dies,
 /// so a stale lock file never blocks startup.
@@ -123,10 +94,6 @@ impl Disk for RealDisk {
             drop(os::fs::set_owner(from, old.uid(), old.gid()));
         }
         fs::rename(from, to)
-    }
-
-    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::hard_link(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -227,6 +194,10 @@ impl File for RealFile {
         Ok(read)
     }
 
+    fn try_read_at(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        os::fs::try_read_at(&self.0, offset, buffer)
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let _operation = pending_io::begin();
         self.0.write_all_at(bytes, offset).map_err(quota_as_no_space)
@@ -250,39 +221,7 @@ impl File for RealFile {
         self.0.sync_all()
     }
 
-    #[expect(unsafe_code, reason = "mmap avoids copying all stored data, and has no safe API")]
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        let permit = MappingPermit::new()?;
-        // SAFETY: the mapped bytes must not change. The contract of `File::map` forbids later
-        // writes to the file, and the data directory lock excludes other kelson processes.
-        let map = unsafe { memmap2::Mmap::map(&self.0)? };
-        Ok(Arc::new(RealMapping { map, _permit: permit }))
-    }
-
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
-    }
-}
-
-impl Mapping for RealMapping {
-    fn bytes(&self) -> &[u8] {
-        &self.map
-    }
-
-    #[expect(unsafe_code, reason = "MADV_DONTNEED is the only way to release the pages of a live mapping")]
-    fn evict(&self) {
-        // SAFETY: this is a shared mapping of an immutable file, so the next access faults in the
-        // same bytes.
-        let result = unsafe { self.map.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
-        if let Err(error) = result {
-            tracing::debug!(%error, "cannot evict the pages of a mapped file");
-        }
-    }
-
-    fn set_read_ahead(&self, enabled: bool) {
-        let advice = if enabled { memmap2::Advice::Normal } else { memmap2::Advice::Random };
-        if let Err(error) = self.map.advise(advice) {
-            tracing::debug!(%error, "cannot set read-ahead for a mapped file");
-        }
     }
 }

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
-use super::{Disk, File, Kind, Lock, Mapping, OpenMode, PAGE_BYTES, Space, parent_of};
+use super::{Disk, File, Kind, Lock, OpenMode, PAGE_BYTES, Space, parent_of};
 
 /// The atomic write unit of a disk with small sectors.
 const SECTOR_BYTES: usize = 512;
@@ -57,8 +57,6 @@ pub struct Faults {
     pub fake_sync: bool,
     /// Direct writes fail with EOPNOTSUPP, although the open succeeded.
     pub fail_direct_writes: bool,
-    /// `mmap` fails with ENOMEM.
-    pub fail_mmap: bool,
 }
 
 /// An in-memory disk. Clones share the same files.
@@ -502,6 +500,10 @@ impl File for SimFile {
         Ok(self.inode.data.read().read_at(offset, buffer, self.is_direct))
     }
 
+    fn try_read_at(&self, offset: u64, buffer: &mut [u8]) -> bool {
+        self.read_at(offset, buffer).is_ok_and(|read| read == buffer.len())
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.before_change()?;
         if self.is_direct {
@@ -545,17 +547,6 @@ impl File for SimFile {
         self.sync_data()
     }
 
-    fn map(&self) -> io::Result<Arc<dyn Mapping>> {
-        self.check_valid()?;
-        if self.machine.faults.lock().faults.fail_mmap {
-            return Err(Errno::NOMEM.into());
-        }
-        let data = self.inode.data.read();
-        let mut bytes = vec![0; data.len as usize];
-        data.read_at(0, &mut bytes, false);
-        Ok(Arc::new(SimMap(bytes)))
-    }
-
     fn len(&self) -> io::Result<u64> {
         self.check_valid()?;
         Ok(self.inode.data.read().len)
@@ -569,19 +560,6 @@ fn assert_page_aligned(offset: u64, bytes: &[u8]) {
         numbers.iter().all(|number| number.is_multiple_of(PAGE_BYTES)),
         "direct I/O is not page-aligned: {numbers:x?}"
     );
-}
-
-/// A simulated mapping. A copy is enough, because mapped files are immutable.
-struct SimMap(Vec<u8>);
-
-impl Mapping for SimMap {
-    fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    fn evict(&self) {}
-
-    fn set_read_ahead(&self, _: bool) {}
 }
 
 impl Inode {

@@ -2,7 +2,8 @@
 //!
 //! A linearizable read waits for the read barrier (ReadIndex, Raft thesis §6.4) and then takes the
 //! latest view. A serializable read skips the barrier. No lock is held across an await: a view is
-//! immutable and shares its memory with the store.
+//! immutable and shares its memory with the store. Responses may refer to records in
+//! data files, which `middleware::response_body` loads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use super::limits::quota::{self, Quota};
 use super::limits::response_budget::ResponseBudget;
 use super::service_impl::service_impl;
 use super::{Error, Limits, header, validate};
+use crate::api::middleware::response_body::load;
 use crate::base::blocking::Pool;
 use crate::metrics::Op as Kind;
 use crate::proto::etcdserverpb as pb;
@@ -34,8 +36,6 @@ const THROTTLED_STEPS: u64 = 1_000;
 /// Threads per read pool.
 const READ_THREADS: usize = 4;
 const QUEUED_READS_MAX: usize = 4096;
-/// Threads for reads that wait for the disk, which can serve many in parallel.
-const COLD_READ_THREADS: usize = 32;
 
 /// Floor of the limit on records returned by one transaction. In a large store, the limit is twice
 /// the number of keys.
@@ -49,8 +49,6 @@ pub struct Kv {
     quota: Arc<Quota>,
     limits: Limits,
     reads: Pool,
-    /// Runs single-key reads that need disk I/O.
-    cold_reads: Pool,
     /// Runs `RangeStream` reads, which hold little memory and so bypass the response budget.
     stream_reads: Pool,
     /// Completes the responses of applied transactions. Its queue is unbounded, because they can no
@@ -64,9 +62,9 @@ impl Kv {
     pub fn new(access: Arc<Authenticator>, quota: Arc<Quota>, limits: Limits, response_budget: ResponseBudget) -> Self {
         let node = access.node().clone();
         let [reads, stream_reads] = [(); 2].map(|()| Pool::new(READ_THREADS, QUEUED_READS_MAX));
-        let cold_reads = Pool::new(COLD_READ_THREADS, QUEUED_READS_MAX);
+
         let deferred_reads = Pool::new(READ_THREADS, u32::MAX as usize);
-        Self { node, access, quota, limits, reads, cold_reads, stream_reads, deferred_reads, response_budget }
+        Self { node, access, quota, limits, reads, stream_reads, deferred_reads, response_budget }
     }
 
     /// Returns the handle that authenticates and authorizes requests.
@@ -119,14 +117,13 @@ impl Kv {
         let budget = self.inline_budget();
         let result = view.range_with_budget(request, &budget);
         let (revision, result) = if budget.is_exhausted() {
-            let is_single_key = request.range_end.is_empty();
             let (store, request) = (self.node.store().clone(), request.clone());
             let read = move |view: &View, budget: &ReadBudget| {
                 store.authorize_with(caller.as_ref(), |guard| guard.check_range(&request))?;
                 view.range_with_budget(&request, budget)
             };
             // Boxed so that this rare path does not enlarge every read's future.
-            Box::pin(self.offload_read(view, is_single_key, read)).await?
+            Box::pin(self.offload_read(view, read)).await?
         } else {
             (view.revision(), result)
         };
@@ -221,7 +218,7 @@ impl Kv {
                     let result = view.txn_with_budget(&request, budget);
                     if budget.exceeded_record_limit() { Err(state::Error::ResponseTooLarge) } else { result }
                 };
-                Box::pin(self.offload_read(view, false, read)).await?
+                Box::pin(self.offload_read(view, read)).await?
             } else {
                 (view.revision(), result)
             };
@@ -293,12 +290,11 @@ impl Kv {
     /// Runs `read` on a blocking pool and returns the revision that it saw, with its result.
     ///
     /// The view is taken when the job starts, so a queued read pins no memory, and is at least as
-    /// new as `stale_view`. Multi-key reads wait for capacity in the response budget; single-key
-    /// reads only need the disk. Dropping the future cancels the read by exhausting its budget.
+    /// new as `stale_view`. It waits for capacity in the response budget. Dropping the future cancels the read by exhausting its budget.
     async fn offload_read<T: Send + 'static>(
         &self,
         stale_view: View,
-        is_single_key: bool,
+
         read: impl FnOnce(&View, &ReadBudget) -> T + Send + 'static,
     ) -> Result<(i64, T), Error> {
         drop(stale_view);
@@ -309,9 +305,7 @@ impl Kv {
             let view = store.view();
             (view.revision(), read(&view, &budget))
         };
-        if is_single_key {
-            return Ok(self.cold_reads.run(read).await?);
-        }
+
         // Check for capacity at the front of the queue. Otherwise a burst of reads would all pass
         // before any of them was charged.
         Ok(self.reads.run_after(self.response_budget.wait_for_capacity(), read).await?)
@@ -361,7 +355,7 @@ service_impl!(
 
         async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
             let credentials = Credentials::from(&request);
-            Ok(Response::new(Self::range(self, &credentials, &request.into_inner()).await?))
+            load(Self::range(self, &credentials, &request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<RangeStream>, Status> {
@@ -371,7 +365,7 @@ service_impl!(
 
         async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
             let credentials = Credentials::from(&request);
-            Ok(Response::new(Self::put(self, &credentials, request.into_inner()).await?))
+            load(Self::put(self, &credentials, request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn delete_range(
@@ -379,12 +373,12 @@ service_impl!(
             request: Request<pb::DeleteRangeRequest>,
         ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
             let credentials = Credentials::from(&request);
-            Ok(Response::new(Self::delete_range(self, &credentials, request.into_inner()).await?))
+            load(Self::delete_range(self, &credentials, request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
             let credentials = Credentials::from(&request);
-            Ok(Response::new(Self::txn(self, &credentials, request.into_inner()).await?))
+            load(Self::txn(self, &credentials, request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn compact(

@@ -340,8 +340,7 @@ service_impl!(
             // The whole file is hashed before it is sent.
             let _one_at_a_time =
                 self.fetch_slot.acquire().await.map_err(|_| Status::unavailable("the member is shutting down"))?;
-            let parts =
-                self.node.handle_fetch(request.get_ref().index).await.map_err(|error| failure_status(&error))?;
+            let parts = self.node.handle_fetch(request.into_inner()).await.map_err(|error| failure_status(&error))?;
             Ok(Response::new(with_stall_timeout(parts, FETCH_STALL_TIMEOUT)))
         }
 

@@ -51,12 +51,16 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
 }
 
 fn format_summary(recovered: &SalvageReport) -> String {
-    let SalvageReport { data_dir, revision, keys, index, lost, corruptions } = recovered;
+    let SalvageReport { data_dir, revision, keys, index, lost, corruptions, lost_records } = recovered;
     let mut out = String::new();
     for location in corruptions {
         out.push_str(&format!("corrupt: {location}\n"));
     }
+    for records in lost_records {
+        out.push_str(&format!("LOST: {records}\n"));
+    }
     match lost {
+        None if !lost_records.is_empty() => {}
         None if corruptions.is_empty() => out.push_str("No corruption found; no data was lost\n"),
         None => out.push_str("No data loss detected\n"),
         Some((first, last)) => out

@@ -13,7 +13,7 @@ use kelson::internal::base::log_backlog;
 use crate::console::{print, print_error};
 use crate::process::notify::notify_service_manager;
 use crate::process::startup::{block_on, init_log};
-use crate::process::{memory_tuning, sigbus, signals, sled_workaround};
+use crate::process::{memory_tuning, signals, sled_workaround};
 
 /// Runs `kelson [server] [flags]`.
 pub fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
@@ -37,9 +37,6 @@ pub fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
         tracing::error!("{warning}");
     }
     log_production_warnings(&config);
-    if let Some(data_dir) = &config.data_dir {
-        sigbus::install(data_dir);
-    }
     block_on(async {
         let shutdown_signal = signals::shutdown_requested();
         signals::spawn_watchdog();
@@ -68,7 +65,7 @@ async fn run_member(
             tracing::info!(signal = reason, "received signal; shutting down");
             notify_service_manager("STOPPING=1");
             signals::extend_deadline(server.extra_shutdown_time());
-            let persisted = server.node().storage().checkpoint.writes_finished();
+            let persisted = server.node().storage().flusher.writes_finished();
             signals::finish_or_exit(server.shutdown(), persisted).await;
             Ok(())
         }
@@ -77,7 +74,8 @@ async fn run_member(
         // and the outcome of the others is unknown.
         reason = server.failed() => {
             let node = server.node();
-            if self_heal && (node.was_removed() || node.is_rolled_back() || node.storage().checkpoint.is_corrupt()) {
+            let is_corrupt = node.storage().snapshots.corruption().is_some();
+            if self_heal && (node.was_removed() || node.is_rolled_back() || is_corrupt) {
                 tracing::warn!(reason, "restarting this member, because --self-heal is set");
                 let error = restart_process();
                 tracing::error!(%error, "cannot restart this member; exiting");
@@ -94,7 +92,7 @@ async fn run_member(
 }
 
 /// Replaces this process with a new run of its command line, whose startup makes the repair. Unlike
-/// a restart within the process, this keeps no thread or mapping of the failed member. Returns only
+/// a restart within the process, this keeps no thread or memory of the failed member. Returns only
 /// on failure.
 fn restart_process() -> io::Error {
     log_backlog::flush(log_backlog::EXIT_TIMEOUT);

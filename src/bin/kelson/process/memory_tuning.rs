@@ -49,7 +49,7 @@ pub fn tune_for_footprint() {
 }
 
 /// Returns to the OS the memory freed by this thread and by zstd contexts, which is several
-/// megabytes after a checkpoint.
+/// megabytes after a flush.
 #[expect(unsafe_code, reason = "the allocator is written in C")]
 fn purge() {
     // SAFETY: the function is thread-safe and touches only free memory.

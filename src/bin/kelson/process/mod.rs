@@ -6,7 +6,6 @@ pub mod memory_tuning;
 pub mod notify;
 pub mod parent_watch;
 pub mod seccomp_probe;
-pub mod sigbus;
 pub mod signals;
 pub mod sled_workaround;
 pub mod startup;

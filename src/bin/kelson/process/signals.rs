@@ -3,7 +3,7 @@
 //! Exiting abruptly is always safe, because every acknowledged write is in the WAL. A graceful
 //! shutdown only saves peers and clients time, so it is limited to [`GRACEFUL_TIMEOUT`], and a
 //! member that is not yet serving skips it. A member with millions of keys can
-//! [extend](extend_deadline) the limit to write its index image.
+//! [extend](extend_deadline) the limit to finish its last flush.
 
 use std::io;
 use std::sync::OnceLock;
@@ -16,7 +16,7 @@ use super::notify::notify_service_manager;
 
 /// Exit code after a second signal.
 const EXIT_SECOND_SIGNAL: i32 = 1;
-/// Total time allowed to transfer leadership, drain in-flight requests and update the checkpoint.
+/// Total time allowed to transfer leadership, drain in-flight requests and flush the state.
 const GRACEFUL_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Time until the watchdog forces an exit, after the first and the second signal respectively.
 const FORCED_EXIT_TIMEOUT: Duration = Duration::from_millis(1950);
@@ -111,11 +111,11 @@ pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, star
 /// Awaits a graceful `shutdown`, and exits the process if it takes too long, for example because no
 /// member can take over leadership or requests are waiting for a quorum.
 ///
-/// An [extension](extend_deadline) of the deadline ends as soon as `image_saved` resolves.
-pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, image_saved: impl Future<Output = ()>) {
+/// An [extension](extend_deadline) of the deadline ends as soon as `persisted` resolves.
+pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, persisted: impl Future<Output = ()>) {
     tokio::select! {
         () = shutdown => {}
-        () = sleep_until_deadline(GRACEFUL_TIMEOUT, image_saved) => {
+        () = sleep_until_deadline(GRACEFUL_TIMEOUT, persisted) => {
             let limit = GRACEFUL_TIMEOUT + extension();
             tracing::warn!(?limit, "graceful shutdown timed out; exiting immediately");
             std::process::exit(0);
@@ -123,11 +123,11 @@ pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, image_saved: imp
     }
 }
 
-/// Sleeps for `base`, and then for the [extension](extend_deadline) or until `image_saved`
+/// Sleeps for `base`, and then for the [extension](extend_deadline) or until `persisted`
 /// resolves.
-async fn sleep_until_deadline(base: Duration, image_saved: impl Future<Output = ()>) {
+async fn sleep_until_deadline(base: Duration, persisted: impl Future<Output = ()>) {
     tokio::time::sleep(base).await;
-    tokio::time::timeout(extension(), image_saved).await.ok();
+    tokio::time::timeout(extension(), persisted).await.ok();
 }
 
 async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn deadline_extension_lasts_until_image_is_saved() {
+    async fn deadline_extension_lasts_until_state_is_persisted() {
         let (short, long) = (Duration::from_millis(50), Duration::from_secs(600));
         assert!(timeout(long, sleep_until_deadline(Duration::ZERO, pending())).await.is_ok());
         extend_deadline(100 * long);

@@ -11,7 +11,6 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::list::{HasRevision, List};
 use crate::base::tunable::Tunable;
-use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Items per run: few enough to copy cheaply when a view shares the run.
 const RUN_MAX: Tunable<usize> = Tunable::new(128, 4);
@@ -63,23 +62,6 @@ impl KeyCountLog {
             self.full.push(full);
         }
         Arc::make_mut(&mut self.open).push(key, main, created);
-    }
-
-    /// Writes the log to an index image.
-    pub fn write_to(&self, output: &mut ImageWriter<'_>) {
-        output.write_varint(self.since as u64);
-        let full: Vec<&Arc<Run>> = self.full.iter().collect();
-        output.write_varint(full.len() as u64);
-        full.into_iter().rev().chain([&self.open]).for_each(|run| run.write_to(output));
-    }
-
-    /// Reads the output of [`KeyCountLog::write_to`].
-    pub fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
-        let (since, mut full) = (input.read_varint()? as i64, List::default());
-        for _ in 0..input.read_count()? {
-            full.push(Arc::new(Run::read_from(input)?));
-        }
-        Some(Self { since, open: Arc::new(Run::read_from(input)?), full })
     }
 
     /// Returns the approximate memory used.
@@ -135,18 +117,6 @@ impl KeyCountLog {
 }
 
 impl Run {
-    fn write_to(&self, output: &mut ImageWriter<'_>) {
-        output.write_varint(self.len as u64);
-        output.write_varint(self.main as u64);
-        output.write_bytes(&self.last_key);
-        output.write_bytes(&self.bytes);
-    }
-
-    fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
-        let (len, main) = (usize::try_from(input.read_varint()?).ok()?, input.read_varint()? as i64);
-        Some(Self { len, main, last_key: input.read_bytes()?.into(), bytes: input.read_bytes()?.into() })
-    }
-
     fn push(&mut self, key: &[u8], main: i64, created: bool) {
         let shared = self.last_key.iter().zip(key).take_while(|(old, new)| old == new).count();
         let main_delta = (main - self.main) as u64;

@@ -1,150 +1,110 @@
-//! Leaf nodes of the key index: entries in key order, searched by their [heads](super::search).
+//! Leaf nodes of the key index: keys in order, each with its encoded newest version. Older versions
+//! are in a sparse side array, because most keys have none.
 
 use std::ops::Range;
+use std::sync::Arc;
 
-use super::block_table::BlockTable;
-use super::entries::Entries;
 use super::entry::Entry;
-use super::search::{common_prefix_len, find, head};
+use super::keys::Keys;
 use super::separators::shortest_separator;
+use super::slices::Slices;
+use super::sparse::{SparseArray, with_gap};
 use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
-use super::versions::{Garbage, Version, Versions};
+use super::versions::{Garbage, OlderVersions};
 use crate::base::tunable::Tunable;
-use crate::state::event::Revision;
-use crate::state::image_codec::{ImageReader, ImageWriter};
+use crate::proto::Version;
 
 /// The most entries per leaf. Tests use small nodes, so that a few keys make a deep tree.
 pub const LEAF_MAX: Tunable<usize> = Tunable::new(64, 8);
 const _: () = assert!(LEAF_MAX.production() <= u64::BITS as usize, "a leaf has one bit for each entry");
+/// A leaf is also full at this total length of keys, because an insert may copy them all.
+const KEY_BYTES_MAX: usize = 32 << 10;
+/// An upper bound on the size of an encoded version.
+const VERSION_BYTES_MAX: usize = 64;
 
-/// Siblings are merged if the result is at most three quarters full, so that the next insert does
-/// not split it again.
-pub fn merged_leaf_max() -> usize {
-    LEAF_MAX.get() / 4 * 3
-}
-
-/// The number of entries or children by which a node's capacity grows.
+/// The number of children by which a branch's capacity grows.
 pub const GROWTH_STEP: usize = 8;
-
-/// The most candidate entries among which a version is searched by revision rather than by key.
-fn revision_search_max() -> usize {
-    LEAF_MAX.get() / 4
-}
 
 /// The separator and the right half of a split node.
 pub type RightHalf<N> = (Box<[u8]>, N);
 
 /// A leaf node.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Leaf {
-    /// The length of a prefix that all keys share.
-    pub prefix_len: usize,
-    /// `heads[i]` is the head of entry `i`'s key.
-    pub heads: Vec<u64>,
-    /// The entries in key order.
-    pub entries: Entries,
+    /// Shared between the copies of a leaf until a key is added or removed.
+    pub keys: Arc<Keys>,
+    /// The newest version of each key.
+    pub newest: Slices,
+    /// Bit `i` is set if entry `i` exists at the latest revision, so that counting is a popcount.
+    pub live: u64,
+    /// Invariant: no element is empty.
+    pub older: SparseArray<OlderVersions>,
 }
 
 impl Leaf {
-    /// Creates a leaf from sorted entries.
-    pub fn new(entries: Entries) -> Self {
-        let prefix_len = match entries.len().checked_sub(1) {
-            Some(last) => common_prefix_len(entries.key(0), entries.key(last)),
-            None => 0,
-        };
-        // `heads` and `entries` grow together, so give them the same capacity.
-        let mut heads = Vec::with_capacity(entries.capacity());
-        heads.extend(entries.records(0..entries.len()).map(|record| head(record.key(), prefix_len)));
-        Self { prefix_len, heads, entries }
-    }
-
-    /// Writes the leaf, without its records, to an index image.
-    pub fn write_to(&self, blocks: &BlockTable, output: &mut ImageWriter<'_>) {
-        output.write_varint(self.prefix_len as u64);
-        output.write_varint(self.entries.len() as u64);
-        self.heads.iter().for_each(|head| output.write_word(*head));
-        self.entries.iter(blocks).for_each(|entry| entry.write_to(output));
-    }
-
-    /// Reads the output of [`Leaf::write_to`] without touching any record.
-    pub fn read_from(input: &mut ImageReader<'_>, blocks: &mut BlockTable) -> Option<Self> {
-        let prefix_len = usize::try_from(input.read_varint()?).ok()?;
-        let len = input.read_count().filter(|len| *len <= LEAF_MAX.get())?;
-        let (mut heads, mut entries) = (Vec::with_capacity(len), Entries::with_capacity(len));
-        for _ in 0..len {
-            heads.push(input.read_word()?);
-        }
-        for _ in 0..len {
-            entries.push(Versions::read_from(input, blocks)?);
-        }
-        Some(Self { prefix_len, heads, entries })
-    }
-
-    /// Returns `Ok` with the position of `key`, or `Err` with its insertion point.
-    #[inline]
-    pub fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        find(&self.heads, self.prefix_len, |pos| self.entries.key(pos), key)
-    }
-
-    /// Returns the only position that can hold the version of `key` written at `revision`.
-    ///
-    /// This usually reads no record. Comparing keys would read their newest records, and for the
-    /// keys of one old blob file those are scattered over all other files.
-    pub fn position_of_version(&self, key: &[u8], revision: Revision, blocks: &BlockTable) -> Option<usize> {
-        let mut positions = self.candidates(key);
-        match positions.len() {
-            0 | 1 => positions.next(),
-            len if len <= revision_search_max() => {
-                positions.find(|pos| self.entries.get(*pos, blocks).written_at(revision).is_some())
+    /// Creates a leaf with copies of sorted entries.
+    pub fn new<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Self {
+        let entries: Vec<_> = entries.collect();
+        let keys: Vec<_> = entries.iter().map(|entry| entry.key()).collect();
+        let newest = Slices::new(entries.iter().map(|entry| entry.leaf.newest.get(entry.pos)));
+        let mut leaf = Self { keys: Arc::new(Keys::new(&keys)), newest, live: 0, older: SparseArray::default() };
+        for (pos, entry) in entries.iter().enumerate() {
+            leaf.live |= u64::from(entry.is_live()) << pos;
+            if let Some(older) = entry.leaf.older.get(entry.pos) {
+                *leaf.older.get_or_default(pos) = older.clone();
             }
-            _ => self.find(key).ok(),
         }
+        leaf
     }
 
-    /// Returns the positions whose keys are read when writing `key`. That is all of them if a new
-    /// key splits a full leaf.
-    pub fn write_candidates(&self, key: &[u8]) -> Range<usize> {
-        let key_head = head(key, self.prefix_len);
-        let will_split = self.entries.len() == LEAF_MAX.get()
-            && self.heads.last() > Some(&key_head)
-            && !self.heads.contains(&key_head);
-        if will_split { 0..self.entries.len() } else { self.candidates(key) }
+    /// Returns the number of entries.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.keys.len()
     }
 
-    /// Returns the positions whose keys are read when searching for `key`.
-    pub fn candidates(&self, key: &[u8]) -> Range<usize> {
-        let key_head = head(key, self.prefix_len);
-        let first = self.heads.partition_point(|head| *head < key_head).min(self.heads.len().saturating_sub(1));
-        // If no head matches, one key is still read to check the shared prefix.
-        let equal = self.heads[first..].iter().take_while(|head| **head == key_head).count().max(1);
-        first..self.entries.len().min(first + equal)
+    /// Returns entry `pos`.
+    #[inline]
+    pub fn get(&self, pos: usize) -> Entry<'_> {
+        Entry { leaf: self, pos }
     }
 
-    /// Returns the smallest key.
-    pub fn first_key(&self) -> Option<&[u8]> {
-        (!self.entries.is_empty()).then(|| self.entries.key(0))
+    /// Iterates over the entries at `positions`.
+    pub fn range(&self, positions: Range<usize>) -> impl DoubleEndedIterator<Item = Entry<'_>> {
+        positions.map(|pos| self.get(pos))
     }
 
-    /// Returns the largest key.
-    pub fn last_key(&self) -> Option<&[u8]> {
-        self.entries.len().checked_sub(1).map(|last| self.entries.key(last))
+    /// Iterates over all entries.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<'_>> {
+        self.range(0..self.len())
+    }
+
+    /// Returns the heap memory used.
+    pub fn bytes(&self) -> usize {
+        let older: usize = (0..self.len()).filter_map(|pos| self.older.get(pos)).map(OlderVersions::bytes).sum();
+        self.keys.bytes() + self.newest.bytes() + self.older.bytes() + older
+    }
+
+    /// Returns true if both leaves fit in one that the next insert does not split again.
+    pub fn can_merge_with(&self, right: &Self) -> bool {
+        self.len() + right.len() <= LEAF_MAX.get() / 4 * 3
+            && self.keys.key_bytes() + right.keys.key_bytes() < KEY_BYTES_MAX
     }
 
     /// Returns the positions of the entries in `bounds`.
     pub fn positions_in(&self, bounds: Bounds<'_>) -> Range<usize> {
-        let pos = |key| self.find(key).unwrap_or_else(|pos| pos);
+        let pos = |key| self.keys.find(key).unwrap_or_else(|pos| pos);
         let start = bounds.lower.map_or(0, pos);
-        let end = bounds.upper.map_or(self.entries.len(), pos);
-        start..end.max(start)
+        start..bounds.upper.map_or(self.len(), pos).max(start)
     }
 
     /// Computes the leaf's statistics. `count_changed_at` is 0, because it cannot be derived from
     /// the entries.
     pub fn stats(&self) -> Stats {
         Stats {
-            live: u64::from(self.entries.live_bitmap().count_ones()),
-            bytes: self.entries.live_bytes(0..self.entries.len()),
-            stale: (0..self.entries.len()).filter(|pos| self.entries.is_stale(*pos)).count() as u64,
+            live: self.live.count_ones().into(),
+            bytes: self.iter().map(Entry::live_bytes).sum(),
+            stale: self.iter().filter(|entry| entry.is_stale()).count() as u64,
             count_changed_at: 0,
         }
     }
@@ -154,98 +114,80 @@ impl Leaf {
     pub fn write(
         &mut self,
         key: &[u8],
-        blocks: &mut BlockTable,
         make_version: impl FnOnce(Option<Entry<'_>>) -> Version,
     ) -> (StatsDelta, Option<RightHalf<Self>>) {
-        match self.find(key) {
-            Ok(pos) => {
-                let entry = self.entries.get(pos, blocks);
-                let before = EntryStats::of(entry);
-                let version = make_version(Some(entry));
-                self.entries.write(pos, version, blocks);
-                (StatsDelta::between(before, self.entries.get(pos, blocks)), None)
-            }
-            Err(pos) => {
-                let version = make_version(None);
-                debug_assert_eq!(version.record().key(), key, "the version must belong to the key");
-                let delta = StatsDelta::for_new_entry(&version);
-                if self.entries.len() < LEAF_MAX.get() {
-                    self.insert(pos, version);
-                    return (delta, None);
-                }
-                (delta, Some(self.insert_and_split(pos, version)))
-            }
+        let pos = match self.keys.find(key) {
+            Ok(pos) => return (self.supersede(pos, &make_version(Some(self.get(pos)))), None),
+            Err(pos) => pos,
+        };
+        let version = make_version(None);
+        let delta = StatsDelta::for_new_entry(&version);
+        if self.len() < LEAF_MAX.get() && (self.len() < 2 || self.keys.key_bytes() < KEY_BYTES_MAX) {
+            self.insert(pos, key, &version);
+            return (delta, None);
         }
+        (delta, Some(self.insert_and_split(pos, key, &version)))
     }
 
-    fn insert(&mut self, pos: usize, version: Version) {
-        let (key, len) = (version.record().key(), self.entries.len());
-        // A key inserted between two others shares their prefix. A new first or last key may
-        // shorten it.
-        let shared = match pos {
-            _ if len == 0 => key.len(),
-            0 => common_prefix_len(self.entries.key(0), key).min(self.prefix_len),
-            _ if pos == len => common_prefix_len(self.entries.key(pos - 1), key).min(self.prefix_len),
-            _ => self.prefix_len,
-        };
-        if shared != self.prefix_len {
-            self.prefix_len = shared;
-            for (slot, record) in self.heads.iter_mut().zip(self.entries.records(0..len)) {
-                *slot = head(record.key(), shared);
-            }
-        }
-        if len == self.entries.capacity() {
-            let additional = GROWTH_STEP.min(LEAF_MAX.get() - len);
-            self.heads.reserve_exact(additional);
-            self.entries.reserve_exact(additional);
-        }
-        self.heads.insert(pos, head(key, shared));
-        self.entries.insert(pos, version);
+    /// Makes `version` the newest version of entry `pos`. Returns the change in statistics.
+    pub fn supersede(&mut self, pos: usize, version: &Version) -> StatsDelta {
+        debug_assert!(version.revision() > self.get(pos).newest().revision(), "{version:?} is out of order");
+        let before = EntryStats::of(self.get(pos));
+        self.older.get_or_default(pos).push(self.newest.get(pos));
+        self.set_newest(pos, version);
+        StatsDelta::between(before, self.get(pos))
+    }
+
+    fn set_newest(&mut self, pos: usize, version: &Version) {
+        let mut encoded = Vec::with_capacity(VERSION_BYTES_MAX);
+        version.encode(&mut encoded);
+        self.newest.set(pos, &encoded);
+        self.live = self.live & !(1 << pos) | u64::from(!version.is_tombstone) << pos;
+    }
+
+    fn insert(&mut self, pos: usize, key: &[u8], version: &Version) {
+        Arc::make_mut(&mut self.keys).insert(pos, key);
+        self.newest.insert(pos, &[]);
+        self.live = with_gap(self.live, pos);
+        self.older.insert_gap(pos);
+        self.set_newest(pos, version);
     }
 
     /// Inserts into a full leaf and returns the right half. Sequential inserts split at the
     /// insertion point rather than in the middle, so that they leave full leaves even when other
     /// keys sort after them.
-    fn insert_and_split(&mut self, pos: usize, version: Version) -> RightHalf<Self> {
-        let middle = self.entries.len() / 2;
-        let mut right = Self::default();
-        if pos == self.entries.len() {
-            right.insert(0, version);
+    fn insert_and_split(&mut self, pos: usize, key: &[u8], version: &Version) -> RightHalf<Self> {
+        let (len, middle) = (self.len(), self.len() / 2);
+        let split = if pos == len || pos > middle && self.is_latest_insert(pos - 1) { pos } else { middle };
+        let mut right = Self::new(self.range(split..len));
+        *self = Self::new(self.range(0..split));
+        if pos <= split && pos < len {
+            self.insert(pos, key, version)
         } else {
-            let is_sequential = pos > middle && self.is_latest_insert(pos - 1);
-            right = Self::new(self.entries.split_off(if is_sequential { pos } else { middle }));
-            *self = Self::new(std::mem::take(&mut self.entries));
-            if pos < middle || is_sequential {
-                self.insert(pos, version);
-            } else {
-                right.insert(pos - middle, version);
-            }
+            right.insert(pos - split, key, version)
         }
-        let separator = shortest_separator(self.last_key().unwrap_or_default(), right.entries.key(0)).into();
-        (separator, right)
+        (shortest_separator(&self.keys.get(self.len() - 1), &right.keys.get(0)).into(), right)
     }
 
     /// Returns true if the most recent write to this leaf created the key at `pos`. An update does
     /// not count, because a hot key is no sign of sequential inserts.
     fn is_latest_insert(&self, pos: usize) -> bool {
-        let newest = self.entries.newest(pos).revision();
-        (0..self.entries.len()).all(|other| self.entries.newest(other).revision() <= newest)
-            && self.entries.record(pos).version() == 1
+        let newest = self.get(pos).newest();
+        newest.number == 1 && self.iter().all(|other| other.newest().revision() <= newest.revision())
     }
 
-    /// Compacts every entry; see [`Versions::compact`].
-    pub fn compact(&mut self, at_rev: i64, blocks: &mut BlockTable, garbage: &mut Garbage) {
-        let kept = self.entries.compact(at_rev, blocks, garbage);
-        let mut heads = Vec::with_capacity(self.entries.capacity());
-        heads.extend(self.heads.iter().enumerate().filter(|(pos, _)| kept >> pos & 1 == 1).map(|(_, head)| *head));
-        self.heads = heads;
-    }
-}
-
-/// A leaf is only cloned when it is modified while a view shares it.
-impl Clone for Leaf {
-    fn clone(&self) -> Self {
-        self.entries.prefetch_heap_records(0..self.entries.len());
-        Self { prefix_len: self.prefix_len, heads: self.heads.clone(), entries: self.entries.clone() }
+    /// Moves the versions that a compaction at `at_rev` [drops](Entry::garbage_end) into `garbage`.
+    pub fn compact(&mut self, at_rev: i64, garbage: &mut Garbage) {
+        for pos in 0..self.len() {
+            if let Some((end, older)) = self.get(pos).garbage_end(at_rev).zip(self.older.get_mut(pos)) {
+                older.remove_before(end, garbage);
+                self.older.remove_if(pos, OlderVersions::is_empty);
+            }
+        }
+        let is_gone = |entry: &Entry<'_>| !entry.is_live() && entry.newest().is_tombstone_before(at_rev);
+        if self.iter().any(|entry| is_gone(&entry)) {
+            garbage.versions.extend(self.iter().filter(is_gone).map(Entry::newest));
+            *self = Self::new(self.iter().filter(|entry| !is_gone(entry)));
+        }
     }
 }

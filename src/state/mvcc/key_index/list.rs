@@ -55,13 +55,6 @@ impl<T: Clone> List<T> {
         self.chunks().flat_map(|chunk| chunk.items.iter().rev())
     }
 
-    /// Iterates over the items, oldest first.
-    pub fn iter_oldest_first(&self) -> impl Iterator<Item = &T> {
-        // This does not allocate for a list with one chunk, which is the common case.
-        let older: Vec<&Chunk<T>> = self.chunks().skip(1).collect();
-        older.into_iter().rev().chain(self.head.as_deref()).flat_map(|chunk| &chunk.items)
-    }
-
     /// Returns the newest item that satisfies `is_old`. If `is_old` holds for an item, it must hold
     /// for all older ones.
     pub fn find_newest(&self, is_old: impl Fn(&T) -> bool) -> Option<&T> {
@@ -172,11 +165,6 @@ impl<T> Default for RemovedItems<T> {
 }
 
 impl<T: Clone> RemovedItems<T> {
-    /// Treats all of `list` as removed.
-    pub fn from_list(list: List<T>) -> Self {
-        Self { items: Vec::new(), rest: list }
-    }
-
     /// Returns true if nothing was removed.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty() && self.rest.is_empty()

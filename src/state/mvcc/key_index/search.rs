@@ -1,8 +1,7 @@
 //! Searches the sorted keys of a node by their heads.
 //!
 //! A key's *head* is the eight bytes after the prefix that all keys in the node share, read as a
-//! zero-padded big-endian integer. A binary search over the heads touches one short array. The full
-//! keys are scattered over the heap, and are only read to break ties.
+//! zero-padded big-endian integer. A binary search over the heads touches one short array. The full keys are only read to break ties.
 
 use std::cmp::Ordering;
 

@@ -2,7 +2,6 @@
 //! view has pinned does not copy them.
 
 use super::search::{common_prefix_len, find, head};
-use crate::state::image_codec::{ImageReader, ImageWriter};
 
 /// Sorted separators in one buffer. Child `i` of a branch holds the keys with
 /// `get(i - 1) <= key < get(i)`.
@@ -33,19 +32,6 @@ impl Separators {
             ends: ends.into(),
             bytes: bytes.into(),
         }
-    }
-
-    /// Writes the separators to an index image.
-    pub fn write_to(&self, output: &mut ImageWriter<'_>) {
-        output.write_varint(self.len() as u64);
-        self.iter().for_each(|key| output.write_bytes(key));
-    }
-
-    /// Reads the output of [`Separators::write_to`].
-    pub fn read_from(input: &mut ImageReader<'_>) -> Option<Self> {
-        let keys =
-            (0..input.read_count()?).map(|_| input.read_bytes().map(<[u8]>::to_vec)).collect::<Option<Vec<_>>>()?;
-        Some(Self::new(keys.iter().map(Vec::as_slice)))
     }
 
     /// Returns the memory used.

@@ -64,21 +64,6 @@ impl<T: Default> SparseArray<T> {
         self.bits = with_gap(self.bits, pos);
     }
 
-    /// Removes and returns the items from `pos` on, with positions relative to `pos`.
-    pub fn split_off(&mut self, pos: usize) -> Self {
-        let mut items = std::mem::take(&mut self.items).into_vec();
-        let right = Self { bits: bits_from(self.bits, pos), items: items.split_off(self.rank(pos)).into() };
-        *self = Self { bits: self.bits & mask(0..pos), items: take_exact(&mut items).into() };
-        right
-    }
-
-    /// Yields a value for every position, using the default for vacant ones.
-    pub fn into_dense(self) -> impl Iterator<Item = T> {
-        let (bits, mut items) = (self.bits, self.items.into_iter());
-        (0..u64::BITS as usize)
-            .map(move |pos| if is_bit_set(bits, pos) { items.next() } else { None }.unwrap_or_default())
-    }
-
     /// Returns the number of items before `pos`.
     #[inline]
     fn rank(&self, pos: usize) -> usize {
@@ -103,11 +88,6 @@ pub fn is_bit_set(bits: u64, pos: usize) -> bool {
 pub fn with_gap(bits: u64, pos: usize) -> u64 {
     let below = mask(0..pos);
     bits & below | (bits & !below) << 1
-}
-
-/// Returns the bits from `pos` on, shifted down to position 0.
-pub fn bits_from(bits: u64, pos: usize) -> u64 {
-    bits.checked_shr(pos as u32).unwrap_or(0)
 }
 
 /// Moves `items` into a new, exactly sized allocation. `shrink_to_fit` is not enough, because

@@ -2,7 +2,7 @@
 //! bounds of a scan.
 
 use super::entry::Entry;
-use super::versions::Version;
+use crate::proto::Version;
 
 /// Totals for a subtree. They are stored next to its pointer, so that skipping it does not load the
 /// node.
@@ -77,17 +77,17 @@ pub struct EntryStats {
 impl EntryStats {
     /// Returns the current contribution of `entry`.
     pub fn of(entry: Entry<'_>) -> Self {
-        Self { is_live: entry.live().is_some(), is_stale: entry.is_stale(), bytes: entry.live_bytes().cast_signed() }
+        Self { is_live: entry.is_live(), is_stale: entry.is_stale(), bytes: entry.live_bytes().cast_signed() }
     }
 }
 
 impl StatsDelta {
     /// Returns the delta for inserting an entry whose first version is `version`.
     pub fn for_new_entry(version: &Version) -> Self {
-        if version.is_tombstone() {
+        if version.is_tombstone {
             return Self { stale: 1, ..Self::default() };
         }
-        Self { live: 1, bytes: version.record().size() as i64, stale: 0, count_changed_at: version.revision().main }
+        Self { live: 1, bytes: version.size.into(), stale: 0, count_changed_at: version.revision().main }
     }
 
     /// Returns the delta from `before` to the current state of `entry`.

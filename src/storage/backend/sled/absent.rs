@@ -1,6 +1,6 @@
-//! Stand-in for the sled backend in builds without the `full` feature. Checkpoints stay in memory,
-//! so a member with a data directory recovers from its snapshot and WAL. An existing on-disk
-//! checkpoint is left untouched, and a full build later treats it as stale.
+//! Stand-in for the sled backend in builds without the `full` feature. The index stays in memory,
+//! so a member rebuilds it from the data files at every start. An existing on-disk index is left
+//! untouched, and a full build later treats it as stale.
 
 use std::convert::Infallible;
 use std::io;
@@ -73,6 +73,6 @@ impl SledBackend {
     /// # Errors
     /// Never fails.
     pub fn examine(_: SledConfig, _: impl FnOnce(&Self) -> Result<(), String>) -> Result<Result<(), String>, Error> {
-        Ok(Err(crate::config::missing_feature("on-disk checkpoints")))
+        Ok(Err(crate::config::missing_feature("on-disk indexes")))
     }
 }

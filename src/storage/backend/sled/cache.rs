@@ -5,10 +5,10 @@ use std::mem;
 use super::open::open_db;
 use super::{SledBackend, catch_panic};
 use crate::base::tunable::Tunable;
-use crate::base::{memory_budget, mmap};
+use crate::base::{memory_budget, os};
 use crate::storage::backend::{Backend, Error, MAIN_ZERO};
 
-/// Limit on sled's cache during verification or blob garbage collection in a serving member.
+/// Limit on sled's cache during verification in a serving member.
 pub(super) const SCAN_CACHE_BYTES_MAX: Tunable<u64> = Tunable::new(16 << 20, 64 << 10);
 /// Reopening sled takes time proportional to its leaf count. Above this many entries, the cache
 /// limit scales with the entry count, which keeps the amortized cost per byte constant.
@@ -72,7 +72,7 @@ impl SledBackend {
 }
 
 pub(super) fn scan_cache_bytes_max() -> u64 {
-    SCAN_CACHE_BYTES_MAX.get().min(memory_budget::CHECKPOINT.bytes() as u64)
+    SCAN_CACHE_BYTES_MAX.get().min(memory_budget::INDEX_BACKEND.bytes() as u64)
 }
 
 /// Scales the cache limit `bytes` of a small database to a database with `entries` entries.
@@ -81,8 +81,8 @@ pub(super) fn scaled_cache_limit(bytes: u64, entries: u64) -> u64 {
         return bytes;
     }
     let (limit, used) =
-        (mmap::memory_limit_bytes(), mmap::ResidentSet::current().map_or(0, |resident| resident.anon_bytes));
+        (memory_budget::limit_bytes(), os::memory::ResidentSet::current().map_or(0, |resident| resident.anon_bytes));
     let spare = (limit - memory_budget::RESERVE.for_limit(limit)).saturating_sub(used);
-    let cap = memory_budget::LARGE_CHECKPOINT.for_limit(limit).min(spare / FREE_MEMORY_DIVISOR);
+    let cap = memory_budget::LARGE_INDEX_BACKEND.for_limit(limit).min(spare / FREE_MEMORY_DIVISOR);
     (bytes.saturating_mul(entries) / SMALL_ENTRIES_MAX.get()).min(cap).max(bytes)
 }

@@ -18,20 +18,16 @@
 //! | A full disk is a permanent failure | `check_free_space` before calling sled |
 //! | Accessed data stays in memory despite the cache limit | [`SledBackend::reopen_if_over`] |
 //! | A bounded range also reads the leaves past its end | Ranges have no upper bound |
-//! | A 128-entry leaf is rewritten in full | Chunked large values; a separate leaf for meta keys |
+//! | A 128-entry leaf is rewritten in full | Values of about 4 KB; a separate leaf for meta keys |
 //!
 //! ```text
 //! <dir>/MANIFEST               checksum of the last flush, see `manifest`
-//! <dir>/APPLIED                hint of the last applied WAL entry, see `offline`
+//! <dir>/APPLIED                written by earlier releases, see `offline`
 //! <dir>/UNFINISHED             present and locked during creation; without a MANIFEST next to
 //!                              it, the backend never held data
 //! <dir>/sled-<generation>/...  sled's files, in the format of version 1.0.0-alpha.124
 //!
-//! entry    := key -> 00 value                                           inline
-//!                  | 01 value_bytes:u64le                               chunked
-//!                  | 02 file:u32le offset:u32le bytes:u32le crc:u32le   in values/<file> under
-//!                                                                       sled's directory
-//! chunk    := RESERVED 'c' key number:u32be -> up to CHUNK_BYTES of the value
+//! entry    := key -> 00 value                                           other tags: see `legacy`
 //! checksum := MAIN_ZERO -> ContentChecksum of all other entries, updated in every batch
 //! filler   := RESERVED 'f' number:u8 -> empty                           see SledBackend::create
 //! ```
@@ -48,25 +44,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::blob_refs::{BlobTracker, decode_blob_ref};
-use self::cache::scan_cache_bytes_max;
-use self::entry::{chunk_key, encode_entry, split_chunks};
+use self::legacy::BlobCache;
 use self::manifest::{ContentChecksum, Manifest};
 use self::quarantine::discard_quarantined;
 use self::sync::{dir_size_bytes, io_error};
 use self::verify::ScanSummary;
-use self::write::Plan;
-use super::{
-    Backend, Error, LazyValue, LazyVisitor, REVISIONS_END, REVISIONS_START, Visitor, WriteBatch, assert_key,
-    is_reserved,
-};
+use super::{Backend, Error, REVISIONS_END, REVISIONS_START, Visitor, WriteBatch, assert_key, is_reserved};
 use crate::storage::encryption::{Cipher, DataKey};
 use crate::storage::fs::{Disk, RealDisk};
 
-mod blob_refs;
 mod cache;
 mod entry;
 mod hang_detector;
+mod legacy;
 mod manifest;
 mod offline;
 mod open;
@@ -108,7 +98,7 @@ impl SledConfig {
     }
 }
 
-/// Describes a quarantined backend. The owner must rebuild the content from a snapshot and the WAL.
+/// Describes a quarantined backend. The owner must rebuild the content from the data files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
     /// The reason for the quarantine.
@@ -117,7 +107,7 @@ pub struct Quarantine {
     pub path: PathBuf,
 }
 
-/// A [`Backend`] stored in sled, with a content checksum and optional blob files.
+/// A [`Backend`] stored in sled, with a content checksum.
 pub struct SledBackend {
     config: SledConfig,
     /// Starts at 1 and increases with each replacement. Part of the path of sled's files.
@@ -129,8 +119,8 @@ pub struct SledBackend {
     checksum: ContentChecksum,
     /// The highest key ever written. Writes above it skip the lookup of the old value.
     max_key: Vec<u8>,
-    /// Tracks the blob files, which hold large values outside sled.
-    blobs: BlobTracker,
+    /// Used only for the backends of earlier releases.
+    blob_cache: BlobCache,
     /// True if sled holds unflushed batches.
     dirty: Cell<bool>,
     /// The checksum recorded in the manifest.
@@ -211,19 +201,11 @@ impl Backend for SledBackend {
         }
         self.with_db("read", |db| {
             let Some(entry) = self.get_raw(db, key)? else { return Ok(None) };
-            let value = self.decrypt(key, self.read_value(db, key, &entry)?)?;
-            Ok(Some(value.into_owned()))
+            Ok(Some(self.read_value(db, key, &entry)?.into_owned()))
         })
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error> {
-        self.scan_lazy(from, to, &mut |key, lazy| match lazy {
-            LazyValue::Inline(value) => visit(key, value),
-            LazyValue::Blob(blob) => visit(key, &self.blobs.read(|| self.sled_dir(), &blob)?),
-        })
-    }
-
-    fn scan_lazy(&self, from: &[u8], to: &[u8], visit: &mut LazyVisitor<'_>) -> Result<(), Error> {
         // sled flushes when an iterator is dropped and swallows any error, so flush first.
         self.flush_sled()?;
         let is_full_scan = (from, to) == (REVISIONS_START, REVISIONS_END);
@@ -236,10 +218,7 @@ impl Backend for SledBackend {
                 if let Some(summary) = &mut summary {
                     summary.add(key, entry);
                 }
-                let flow = match decode_blob_ref(key, entry) {
-                    Some(blob) => visit(key, LazyValue::Blob(blob))?,
-                    None => visit(key, LazyValue::Inline(&self.decrypt(key, self.read_value(db, key, entry)?)?))?,
-                };
+                let flow = visit(key, &self.read_value(db, key, entry)?)?;
                 if flow.is_break() {
                     summary = None;
                 }
@@ -253,31 +232,12 @@ impl Backend for SledBackend {
         Ok(())
     }
 
-    fn blob_path(&self, number: u32) -> Option<PathBuf> {
-        Some(blob_refs::path(&self.sled_dir(), number))
-    }
-
     fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
         let _operation = crate::base::pending_io::begin();
         self.check_free_space(batch.bytes() as u64)?;
         let changes = batch.changes();
         changes.iter().for_each(|(key, _)| assert_key(key));
-        self.blobs.sync(&self.sled_dir()).inspect_err(|_| self.poisoned.set(true))?;
-        let plan = self.with_db("write", |db| {
-            let mut plan = Plan::new();
-            for (key, blob) in batch.blobs() {
-                self.plan_replace(db, &mut plan, key, Some(blob_refs::encode_blob_ref(blob)))?;
-            }
-            for (key, value) in changes {
-                let value = value.map(|value| self.encrypt(key, value));
-                let value = value.as_deref();
-                self.plan_replace(db, &mut plan, key, value.map(encode_entry))?;
-                for (chunk, number) in value.into_iter().flat_map(split_chunks).zip(0..) {
-                    self.plan_change(db, &mut plan, chunk_key(key, number), Some(chunk.to_vec()))?;
-                }
-            }
-            Ok(plan)
-        })?;
+        let plan = self.with_db("write", |db| self.plan(db, &changes))?;
         self.apply(plan)
     }
 
@@ -292,45 +252,6 @@ impl Backend for SledBackend {
         // After a failed fsync, no earlier write can be assumed durable.
         written.inspect_err(|_| self.poisoned.set(true))?;
         self.manifest_checksum = Some(self.checksum);
-        self.blobs.remove_unused(&self.sled_dir(), false);
-        Ok(())
-    }
-
-    fn set_applied_hint(&mut self, index: u64) {
-        if let Err(error) = offline::write_applied(&self.config.dir, index) {
-            tracing::warn!(%error, dir = %self.config.dir.display(), "cannot record the checkpoint's applied index");
-        }
-    }
-
-    fn allocate_blob_file(&mut self, bytes: usize) -> Result<Option<(u32, PathBuf)>, Error> {
-        // Blob files are read through mmap, so they cannot be encrypted.
-        if self.key.is_some() {
-            return Ok(None);
-        }
-        self.check_free_space(bytes as u64)?;
-        self.blobs.allocate(&self.sled_dir()).map(Some)
-    }
-
-    /// Moves the live values of mostly dead blob files into sled.
-    fn collect_blob_garbage(&mut self) -> Result<(), Error> {
-        while let Some((file, first, mut end)) = self.blobs.next_gc_candidate(&self.sled_dir())? {
-            end.push(0);
-            // Flush before iterating, as in `scan_lazy`.
-            self.flush_sled()?;
-            let mut batch = WriteBatch::default();
-            self.with_db("blob garbage collection", |db| {
-                self.scan_raw(db, &first, Some(&end), &mut |key, entry| {
-                    if decode_blob_ref(key, entry).is_some_and(|blob| blob.file == file) {
-                        batch.put(key, &self.read_value(db, key, entry)?);
-                    }
-                    Ok(ControlFlow::Continue(()))
-                })
-            })?;
-            self.write(&batch)?;
-            self.flush()?;
-            self.reopen_if_over(scan_cache_bytes_max())?;
-        }
-        self.blobs.clear_cache();
         Ok(())
     }
 

@@ -5,15 +5,15 @@
 //! <dir>/APPLIED := index:u64le  crc32:u32le (of the index)
 //! ```
 //!
-//! `APPLIED` is a hint: it is written before a flush and never synced. Startup uses it only to
-//! decide whether a copy of the backend is worth examining.
+//! `APPLIED` is a hint that earlier releases wrote before a flush and never synced. It only helps
+//! to decide whether a copy of the backend is worth examining.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fs, io};
 
 use super::SledBackend;
-use super::blob_refs::BLOB_DIR;
+use super::legacy::BLOB_DIR;
 use crate::storage::fs::{PAGE_BYTES, is_transient};
 
 const APPLIED: &str = "APPLIED";
@@ -23,12 +23,6 @@ const COPY_BYTES: usize = 1 << 20;
 fn encode(index: u64) -> Vec<u8> {
     let index = index.to_le_bytes();
     [&index[..], &crc32fast::hash(&index).to_le_bytes()].concat()
-}
-
-/// Writes the `APPLIED` hint.
-pub fn write_applied(dir: &Path, index: u64) -> io::Result<()> {
-    let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(APPLIED))?;
-    file.write_all_at(&encode(index), 0)
 }
 
 impl SledBackend {
@@ -103,9 +97,8 @@ mod tests {
     fn hint_format_is_stable_and_corrupt_hint_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(SledBackend::applied_hint(dir.path()), None);
-        write_applied(dir.path(), 300).unwrap();
         let path = dir.path().join(APPLIED);
-        assert_eq!(fs::read(&path).unwrap(), b"\x2c\x01\x00\x00\x00\x00\x00\x00\xc4\xa3\x8c\x6d");
+        fs::write(&path, b"\x2c\x01\x00\x00\x00\x00\x00\x00\xc4\xa3\x8c\x6d").unwrap();
         assert_eq!(SledBackend::applied_hint(dir.path()), Some(300));
         fs::write(&path, [&[1][..], &encode(300)[1..]].concat()).unwrap();
         assert_eq!(SledBackend::applied_hint(dir.path()), None);

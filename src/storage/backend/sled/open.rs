@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::{fs, mem, thread};
 
-use super::blob_refs::BlobTracker;
 use super::hang_detector::{HangDetector, POLL_INTERVAL};
+use super::legacy::BlobCache;
 use super::manifest::{self, ContentChecksum};
 use super::quarantine::{
     LOCK_RETRY_DELAY, advance_generation, discard_outdated, discard_quarantined, is_lock_leaked, quarantine,
@@ -100,7 +100,7 @@ impl SledBackend {
     /// Opens the backend and runs `check` on a dedicated thread. On failure, panic or timeout,
     /// renames the directory to `<dir>.bad-<n>` and creates an empty backend.
     ///
-    /// `check` reports inconsistencies, such as an applied index before the start of the WAL.
+    /// `check` reports inconsistencies, such as entries that do not match the data files.
     ///
     /// # Errors
     /// Fails on environment errors (missing permission, full disk, lock held by another process),
@@ -118,7 +118,7 @@ impl SledBackend {
         let (path, generation) = quarantine(&config.dir)?;
         tracing::error!(
             dir = %config.dir.display(), moved_to = %path.display(), %reason,
-            "quarantined the checkpoint; rebuilding it from the snapshot file and the WAL"
+            "quarantined the index; rebuilding it from the data files"
         );
         discard_outdated(&config.dir, config.key_id());
         Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })))
@@ -142,7 +142,7 @@ impl SledBackend {
                 tracing::error!(
                     moved_to = %path.display(),
                     %reason,
-                    "quarantined the checkpoint after a failure; rebuilding it"
+                    "quarantined the index after a failure; rebuilding it"
                 );
                 return Ok((Self::create(config, generation)?, Some(Quarantine { reason, path })));
             }
@@ -229,7 +229,7 @@ impl SledBackend {
             if !matches!(outcome, Err(RecvTimeoutError::Timeout)) || bytes_read < before + PROGRESS_BYTES_MIN {
                 break;
             }
-            tracing::info!(dir = %dir.display(), "the checkpoint is still being read");
+            tracing::info!(dir = %dir.display(), "the index is still being read");
             outcome = wait();
         }
         match outcome {
@@ -288,7 +288,7 @@ impl SledBackend {
             db: Some(db),
             checksum: ContentChecksum::default(),
             max_key: Vec::new(),
-            blobs: BlobTracker::default(),
+            blob_cache: BlobCache::default(),
             dirty: Cell::new(false),
             manifest_checksum: None,
             poisoned: Cell::new(false),

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::blob_refs::BLOB_DIR;
 use super::manifest::{self, Manifest};
 use super::sync::{io_error, sync_dir};
 use super::{SLED_DIR, sled_dir};
@@ -80,7 +79,7 @@ pub fn remove_other_generations(dir: &Path, current: u32) {
         if parse_generation(&entry.file_name()).is_some_and(|generation| generation != current)
             && let Err(error) = fs::remove_dir_all(entry.path())
         {
-            tracing::warn!(%error, path = %entry.path().display(), "cannot delete an old generation of the checkpoint");
+            tracing::warn!(%error, path = %entry.path().display(), "cannot delete an old generation of the index");
         }
     }
 }
@@ -151,9 +150,9 @@ fn remove<'a>(quarantined: impl Iterator<Item = &'a (u32, PathBuf)>) {
     for (_, path) in quarantined {
         truncate_files(path);
         match fs::remove_dir_all(path) {
-            Ok(()) => tracing::info!(path = %path.display(), "deleted a quarantined checkpoint"),
+            Ok(()) => tracing::info!(path = %path.display(), "deleted a quarantined index"),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, path = %path.display(), "cannot delete a quarantined checkpoint"),
+            Err(error) => tracing::warn!(%error, path = %path.display(), "cannot delete a quarantined index"),
         }
     }
 }
@@ -165,10 +164,7 @@ fn truncate_files(path: &Path) {
     let Ok(metadata) = fs::symlink_metadata(path) else { return };
     if metadata.is_dir() {
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            // Blob files may still be memory-mapped and in use.
-            if entry.file_name() != BLOB_DIR {
-                truncate_files(&entry.path());
-            }
+            truncate_files(&entry.path());
         }
     } else if metadata.is_file()
         && metadata.nlink() == 1

@@ -7,14 +7,14 @@ use std::{fs, thread};
 
 use proptest::prelude::*;
 
-use super::blob_refs::TAG_BLOB;
 use super::cache::{SCAN_CACHE_BYTES_MAX, SMALL_ENTRIES_MAX, scaled_cache_limit};
-use super::entry::CHUNK_BYTES;
+use super::legacy::{BLOB_DIR, CHUNK_BYTES};
 use super::open::{HANG_REASON, UNFINISHED};
+use super::write::Change;
 use super::*;
 use crate::base::memory_budget;
 use crate::storage::backend::memory::MemoryBackend;
-use crate::storage::backend::{BlobRef, META_END, META_START, REVISIONS_END, REVISIONS_START, RevisionKey, meta_key};
+use crate::storage::backend::{META_END, META_START, RESERVED, REVISIONS_END, REVISIONS_START, RevisionKey, meta_key};
 
 fn config(dir: &Path) -> SledConfig {
     SledConfig {
@@ -133,7 +133,7 @@ proptest! {
     }
 }
 
-/// A scrub must not load the entire checkpoint into memory.
+/// A scrub must not load the entire index into memory.
 #[test]
 fn rate_limited_verification_bounds_memory() {
     let dir = tempfile::tempdir().unwrap();
@@ -176,12 +176,11 @@ fn reopen_count_does_not_grow_with_database_size() {
 
 #[test]
 fn scaled_cache_limit_stays_within_memory_budget() {
-    assert!(scaled_cache_limit(1 << 20, u64::MAX) <= memory_budget::LARGE_CHECKPOINT.for_limit(u64::MAX));
+    assert!(scaled_cache_limit(1 << 20, u64::MAX) <= memory_budget::LARGE_INDEX_BACKEND.for_limit(u64::MAX));
     assert_eq!(scaled_cache_limit(u64::MAX, u64::MAX), u64::MAX);
 }
 
-/// Otherwise, garbage collecting one blob file after a compaction would load every newer entry into
-/// memory.
+/// Otherwise, a short scan would load every later entry into memory.
 #[test]
 fn scan_reads_no_leaves_past_its_end() {
     let dir = tempfile::tempdir().unwrap();
@@ -557,67 +556,54 @@ fn kill_preserves_flushed_batches_atomically() {
     }
 }
 
-/// Writes a blob file with the values of revisions `mains` and adds references to them.
+/// Adds a raw sled entry under a new key.
+fn put_raw(backend: &mut SledBackend, key: Vec<u8>, entry: Vec<u8>) {
+    backend.apply([(key, Change { old: None, new: Some(entry) })].into()).unwrap();
+}
+
+/// Stores the values of revisions `mains` in a blob file, as earlier releases did.
 fn put_blob_file(backend: &mut SledBackend, mains: std::ops::Range<i64>) {
-    let (file, path) = backend.allocate_blob_file(0).unwrap().unwrap();
-    let (mut bytes, mut batch) = (Vec::new(), WriteBatch::default());
-    for main in mains {
-        let (key, value) = long_value(main);
-        let blob =
-            BlobRef { file, offset: bytes.len() as u32, bytes: value.len() as u32, crc: crc32fast::hash(&value) };
-        batch.put_blob(&key, blob);
+    let (file, dir, mut bytes) = (mains.start as u32, backend.sled_dir().join(BLOB_DIR), Vec::new());
+    for (key, value) in mains.map(long_value) {
+        let numbers = [file, bytes.len() as u32, value.len() as u32, crc32fast::hash(&value)];
+        put_raw(backend, key, [&[2][..], numbers.map(u32::to_le_bytes).as_flattened()].concat());
         bytes.extend_from_slice(&value);
     }
-    fs::write(path, bytes).unwrap();
-    backend.write(&batch).unwrap();
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join(file.to_string()), bytes).unwrap();
 }
 
 fn long_value(main: i64) -> (Vec<u8>, Vec<u8>) {
     // Start with the blob tag, to check that the value is not mistaken for a reference.
-    let value = [&[TAG_BLOB][..], &main.to_le_bytes().repeat(200)].concat();
+    let value = [&[2][..], &main.to_le_bytes().repeat(200)].concat();
     (RevisionKey { main, sub: 0, tombstone: false }.encode().to_vec(), value)
 }
 
 fn blob_files(dir: &Path) -> Vec<PathBuf> {
-    let values = dir.join("state").join("sled-1").join(blob_refs::BLOB_DIR);
+    let values = dir.join("state").join("sled-1").join(BLOB_DIR);
     fs::read_dir(values).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 #[test]
-fn blob_values_are_readable_and_dead_files_are_deleted() {
+fn blob_and_chunked_values_of_earlier_releases_are_readable() {
     let dir = tempfile::tempdir().unwrap();
     let mut backend = open(dir.path());
     put_blob_file(&mut backend, 1..20);
     put_blob_file(&mut backend, 20..30);
-    backend.flush().unwrap();
-    // An unreferenced file, as left by a killed process.
-    let (_, orphan) = backend.allocate_blob_file(0).unwrap().unwrap();
-    fs::write(&orphan, b"left").unwrap();
-    let mut expected: Vec<_> = (1..30).map(long_value).collect();
-    for _ in 0..2 {
-        assert_eq!(entries(&backend, REVISIONS_START, REVISIONS_END), expected);
-        assert_eq!(backend.get(&expected[7].0).unwrap().as_ref(), Some(&expected[7].1));
-        drop(backend);
-        backend = open(dir.path());
+    // The last chunk has the tag and the length of a blob reference.
+    let (key, value) = (long_value(30).0, vec![2_u8; 2 * CHUNK_BYTES + 17]);
+    put_raw(&mut backend, key.clone(), [&[1][..], &(value.len() as u64).to_le_bytes()].concat());
+    for (chunk, number) in value.chunks(CHUNK_BYTES).zip(0_u32..) {
+        put_raw(&mut backend, [&RESERVED[..], b"c", &key, &number.to_be_bytes()].concat(), chunk.to_vec());
     }
-    assert!(!orphan.exists());
-    assert_eq!(blob_files(dir.path()).len(), 2);
-
-    let deleted: Vec<_> = expected.drain(3..20).collect();
-    backend.write(&batch(&deleted.iter().map(|(key, _)| (&key[..], None)).collect::<Vec<_>>())).unwrap();
     backend.flush().unwrap();
-    assert_eq!(blob_files(dir.path()).len(), 2, "both files still have live values");
-    backend.collect_blob_garbage().unwrap();
-    assert_eq!(blob_files(dir.path()).len(), 1, "one was mostly garbage");
-    assert_eq!(entries(&backend, REVISIONS_START, REVISIONS_END), expected);
     drop(backend);
-    let mut backend = open(dir.path());
+    let backend = open(dir.path());
+    let expected: Vec<_> = (1..30).map(long_value).chain([(key, value)]).collect();
     assert_eq!(entries(&backend, REVISIONS_START, REVISIONS_END), expected);
-    backend.write(&batch(&expected.iter().map(|(key, _)| (&key[..], None)).collect::<Vec<_>>())).unwrap();
-    backend.flush().unwrap();
-    assert_eq!(blob_files(dir.path()).len(), 0);
-    put_blob_file(&mut backend, 1..3);
-    assert_eq!(entries(&backend, REVISIONS_START, REVISIONS_END), (1..3).map(long_value).collect::<Vec<_>>());
+    for (key, value) in expected {
+        assert_eq!(backend.get(&key).unwrap(), Some(value));
+    }
 }
 
 #[test]

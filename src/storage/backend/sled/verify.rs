@@ -5,8 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use super::SledBackend;
-use super::blob_refs::{BlobTracker, decode_blob_ref};
 use super::cache::{scaled_cache_limit, scan_cache_bytes_max};
+use super::legacy::BlobRef;
 use super::manifest::ContentChecksum;
 use crate::storage::backend::{Error, MAIN_ZERO, REVISIONS_END, REVISIONS_START};
 
@@ -19,14 +19,11 @@ pub(super) struct ScanSummary {
     checksum: ContentChecksum,
     /// The highest key seen.
     max_key: Vec<u8>,
-    /// The blob references seen.
-    blobs: BlobTracker,
 }
 
 impl ScanSummary {
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
         self.checksum.add(key, value);
-        self.blobs.add_ref(key, value);
         if *key > *self.max_key {
             self.max_key.clear();
             self.max_key.extend_from_slice(key);
@@ -56,7 +53,7 @@ impl SledBackend {
             }
         }
         let checksum = stored_checksum.as_deref().and_then(ContentChecksum::decode);
-        let ScanSummary { checksum: mut computed, max_key, blobs } = summary;
+        let ScanSummary { checksum: mut computed, max_key } = summary;
         let reject = |reason: String| {
             self.poisoned.set(true);
             Err(self.corrupt(reason))
@@ -74,8 +71,7 @@ impl SledBackend {
         self.checksum = checksum;
         self.manifest_checksum = Some(*manifest_checksum);
         self.max_key = max_key;
-        self.blobs = blobs;
-        self.blobs.remove_unused(&self.sled_dir(), true);
+        self.blob_cache.take();
         Ok(())
     }
 
@@ -98,9 +94,9 @@ impl SledBackend {
             if key != MAIN_ZERO {
                 summary.add(key, value);
             }
-            if let Some(blob) = decode_blob_ref(key, value) {
+            if let Some(blob) = BlobRef::decode(key, value) {
                 unthrottled_bytes += u64::from(blob.bytes);
-                self.blobs.read(|| self.sled_dir(), &blob)?;
+                self.read_blob(&blob)?;
             }
             read_bytes += (key.len() + value.len()) as u64;
             unthrottled_bytes += (key.len() + value.len()) as u64;

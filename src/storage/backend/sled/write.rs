@@ -1,9 +1,7 @@
 //! Translates a batch into changes to sled entries, and applies them with the new checksum.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as MapEntry;
 
-use super::entry::{chunk_count, chunk_key};
 use super::sync::io_error;
 use super::{Db, SledBackend};
 use crate::storage::backend::{Error, MAIN_ZERO};
@@ -21,30 +19,14 @@ pub(super) struct Change {
 }
 
 impl SledBackend {
-    /// Adds a change to `plan`, along with the entry's current value.
-    pub(super) fn plan_change(
-        &self,
-        db: &Db,
-        plan: &mut Plan,
-        key: Vec<u8>,
-        new: Option<Vec<u8>>,
-    ) -> Result<(), Error> {
-        match plan.entry(key) {
-            MapEntry::Occupied(mut planned) => planned.get_mut().new = new,
-            MapEntry::Vacant(unplanned) => {
-                let old = if *unplanned.key() > self.max_key { None } else { self.get_raw(db, unplanned.key())? };
-                unplanned.insert(Change { old, new });
-            }
+    /// Encodes `changes` and looks up the entries that they replace.
+    pub(super) fn plan(&self, db: &Db, changes: &[(&[u8], Option<&[u8]>)]) -> Result<Plan, Error> {
+        let mut plan = Plan::new();
+        for &(key, value) in changes {
+            let old = if *key > *self.max_key { None } else { self.get_raw(db, key)? };
+            plan.insert(key.to_vec(), Change { old, new: value.map(|value| self.encode_entry(key, value)) });
         }
-        Ok(())
-    }
-
-    /// Plans the replacement of an entry and the removal of its old chunks.
-    pub(super) fn plan_replace(&self, db: &Db, plan: &mut Plan, key: &[u8], new: Option<Vec<u8>>) -> Result<(), Error> {
-        self.plan_change(db, plan, key.to_vec(), new)?;
-        let old = plan.get(key).and_then(|change| change.old.as_deref());
-        let old_chunks = old.map_or(Ok(0), chunk_count).map_err(|reason| self.corrupt(reason))?;
-        (0..old_chunks).try_for_each(|number| self.plan_change(db, plan, chunk_key(key, number), None))
+        Ok(plan)
     }
 
     /// Atomically writes `plan` and the updated checksum.
@@ -55,12 +37,10 @@ impl SledBackend {
         for (key, change) in &plan {
             if let Some(old) = &change.old {
                 checksum.remove(key, old);
-                self.blobs.remove_ref(key, old);
             }
             match &change.new {
                 Some(new) => {
                     checksum.add(key, new);
-                    self.blobs.add_ref(key, new);
                     bytes += (key.len() + new.len()) as u64;
                     batch.insert(&key[..], &new[..]);
                 }

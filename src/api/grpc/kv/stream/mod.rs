@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::{Error, INLINE_STEPS};
 use crate::base::blocking::{Pool, PoolError};
+use crate::proto::Loader;
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::{self, ReadBudget, Store, View};
 
@@ -33,6 +34,9 @@ const DESCEND_GROWTH_MAX: usize = 8;
 pub struct RangeStream {
     reads: Pool,
     state: State,
+    /// The next message, while its records are being loaded.
+    next: Option<pb::RangeResponse>,
+    loader: Loader,
 }
 
 enum State {
@@ -79,7 +83,7 @@ impl RangeStream {
         } else {
             cursor
         };
-        Ok(Self { reads: reads.clone(), state: State::Idle(Box::new(cursor?)) })
+        Ok(Self { reads: reads.clone(), state: State::Idle(Box::new(cursor?)), next: None, loader: Loader::default() })
     }
 }
 
@@ -185,7 +189,10 @@ impl Stream for RangeStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        let message = loop {
+        let mut message = loop {
+            if let Some(next) = this.next.take() {
+                break Ok(Some(next));
+            }
             match std::mem::replace(&mut this.state, State::Done) {
                 State::Idle(mut cursor) => {
                     let budget = ReadBudget::new(INLINE_STEPS);
@@ -218,6 +225,12 @@ impl Stream for RangeStream {
                 State::Done => return Poll::Ready(None),
             }
         };
+        if let Ok(Some(next)) = &mut message
+            && this.loader.poll_load(cx, next.kvs.iter_mut())?.is_pending()
+        {
+            this.next = Some(std::mem::take(next));
+            return Poll::Pending;
+        }
         if message.is_err() {
             this.state = State::Done;
         }

@@ -32,7 +32,7 @@ use self::spool::{CHUNK_BYTES, Chunk, Position};
 use super::Error;
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking::{self, Pool, PoolError, SingleFlight, StartGuard};
-use crate::base::mmap;
+use crate::base::memory_budget;
 use crate::proto::etcdserverpb as pb;
 use crate::storage::fs::File;
 
@@ -133,7 +133,7 @@ struct Reader {
 impl SnapshotExporter {
     /// Creates an exporter that takes its snapshots from `source`.
     pub fn new(source: SnapshotSource, timeouts: Timeouts) -> Self {
-        let paced_max = u64::min(mmap::memory_limit_bytes() / MEMORY_PER_PACED_EXPORT_BYTES, PACED_EXPORTS_MAX);
+        let paced_max = u64::min(memory_budget::limit_bytes() / MEMORY_PER_PACED_EXPORT_BYTES, PACED_EXPORTS_MAX);
         Self {
             source,
             timeouts,

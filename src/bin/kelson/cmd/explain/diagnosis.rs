@@ -897,10 +897,9 @@ mod tests {
             let status = status(&mut members[0]);
             (status.db_size, status.db_size_in_use, status.db_size_quota) =
                 (1_700_000_000, 1_600_000_000, 2_000_000_000);
-            status.errors = vec!["memberID:2 alarm:NOSPACE ".into(), "checkpoint: broken".into()];
+            status.errors = vec!["memberID:2 alarm:NOSPACE ".into(), "index: broken".into()];
         });
-        let expected =
-            ["! alarm NOSPACE on m2", "! m1: checkpoint: broken", "! m1: 1.7 GB of the 2.0 GB quota is used"];
+        let expected = ["! alarm NOSPACE on m2", "! m1: index: broken", "! m1: 1.7 GB of the 2.0 GB quota is used"];
         assert_eq!(full, expected);
         let disk = json!({ "directory": "/d", "free_bytes": 5_000_000, "total_bytes": 100_000_000 });
         let report = json!({ "disks": [disk], "settings": { "unsafe-no-fsync": "true" } });

@@ -1,11 +1,10 @@
 //! Reads `--from`: continuous backups or a snapshot file.
 //!
-//! Unlike a restore, this reader keeps records in temporary blob files, and can show every revision
+//! Unlike a restore, this reader can show every revision
 //! to its caller before a replayed compaction drops it.
 
-use std::fs::{self, Permissions};
+use std::fs::{self};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,22 +13,19 @@ use kelson::internal::backup::catalog::{BaseBackup, Catalog, RestorePlan, Restor
 use kelson::internal::backup::store::BackupStore;
 use kelson::internal::backup::{self, segment, timestamp};
 use kelson::internal::persist::applied_state::LoadedState;
+use kelson::internal::persist::flush::spill;
 use kelson::internal::persist::snapshot;
-use kelson::internal::state::{Command, FlushFn, Meta, ResponseMode, Revision, Store, View};
+use kelson::internal::state::{Command, Meta, ResponseMode, Store, View};
 use kelson::internal::storage::backend::RevisionKey;
-use kelson::internal::storage::blob_store::BlobStore;
+use kelson::internal::storage::data_file::DataFiles;
 use kelson::internal::storage::etcd_snapshot::{Bucket, SnapshotReader};
-use kelson::internal::storage::fs::{RealDisk, encrypted};
-use kelson::internal::storage::temp_dir::ScratchDir;
+use kelson::internal::storage::fs::encrypted;
 use kelson::proto::Record;
 
 use super::{FROM, Keys, failure, warn};
 use crate::args::{ExitError, Matches};
 use crate::common::encryption;
 
-/// Replayed records move from the heap to blob files after this many bytes of log.
-const UNFLUSHED_BYTES_MAX: u64 = 16 << 20;
-const BLOB_FILE_BYTES: usize = 4 << 20;
 const COMPACTION_STEP_KEYS: usize = 10_000;
 
 /// Receives successive states.
@@ -43,43 +39,6 @@ pub(super) async fn read<T: Send + 'static>(
 ) -> Result<T, ExitError> {
     let (from, encryption, keys) = (matches.text(FROM.name).to_owned(), encryption(matches), keys.clone());
     tokio::task::spawn_blocking(move || action(Archive::open(&from, &encryption, &keys)?)).await.map_err(failure)?
-}
-
-/// Temporary blob files, or `None` for encrypted data, which must not reach the disk as plaintext.
-#[derive(Clone)]
-struct Spill(Option<Arc<(BlobStore, ScratchDir)>>);
-
-impl Spill {
-    fn create(encryption: &Encryption) -> io::Result<Self> {
-        if encryption.key_file.is_some() || !encryption.kms.is_empty() {
-            return Ok(Self(None));
-        }
-        let dir = ScratchDir::create()?;
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o700))?;
-        Ok(Self(Some(Arc::new((BlobStore::open(Arc::new(RealDisk), dir.path().join("records"))?, dir)))))
-    }
-
-    fn sink(&self) -> FlushFn {
-        let spill = self.clone();
-        Box::new(move |builder| {
-            let Some((blobs, _)) = spill.0.as_deref() else { return Ok(builder.finish_in_memory()) };
-            blobs.evict();
-            let bytes = blobs.put(builder.as_bytes()).map_err(Self::explain)?;
-            Ok(builder.finish_mapped(bytes))
-        })
-    }
-
-    fn flush(&self, store: &Store) -> io::Result<()> {
-        let (mut sink, mut result) = (self.sink(), Ok(()));
-        if self.0.is_some() {
-            store.flush_all(BLOB_FILE_BYTES, &mut |builder| sink(builder).map_err(|error| result = Err(error)).ok());
-        }
-        result
-    }
-
-    fn explain(error: io::Error) -> io::Error {
-        io::Error::other(format!("cannot write in {}: {error}; set TMPDIR", std::env::temp_dir().display()))
-    }
 }
 
 /// Identifies the cluster that wrote an archive.
@@ -98,15 +57,11 @@ pub(super) struct State {
     /// True if the backup ends before the requested time.
     pub ends_early: bool,
     view: View,
-    spill: Spill,
 }
 
 impl State {
     /// Returns the first records of `keys`, and true if there are more.
     pub fn page(&self, keys: &Keys, keys_max: usize, bytes_max: usize) -> Result<(Vec<Record>, bool), ExitError> {
-        if let Some((blobs, _)) = self.spill.0.as_deref() {
-            blobs.evict();
-        }
         let page = self.view.page(&keys.at(self.revision), keys_max, bytes_max, None).map_err(failure)?;
         Ok((page.records, page.next.is_some()))
     }
@@ -119,16 +74,18 @@ pub(super) enum Archive {
 
 impl Archive {
     fn open(from: &str, encryption: &Encryption, keys: &Keys) -> Result<Self, ExitError> {
-        let spill = Spill::create(encryption).map_err(|error| failure(Spill::explain(error)))?;
+        let temp_dir = std::env::temp_dir();
+        let files = DataFiles::temporary_in(&temp_dir)
+            .map_err(|error| failure(format!("cannot write in {}: {error}; set TMPDIR", temp_dir.display())))?;
         if !from.contains("://")
             && fs::metadata(from).map_err(|error| failure(format!("--from \"{from}\": {error}")))?.is_file()
         {
             return Ok(Self::Snapshot(
-                load_snapshot(Path::new(from), encryption, keys, spill).map_err(failure)?.into(),
+                load_snapshot(Path::new(from), encryption, keys, files).map_err(failure)?.into(),
             ));
         }
         let (store, catalog) = backup::open(from, encryption).map_err(failure)?;
-        Ok(Self::Backups(Backups { store, catalog, spill }))
+        Ok(Self::Backups(Backups { store, catalog, files }))
     }
 
     pub fn state(&self, point: RestorePoint) -> Result<Box<State>, ExitError> {
@@ -167,7 +124,7 @@ impl Archive {
 }
 
 /// Loads the records of `keys` from a kelson or etcd snapshot.
-fn load_snapshot(path: &Path, encryption: &Encryption, keys: &Keys, spill: Spill) -> io::Result<State> {
+fn load_snapshot(path: &Path, encryption: &Encryption, keys: &Keys, files: Arc<DataFiles>) -> io::Result<State> {
     let reader = SnapshotReader::open_on(&*encrypted::disk_for(encryption).map_err(io::Error::other)?, path)?;
     reader.verify_hash()?;
     let meta = reader.meta()?;
@@ -175,19 +132,18 @@ fn load_snapshot(path: &Path, encryption: &Encryption, keys: &Keys, spill: Spill
     let compact_revision = main(meta.scheduled_compact).max(main(meta.finished_compact));
     let last = reader.last_key(Bucket::Key)?.and_then(|key| RevisionKey::decode(&key));
     let revision = main(last).max(compact_revision).max(1);
-    let records = reader.records()?.filter(|item| !matches!(item, Ok((_, record)) if !keys.contains(record.key())));
-    let records = records
-        .map(|item| item.map(|(key, record)| (Revision { main: key.main, sub: key.sub }, key.tombstone, record)));
+    let records = snapshot::bbolt::records(&reader)?
+        .filter(|item| !matches!(item, Ok((.., record)) if !keys.contains(record.key())));
     let meta = Meta { revision, compact_revision, ..Store::new().meta() };
-    let store = Store::restore_with(meta, spill.sink(), records).map_err(io::Error::other)?;
+    let store = Store::restore(meta, &files, records)?;
     let origin = Origin::Members(reader.members()?.iter().map(|member| member.id).collect());
-    Ok(State { revision, origin, ends_early: false, view: store.view(), spill })
+    Ok(State { revision, origin, ends_early: false, view: store.view() })
 }
 
 pub(super) struct Backups {
     store: Arc<dyn BackupStore>,
     catalog: Catalog,
-    spill: Spill,
+    files: Arc<DataFiles>,
 }
 
 impl Backups {
@@ -228,7 +184,7 @@ impl Backups {
             self.replay(&mut state, timeline, target, &mut |_| Ok(()))?;
             let (view, origin) = (state.store.view(), Origin::Cluster(timeline.cluster_id));
             if has_reached(&state, target) {
-                return Ok(State { revision: view.revision(), origin, ends_early, view, spill: self.spill.clone() });
+                return Ok(State { revision: view.revision(), origin, ends_early, view });
             }
             reached = Some(view.revision());
         }
@@ -279,7 +235,7 @@ impl Backups {
     /// Loads a base backup. A failure is only a warning, because another base may do.
     fn open_base(&self, base: &BaseBackup) -> Option<LoadedState> {
         let file = self.store.fetch(&base.name);
-        match file.and_then(|file| snapshot::load(&*self.store.disk(), &file.path, self.spill.sink())) {
+        match file.and_then(|file| snapshot::load(&*self.store.disk(), &file.path, &self.files)) {
             Ok(state) if (applied_index(&state), state.store.revision()) == (base.index, base.revision) => {
                 return Some(state);
             }
@@ -307,7 +263,6 @@ impl Backups {
         target: RestorePoint,
         visit: Visitor<'_>,
     ) -> Result<(), ExitError> {
-        let mut unflushed_bytes = 0;
         for segment in &timeline.segments {
             if has_reached(state, target) {
                 break;
@@ -334,11 +289,7 @@ impl Backups {
                     _ => {}
                 }
             }
-            unflushed_bytes += segment.bytes;
-            if unflushed_bytes > UNFLUSHED_BYTES_MAX {
-                self.spill.flush(&state.store).map_err(failure)?;
-                unflushed_bytes = 0;
-            }
+            spill(&state.store, &self.files).map_err(failure)?;
         }
         Ok(())
     }

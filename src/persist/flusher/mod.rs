@@ -1,0 +1,171 @@
+//! The flusher: the thread that writes a running member's data files and manifests, and carries out
+//! compactions. No request waits for it, except in a write stall. This file is its handle, and
+//! `worker` is its loop.
+//!
+//! A failure only delays the purging of the WAL, which has everything that the manifest lacks.
+
+mod worker;
+
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+use super::LiveState;
+use super::index::Index;
+use super::snapshot::Snapshots;
+use crate::base::blocking::{Notifier, WorkerLoop};
+use crate::base::pending_io::PendingIo;
+use crate::config::CompactionPauses;
+use crate::storage::disk_space::DiskSpace;
+
+/// Published as the compacted revision when the thread exits.
+const EXITED: i64 = i64::MAX;
+
+/// A shared handle to the flusher.
+#[derive(Clone)]
+pub struct Flusher(Arc<Shared>);
+
+struct Shared {
+    snapshots: Snapshots,
+    index: Index,
+    pauses: Option<CompactionPauses>,
+    pending_io: PendingIo,
+    // Held only briefly.
+    requests: Mutex<Requests>,
+    wake: Notifier,
+    /// The revision up to which compacted versions have been dropped.
+    compacted: watch::Sender<i64>,
+    last_error: Mutex<Option<String>>,
+    thread: Mutex<Option<WorkerLoop>>,
+}
+
+type Waiter = oneshot::Sender<io::Result<()>>;
+
+#[derive(Default)]
+struct Requests {
+    has_work: bool,
+    /// `Some(true)` if the thread must exit after a final commit, and `Some(false)` if without one.
+    close: Option<bool>,
+    commits: Vec<Waiter>,
+    defragmentations: Vec<Waiter>,
+}
+
+impl Flusher {
+    /// Creates the flusher of `snapshots`. `pauses` are the pauses between compaction batches.
+    pub fn new(snapshots: Snapshots, index: Index, pauses: Option<CompactionPauses>) -> Self {
+        let (pending_io, requests, wake, compacted, last_error, thread) = Default::default();
+        Self(Arc::new(Shared { snapshots, index, pauses, pending_io, requests, wake, compacted, last_error, thread }))
+    }
+
+    /// Starts the thread, and that of the index.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
+    pub fn start(&self, live: Arc<LiveState>, disk_space: Arc<DiskSpace>) -> io::Result<()> {
+        self.0.index.start(self.0.snapshots.clone())?;
+        let worker = worker::Worker::new(self.0.clone(), live, disk_space);
+        *self.0.thread.lock() = Some(WorkerLoop::start("flusher", worker.run())?);
+        Ok(())
+    }
+
+    /// Returns the index, which follows the flusher's manifests.
+    pub fn index(&self) -> &Index {
+        &self.0.index
+    }
+
+    /// Returns the disk operations of the thread.
+    pub fn pending_io(&self) -> &PendingIo {
+        &self.0.pending_io
+    }
+
+    /// Returns the error of the last attempt to write, if it failed.
+    pub fn last_error(&self) -> Option<String> {
+        self.0.last_error.lock().clone()
+    }
+
+    /// Makes the thread look for work now.
+    pub fn wake(&self) {
+        self.request(|_| ());
+    }
+
+    fn request(&self, add: impl FnOnce(&mut Requests)) {
+        let mut requests = self.0.requests.lock();
+        if requests.close.is_none() {
+            add(&mut requests);
+            requests.has_work = true;
+            drop(requests);
+            self.0.wake.notify();
+        }
+    }
+
+    async fn wait_for(&self, queue: fn(&mut Requests) -> &mut Vec<Waiter>) -> io::Result<()> {
+        let (done, result) = oneshot::channel();
+        self.request(|requests| {
+            queue(requests).retain(|waiter| !waiter.is_closed());
+            queue(requests).push(done);
+        });
+        result.await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::Interrupted, "the member is stopping")))
+    }
+
+    /// Commits a manifest that covers every entry applied before this call.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or with [`io::ErrorKind::Interrupted`] if the member is stopping.
+    pub async fn commit(&self) -> io::Result<()> {
+        self.wait_for(|requests| &mut requests.commits).await
+    }
+
+    /// Removes every compacted record from the data files. The work continues if the future is
+    /// dropped.
+    ///
+    /// # Errors
+    /// See [`Flusher::commit`].
+    pub async fn defragment(&self) -> io::Result<()> {
+        self.wait_for(|requests| &mut requests.defragmentations).await
+    }
+
+    /// Waits until the compaction at `revision` has dropped its versions. Returns false if the
+    /// thread exits first.
+    pub async fn compaction_done(&self, revision: i64) -> bool {
+        let mut compacted = self.0.compacted.subscribe();
+        self.wake();
+        compacted.wait_for(|&reached| reached >= revision).await.is_ok_and(|reached| *reached != EXITED)
+    }
+
+    /// Returns a future that resolves after the thread's final write.
+    pub fn writes_finished(&self) -> impl Future<Output = ()> + use<> {
+        let mut compacted = self.0.compacted.subscribe();
+        async move { drop(compacted.wait_for(|&reached| reached == EXITED).await) }
+    }
+
+    /// Returns true if the thread has exited unexpectedly.
+    pub fn has_exited(&self) -> bool {
+        self.0.thread.lock().as_ref().is_some_and(WorkerLoop::is_finished)
+    }
+
+    /// Stops both threads without a final commit. Does nothing if already closed. Blocks.
+    pub fn abandon(&self) {
+        if self.signal_close(false).is_some_and(|thread| !thread.join()) {
+            tracing::warn!("the flusher panicked");
+        }
+        self.0.index.abandon();
+    }
+
+    /// Commits a final manifest, so that the next start replays nothing, and stops both threads.
+    pub async fn close(&self) {
+        if let Some(thread) = self.signal_close(true)
+            && !thread.join_async().await
+        {
+            tracing::warn!("the flusher could not be joined");
+        }
+        self.0.index.close().await;
+    }
+
+    fn signal_close(&self, commits: bool) -> Option<WorkerLoop> {
+        let thread = self.0.thread.lock().take();
+        self.request(|requests| requests.close = Some(commits));
+        thread
+    }
+}

@@ -1,0 +1,72 @@
+//! Garbage collection: replaces adjacent data files with their live records. It also merges small
+//! files and carries out key rotation. The old files are deleted after the next manifest.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::state::Store;
+use crate::storage::data_file::{DataFile, DataFiles, Writer, is_data_loss};
+
+/// A file is small if its live records are below 1/N of the target size.
+const SMALL_DIVISOR: u64 = 16;
+/// This many adjacent small files are merged.
+const SMALL_FILES_MAX: usize = 8;
+/// Garbage may take 1/N of all files. With uniformly random updates, each byte is then rewritten
+/// less than twice.
+const TOTAL_GARBAGE_DIVISOR: u64 = 5;
+
+/// The garbage that is worth a rewrite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effort {
+    /// Half of a file, or a fifth of all files.
+    Normal,
+    /// A sixteenth of a file, because the disk is nearly full.
+    LowSpace,
+    /// Any, for a defragmentation.
+    Full,
+}
+
+/// Returns the adjacent files to rewrite next. Files without live records come first, because they
+/// need no free space.
+pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -> Option<&'a [Arc<DataFile>]> {
+    let garbage: Vec<u64> = files.iter().map(|file| file.garbage_bytes()).collect();
+    let (live, target) = (|pos: usize| files[pos].bytes() - garbage[pos], dir.file_bytes() as u64);
+    let is_small = |pos: usize| live(pos) < target / SMALL_DIVISOR;
+    let has_excess = garbage.iter().sum::<u64>() * TOTAL_GARBAGE_DIVISOR > files.iter().map(|file| file.bytes()).sum();
+    let divisor = match effort {
+        Effort::Normal if has_excess => TOTAL_GARBAGE_DIVISOR,
+        Effort::Normal => 2,
+        Effort::LowSpace => 16,
+        Effort::Full => u64::MAX,
+    };
+    let wasteful = (0..files.len()).filter(|pos| garbage[*pos].saturating_mul(divisor) >= files[*pos].bytes());
+    let first = wasteful
+        .min_by_key(|pos| (live(*pos) << 20).div_ceil(files[*pos].bytes()))
+        .or_else(|| files.iter().position(|file| file.is_outdated()))
+        .or_else(|| {
+            (0..(files.len() + 1).saturating_sub(SMALL_FILES_MAX))
+                .find(|pos| (*pos..pos + SMALL_FILES_MAX).all(is_small))
+        })?;
+    let joins = |pos: &usize| if live(first) == 0 { live(*pos) == 0 } else { is_small(*pos) };
+    let neighbours = (first + 1..files.len()).take(SMALL_FILES_MAX - 1).take_while(joins).count();
+    Some(&files[first..=first + neighbours])
+}
+
+/// Replaces adjacent `files` of `store` with their live records. Blocks.
+///
+/// # Errors
+/// Fails on an I/O error, which leaves the store unchanged. A corrupt live record stops the member.
+pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
+    let mut writer = Writer::new(dir);
+    for file in files.iter().filter(|file| file.garbage_bytes() < file.bytes()) {
+        if let Err(error) = writer.copy_live(file) {
+            // The error may be from the new file.
+            if is_data_loss(&error) {
+                file.require(|| file.verify_live())?;
+            }
+            return Err(error);
+        }
+    }
+    store.replace_files(files, writer.finish()?);
+    Ok(())
+}

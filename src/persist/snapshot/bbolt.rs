@@ -1,0 +1,247 @@
+//! The state as one file in etcd's snapshot format, which is written only on demand: for
+//! `Maintenance.Snapshot`, backups, export, and peers of earlier releases.
+//!
+//! It holds the buckets that etcd's tools read, plus a kelson bucket with the applied state and the
+//! store metadata.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::SnapshotContent;
+use crate::persist::LiveState;
+use crate::persist::applied_state::{AppliedState, LoadedState};
+use crate::persist::manifest::Manifest;
+use crate::proto::Version;
+use crate::proto::{Record, leasepb};
+
+use crate::state::{Meta, Revision, View};
+use crate::storage::backend::RevisionKey;
+use crate::storage::data_file::{DataFiles, Writer, invalid};
+use crate::storage::etcd_snapshot::{
+    self, Bucket, ConfState, FileSummary, Layout, SnapshotReader, SnapshotWriter, WriteOptions,
+};
+use crate::storage::fs::{Disk, File};
+
+/// Keys in the kelson bucket.
+const APPLIED_STATE_KEY: &[u8] = b"mark";
+const META_KEY: &[u8] = b"state";
+
+/// A consistent point-in-time view of the state, to be written as a snapshot.
+pub struct StateView {
+    /// The Raft metadata at that point.
+    pub applied_state: AppliedState,
+    /// The store's metadata, such as leases, users and alarms.
+    pub meta: Meta,
+    /// The records.
+    pub view: View,
+}
+
+impl StateView {
+    /// Captures the current state. Blocks while an entry is being applied, which can take a long
+    /// time.
+    pub fn capture(live: &LiveState) -> Self {
+        let applied_state = live.applied_state.lock();
+        let meta = live.store.meta();
+        Self { applied_state: applied_state.clone(), meta, view: live.store.view() }
+    }
+
+    /// Writes the file at full speed, for a process that is not serving. It appears at `path` only
+    /// once it is complete and durable.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
+        self.write_with(disk, path, WriteOptions { hash_in_parallel: true, ..WriteOptions::default() }, |_| Ok(()))
+    }
+
+    /// Like [`StateView::write`], with options. `on_record` receives the size of each record, and
+    /// can abort the write by returning an error.
+    pub(super) fn write_with(
+        &self,
+        disk: &Arc<dyn Disk>,
+        path: &Path,
+        options: WriteOptions,
+        mut on_record: impl FnMut(u64) -> io::Result<()>,
+    ) -> Result<FileSummary, etcd_snapshot::Error> {
+        let mut file = SnapshotWriter::create_measured_on(disk.clone(), path, &self.measure(), options)?;
+        let write_error = etcd_snapshot::io_error("write", path);
+        self.write_to(&mut file, |bytes| on_record(bytes).map_err(&write_error))?;
+        file.finish()
+    }
+
+    /// Writes all buckets to `file`.
+    fn write_to(
+        &self,
+        file: &mut SnapshotWriter,
+        mut on_record: impl FnMut(u64) -> Result<(), etcd_snapshot::Error>,
+    ) -> Result<(), etcd_snapshot::Error> {
+        write_buckets(file, &self.applied_state, &self.meta, |file| {
+            for item in self.view.read_records() {
+                let (version, record) = item.map_err(etcd_snapshot::io_error("read", Path::new("records")))?;
+                file.put_record(key_of(&version), &record.as_bytes()[..version.etcd_size()])?;
+                on_record(version.size.into())?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns the size of the database and a closure that streams it sequentially.
+    pub(super) fn stream(self) -> (u64, SnapshotProducer) {
+        let layout = self.measure();
+        let write = move |out| {
+            let mut file = SnapshotWriter::streaming(out, &layout)?;
+            self.write_to(&mut file, |_| Ok(()))?;
+            assert_eq!(file.finish_stream()?, layout, "the written layout must match the measured one");
+            Ok(())
+        };
+        (layout.bytes(), Box::new(write))
+    }
+
+    /// Computes the file layout from the index alone.
+    fn measure(&self) -> Layout {
+        let (mut measured, mut zeroes) = (SnapshotWriter::measuring(), Vec::new());
+        let written = write_buckets(&mut measured, &self.applied_state, &self.meta, |file| {
+            self.view.versions().try_for_each(|version| {
+                zeroes.resize(zeroes.len().max(version.etcd_size()), 0);
+                file.put_record(key_of(&version), &zeroes[..version.etcd_size()])
+            })
+        });
+        written.and_then(|()| measured.finish_stream()).expect("measuring does no I/O")
+    }
+}
+
+impl SnapshotContent for StateView {
+    fn applied_state(&self) -> &AppliedState {
+        &self.applied_state
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    fn write_records(&self, to: &mut Writer) -> io::Result<()> {
+        self.view.read_records().try_for_each(|item| {
+            item.and_then(|(version, record)| to.push(version.revision(), version.is_tombstone, &record))
+        })
+    }
+}
+
+fn key_of(version: &Version) -> RevisionKey {
+    RevisionKey { main: version.main, sub: version.sub.into(), tombstone: version.is_tombstone }
+}
+
+/// Writes all buckets of a snapshot. `put_records` fills the key bucket.
+fn write_buckets(
+    file: &mut SnapshotWriter,
+    applied_state: &AppliedState,
+    meta: &Meta,
+    put_records: impl FnOnce(&mut SnapshotWriter) -> Result<(), etcd_snapshot::Error>,
+) -> Result<(), etcd_snapshot::Error> {
+    file.write_alarms(&meta.alarms)?;
+    if let Some(auth) = &meta.auth {
+        file.write_auth(&etcd_snapshot::Auth {
+            enabled: auth.enabled,
+            revision: auth.revision,
+            users: auth.users.iter().filter_map(|user| user.user.clone()).collect(),
+            roles: auth.roles.clone(),
+        })?;
+    }
+    file.write_cluster(meta.cluster_version(), meta.downgrade.as_deref())?;
+    file.start_bucket(Bucket::Kelson)?;
+    file.put(APPLIED_STATE_KEY, &applied_state.encode())?;
+    file.put(META_KEY, &meta.encode())?;
+    file.start_bucket(Bucket::Key)?;
+    put_records(file)?;
+    file.write_leases(meta.leases.iter().map(|lease| leasepb::Lease {
+        id: lease.id,
+        ttl: lease.ttl,
+        remaining_ttl: lease.remaining_ttl,
+    }))?;
+    file.write_members(&members(applied_state, meta))?;
+    let compacted =
+        (meta.compact_revision > 0).then_some(RevisionKey { main: meta.compact_revision, sub: 0, tombstone: false });
+    let voters = applied_state.membership.voter_ids().collect();
+    file.write_meta(&etcd_snapshot::Meta {
+        consistent_index: applied_state.log_id.map_or(0, |id| id.index),
+        term: applied_state.log_id.map_or(0, |id| id.leader_id.term),
+        conf_state: ConfState { voters, ..ConfState::default() },
+        storage_version: meta.cluster_version().to_owned(),
+        scheduled_compact: compacted,
+        finished_compact: compacted,
+    })
+}
+
+fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Member> {
+    let membership = applied_state.membership.membership();
+    let members = membership.nodes().map(|(&id, info)| {
+        let published = meta.members.iter().find(|member| member.id == id).cloned().unwrap_or_default();
+        etcd_snapshot::Member {
+            id,
+            peer_urls: info.peer_urls.clone(),
+            is_learner: membership.learner_ids().any(|learner| learner == id),
+            name: published.name,
+            client_urls: published.client_ur_ls,
+        }
+    });
+    members.collect()
+}
+
+/// Verifies and loads a snapshot file. Its records go to new files in `dir`.
+///
+/// # Errors
+/// Fails if the file is unreadable, its hash does not match, or kelson did not write it.
+pub fn load(disk: &dyn Disk, path: &Path, dir: &Arc<DataFiles>) -> io::Result<LoadedState> {
+    import(&SnapshotReader::open_on(disk, path)?, dir)?.load()
+}
+
+/// Verifies a snapshot file, and copies its records to new files in `dir`.
+pub(super) fn import(reader: &SnapshotReader, dir: &Arc<DataFiles>) -> io::Result<Manifest> {
+    reader.verify_hash()?;
+    let ((applied_state, meta), mut writer) = (read_kelson_bucket(reader)?, Writer::new(dir));
+    for item in records(reader)? {
+        let (revision, is_tombstone, record) = item?;
+        if revision.main <= meta.revision {
+            writer.push(revision, is_tombstone, &record)?;
+        }
+    }
+    Ok(Manifest::new(applied_state, &meta, writer.finish()?))
+}
+
+/// Iterates over the revision, tombstone flag and record of each version in a snapshot file.
+///
+/// # Errors
+/// Fails if the file has no readable `key` bucket.
+pub fn records(reader: &SnapshotReader) -> io::Result<impl Iterator<Item = io::Result<(Revision, bool, Record)>>> {
+    Ok(reader
+        .records()?
+        .map(|item| Ok(item.map(|(key, record)| (Revision { main: key.main, sub: key.sub }, key.tombstone, record))?)))
+}
+
+/// Reads the metadata of a file that kelson wrote, without verifying its hash.
+pub(crate) fn read_kelson_bucket(reader: &SnapshotReader) -> io::Result<(AppliedState, Meta)> {
+    let (mut applied_state, mut meta) = (None, None);
+    if let Some(mut bucket) = reader.bucket(Bucket::Kelson)? {
+        while let Some((key, value)) = bucket.advance()? {
+            match key {
+                APPLIED_STATE_KEY => applied_state = Some(AppliedState::decode(value)?),
+                META_KEY => meta = Some(Meta::decode(value).map_err(|error| invalid(error.to_string()))?),
+                _ => {}
+            }
+        }
+    }
+    applied_state.zip(meta).ok_or_else(|| reader.corrupt("not written by kelson; use `kelson snapshot restore`").into())
+}
+
+/// A snapshot to be streamed to clients, without the trailing hash.
+pub struct ClientSnapshot {
+    /// Total size of the stream.
+    pub bytes: u64,
+    /// An empty, unlinked spool file for the data that slow clients have not read yet.
+    pub file: Arc<dyn File>,
+    /// Produces the stream.
+    pub produce: SnapshotProducer,
+}
+
+/// Writes a snapshot sequentially to the given stream.
+pub type SnapshotProducer = Box<dyn FnOnce(Box<dyn Write + Send>) -> io::Result<()> + Send>;

@@ -1,0 +1,289 @@
+//! Copies a snapshot to another member, as one stream of bytes. Called by `raft`.
+//!
+//! ```text
+//! stream := "kelsontr"  frame(manifest)  frame(one byte per file: 1 if it is sent)  file*  format 1
+//!         | a snapshot in etcd's format                       to and from earlier releases
+//! file   := frame(block)+
+//! ```
+//!
+//! The frames are those of an unencrypted data file. Members share no key, so each side applies its
+//! own, block by block. Both sides verify every block. A receiver keeps the complete files of an
+//! interrupted transfer, and the sender omits them from the next one.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use bytes::{Buf, Bytes, BytesMut};
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use super::{Snapshots, StateView, bbolt};
+use crate::base::{member_scope, memory_budget};
+use crate::config::DiskReserve;
+use crate::persist::applied_state::LoadedState;
+use crate::persist::manifest::{Manifest, StoredManifest};
+use crate::storage::data_file::format::{Framing, frame_len};
+use crate::storage::data_file::{BlockWriter, DataFile, invalid, is_data_loss};
+use crate::storage::disk_space::reserve_size_bytes;
+use crate::storage::etcd_snapshot::SnapshotReader;
+use crate::storage::fs::{self, File};
+
+/// The newest format of the stream.
+pub const FORMAT: u32 = 1;
+const MAGIC: &[u8; 8] = b"kelsontr";
+/// The most bytes in a chunk.
+const CHUNK_BYTES: usize = 256 << 10;
+/// The most files that a receiver reports, which bounds the size of that message.
+const RESUMED_FILES_MAX: usize = 4096;
+
+/// A snapshot being sent. Iterating over its chunks blocks.
+pub struct Outgoing {
+    /// The total size of the chunks.
+    pub bytes: u64,
+    parts: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
+    rest: Bytes,
+}
+
+impl Outgoing {
+    /// Prepares `manifest` for a peer that reads `format` and has the files `received`. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be loaded for a peer of an earlier release.
+    pub fn new(manifest: &Manifest, format: u32, received: &[u64]) -> io::Result<Self> {
+        if format < FORMAT {
+            return Self::in_etcd_format(manifest);
+        }
+        let is_sent = |file: &&Arc<DataFile>| !received.contains(&file.meta().id());
+        let mut head = MAGIC.to_vec();
+        Framing::default().encode(0, &manifest.stored.to_bytes(), &mut head);
+        Framing::default().encode(
+            1,
+            &manifest.files.iter().map(|file| u8::from(is_sent(&file))).collect::<Vec<_>>(),
+            &mut head,
+        );
+        let files: Vec<_> = manifest.files.iter().filter(is_sent).cloned().collect();
+        let bytes = head.len() as u64 + files.iter().map(|file| file.meta().frame_bytes()).sum::<u64>();
+        let parts = std::iter::once(Ok(head.into())).chain(files.into_iter().flat_map(frames_of));
+        Ok(Self { bytes, parts: Box::new(parts), rest: Bytes::new() })
+    }
+
+    /// The live state has moved on, so this builds a second index for the time of the transfer.
+    fn in_etcd_format(manifest: &Manifest) -> io::Result<Self> {
+        let LoadedState { store, applied_state } = manifest.load()?;
+        let (bytes, produce) = StateView { applied_state, meta: store.meta(), view: store.view() }.stream();
+        let (sender, receiver) = sync_channel(1);
+        member_scope::spawn_thread("export", move || {
+            if let Err(error) = produce(Box::new(Pipe(sender.clone()))) {
+                // The transfer may have ended.
+                drop(sender.send(Err(error)));
+            }
+        })?;
+        let mut hash = Some(Context::new(&SHA256));
+        let parts = std::iter::from_fn(move || match receiver.recv() {
+            Ok(part) => Some(part.inspect(|part: &Bytes| hash.iter_mut().for_each(|hash| hash.update(part)))),
+            Err(_) => Some(Ok(Bytes::copy_from_slice(hash.take()?.finish().as_ref()))),
+        });
+        Ok(Self { bytes: bytes + SHA256_OUTPUT_LEN as u64, parts: Box::new(parts), rest: Bytes::new() })
+    }
+}
+
+impl Iterator for Outgoing {
+    type Item = io::Result<Bytes>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.rest.is_empty() {
+            match self.parts.next()? {
+                Ok(part) => self.rest = part,
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        Some(Ok(self.rest.split_to(self.rest.len().min(CHUNK_BYTES))))
+    }
+}
+
+/// Yields the unencrypted frames of `file`, several at a time.
+fn frames_of(file: Arc<DataFile>) -> impl Iterator<Item = io::Result<Bytes>> {
+    let (framing, mut next) = (Framing { salt: file.meta().salt, key: None }, 0);
+    std::iter::from_fn(move || {
+        let blocks = (next < file.meta().blocks).then(|| file.read_blocks(next as usize))?;
+        if blocks.as_ref().is_err_and(is_data_loss) {
+            file.mark_damaged();
+        }
+        Some(blocks.map(|blocks| {
+            let mut frames = Vec::with_capacity(CHUNK_BYTES);
+            for block in blocks {
+                framing.encode(next, &block, &mut frames);
+                next += 1;
+            }
+            frames.into()
+        }))
+    })
+}
+
+struct Pipe(SyncSender<io::Result<Bytes>>);
+
+impl Write for Pipe {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A snapshot being received.
+pub struct Incoming {
+    snapshots: Snapshots,
+    buffer: BytesMut,
+    stage: Stage,
+    stored: StoredManifest,
+    /// The copies of the manifest's files, and the positions of those that are still to come.
+    files: Vec<Option<Arc<DataFile>>>,
+    missing: VecDeque<usize>,
+    writer: Option<BlockWriter>,
+}
+
+/// The part of the stream that comes next.
+enum Stage {
+    Magic,
+    Manifest,
+    Selection,
+    Files,
+    /// A snapshot in etcd's format, with its size so far.
+    Spool(Arc<dyn File>, u64),
+}
+
+impl Snapshots {
+    /// Returns the IDs of the files that the next transfer may omit.
+    pub fn received_files(&self) -> Vec<u64> {
+        self.0.received.lock().iter().take(RESUMED_FILES_MAX).map(|file| file.meta().id()).collect()
+    }
+
+    /// Returns the free space if a stream of `bytes` does not fit. The default disk reserve stays
+    /// free, because the WAL may share the file system.
+    pub fn lacks_space_for(&self, bytes: u64) -> io::Result<Option<u64>> {
+        let space = self.dir().disk().space(self.dir().path())?;
+        let free_bytes = match self.is_in_memory() {
+            true => Some(memory_budget::limit_bytes()),
+            false => space.map(|space| space.free_bytes.saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))),
+        };
+        // The files of another leader's transfer may be what takes the space.
+        Ok(free_bytes.filter(|free_bytes| bytes > *free_bytes).inspect(|_| self.0.received.lock().clear()))
+    }
+
+    /// Starts to receive a snapshot.
+    pub fn receive(&self) -> Incoming {
+        let (buffer, stored, files, missing) = Default::default();
+        Incoming { snapshots: self.clone(), buffer, stage: Stage::Magic, stored, files, missing, writer: None }
+    }
+}
+
+impl Incoming {
+    /// Takes the next chunk. Blocks.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the stream is corrupt.
+    pub fn write_all(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.buffer.extend_from_slice(chunk);
+        loop {
+            match &mut self.stage {
+                Stage::Magic if self.buffer.len() < MAGIC.len() => return Ok(()),
+                Stage::Magic if self.buffer.starts_with(MAGIC) => {
+                    self.buffer.advance(MAGIC.len());
+                    self.stage = Stage::Manifest;
+                }
+                Stage::Magic => self.stage = Stage::Spool(self.snapshots.create_spool()?, 0),
+                Stage::Spool(file, bytes) => {
+                    fs::write_with_periodic_sync(&**file, *bytes, &self.buffer)?;
+                    *bytes += self.buffer.len() as u64;
+                    self.buffer.clear();
+                    return Ok(());
+                }
+                Stage::Manifest | Stage::Selection | Stage::Files => match frame_len(&self.buffer) {
+                    Some(len) if len as u64 > memory_budget::limit_bytes() / 2 => {
+                        return Err(invalid("a block is too large for the memory limit"));
+                    }
+                    Some(len) if len <= self.buffer.len() => {
+                        let frame = self.buffer.split_to(len).freeze();
+                        self.take_frame(&frame)?;
+                    }
+                    Some(_) | None => return Ok(()),
+                },
+            }
+        }
+    }
+
+    fn take_frame(&mut self, frame: &Bytes) -> io::Result<()> {
+        let decode = |salt, number| {
+            Framing { salt, key: None }
+                .decode(number, frame)
+                .ok_or_else(|| invalid("checksum mismatch in a received block"))
+        };
+        match self.stage {
+            Stage::Manifest => {
+                (self.stored, self.stage) = (StoredManifest::from_bytes(&decode(0, 0)?)?, Stage::Selection)
+            }
+            Stage::Selection => self.select(&decode(0, 1)?)?,
+            _ => {
+                let pos = *self.missing.front().ok_or_else(|| invalid("bytes follow the last file"))?;
+                let meta = self.stored.files[pos].meta;
+                let mut writer =
+                    self.writer.take().map_or_else(|| BlockWriter::create(self.snapshots.dir(), |_| meta.salt), Ok)?;
+                writer.push(&decode(meta.salt, writer.blocks())?)?;
+                if writer.blocks() < meta.blocks {
+                    self.writer = Some(writer);
+                } else {
+                    self.files[pos] = Some(writer.finish(meta)?);
+                    self.missing.pop_front();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes over the files that the sender omits, and deletes the rest of an earlier transfer.
+    fn select(&mut self, is_sent: &[u8]) -> io::Result<()> {
+        let mut received = std::mem::take(&mut *self.snapshots.0.received.lock());
+        for (pos, file) in self.stored.files.iter().enumerate() {
+            if is_sent.get(pos) == Some(&1) {
+                self.files.push(None);
+                self.missing.push_back(pos);
+            } else {
+                let found = received.iter().position(|other| other.meta().id() == file.meta.id());
+                self.files
+                    .push(Some(received.remove(found.ok_or_else(|| invalid("the sender omits a file that is gone"))?)));
+            }
+        }
+        drop(received);
+        self.snapshots.dir().remove_unused();
+        self.stage = Stage::Files;
+        Ok(())
+    }
+
+    /// Returns the snapshot, whose files are synced. They are deleted unless it is committed. Blocks.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the stream is truncated or corrupt.
+    pub fn finish(mut self) -> io::Result<Arc<Manifest>> {
+        let manifest = match &self.stage {
+            Stage::Spool(file, _) => bbolt::import(
+                &SnapshotReader::from_file(file.clone(), self.snapshots.dir().path())?,
+                self.snapshots.dir(),
+            ),
+            Stage::Files if self.missing.is_empty() && self.buffer.is_empty() => {
+                Manifest::with_files(std::mem::take(&mut self.stored), self.files.drain(..).flatten().collect())
+            }
+            _ => Err(invalid("the snapshot is truncated")),
+        };
+        manifest.map(Arc::new)
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.snapshots.0.received.lock().extend(self.files.drain(..).flatten());
+    }
+}

@@ -1,0 +1,144 @@
+//! Finds a record by its revision: in the recent event batches on the heap, or else in the data
+//! files. The index holds no locations, so flushes and garbage collection never touch it.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use crate::base::tunable::Tunable;
+use crate::proto::{Record, Revision, Version};
+use crate::state::{Change, EventBatch, SharedBatch};
+use crate::storage::data_file::DataFile;
+
+/// Batches leave the heap in chunks of at most this many, and of about `CHUNK_BYTES`.
+const CHUNK_BATCHES: Tunable<usize> = Tunable::small_in_simulation(1024, 4);
+const CHUNK_BYTES: u64 = 512 << 10;
+/// The memory used by a batch and by a change, excluding the bytes of records.
+const BATCH_OVERHEAD_BYTES: usize = 64;
+const CHANGE_OVERHEAD_BYTES: usize = size_of::<Change>() + 24;
+
+/// The records of a store. A clone keeps those that exist now readable, and may see later batches.
+#[derive(Clone, Debug, Default)]
+pub struct Records {
+    /// In revision order, without overlap. They hold every retained version that `chunks` lacks.
+    files: Arc<[Arc<DataFile>]>,
+    /// The batches of the latest revisions, without gaps.
+    chunks: Arc<Vec<Arc<Chunk>>>,
+    /// The total size of all batches that were ever pushed.
+    pushed_bytes: u64,
+}
+
+/// The batches of consecutive revisions. The writer fills the slots while readers share the chunk.
+#[derive(Debug)]
+struct Chunk {
+    first_revision: i64,
+    /// [`Records::pushed_bytes`] before the first batch.
+    start_bytes: u64,
+    slots: Box<[OnceLock<SharedBatch>]>,
+}
+
+impl Records {
+    /// Returns the data files in revision order.
+    pub fn files(&self) -> &[Arc<DataFile>] {
+        &self.files
+    }
+
+    /// Replaces the data files.
+    pub fn set_files(&mut self, files: &[Arc<DataFile>]) {
+        self.files = files.into();
+    }
+
+    /// Returns the total size of all batches that were ever pushed.
+    pub fn pushed_bytes(&self) -> u64 {
+        self.pushed_bytes
+    }
+
+    /// Returns the approximate size of the batches on the heap.
+    pub fn heap_bytes(&self) -> u64 {
+        self.chunks.first().map_or(0, |first| self.pushed_bytes - first.start_bytes)
+    }
+
+    /// Adds the batch of the next revision.
+    pub fn push(&mut self, batch: SharedBatch) {
+        let is_full = |chunk: &Arc<Chunk>| {
+            (batch.revision - chunk.first_revision) as usize == chunk.slots.len()
+                || self.pushed_bytes - chunk.start_bytes >= CHUNK_BYTES
+        };
+        if self.chunks.last().is_none_or(is_full) {
+            let slots = vec![OnceLock::new(); CHUNK_BATCHES.get()].into();
+            let chunk = Chunk { first_revision: batch.revision, start_bytes: self.pushed_bytes, slots };
+            Arc::make_mut(&mut self.chunks).push(Arc::new(chunk));
+        }
+        let stored = batch.changes.iter().filter(|change| change.previous.as_ref().is_some_and(Record::is_stored));
+        let overhead =
+            BATCH_OVERHEAD_BYTES + batch.changes.len() * CHANGE_OVERHEAD_BYTES + stored.count() * Record::STORED_BYTES;
+        self.pushed_bytes += (overhead + batch_bytes(&batch)) as u64;
+        let chunk = self.chunks.last().expect("added above");
+        assert!(
+            chunk.slots[(batch.revision - chunk.first_revision) as usize].set(batch).is_ok(),
+            "a revision is pushed once"
+        );
+    }
+
+    /// Drops the oldest chunks while the heap holds more than `bytes_max`, but only those that were
+    /// complete when [`Records::pushed_bytes`] was `flushed_bytes`.
+    pub fn trim(&mut self, flushed_bytes: u64, bytes_max: u64) {
+        let ends = self.chunks.iter().skip(1).map(|next| next.start_bytes).chain([self.pushed_bytes]);
+        let chunks = self.chunks.iter().zip(ends);
+        let kept = chunks
+            .skip_while(|(chunk, end)| *end <= flushed_bytes && self.pushed_bytes - chunk.start_bytes > bytes_max);
+        self.chunks = Arc::new(kept.map(|(chunk, _)| chunk.clone()).collect());
+    }
+
+    /// Returns the oldest revision on the heap, or `i64::MAX` if there is none.
+    pub fn first_heap_revision(&self) -> i64 {
+        self.chunks.first().map_or(i64::MAX, |chunk| chunk.first_revision)
+    }
+
+    /// Returns the batch of revision `main` if it is on the heap.
+    #[inline]
+    pub fn batch(&self, main: i64) -> Option<&SharedBatch> {
+        let chunk = &self.chunks[self.chunks.partition_point(|chunk| chunk.first_revision <= main).checked_sub(1)?];
+        chunk.slots.get((main - chunk.first_revision) as usize)?.get()
+    }
+
+    /// Returns the first file with a record at or after `revision`.
+    pub fn file_from(&self, revision: Revision) -> Option<&Arc<DataFile>> {
+        self.files.get(self.files.partition_point(|file| file.last_revision() < revision))
+    }
+
+    /// Returns the record of a retained version. Reads no file, so it may be [stored](Record::stored).
+    #[inline]
+    pub fn get(&self, version: Version) -> Record {
+        match self.batch(version.main) {
+            Some(batch) => batch.changes[version.sub as usize].record.clone(),
+            None => Record::stored(self.file_of(&version).clone(), version),
+        }
+    }
+
+    /// Returns the file that holds a flushed version.
+    pub fn file_of(&self, version: &Version) -> &Arc<DataFile> {
+        self.file_from(version.revision()).expect("a flushed version is in a file")
+    }
+
+    /// Reads the records of `versions`, which must ascend, and bypasses the block cache. Blocks.
+    pub fn read_all(
+        &self,
+        versions: impl Iterator<Item = Version>,
+    ) -> impl Iterator<Item = io::Result<(Version, Record)>> {
+        let mut block = Vec::new().into_iter();
+        versions.map(move |version| {
+            let mut found = block.find(|(other, _)| *other == version);
+            if found.is_none() && self.batch(version.main).is_none() {
+                block = self.file_of(&version).read_from(version.revision())?.into_iter();
+                found = block.find(|(other, _)| *other == version);
+            }
+            // If the file has another record, loading it reports the corruption.
+            found.map_or_else(|| Ok((version, self.get(version).load()?)), Ok)
+        })
+    }
+}
+
+/// Returns the total size of a batch's records.
+pub fn batch_bytes(batch: &EventBatch) -> usize {
+    batch.changes.iter().map(|change| change.record.size()).sum()
+}

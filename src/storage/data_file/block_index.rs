@@ -1,0 +1,145 @@
+//! The block index of a data file, which stays in memory and finds a record by its revision.
+//! [`format`](super::format) shows its encoding. A record's *ordinal* is its position in the file.
+
+use std::ops::Range;
+
+use prost::encoding::encode_varint;
+
+use super::format::BLOCK_INDEX;
+use crate::proto::{Revision, take_varint};
+
+/// The revisions and blocks of one file.
+#[derive(Default)]
+pub(super) struct BlockIndex {
+    first_main: i64,
+    /// `(main - first_main) << 32 | sub` of each record, strictly ascending.
+    revisions: Vec<u64>,
+    /// The record blocks, followed by the entry blocks. Each kind covers every record once.
+    blocks: Vec<BlockInfo>,
+    pub record_blocks: usize,
+}
+
+#[derive(Clone, Copy)]
+struct BlockInfo {
+    /// The total size of this block and all earlier ones.
+    end_bytes: u32,
+    /// The ordinal after the block's last record.
+    end_ordinal: u32,
+    crc: u32,
+}
+
+impl BlockIndex {
+    pub fn new(first_main: i64) -> Self {
+        Self { first_main, ..Self::default() }
+    }
+
+    /// Returns `None` if `revision` is too far from the first one to be in this file.
+    pub fn pack(&self, revision: Revision) -> Option<u64> {
+        let main = u32::try_from(revision.main.checked_sub(self.first_main)?).ok()?;
+        Some(u64::from(main) << 32 | u64::from(u32::try_from(revision.sub).ok()?))
+    }
+
+    fn unpack(&self, packed: u64) -> Revision {
+        Revision { main: self.first_main + (packed >> 32) as i64, sub: (packed as u32).into() }
+    }
+
+    /// Adds the next record. Returns `None` if its revision is out of order or range.
+    pub fn push_revision(&mut self, revision: Revision) -> Option<()> {
+        let packed = self.pack(revision).filter(|packed| Some(packed) > self.revisions.last())?;
+        self.revisions.push(packed);
+        Some(())
+    }
+
+    /// Adds the next block. Returns `None` if the file would be too large.
+    pub fn push_block(&mut self, bytes: u64, crc: u32, end_ordinal: usize) -> Option<()> {
+        let end_bytes = u32::try_from(self.bytes_before(self.blocks.len()).checked_add(bytes)?).ok()?;
+        self.blocks.push(BlockInfo { end_bytes, end_ordinal: u32::try_from(end_ordinal).ok()?, crc });
+        Some(())
+    }
+
+    pub fn record_count(&self) -> usize {
+        self.revisions.len()
+    }
+
+    pub fn block_count(&self) -> usize {
+        self.blocks.len()
+    }
+
+    pub fn revision(&self, ordinal: usize) -> Revision {
+        self.unpack(self.revisions[ordinal])
+    }
+
+    /// Returns the ordinal of `revision`, or as the error that of the next record.
+    pub fn find(&self, revision: Revision) -> Result<usize, usize> {
+        self.revisions.binary_search_by_key(&revision, |packed| self.unpack(*packed))
+    }
+
+    /// Returns the record block that holds `ordinal`.
+    pub fn block_of(&self, ordinal: usize) -> usize {
+        self.blocks[..self.record_blocks].partition_point(|block| block.end_ordinal as usize <= ordinal)
+    }
+
+    /// Returns the ordinals that a block covers.
+    pub fn ordinals(&self, block: usize) -> Range<usize> {
+        let is_first = block == 0 || block == self.record_blocks;
+        (if is_first { 0 } else { self.blocks[block - 1].end_ordinal as usize })
+            ..self.blocks[block].end_ordinal as usize
+    }
+
+    /// Returns the total size of the blocks before `block`.
+    pub fn bytes_before(&self, block: usize) -> u64 {
+        block.checked_sub(1).map_or(0, |previous| self.blocks[previous].end_bytes.into())
+    }
+
+    pub fn block_bytes(&self, block: usize) -> u64 {
+        self.bytes_before(block + 1) - self.bytes_before(block)
+    }
+
+    pub fn crc(&self, block: usize) -> u32 {
+        self.blocks[block].crc
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        size_of_val(&*self.revisions) + size_of_val(&*self.blocks)
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        let (mut out, mut previous) = (vec![BLOCK_INDEX], self.first_main);
+        encode_varint(self.record_blocks as u64, &mut out);
+        for block in 0..self.blocks.len() {
+            encode_varint(self.block_bytes(block), &mut out);
+            out.extend_from_slice(&self.crc(block).to_le_bytes());
+            encode_varint(self.ordinals(block).len() as u64, &mut out);
+            for ordinal in self.ordinals(block).filter(|_| block < self.record_blocks) {
+                let Revision { main, sub } = self.revision(ordinal);
+                encode_varint((main - std::mem::replace(&mut previous, main)) as u64, &mut out);
+                encode_varint(sub as u64, &mut out);
+            }
+        }
+        out
+    }
+
+    /// Returns `None` if `block` is malformed or describes no record.
+    pub fn decode(block: &[u8], first_main: i64) -> Option<Self> {
+        let rest = &mut block.strip_prefix(&[BLOCK_INDEX])?;
+        let mut index = Self { record_blocks: usize::try_from(take_varint(rest)?).ok()?, ..Self::new(first_main) };
+        let (mut main, mut entries) = (first_main, 0_usize);
+        while !rest.is_empty() {
+            let (bytes, crc) = (take_varint(rest)?, u32::from_le_bytes(*rest.split_off(..4)?.first_chunk()?));
+            let records = usize::try_from(take_varint(rest)?).ok().filter(|records| *records > 0)?;
+            if index.blocks.len() >= index.record_blocks {
+                entries = entries.checked_add(records)?;
+                index.push_block(bytes, crc, entries)?;
+                continue;
+            }
+            for _ in 0..records {
+                main = main.checked_add_unsigned(take_varint(rest)?)?;
+                index.push_revision(Revision { main, sub: take_varint(rest)? as i64 })?;
+            }
+            index.push_block(bytes, crc, index.record_count())?;
+        }
+        // Unlike `shrink_to_fit`, a copy always frees the spare capacity.
+        (index.revisions, index.blocks) = (index.revisions.clone(), index.blocks.clone());
+        (first_main > 0 && entries > 0 && entries == index.record_count()).then_some(index)
+    }
+}

@@ -1,0 +1,87 @@
+//! A bounded cache with CLOCK eviction, for decoded blocks and for open files.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
+
+/// Values with a total weight of at most `capacity`.
+pub(super) struct Cache<K, V> {
+    slots: HashMap<K, Slot<V>>,
+    /// The keys of `slots`, with the next candidate for eviction first.
+    clock: VecDeque<K>,
+    weight: usize,
+    capacity: usize,
+}
+
+struct Slot<V> {
+    value: V,
+    weight: usize,
+    was_used: bool,
+}
+
+impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
+    pub fn new(capacity: usize) -> Self {
+        Self { slots: HashMap::new(), clock: VecDeque::new(), weight: 0, capacity }
+    }
+
+    pub fn weight(&self) -> usize {
+        self.weight
+    }
+
+    pub fn get(&mut self, key: K) -> Option<V> {
+        let slot = self.slots.get_mut(&key)?;
+        slot.was_used = true;
+        Some(slot.value.clone())
+    }
+
+    /// Adds a value, unless its key is present or it exceeds the whole capacity.
+    pub fn insert(&mut self, key: K, value: V, weight: usize) {
+        if weight > self.capacity || self.slots.contains_key(&key) {
+            return;
+        }
+        while self.weight + weight > self.capacity {
+            self.evict();
+        }
+        self.slots.insert(key, Slot { value, weight, was_used: false });
+        self.clock.push_back(key);
+        self.weight += weight;
+    }
+
+    /// Evicts one value, if there is any.
+    pub fn evict(&mut self) {
+        while let Some(key) = self.clock.pop_front() {
+            let slot = self.slots.get_mut(&key).expect("the clock holds the keys of the slots");
+            if !std::mem::take(&mut slot.was_used) {
+                self.weight -= slot.weight;
+                self.slots.remove(&key);
+                return;
+            }
+            self.clock.push_back(key);
+        }
+    }
+
+    /// Removes a value, in time proportional to the size of the cache.
+    pub fn remove(&mut self, key: K) -> Option<V> {
+        let slot = self.slots.remove(&key)?;
+        self.clock.retain(|other| *other != key);
+        self.weight -= slot.weight;
+        Some(slot.value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evicts_unused_values_to_stay_within_its_capacity() {
+        let mut cache = Cache::new(10);
+        for key in 0..100 {
+            cache.insert(key, key, 3);
+            assert_eq!(cache.get(0), Some(0));
+            assert!(cache.weight() <= 10);
+        }
+        cache.insert(100, 100, 11);
+        assert_eq!([1, 99, 100].map(|key| cache.get(key)), [None, Some(99), None]);
+        assert_eq!((cache.remove(0), cache.weight()), (Some(0), 6));
+    }
+}

@@ -1,0 +1,311 @@
+//! Data files: immutable, checksummed files that hold each record once, in revision order.
+//!
+//! [`DataFiles`] is their directory, with the one block cache. A [`Writer`] creates files and a
+//! [`DataFile`] reads one. `persist::manifest` records which files make up the state.
+//!
+//! A file is deleted only after its last [`DataFile`] handle is gone, and never while a manifest on
+//! the disk may name it. Views, responses and transfers all hold such handles.
+
+mod block_index;
+mod cache;
+pub mod format;
+mod reader;
+mod salvage;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+
+use self::cache::Cache;
+pub use self::format::{FileMeta, invalid};
+pub use self::reader::{DataFile, EntryBlocks};
+pub use self::salvage::Salvaged;
+pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes};
+use super::disk_space::require_free_space;
+use super::encryption::{Cipher, DataKey, random_bytes};
+use super::fs::{Disk, File, OpenMode, RealDisk, SimDisk};
+use super::temp_dir::ScratchDir;
+use super::write_gate::WriteGate;
+use crate::base::member_scope::MemberScope;
+use crate::base::memory_budget;
+use crate::base::tunable::Tunable;
+use crate::proto::keys::WrappedKey;
+
+const CACHE_BYTES_MAX: Tunable<usize> = Tunable::small_in_simulation(usize::MAX, 1 << 10);
+const OPEN_FILES_MAX: Tunable<usize> = Tunable::small_in_simulation(usize::MAX, 4);
+const FILE_BYTES_MAX: Tunable<u64> = Tunable::small_in_simulation(u64::MAX, 2 << 10);
+const FILE_BYTES_MIN: u64 = 64 << 10;
+/// A file takes at most 1/N of its file system, so that the disk reserve can hold a few.
+const DISK_CAPACITY_DIVISOR: u64 = 64;
+/// The free space that the system's temporary directory needs beyond the expected records.
+const TEMPORARY_HEADROOM_BYTES: u64 = 256 << 20;
+/// The extension of the empty marker that makes the next start verify a file.
+const SUSPECT: &str = "suspect";
+
+/// Returns the most data files that a member keeps open, given the limit on descriptors.
+pub fn open_files_max(files_max: usize) -> usize {
+    (files_max / 8).clamp(16, 4096)
+}
+
+/// The settings of a directory of data files.
+#[derive(Clone, Default)]
+pub struct Options {
+    /// The member's keys.
+    pub cipher: Option<Cipher>,
+    /// Compresses blocks before encrypting them, which reveals how well they compress.
+    pub compresses_encrypted: bool,
+    /// Shared with the member's other files.
+    pub write_gate: Arc<WriteGate>,
+}
+
+/// A directory of data files.
+pub struct DataFiles {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    options: Options,
+    /// A temporary directory, with a key that exists only in memory.
+    temporary: Option<(ScratchDir, Arc<DataKey>)>,
+    file_bytes: usize,
+    next_number: AtomicU64,
+    /// The items of record blocks, by file and block number.
+    blocks: Mutex<Cache<(u64, usize), Bytes>>,
+    handles: Mutex<Cache<u64, Arc<dyn File>>>,
+    /// The files that wait for [`DataFiles::remove_unused`].
+    unused: Mutex<Vec<FileMeta>>,
+    /// The data key and size of each file that has been opened or created, until it is deleted.
+    keys: Mutex<BTreeMap<u64, (u64, u64)>>,
+    corruption: OnceLock<String>,
+    /// The owning member. Its records may be read on the threads of a host program.
+    scope: MemberScope,
+}
+
+impl DataFiles {
+    /// Opens the directory `path`, which may be missing. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub fn open(disk: Arc<dyn Disk>, path: PathBuf, options: Options) -> io::Result<Arc<Self>> {
+        let files = Self::new(disk, path, options);
+        files.list()?.iter().filter_map(|name| number_of(name)).for_each(|number| files.reserve_number(number));
+        Ok(Arc::new(files))
+    }
+
+    /// Creates an empty directory in memory.
+    pub fn in_memory() -> Arc<Self> {
+        Arc::new(Self::new(Arc::new(SimDisk::new()), "/".into(), Options::default()))
+    }
+
+    /// Creates an empty directory for about `bytes` of records, which is removed with its last
+    /// handle. It is in memory if the system's temporary directory is unusable or too small.
+    pub fn temporary(bytes: u64) -> Arc<Self> {
+        let parent = std::env::temp_dir();
+        require_free_space(&RealDisk, &parent, bytes.saturating_add(TEMPORARY_HEADROOM_BYTES))
+            .and_then(|()| Self::temporary_in(&parent))
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot use TMPDIR for temporary data files; keeping them in memory");
+                Self::in_memory()
+            })
+    }
+
+    /// Like [`DataFiles::temporary`], but in memory if the records are few and no more will follow.
+    pub fn temporary_if_large(bytes: u64) -> Arc<Self> {
+        if bytes <= memory_budget::FLUSH.bytes() as u64 { Self::in_memory() } else { Self::temporary(bytes) }
+    }
+
+    /// Like [`DataFiles::temporary`], under `parent`. The files are always encrypted, because their
+    /// records may come from an encrypted member.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created.
+    pub fn temporary_in(parent: &Path) -> io::Result<Arc<Self>> {
+        let dir = ScratchDir::create_in(parent)?;
+        std::fs::set_permissions(dir.path(), Permissions::from_mode(0o700))?;
+        let key = DataKey::new(&random_bytes(), WrappedKey { id: 1, ..WrappedKey::default() });
+        let options = Options { compresses_encrypted: true, ..Options::default() };
+        let files = Self::new(Arc::new(RealDisk), dir.path().to_owned(), options);
+        Ok(Arc::new(Self { temporary: Some((dir, Arc::new(key))), ..files }))
+    }
+
+    fn new(disk: Arc<dyn Disk>, path: PathBuf, options: Options) -> Self {
+        let hot_bytes = memory_budget::hot_bytes().map(|bytes| bytes.min(memory_budget::limit_bytes() / 4));
+        let cache_bytes = hot_bytes.map_or(memory_budget::BLOCK_CACHE.bytes(), |bytes| bytes as usize);
+        // An unknown capacity only leaves the size uncapped.
+        let space = path.ancestors().find_map(|dir| disk.space(dir).ok().flatten());
+        let caps = [hot_bytes.map(|bytes| bytes / 2), space.map(|space| space.total_bytes / DISK_CAPACITY_DIVISOR)];
+        let file_bytes = caps.into_iter().flatten().fold(memory_budget::FLUSH.bytes() as u64, u64::min);
+        let files_max = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
+        Self {
+            disk,
+            path,
+            options,
+            temporary: None,
+            file_bytes: file_bytes.max(FILE_BYTES_MIN).min(FILE_BYTES_MAX.get()) as usize,
+            next_number: AtomicU64::new(1),
+            blocks: Mutex::new(Cache::new(cache_bytes.min(CACHE_BYTES_MAX.get()))),
+            handles: Mutex::new(Cache::new(open_files_max(files_max).min(OPEN_FILES_MAX.get()))),
+            unused: Mutex::default(),
+            keys: Mutex::default(),
+            corruption: OnceLock::new(),
+            scope: MemberScope::current(),
+        }
+    }
+
+    /// Returns the disk that holds the directory.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
+    /// Returns the directory's path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the settings.
+    pub fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// Returns the target size of a file, which is also the amount of history that is worth a flush.
+    pub fn file_bytes(&self) -> usize {
+        self.file_bytes
+    }
+
+    /// Returns the memory that the block cache uses.
+    pub fn cached_bytes(&self) -> u64 {
+        self.blocks.lock().weight() as u64
+    }
+
+    /// Returns the key for new files.
+    pub fn key(&self) -> Option<Arc<DataKey>> {
+        self.temporary.as_ref().map(|(_, key)| key.clone()).or_else(|| self.options.cipher.as_ref()?.current())
+    }
+
+    /// Returns the ID of [`DataFiles::key`], or 0 if there is none.
+    pub fn key_id(&self) -> u64 {
+        self.key().map_or(0, |key| key.id())
+    }
+
+    /// Returns the size of the files without the current key, including those that only readers use.
+    pub fn outdated_bytes(&self) -> u64 {
+        let key_id = self.key_id();
+        self.keys.lock().values().filter(|(key, _)| *key != key_id).map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns true if new files are compressed.
+    pub fn compresses(&self) -> bool {
+        self.options.compresses_encrypted || self.key().is_none()
+    }
+
+    /// Returns the names in the directory.
+    ///
+    /// # Errors
+    /// Fails if it exists and cannot be listed.
+    pub fn list(&self) -> io::Result<BTreeSet<String>> {
+        match self.disk.read_dir(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            names => Ok(names.map_err(|error| with_path(&self.path, error))?.into_iter().collect()),
+        }
+    }
+
+    /// Ensures that new files get higher numbers than `number`.
+    pub fn reserve_number(&self, number: u64) {
+        self.next_number.fetch_max(number.saturating_add(1), Ordering::Relaxed);
+    }
+
+    /// Returns a number that no file has had.
+    pub fn next_number(&self) -> u64 {
+        self.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Deletes the files whose last handle is gone. Handles are dropped on any thread, so they leave
+    /// this blocking work to the owner. The next start deletes what this call cannot.
+    pub fn remove_unused(&self) {
+        let Ok(_guard) = self.options.write_gate.enter() else { return };
+        let unused = std::mem::take(&mut *self.unused.lock());
+        for meta in unused {
+            // Closed outside the lock, because that frees the file's space.
+            let _handle = self.handles.lock().remove(meta.number);
+            let path = self.path.join(meta.name());
+            match self.disk.remove(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(%error, path = %path.display(), "cannot delete an unused data file");
+                }
+                _ => drop(self.keys.lock().remove(&meta.number)),
+            }
+        }
+    }
+
+    /// Returns the first failure to read a needed record. The member must stop after one.
+    pub fn corruption(&self) -> Option<&str> {
+        self.corruption.get().map(String::as_str)
+    }
+
+    fn handle(&self, meta: &FileMeta) -> io::Result<Arc<dyn File>> {
+        if let Some(handle) = self.handles.lock().get(meta.number) {
+            return Ok(handle);
+        }
+        let handle = self.disk.open(&self.path.join(meta.name()), OpenMode::Read)?;
+        self.handles.lock().insert(meta.number, handle.clone(), 1);
+        Ok(handle)
+    }
+
+    /// Stops the member because it cannot read the file `path`, and makes the next start verify it.
+    fn report_corruption(&self, path: &Path, error: &io::Error) {
+        let reason = self.corruption.get_or_init(|| {
+            let marked = self.options.write_gate.enter().and_then(|_guard| {
+                self.disk.open(&path.with_extension(SUSPECT), OpenMode::Create)?;
+                self.disk.sync_dir(&self.path)
+            });
+            if let Err(error) = marked {
+                tracing::debug!(%error, "cannot mark a data file as suspect");
+            }
+            format!(
+                "cannot read a data file: {error}. A member of a cluster fetches the data from its peers at the next \
+                 start. For a single member, restore a backup or run `kelson recover`"
+            )
+        });
+        tracing::error!("{reason}");
+        self.scope.fail(reason.clone());
+    }
+}
+
+/// Returns the number of a data file or of its marker, or `None` for any other name.
+pub fn number_of(name: &str) -> Option<u64> {
+    let (number, _) = name
+        .split_once('.')
+        .filter(|(number, extension)| number.len() == 10 && ["data", SUSPECT].contains(extension))?;
+    number.parse().ok()
+}
+
+/// Adds `path` to the message of `error`, and keeps its kind and its cause.
+pub fn with_path(path: &Path, error: io::Error) -> io::Error {
+    #[derive(Debug, thiserror::Error)]
+    #[error("{}: {source}", path.display())]
+    struct FileError {
+        path: PathBuf,
+        source: io::Error,
+    }
+    io::Error::new(error.kind(), FileError { path: path.to_owned(), source: error })
+}
+
+/// Returns true if `error` shows that stored data is corrupt or missing. A lack of resources, of a
+/// permission or of a key says nothing about the data, and neither does a newer format.
+pub fn is_data_loss(error: &io::Error) -> bool {
+    use io::ErrorKind::{Other, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported};
+    !super::fs::is_transient(error)
+        && !matches!(
+            error.kind(),
+            Other | PermissionDenied | QuotaExceeded | ReadOnlyFilesystem | StorageFull | Unsupported
+        )
+}

@@ -1,0 +1,463 @@
+//! Reads one data file, and tracks which of its records compaction has dropped.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+
+use super::block_index::BlockIndex;
+use super::format::{self, Framing, Item, KEY_FRAME, LENGTH_BYTES, PREAMBLE};
+use super::{DataFiles, FileMeta, SUSPECT, invalid, is_data_loss, with_path};
+use crate::proto::keys::WrappedKey;
+use crate::proto::{Record, RecordSource, Revision, Version};
+use crate::storage::encryption::{self, DataKey};
+use crate::storage::fs::is_transient;
+
+/// The memory of a cached block beyond its items.
+const CACHE_OVERHEAD_BYTES: usize = 160;
+/// The size of one read of a sequential scan.
+const SCAN_BYTES: u64 = 256 << 10;
+/// A read that lacks a descriptor or memory is retried for ten seconds.
+const RETRIES_MAX: u32 = 200;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Copies of entry blocks from the index, by the revision of their first entry.
+pub type EntryBlocks = BTreeMap<Revision, Bytes>;
+
+/// The frames of a file, without its block index.
+pub(super) struct Frames {
+    pub dir: Arc<DataFiles>,
+    pub meta: FileMeta,
+    pub key: Option<Arc<DataKey>>,
+    /// The offset of block 0.
+    pub start: u64,
+}
+
+impl Frames {
+    /// Reads the file's header.
+    pub fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Self> {
+        let mut frames = Self { dir: dir.clone(), meta, key: None, start: PREAMBLE.len() as u64 };
+        let frame = frames.read_frame_at(frames.start)?;
+        let has_preamble = frames.read(0..frames.start)? == PREAMBLE[..];
+        let corrupt = || frames.corrupt("the header is corrupt or belongs to another file");
+        let wrapped = frames.framing().decode(KEY_FRAME, &frame).filter(|_| has_preamble).ok_or_else(corrupt)?;
+        if !wrapped.is_empty() {
+            let wrapped = WrappedKey::decode(wrapped).map_err(|_| corrupt())?;
+            let key = match (&dir.temporary, &dir.options.cipher) {
+                (Some((_, key)), _) => Ok(key.clone()),
+                (None, Some(cipher)) => cipher.unwrap_key(&wrapped),
+                (None, None) => Err(encryption::missing_key_error(&wrapped)),
+            };
+            frames.key = Some(key.map_err(|error| with_path(&frames.path(), io::Error::other(error)))?);
+        }
+        frames.start += frame.len() as u64;
+        Ok(frames)
+    }
+
+    pub fn framing(&self) -> Framing<'_> {
+        Framing { salt: self.meta.salt, key: self.key.as_deref() }
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.dir.path.join(self.meta.name())
+    }
+
+    pub fn corrupt(&self, reason: impl Into<String>) -> io::Error {
+        with_path(&self.path(), invalid(reason))
+    }
+
+    /// Reads a frame whose length is unknown.
+    pub fn read_frame_at(&self, offset: u64) -> io::Result<Bytes> {
+        let len = format::frame_len(&self.read(offset..offset + LENGTH_BYTES as u64)?).unwrap_or(0);
+        self.read_checked(offset..offset + len as u64)
+    }
+
+    /// Like [`Frames::read`], for a range that may be too large to allocate.
+    fn read_checked(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let len =
+            self.dir.handle(&self.meta).and_then(|file| file.len()).map_err(|error| with_path(&self.path(), error))?;
+        if range.end > len { Err(self.corrupt("the file is truncated or corrupt")) } else { self.read(range) }
+    }
+
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let read = self.dir.handle(&self.meta).and_then(|file| file.read_at(range.start, &mut bytes));
+        match read.map_err(|error| with_path(&self.path(), error))? == bytes.len() {
+            true => Ok(bytes.into()),
+            false => Err(self.corrupt("the file is truncated")),
+        }
+    }
+
+    fn end(&self) -> u64 {
+        self.start + u64::from(self.meta.block_bytes) + u64::from(self.meta.blocks) * self.framing().overhead()
+    }
+
+    /// Reads the block index, and checks it against the manifest.
+    fn read_index(&self) -> io::Result<BlockIndex> {
+        let FileMeta { blocks, block_bytes, index_bytes, checksum, first_revision, .. } = self.meta;
+        let start = self.end().saturating_sub(u64::from(index_bytes) + self.framing().overhead());
+        let block = self.framing().decode(blocks.wrapping_sub(1), &self.read_checked(start..self.end())?);
+        let is_described = |index: &BlockIndex| {
+            index.block_count() + 1 == blocks as usize
+                && index.bytes_before(index.block_count()) + u64::from(index_bytes) == u64::from(block_bytes)
+        };
+        block
+            .filter(|block| crc32fast::hash(block) == checksum)
+            .and_then(|block| BlockIndex::decode(&block, first_revision))
+            .filter(is_described)
+            .ok_or_else(|| self.corrupt("checksum mismatch in the block index"))
+    }
+}
+
+/// An open data file. Every method that returns an [`io::Result`] blocks, and fails if the bytes
+/// that it needs are unreadable or corrupt.
+pub struct DataFile {
+    pub(super) frames: Frames,
+    pub(super) index: BlockIndex,
+    garbage: Mutex<Garbage>,
+    /// True while a manifest on the disk may name the file.
+    is_committed: AtomicBool,
+    is_damaged: AtomicBool,
+}
+
+/// The records that compaction has dropped.
+#[derive(Default)]
+struct Garbage {
+    /// One bit per ordinal, least significant first. Trailing zero bytes may be omitted.
+    bitmap: Vec<u8>,
+    records: usize,
+    /// Their share of the record blocks.
+    bytes: u64,
+}
+
+/// Returns true if `ordinal` is set in a bitmap of dead records.
+pub(super) fn is_dead(bitmap: &[u8], ordinal: usize) -> bool {
+    bitmap.get(ordinal / 8).is_some_and(|byte| byte >> (ordinal % 8) & 1 == 1)
+}
+
+impl DataFile {
+    /// Opens a file that a manifest names. Reads only its header and its block index.
+    pub fn open(dir: &Arc<DataFiles>, meta: FileMeta) -> io::Result<Arc<Self>> {
+        let frames = Frames::open(dir, meta)?;
+        let index = frames.read_index()?;
+        dir.keys.lock().insert(meta.number, (frames.key.as_ref().map_or(0, |key| key.id()), frames.end()));
+        Ok(Arc::new(Self {
+            frames,
+            index,
+            garbage: Mutex::default(),
+            is_committed: true.into(),
+            is_damaged: false.into(),
+        }))
+    }
+
+    /// Returns the file's description for a manifest.
+    pub fn meta(&self) -> &FileMeta {
+        &self.frames.meta
+    }
+
+    /// Returns the file's path.
+    pub fn path(&self) -> PathBuf {
+        self.frames.path()
+    }
+
+    /// Returns the file's size.
+    pub fn bytes(&self) -> u64 {
+        self.frames.end()
+    }
+
+    /// Returns the memory that the open file uses.
+    pub fn memory_bytes(&self) -> u64 {
+        (size_of::<Self>() + self.index.memory_bytes()) as u64
+    }
+
+    /// Returns the revision of the first record.
+    pub fn first_revision(&self) -> Revision {
+        self.index.revision(0)
+    }
+
+    /// Returns the revision of the last record.
+    pub fn last_revision(&self) -> Revision {
+        self.index.revision(self.index.record_count() - 1)
+    }
+
+    /// Returns true if the file has an old key, or is compressed although that is not allowed.
+    pub fn is_outdated(&self) -> bool {
+        let Frames { dir, meta, key, .. } = &self.frames;
+        key.as_ref().map_or(0, |key| key.id()) != dir.key_id() || meta.is_compressed && !dir.compresses()
+    }
+
+    /// Records that the file is missing or corrupt. The flusher then rewrites it, which stops the
+    /// member if a live record is affected.
+    pub fn mark_damaged(&self) {
+        self.is_damaged.store(true, Ordering::Release);
+    }
+
+    /// Returns true after [`DataFile::mark_damaged`].
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Acquire)
+    }
+
+    /// Returns true if an earlier process failed to read this file.
+    pub fn is_suspect(&self) -> io::Result<bool> {
+        self.frames.dir.disk.exists(&self.path().with_extension(SUSPECT))
+    }
+
+    /// Records whether a manifest on the disk may name the file. If none does, it is deleted after
+    /// its last handle is dropped.
+    pub fn set_committed(&self, is_committed: bool) {
+        self.is_committed.store(is_committed, Ordering::Release);
+    }
+
+    /// Records that compaction has dropped the version at `revision`, which must be in this file.
+    pub fn mark_dead(&self, revision: Revision) {
+        self.mark(&mut self.garbage.lock(), self.index.find(revision).expect("a flushed version is in its file"));
+    }
+
+    fn mark(&self, garbage: &mut Garbage, ordinal: usize) {
+        debug_assert!(!is_dead(&garbage.bitmap, ordinal), "a version is dropped once");
+        garbage.bitmap.resize(garbage.bitmap.len().max(ordinal / 8 + 1), 0);
+        garbage.bitmap[ordinal / 8] |= 1 << (ordinal % 8);
+        let block = self.index.block_of(ordinal);
+        garbage.records += 1;
+        garbage.bytes += self.index.block_bytes(block).div_ceil(self.index.ordinals(block).len() as u64);
+    }
+
+    /// Returns the bitmap of dead records, for a manifest.
+    pub fn dead(&self) -> Vec<u8> {
+        self.garbage.lock().bitmap.clone()
+    }
+
+    /// Replaces the dead records with those in a manifest's bitmap.
+    pub fn set_dead(&self, bitmap: &[u8]) {
+        let mut garbage = Garbage::default();
+        let ordinals = 0..self.index.record_count().min(bitmap.len() * 8);
+        ordinals.filter(|ordinal| is_dead(bitmap, *ordinal)).for_each(|ordinal| self.mark(&mut garbage, ordinal));
+        *self.garbage.lock() = garbage;
+    }
+
+    /// Estimates the bytes that a rewrite would free. Equals [`DataFile::bytes`] exactly if every
+    /// record is dead, and 0 exactly if none is.
+    pub fn garbage_bytes(&self) -> u64 {
+        let (garbage, records) = (self.garbage.lock(), self.index.record_count());
+        if garbage.records == records {
+            return self.bytes();
+        }
+        let overhead = self.bytes() - self.index.bytes_before(self.index.record_blocks);
+        (garbage.bytes + overhead / records as u64 * garbage.records as u64).min(self.bytes() - 1)
+    }
+
+    fn offset(&self, block: usize) -> u64 {
+        self.frames.start + self.index.bytes_before(block) + block as u64 * self.frames.framing().overhead()
+    }
+
+    fn decode(&self, number: usize, frame: &Bytes) -> io::Result<Bytes> {
+        self.frames.framing().decode(number as u32, frame).ok_or_else(|| self.corrupt_block(number))
+    }
+
+    pub(super) fn corrupt_block(&self, number: usize) -> io::Error {
+        self.frames.corrupt(format!("checksum mismatch in the block at byte {}", self.offset(number)))
+    }
+
+    /// Reads and verifies one block.
+    pub fn read_block(&self, number: usize) -> io::Result<Bytes> {
+        self.decode(number, &self.frames.read(self.offset(number)..self.offset(number + 1))?)
+    }
+
+    /// Returns some verified blocks from number `first` on, or none after the last one.
+    pub fn read_blocks(&self, first: usize) -> io::Result<Vec<Bytes>> {
+        let count = self.index.block_count();
+        if first >= count {
+            return Ok((first == count).then(|| self.index.encode().into()).into_iter().collect());
+        }
+        let start = self.offset(first);
+        let end = (first + 1..count).find(|end| self.offset(end + 1) - start > SCAN_BYTES).unwrap_or(count);
+        let mut frames = self.frames.read(start..self.offset(end))?;
+        let next = |number| {
+            let block =
+                self.decode(number, &frames.split_to((self.offset(number + 1) - self.offset(number)) as usize))?;
+            if crc32fast::hash(&block) == self.index.crc(number) { Ok(block) } else { Err(self.corrupt_block(number)) }
+        };
+        (first..end).map(next).collect()
+    }
+
+    /// Returns the versions and records in `block`, which is record block `number`.
+    pub(super) fn parse_records(&self, number: usize, block: &Bytes) -> io::Result<Vec<(Version, Record)>> {
+        format::items_of(block)
+            .and_then(|items| Item::iter(&items).map(|item| item.parse()).collect::<Option<Vec<_>>>())
+            .filter(|records| self.has_revisions(number, records.iter().map(|(version, _)| version)))
+            .ok_or_else(|| self.corrupt_block(number))
+    }
+
+    fn has_revisions<'a>(&self, number: usize, versions: impl Iterator<Item = &'a Version>) -> bool {
+        versions.map(Version::revision).eq(self.index.ordinals(number).map(|ordinal| self.index.revision(ordinal)))
+    }
+
+    /// Returns the records of one block, starting at the first with at least revision `from`, which
+    /// must not be after the last. Bypasses the cache. A failure stops the member.
+    pub fn read_from(&self, from: Revision) -> io::Result<Vec<(Version, Record)>> {
+        let number = self.index.block_of(self.index.find(from).unwrap_or_else(|next| next));
+        let mut records = self.require(|| self.parse_records(number, &self.read_block(number)?))?;
+        records.retain(|(version, _)| version.revision() >= from);
+        Ok(records)
+    }
+
+    /// Visits every record, live or not, in order.
+    pub fn for_each_record(&self, mut visit: impl FnMut(&Version, &Record) -> io::Result<()>) -> io::Result<()> {
+        for number in 0..self.index.record_blocks {
+            self.parse_records(number, &self.read_block(number)?)?
+                .iter()
+                .try_for_each(|(version, record)| visit(version, record))?;
+        }
+        Ok(())
+    }
+
+    /// Runs a read without which the member cannot continue, and stops the member if it fails.
+    pub fn require<T>(&self, read: impl Fn() -> io::Result<T>) -> io::Result<T> {
+        let mut result = read();
+        for _ in 0..RETRIES_MAX {
+            if !result.as_ref().is_err_and(|error| is_transient(error)) {
+                break;
+            }
+            self.frames.dir.handles.lock().evict();
+            std::thread::sleep(RETRY_DELAY);
+            result = read();
+        }
+        result.inspect_err(|error| self.frames.dir.report_corruption(&self.path(), error))
+    }
+
+    /// Returns the number, first revision and CRC-32 of each entry block.
+    pub fn entry_blocks(&self) -> impl Iterator<Item = (usize, Revision, u32)> {
+        let index = &self.index;
+        (index.record_blocks..index.block_count())
+            .map(|number| (number, index.revision(index.ordinals(number).start), index.crc(number)))
+    }
+
+    /// Visits the key and version of each record that is not in the bitmap `dead`, in order. Takes
+    /// each entry block from `copies` if it is there, and otherwise from the file. Returns the
+    /// number of blocks that `copies` lacked.
+    pub fn for_each_entry(
+        &self,
+        dead: &[u8],
+        copies: &mut EntryBlocks,
+        mut visit: impl FnMut(Vec<u8>, Version),
+    ) -> io::Result<usize> {
+        let mut missing = 0;
+        for (number, first, crc) in self.entry_blocks() {
+            let copy = copies.remove(&first).filter(|copy| crc32fast::hash(copy) == crc);
+            missing += usize::from(copy.is_none());
+            self.entries(number, copy, dead)?.into_iter().for_each(|(key, version)| visit(key, version));
+        }
+        Ok(missing)
+    }
+
+    /// Returns the live entries of an entry block. If it is corrupt, derives them from the records.
+    pub(super) fn entries(
+        &self,
+        number: usize,
+        copy: Option<Bytes>,
+        dead: &[u8],
+    ) -> io::Result<Vec<(Vec<u8>, Version)>> {
+        let (ordinals, mut live) = (self.index.ordinals(number), Vec::new());
+        let entries = match copy.map_or_else(|| self.read_block(number), Ok) {
+            Err(error) if is_data_loss(&error) => None,
+            block => format::decode_entries(&block?),
+        };
+        match entries.filter(|entries| self.has_revisions(number, entries.iter().map(|(_, version)| version))) {
+            Some(entries) => live
+                .extend(ordinals.zip(entries).filter(|(ordinal, _)| !is_dead(dead, *ordinal)).map(|(_, entry)| entry)),
+            None => {
+                for ordinal in ordinals.filter(|ordinal| !is_dead(dead, *ordinal)) {
+                    let block = self.index.block_of(ordinal);
+                    let records = self.parse_records(block, &self.read_block(block)?)?;
+                    let (version, record) = &records[ordinal - self.index.ordinals(block).start];
+                    live.push((record.key().to_vec(), *version));
+                }
+            }
+        }
+        Ok(live)
+    }
+
+    /// Verifies every byte of the file, as the next start would find it. Bypasses the cache.
+    pub fn verify(&self) -> io::Result<()> {
+        // The open descriptor may belong to a file that has been deleted or replaced.
+        let Frames { dir, meta, .. } = &self.frames;
+        let reopened = DataFiles::new(dir.disk.clone(), dir.path.clone(), dir.options.clone());
+        let file = Self::open(&if dir.temporary.is_some() { dir.clone() } else { Arc::new(reopened) }, *meta)?;
+        let mut next = 0;
+        while next < file.index.block_count() {
+            next += file.read_blocks(next)?.len();
+        }
+        Ok(())
+    }
+
+    /// Verifies the blocks with live records. If they are intact, a rewrite repairs the file.
+    pub fn verify_live(&self) -> io::Result<()> {
+        let dead = self.dead();
+        (0..self.index.record_blocks)
+            .filter(|number| self.index.ordinals(*number).any(|ordinal| !is_dead(&dead, ordinal)))
+            .try_for_each(|number| self.parse_records(number, &self.read_block(number)?).map(drop))
+    }
+
+    /// Returns the record of `version`. `read_frame` supplies the frame of a block that is not cached.
+    fn read_cached(
+        &self,
+        version: &Version,
+        read_frame: impl FnOnce(Range<u64>) -> io::Result<Bytes>,
+    ) -> io::Result<Record> {
+        let ordinal = self.index.find(version.revision()).expect("a flushed version is in its file");
+        let (number, cache) = (self.index.block_of(ordinal), &self.frames.dir.blocks);
+        let cached = cache.lock().get((self.meta().number, number));
+        let items = match cached {
+            Some(items) => items,
+            None => {
+                let block = self.decode(number, &read_frame(self.offset(number)..self.offset(number + 1))?)?;
+                let items = format::items_of(&block).ok_or_else(|| self.corrupt_block(number))?;
+                cache.lock().insert((self.meta().number, number), items.clone(), items.len() + CACHE_OVERHEAD_BYTES);
+                items
+            }
+        };
+        let found = Item::iter(&items).nth(ordinal - self.index.ordinals(number).start).and_then(|item| item.parse());
+        found.filter(|(found, _)| found == version).map(|(_, record)| record).ok_or_else(|| self.corrupt_block(number))
+    }
+}
+
+impl RecordSource for DataFile {
+    fn try_read(&self, version: &Version) -> Option<Record> {
+        let read_frame = |range: Range<u64>| {
+            let file = self.frames.dir.handles.lock().get(self.meta().number).ok_or(io::ErrorKind::WouldBlock)?;
+            let mut frame = vec![0; (range.end - range.start) as usize];
+            if file.try_read_at(range.start, &mut frame) {
+                Ok(frame.into())
+            } else {
+                Err(io::ErrorKind::WouldBlock.into())
+            }
+        };
+        // The blocking read that follows reports any corruption.
+        self.read_cached(version, read_frame).ok()
+    }
+
+    fn read(&self, version: &Version) -> io::Result<Record> {
+        self.require(|| self.read_cached(version, |range| self.frames.read(range)))
+    }
+}
+
+impl fmt::Debug for DataFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.meta().fmt(f)
+    }
+}
+
+impl Drop for DataFile {
+    fn drop(&mut self) {
+        if !*self.is_committed.get_mut() {
+            self.frames.dir.unused.lock().push(self.frames.meta);
+        }
+    }
+}

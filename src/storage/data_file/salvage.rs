@@ -1,0 +1,84 @@
+//! Reads what is left of a corrupt data file, for `kelson recover`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use super::format::{self, Item};
+use super::reader::{Frames, is_dead};
+use super::{DataFile, DataFiles, FileMeta, is_data_loss};
+use crate::proto::{Record, Version};
+
+/// A live record of a file that may be corrupt.
+pub enum Salvaged {
+    /// The record is intact.
+    Record(Version, Record),
+    /// The value is lost, but the key and its metadata are known.
+    Entry(Version, Vec<u8>),
+    /// Nothing is known about the changes from the first to the second main revision.
+    Unknown(i64, i64),
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(Salvaged) -> io::Result<()>;
+
+impl DataFile {
+    /// Visits the records of a file that are not in the bitmap `dead`, in order.
+    ///
+    /// # Errors
+    /// Fails if `visit` does, or on an error that does not show data loss.
+    pub fn salvage(dir: &Arc<DataFiles>, meta: FileMeta, dead: &[u8], visit: Visitor<'_>) -> io::Result<()> {
+        let Some(file) = unless_lost(Self::open(dir, meta))? else { return salvage_prefix(dir, meta, dead, visit) };
+        let mut entries = BTreeMap::new();
+        for (number, ..) in file.entry_blocks() {
+            let found = unless_lost(file.entries(number, None, dead))?.into_iter().flatten();
+            entries.extend(found.map(|(key, version)| (version.revision(), Salvaged::Entry(version, key))));
+        }
+        for number in 0..file.index.record_blocks {
+            let records = unless_lost(file.read_block(number).and_then(|block| file.parse_records(number, &block)))?;
+            let mut records = records.into_iter().flatten().map(|(version, record)| Salvaged::Record(version, record));
+            for ordinal in file.index.ordinals(number) {
+                let revision = file.index.revision(ordinal);
+                let found = records.next().or_else(|| entries.remove(&revision));
+                if !is_dead(dead, ordinal) {
+                    visit(found.unwrap_or(Salvaged::Unknown(revision.main, revision.main)))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Follows the frames of a file without a block index, up to the first that is corrupt.
+fn salvage_prefix(dir: &Arc<DataFiles>, meta: FileMeta, dead: &[u8], visit: Visitor<'_>) -> io::Result<()> {
+    // Without a header, the blocks are readable if they are unencrypted.
+    let start = (format::PREAMBLE.len() + format::FRAME_BYTES) as u64;
+    let frames = unless_lost(Frames::open(dir, meta))?.unwrap_or(Frames { dir: dir.clone(), meta, key: None, start });
+    let (mut offset, mut ordinal, mut reached) = (frames.start, 0, meta.first_revision);
+    for number in 0..meta.blocks {
+        let Some(frame) = unless_lost(frames.read_frame_at(offset))? else { break };
+        let Some(block) = frames.framing().decode(number, &frame) else { break };
+        if ordinal > 0 && block.first() == Some(&format::ENTRIES) {
+            return Ok(());
+        }
+        let Some(items) = format::items_of(&block) else { break };
+        let is_in_file =
+            |(version, _): &(Version, Record)| (meta.first_revision..=meta.last_revision).contains(&version.main);
+        let records: Option<Vec<_>> = Item::iter(&items).map(|item| item.parse().filter(is_in_file)).collect();
+        let Some(records) = records.filter(|records| !records.is_empty()) else { break };
+        for (version, record) in records {
+            if !is_dead(dead, ordinal) {
+                visit(Salvaged::Record(version, record))?;
+            }
+            (ordinal, reached) = (ordinal + 1, version.main);
+        }
+        offset += frame.len() as u64;
+    }
+    visit(Salvaged::Unknown(reached, meta.last_revision))
+}
+
+fn unless_lost<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if is_data_loss(&error) => Ok(None),
+        result => result.map(Some),
+    }
+}
