@@ -43,6 +43,9 @@ pub(super) struct Worker {
     /// True if the next commit must not wait for more bytes.
     is_commit_due: bool,
     defragmentations: Vec<Waiter>,
+    /// The first file number after the start of the defragmentation. Newer files are exempt, or
+    /// regular compactions would keep it from ever ending.
+    defragment_before: Option<u64>,
     /// The times before which a failed rewrite, and a failed flush or commit, are not retried.
     collect_at: Duration,
     write_at: Duration,
@@ -69,6 +72,7 @@ impl Worker {
             replaced_bytes: 0,
             is_commit_due: false,
             defragmentations: Vec::new(),
+            defragment_before: None,
             collect_at: Duration::ZERO,
             write_at: Duration::ZERO,
             compacting_since: None,
@@ -100,6 +104,7 @@ impl Worker {
             if !defragmentations.is_empty() {
                 self.defragmentations.retain(|waiter| !waiter.is_closed());
                 self.defragmentations.extend(defragmentations);
+                self.defragment_before = None;
             }
             let timeout = if is_healthy { self.round(commits) } else { POLL_INTERVAL };
             shared.snapshots.dir().remove_unused();
@@ -207,13 +212,15 @@ impl Worker {
         if self.repair()? {
             return Ok(true);
         }
-        let effort = match self.defragmentations.is_empty() {
-            false => Effort::Full,
-            true if self.disk_space.is_low() => Effort::LowSpace,
-            true => Effort::Normal,
-        };
+        let effort = if self.disk_space.is_low() { Effort::LowSpace } else { Effort::Normal };
         let (files, dir) = (self.live.store.files(), self.shared.snapshots.dir());
-        let Some(selected) = gc::select(&files, dir, effort) else { return Ok(false) };
+        let mut selected = gc::select(&files, dir, effort);
+        if selected.is_none() && !self.defragmentations.is_empty() && self.compacting_since.is_none() {
+            let before = *self.defragment_before.get_or_insert_with(|| dir.next_number());
+            let mut older = files.split(|file| file.meta().number >= before);
+            selected = older.find_map(|files| gc::select(files, dir, Effort::Full));
+        }
+        let Some(selected) = selected else { return Ok(false) };
         gc::rewrite(&self.live.store, selected, dir)?;
         self.replaced_bytes += selected.iter().map(|file| file.bytes()).sum::<u64>();
         Ok(true)
