@@ -66,7 +66,7 @@ impl Cluster<'_> {
     }
 
     /// Copies file by file, in either order. After some of the files the client writes and
-    /// compacts, and the member has time to update its checkpoint.
+    /// compacts, and the member has time to commit a manifest.
     fn copy_running(&mut self, at: usize, states: &mut Vec<State>) -> Result<Files> {
         let (root, mut tree) = (self.members[at].root.clone(), Tree::default());
         let mut paths = tree::list(&root)?;

@@ -64,7 +64,7 @@ pub struct Start {
     before: Tree,
     /// True if `verify` ran and passed.
     is_verified: bool,
-    /// Set when the operator has corrupted a file. Blob files are checked when they are read, so
+    /// Set when the operator has corrupted a file. Data files are checked when they are read, so
     /// the member may notice that while it runs. It may then exit once and must start again.
     pub may_exit_once: bool,
 }

@@ -13,9 +13,9 @@ use super::report::{Report, Result};
 
 /// Frequent snapshots, after which the WAL is purged.
 const SNAPSHOT_FLAGS: [&str; 3] = ["--snapshot-count=6", "--snapshot-log-bytes=1", "--snapshot-catchup-entries=2"];
-/// Moves records to blob files, and writes an index image, with little data.
-const BLOB_FLAG: &str = "--hot-bytes=16384";
-/// A little more than the interval at which the checkpoint is written.
+/// Small data files and a small block cache, so that little data exercises both.
+const SMALL_FILES_FLAG: &str = "--hot-bytes=16384";
+/// A little more than the interval at which a member decides on a manifest and a WAL purge.
 const IDLE_POLLS: usize = 120;
 
 /// Runs the sequence of one seed, on tmpfs if there is one.
@@ -109,7 +109,7 @@ impl Cluster<'_> {
             self.flags.extend(SNAPSHOT_FLAGS);
         }
         if self.random.percent(50) {
-            self.flags.push(BLOB_FLAG);
+            self.flags.push(SMALL_FILES_FLAG);
         }
         if self.random.percent(30) {
             self.set_migrate_flag();

@@ -15,7 +15,7 @@ const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 pub const COUNTER: &str = "seq0";
 const KEYS: usize = 24;
 const LEASE_TTL_SECONDS: u32 = 36_000;
-/// Together more than the 1 MiB from which the checkpoint stores values in a blob file.
+/// Each fills a data file of a member with a small `--hot-bytes`.
 const LARGE_VALUES: usize = 12;
 const LARGE_VALUE_BYTES: usize = 96 << 10;
 /// Together more than one WAL segment of 16 MiB.
