@@ -41,7 +41,7 @@ mutants! {
     /// The leader serves ReadIndex without confirming its leadership, and without a recent response
     /// from a quorum.
     ReadIndexUnconfirmed = "read-index-unconfirmed",
-    /// The checkpoint does not write the applied state atomically with its records.
+    /// A manifest's applied state is not captured atomically with its records.
     AppliedStateApart = "applied-state-apart",
     /// Entries count as durable before they are synced.
     AckBeforeSync = "ack-before-sync",
@@ -121,10 +121,10 @@ mutants! {
     LongWorkInPlace = "long-work-in-place",
     /// Unread responses are not charged to the response budget.
     UnreadUncounted = "unread-uncounted",
-    /// Raft builds snapshots itself and treats a disk error there as fatal.
+    /// A disk error while writing a snapshot is fatal.
     SnapshotErrorFatal = "snapshot-error-fatal",
-    /// The checkpoint never recovers from a failure.
-    CheckpointNotReopened = "checkpoint-not-reopened",
+    /// The flusher never recovers from a failure.
+    FlushNotRetried = "flush-not-retried",
     /// A follower responds to a heartbeat only after persisting all earlier entries.
     HeartbeatBehindDisk = "heartbeat-behind-disk",
     /// Clients can use up all file descriptors, leaving none for the next WAL segment.
@@ -149,11 +149,11 @@ mutants! {
     TtlUnbounded = "ttl-unbounded",
     /// Any term that a peer sends is accepted.
     TermUnbounded = "term-unbounded",
-    /// A corrupt snapshot prevents startup even if it is not needed.
+    /// A corrupt copy of the manifest prevents startup even if the other is intact.
     DamagedSnapshotFatal = "damaged-snapshot-fatal",
     /// A snapshot is sent without being verified.
     SnapshotUnchecked = "snapshot-unchecked",
-    /// An unfinished checkpoint is treated as corrupt.
+    /// An unfinished index is treated as corrupt.
     UnfinishedIsBad = "unfinished-is-bad",
     /// Entries for a lagging follower are read from disk on the thread that handles heartbeats.
     CatchUpInPlace = "catch-up-in-place",
@@ -207,6 +207,12 @@ mutants! {
     ForceRepeated = "force-repeated",
     /// The autopilot transfers leadership without checking the target's links or backing off.
     TransferUnchecked = "transfer-unchecked",
+    /// A manifest is committed before its data files are durable.
+    ManifestBeforeFiles = "manifest-before-files",
+    /// Garbage collection deletes a data file that the manifest or a reader still uses.
+    FileDeletedInUse = "file-deleted-in-use",
+    /// Compaction marks only tombstones as dead, so a deleted key returns at the next start.
+    DeletedKeyReturns = "deleted-key-returns",
 }
 
 impl Mutant {
