@@ -68,7 +68,7 @@ pub fn export(
         restore::ensure_vacant(&*disk, "--wal-dir", wal_dir).map_err(|error| error.to_string())?;
     }
     let is_member = disk.kind(&source.file).map_err(|error| error.to_string())? == Some(Kind::Dir);
-    // Keeps the directory locked while its blob files are read.
+    // Keeps the directory locked while its data files are read.
     let member = is_member.then(|| open_member(&source.file, source_wal_dir, &config.encryption)).transpose()?;
     let (store, applied) = match &member {
         Some(member) => {

@@ -221,7 +221,7 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// Restores the auth state from a checkpoint or snapshot.
+    /// Restores the auth state from a manifest or snapshot.
     pub fn new(meta: Option<AuthMeta>) -> Self {
         let Some(meta) = meta else { return Self::default() };
         let mut auth = Self {
@@ -243,7 +243,7 @@ impl Auth {
         auth
     }
 
-    /// Returns the form stored in checkpoints and snapshots, or `None` if the auth state has never
+    /// Returns the form stored in manifests and snapshots, or `None` if the auth state has never
     /// changed.
     pub fn meta(&self) -> Option<AuthMeta> {
         if self.revision == FIRST_REVISION && self.users.is_empty() && self.roles.is_empty() {
