@@ -67,7 +67,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has found damaged data on its disk"
-          description: "The others have the same data whole: remove the member, give it another disk, and add it again."
+          description: "Replace the disk. In a cluster, remove the member and add it again. A single member may need a backup."
 
       - alert: KelsonCannotSave
         expr: increase(kelson_snapshot_failures_total[1h]) + increase(kelson_checkpoint_failures_total[1h]) > 0

@@ -121,7 +121,7 @@ SUITES = (
     ),
     Suite(
         "power-cuts-large", "faults",
-        "Values in blob files survive power cuts as well.",
+        "Large values survive power cuts as well.",
         formats.POWER_CUTS, DISK_FAULTS,
         full=jepsen("power-cut --workload large --cuts 200 --seed 5"),
         quick=jepsen("power-cut --workload large --cuts 15 --seed 5"),
