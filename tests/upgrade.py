@@ -6,7 +6,8 @@
 
 FORMER and NEW are programs; NEW is target/debug/kelson unless it is given. After each member's change each of the three leads once, all
 have every acknowledged write, and their hashes are equal. A snapshot goes from a former member to a new one, and one the other way. Data
-directories go from each build to the other after a stop in good order, and after a kill.
+directories are upgraded after a graceful stop, and after a kill. If NEW has raised the layout version, FORMER must refuse the directory
+and change nothing; the way back is then to remove the member and add it again. FORMER must also restore a snapshot that NEW saved.
 
 With --older-entries FORMER is known not to read the newest format of entries: what needs that must be refused while one such member is
 left, and be taken afterwards.
@@ -28,6 +29,7 @@ import sys
 import tempfile
 import threading
 import time
+import zlib
 from pathlib import Path
 
 PATIENCE_SECONDS = 120
@@ -66,10 +68,10 @@ class Member:
         self.data, self.log = root / name, root / f"{name}.log"
         self.build = self.process = None
 
-    def start(self, build, program, cluster):
+    def start(self, build, program, cluster, *flags):
         urls = [f"--{flag}={self.client_url}" for flag in ("listen-client-urls", "advertise-client-urls")]
         urls += [f"--{flag}={self.peer_url}" for flag in ("listen-peer-urls", "initial-advertise-peer-urls")]
-        command = [program, f"--name={self.name}", f"--data-dir={self.data}", f"--initial-cluster={cluster}", *urls, *FLAGS]
+        command = [program, f"--name={self.name}", f"--data-dir={self.data}", f"--initial-cluster={cluster}", *urls, *FLAGS, *flags]
         with self.log.open("a") as log:
             print(f"--- {build}", file=log, flush=True)
             self.build, self.process = build, subprocess.Popen(command, stdout=log, stderr=log)
@@ -83,6 +85,14 @@ class Member:
             process.kill()
         if how == signal.SIGTERM and code != 0:
             raise Failure(f"{self.name} ({self.build}) stopped with {code}")
+
+    def layout(self):
+        """The version of the data directory. Early releases have no file for it here."""
+        path = self.data / "member/version"
+        return int(path.read_text()) if path.exists() else 1
+
+    def checksums(self):
+        return {path: zlib.crc32(path.read_bytes()) for path in self.data.rglob("*") if path.is_file()}
 
     def request(self, method, path, body=None):
         connection = http.client.HTTPConnection(self.client_url.removeprefix("http://"), timeout=30)
@@ -115,8 +125,8 @@ class Cluster:
         self.acknowledged = {}
         self.is_over = threading.Event()
 
-    def start(self, member, build):
-        member.start(build, self.programs[build], ",".join(f"{each.name}={each.peer_url}" for each in self.members))
+    def start(self, member, build, *flags):
+        member.start(build, self.programs[build], ",".join(f"{each.name}={each.peer_url}" for each in self.members), *flags)
 
     def until(self, what, attempt):
         """What `attempt` gives, as soon as that is true."""
@@ -184,20 +194,62 @@ class Cluster:
         builds = " ".join(f"{member.build:6}" for member in self.members)
         print(f"{builds}  {len(acknowledged)} acknowledged writes are on all, hash {hashes[0]} at revision {at}", flush=True)
         # So that the next member to change has a compaction in its data.
-        self.until("a compaction", lambda: self.compact(at))
+        self.call_once(self.members[0], "kv/compaction", "has been compacted", revision=at)
 
-    def compact(self, revision):
-        try:
-            return self.members[0].call("kv/compaction", revision=revision)
-        except Refusal as refusal:
-            if "has been compacted" not in str(refusal):
-                raise
-            return True
+    def call_once(self, member, path, done, **body):
+        """Retries a request until it succeeds, or fails with `done` because an earlier attempt did."""
+
+        def attempt():
+            try:
+                return member.call(path, **body)
+            except Refusal as refusal:
+                if done not in str(refusal):
+                    raise
+                return True
+
+        self.until(path, attempt)
 
     def change(self, member, build, how):
         member.stop(how)
         self.start(member, build)
         self.compare()
+
+    def roll_back(self, member, layout, how):
+        """Returns a member to the former build, whose directories have version `layout`."""
+        if member.layout() == layout:
+            self.change(member, "former", how)
+            return
+        member_id = member.call("maintenance/status")["header"]["member_id"]
+        member.stop(how)
+        before = member.checksums()
+        self.start(member, "former")
+        code, member.process = member.process.wait(PATIENCE_SECONDS), None
+        if code == 0 or member.checksums() != before:
+            raise Failure(f"the former build did not refuse the directory of {member.name} unchanged")
+        print(f"the former build refuses {member.name}: {member.log.read_text().splitlines()[-1]}", flush=True)
+        other = next(other for other in self.members if other is not member)
+        self.call_once(other, "cluster/member/remove", "member not found", ID=member_id)
+        shutil.rmtree(member.data)
+        self.call_once(other, "cluster/member/add", "already exist", peerURLs=[member.peer_url])
+        self.start(member, "former", "--initial-cluster-state=existing")
+        self.compare()
+
+    def restore_with_former(self, source):
+        """Restores a snapshot of `source` as a single former member, which must have the same history."""
+        member = Member(source.data.parent, "restored", *free_urls(2))
+        file, cluster = member.data.with_suffix(".db"), f"{member.name}={member.peer_url}"
+        self.until("a write", lambda: self.put(source, "/saved", b"v"))
+        expected = source.call("maintenance/hashkv")
+        flags = [f"--name={member.name}", f"--initial-cluster={cluster}", f"--initial-advertise-peer-urls={member.peer_url}"]
+        subprocess.run([self.programs["new"], "snapshot", "save", file, f"--endpoints={source.client_url}"], check=True)
+        subprocess.run([self.programs["former"], "snapshot", "restore", file, f"--data-dir={member.data}", *flags], check=True)
+        member.start("former", self.programs["former"], cluster)
+        try:
+            found = self.until("a hash", lambda: member.call("maintenance/hashkv", revision=expected["hash_revision"]))
+        finally:
+            member.stop(signal.SIGKILL)
+        if found["hash"] != expected["hash"]:
+            raise Failure(f"the restored member has {found}, expected {expected}")
 
     def change_by_snapshot(self, member, build):
         """Keeps it away until the others, who are of the other build, have no log for it."""
@@ -244,10 +296,14 @@ def roll(cluster, has_older_entries):
     for member in cluster.members:
         threading.Thread(target=cluster.write, args=[member], daemon=True).start()
     cluster.compare()
-    for build in ("new", "former"):
-        cluster.change_by_snapshot(c, build)
-        cluster.change(b, build, signal.SIGKILL)
-        cluster.change(a, build, signal.SIGTERM)
+    layout = a.layout()
+    cluster.change_by_snapshot(c, "new")
+    cluster.change(b, "new", signal.SIGKILL)
+    cluster.change_by_snapshot(a, "former")
+    cluster.change(a, "new", signal.SIGTERM)
+    cluster.restore_with_former(a)
+    for member, how in ((c, signal.SIGTERM), (b, signal.SIGKILL), (a, signal.SIGTERM)):
+        cluster.roll_back(member, layout, how)
     for member in cluster.members:
         cluster.change(member, "new", signal.SIGTERM)
         if has_older_entries and member is not c:
@@ -268,7 +324,7 @@ def main():
     cluster = Cluster(root, {"former": args.former, "new": args.new})
     try:
         roll(cluster, args.older_entries)
-    except (Failure, Refusal) as failure:
+    except (Failure, Refusal, subprocess.SubprocessError) as failure:
         sys.exit(f"{failure}\ndata and logs are in {root}")
     finally:
         cluster.is_over.set()
