@@ -40,6 +40,8 @@ pub const LENGTH_BYTES: usize = 4;
 pub const FRAME_BYTES: usize = LENGTH_BYTES + 4;
 /// A block holds a few small records and at most one large one, which came from a WAL entry.
 const BLOCK_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + (1 << 20);
+/// zstd needs at least four bytes for each 128 KiB.
+const COMPRESSION_RATIO_MAX: usize = 32 << 10;
 
 pub(super) const RECORDS: u8 = 0;
 pub(super) const COMPRESSED_RECORDS: u8 = 1;
@@ -201,7 +203,8 @@ pub(super) fn items_of(block: &Bytes) -> Option<Bytes> {
     match block.split_first()? {
         (&RECORDS, _) => Some(block.slice(1..)),
         (&COMPRESSED_RECORDS, mut rest) => {
-            let size = usize::try_from(take_varint(&mut rest)?).ok().filter(|size| *size <= BLOCK_BYTES_MAX)?;
+            let size_max = BLOCK_BYTES_MAX.min(rest.len().saturating_mul(COMPRESSION_RATIO_MAX));
+            let size = usize::try_from(take_varint(&mut rest)?).ok().filter(|size| *size <= size_max)?;
             DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(rest, size)).ok().map(Bytes::from)
         }
         _ => None,
