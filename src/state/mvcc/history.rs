@@ -64,9 +64,17 @@ fn read_files(view: &View, after: i64, limits: ReadLimits, needs_previous: bool)
     Ok(batches.into_iter().map(Arc::new).collect())
 }
 
+impl View {
+    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
+    /// distinct `keys`. Returns `None` if `after` is below the compacted revision.
+    pub fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
+        (after >= self.compact_revision).then(|| read_keys(self, keys, after, up_to))
+    }
+}
+
 /// Rebuilds the changes of the distinct `keys` with revisions in `(after, up_to]`, oldest first.
 /// `after` must not be below the compacted revision. Blocks as [`read`] does.
-pub fn read_keys(view: &View, keys: &[&[u8]], after: i64, up_to: i64) -> Vec<SharedBatch> {
+fn read_keys(view: &View, keys: &[&[u8]], after: i64, up_to: i64) -> Vec<SharedBatch> {
     let revisions = Revision { main: after + 1, sub: 0 }..Revision { main: up_to.saturating_add(1), sub: 0 };
     let (mut changes, mut versions, mut batches) = (Vec::new(), Vec::new(), Vec::new());
     for entry in keys.iter().filter_map(|key| view.index.get(key)) {

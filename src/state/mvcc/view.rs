@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::hash::{self, HashKv};
-use super::history;
 use super::key_index::{KeyIndex, KeyRange, NEWEST};
 use super::range::Reader;
 use super::read_budget::ReadBudget;
@@ -15,7 +14,7 @@ use super::write_txn::WriteTxn;
 use crate::proto::Version;
 use crate::proto::{Record, etcdserverpb as pb};
 use crate::state::error::Error;
-use crate::state::event::{Revision, SharedBatch};
+use crate::state::event::Revision;
 
 /// One page of a range; see [`View::page`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -131,12 +130,6 @@ impl View {
         page.next = flow.break_value();
 
         Ok(page)
-    }
-
-    /// Returns the batches with revisions in `(after, up_to]`, reduced to the changes of the
-    /// distinct `keys`. Returns `None` if `after` is below the compacted revision.
-    pub fn history_of_keys(&self, keys: &[&[u8]], after: i64, up_to: i64) -> Option<Vec<SharedBatch>> {
-        (after >= self.compact_revision).then(|| history::read_keys(self, keys, after, up_to))
     }
 
     /// Iterates over a snapshot's content: all retained versions, including tombstones, in revision

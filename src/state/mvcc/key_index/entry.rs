@@ -2,16 +2,9 @@
 
 use std::ops::Range;
 
-use super::leaf::Leaf;
+use super::leaf::Entry;
 use super::sparse::is_bit_set;
 use crate::proto::{Revision, Version};
-
-/// A borrowed index entry.
-#[derive(Clone, Copy, Debug)]
-pub struct Entry<'a> {
-    pub(super) leaf: &'a Leaf,
-    pub(super) pos: usize,
-}
 
 impl<'a> Entry<'a> {
     /// Returns a copy of the key.

@@ -4,12 +4,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::entry::Entry;
 use super::keys::Keys;
 use super::separators::shortest_separator;
 use super::slices::Slices;
 use super::sparse::{SparseArray, with_gap};
-use super::stats::{Bounds, EntryStats, Stats, StatsDelta};
+use super::stats::{Bounds, Stats, StatsDelta};
 use super::versions::{Garbage, OlderVersions};
 use crate::base::tunable::Tunable;
 use crate::proto::Version;
@@ -39,6 +38,13 @@ pub struct Leaf {
     pub live: u64,
     /// Invariant: no element is empty.
     pub older: SparseArray<OlderVersions>,
+}
+
+/// A borrowed index entry.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry<'a> {
+    pub(super) leaf: &'a Leaf,
+    pub(super) pos: usize,
 }
 
 impl Leaf {
@@ -188,6 +194,34 @@ impl Leaf {
         if self.iter().any(|entry| is_gone(&entry)) {
             garbage.versions.extend(self.iter().filter(is_gone).map(Entry::newest));
             *self = Self::new(self.iter().filter(|entry| !is_gone(entry)));
+        }
+    }
+}
+
+/// One entry's contribution to [`Stats`].
+#[derive(Clone, Copy)]
+struct EntryStats {
+    is_live: bool,
+    is_stale: bool,
+    bytes: i64,
+}
+
+impl EntryStats {
+    /// Returns the current contribution of `entry`.
+    fn of(entry: Entry<'_>) -> Self {
+        Self { is_live: entry.is_live(), is_stale: entry.is_stale(), bytes: entry.live_bytes().cast_signed() }
+    }
+}
+
+impl StatsDelta {
+    /// Returns the delta from `before` to the current state of `entry`.
+    fn between(before: EntryStats, entry: Entry<'_>) -> Self {
+        let after = EntryStats::of(entry);
+        Self {
+            live: i64::from(after.is_live) - i64::from(before.is_live),
+            bytes: after.bytes - before.bytes,
+            stale: i64::from(after.is_stale) - i64::from(before.is_stale),
+            count_changed_at: if after.is_live == before.is_live { 0 } else { entry.newest().revision().main },
         }
     }
 }

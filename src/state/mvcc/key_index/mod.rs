@@ -32,7 +32,7 @@ use key_count_log::KeyCountLog;
 use node::Subtree;
 use stats::{Bounds, Stats};
 
-pub use entry::Entry;
+pub use leaf::Entry;
 pub use versions::Garbage;
 
 /// A sentinel main revision that selects the latest state.

@@ -8,8 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::branch::{Branch, merged_branch_max};
-use super::entry::Entry;
-use super::leaf::Leaf;
+use super::leaf::{Entry, Leaf};
 use super::separators::Separators;
 use super::sparse::mask;
 use super::stats::{Bounds, Stats, StatsDelta};

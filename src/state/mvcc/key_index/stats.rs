@@ -1,7 +1,6 @@
 //! Per-subtree statistics, which let counts, scans and compaction skip whole subtrees, and the key
 //! bounds of a scan.
 
-use super::entry::Entry;
 use crate::proto::Version;
 
 /// Totals for a subtree. They are stored next to its pointer, so that skipping it does not load the
@@ -66,21 +65,6 @@ impl Stats {
     }
 }
 
-/// One entry's contribution to [`Stats`].
-#[derive(Clone, Copy)]
-pub struct EntryStats {
-    is_live: bool,
-    is_stale: bool,
-    bytes: i64,
-}
-
-impl EntryStats {
-    /// Returns the current contribution of `entry`.
-    pub fn of(entry: Entry<'_>) -> Self {
-        Self { is_live: entry.is_live(), is_stale: entry.is_stale(), bytes: entry.live_bytes().cast_signed() }
-    }
-}
-
 impl StatsDelta {
     /// Returns the delta for inserting an entry whose first version is `version`.
     pub fn for_new_entry(version: &Version) -> Self {
@@ -88,17 +72,6 @@ impl StatsDelta {
             return Self { stale: 1, ..Self::default() };
         }
         Self { live: 1, bytes: version.size.into(), stale: 0, count_changed_at: version.revision().main }
-    }
-
-    /// Returns the delta from `before` to the current state of `entry`.
-    pub fn between(before: EntryStats, entry: Entry<'_>) -> Self {
-        let after = EntryStats::of(entry);
-        Self {
-            live: i64::from(after.is_live) - i64::from(before.is_live),
-            bytes: after.bytes - before.bytes,
-            stale: i64::from(after.is_stale) - i64::from(before.is_stale),
-            count_changed_at: if after.is_live == before.is_live { 0 } else { entry.newest().revision().main },
-        }
     }
 }
 
