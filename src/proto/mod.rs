@@ -26,7 +26,7 @@ use record_buf::RecordBuf;
 
 pub use codec::Codec;
 pub use record_buf::RecordSource;
-pub use record_loader::{Loader, unreadable_status};
+pub use record_loader::{HasRecords, Loader, load_response, unreadable_status};
 pub use version::{Revision, Version, take_varint};
 
 /// etcd's package `mvccpb`; its `KeyValue` is [`Record`].

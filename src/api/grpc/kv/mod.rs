@@ -17,10 +17,9 @@ use super::limits::quota::{self, Quota};
 use super::limits::response_budget::ResponseBudget;
 use super::service_impl::service_impl;
 use super::{Error, Limits, header, validate};
-use crate::api::middleware::response_body::load;
 use crate::base::blocking::Pool;
 use crate::metrics::Op as Kind;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{etcdserverpb as pb, load_response};
 use crate::raft::{self, Node};
 use crate::state::{self, ApplyResult, Command, ReadBudget, Response as StateResponse, Store, View, WaiterToken};
 
@@ -290,11 +289,11 @@ impl Kv {
     /// Runs `read` on a blocking pool and returns the revision that it saw, with its result.
     ///
     /// The view is taken when the job starts, so a queued read pins no memory, and is at least as
-    /// new as `stale_view`. It waits for capacity in the response budget. Dropping the future cancels the read by exhausting its budget.
+    /// new as `stale_view`. It waits for capacity in the response budget. Dropping the future cancels
+    /// the read by exhausting its budget.
     async fn offload_read<T: Send + 'static>(
         &self,
         stale_view: View,
-
         read: impl FnOnce(&View, &ReadBudget) -> T + Send + 'static,
     ) -> Result<(i64, T), Error> {
         drop(stale_view);
@@ -355,7 +354,7 @@ service_impl!(
 
         async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
             let credentials = Credentials::from(&request);
-            load(Self::range(self, &credentials, &request.into_inner()).await?).await.map(Response::new)
+            load_response(Self::range(self, &credentials, &request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn range_stream(&self, request: Request<pb::RangeRequest>) -> Result<Response<RangeStream>, Status> {
@@ -365,7 +364,7 @@ service_impl!(
 
         async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
             let credentials = Credentials::from(&request);
-            load(Self::put(self, &credentials, request.into_inner()).await?).await.map(Response::new)
+            load_response(Self::put(self, &credentials, request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn delete_range(
@@ -373,12 +372,12 @@ service_impl!(
             request: Request<pb::DeleteRangeRequest>,
         ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
             let credentials = Credentials::from(&request);
-            load(Self::delete_range(self, &credentials, request.into_inner()).await?).await.map(Response::new)
+            load_response(Self::delete_range(self, &credentials, request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
             let credentials = Credentials::from(&request);
-            load(Self::txn(self, &credentials, request.into_inner()).await?).await.map(Response::new)
+            load_response(Self::txn(self, &credentials, request.into_inner()).await?).await.map(Response::new)
         }
 
         async fn compact(
