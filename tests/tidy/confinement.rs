@@ -6,10 +6,16 @@ use crate::{expect_none, locations, paths};
 /// Names that could make two members diverge on the same log, or make applying it block.
 const NONDETERMINISTIC: [&str; 7] = ["std::time", "tokio", "getrandom", "HashMap", "HashSet", "std::thread", "std::fs"];
 
-/// The modules that `state` may use. It does no I/O: `proto::Record` and `Block` tell it where a
-/// record is and what reading it costs.
-const STATE_DEPENDENCIES: [&[&str]; 6] =
-    [&["state"], &["config"], &["proto"], &["base", "member_scope"], &["base", "memory_budget"], &["base", "tunable"]];
+/// The modules that `state` may use. Its only I/O is that of the data files, which hold its records.
+const STATE_DEPENDENCIES: [&[&str]; 7] = [
+    &["state"],
+    &["config"],
+    &["proto"],
+    &["storage", "data_file"],
+    &["base", "member_scope"],
+    &["base", "memory_budget"],
+    &["base", "tunable"],
+];
 
 fn nondeterminism_in_state(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
@@ -80,7 +86,7 @@ fn state_machine_is_deterministic() {
 }
 
 #[test]
-fn state_machine_does_no_io() {
+fn state_machine_does_io_only_through_data_files() {
     expect_none(&foreign_imports_in_state(&load(SRC)));
 }
 
@@ -101,10 +107,14 @@ fn only_tunables_differ_under_test() {
 
 #[test]
 fn detects_nondeterminism_and_io_in_state() {
-    let text = "use std::time::Instant;\nuse crate::base::{clock, tunable};\nuse crate::storage;\nuse super::b;";
+    let text = "use std::time::Instant;\nuse crate::base::{clock, tunable};\nuse crate::storage;\nuse super::b;\n\
+                use crate::storage::data_file::DataFile;\nuse crate::storage::wal;";
     let sources = ["src/state/a.rs", "src/raft/a.rs"].map(|path| Source::new(path, text));
     assert_eq!(locations(&nondeterminism_in_state(&sources)), ["src/state/a.rs:1"]);
-    assert_eq!(locations(&foreign_imports_in_state(&sources)), ["src/state/a.rs:2", "src/state/a.rs:3"]);
+    assert_eq!(
+        locations(&foreign_imports_in_state(&sources)),
+        ["src/state/a.rs:2", "src/state/a.rs:3", "src/state/a.rs:6"]
+    );
 }
 
 #[test]

@@ -38,7 +38,7 @@ const JEPSEN: Layers = &[
     &["verdict"],
     &["target"],
     &["tls"],
-    &["chaosfs", "client", "model", "plan", "run_dir", "workload"],
+    &["chaosfs", "client", "model", "plan", "run_dir", "storage", "workload"],
     &["history"],
     &["api"],
     &["log_pipe", "operator", "overload", "proto", "resolver", "rng", "shrink"],

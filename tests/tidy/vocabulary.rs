@@ -13,13 +13,13 @@ const REJECTED: &[(&[&str], &str)] = &[
     (&["depot", "depots"], "backup store"),
     (&["dormant"], "idle or not loaded"),
     (&["haste"], "eager commit notification"),
-    (&["hibernate", "hibernates", "hibernated", "hibernating", "hibernation"], "index image"),
+    (&["hibernate", "hibernates", "hibernated", "hibernating", "hibernation"], "manifest or index"),
     (&["laggard", "laggards"], "lagging follower"),
     (&["lull", "lulls"], "idle period"),
     (&["mend", "mends", "mended", "mending"], "repair"),
     (&["patience"], "timeout"),
     (&["roster", "rosters"], "membership"),
-    (&["shelf", "shelves", "shelved"], "blob store"),
+    (&["shelf", "shelves", "shelved"], "data files"),
     (&["stranger", "strangers"], "unauthenticated peer"),
     (&["untaken"], "response budget"),
     (&["vouch", "vouches", "vouched", "vouching"], "authenticate"),
@@ -32,7 +32,7 @@ const ALLOWED: &[(&str, &str)] = &[
     // Deprecated aliases of released methods.
     ("fn patience", "src/compat.rs"),
     // A file name in the data directories of earlier releases.
-    ("\"hibernated\"", "src/persist"),
+    ("\"records/hibernated\"", "src/persist/upgrade"),
     // A mutant. `jepsen prove --only` and an environment variable select it by this name.
     ("StrangerBelieved", SRC),
     ("\"stranger-believed\"", "src/base/mutants.rs"),
