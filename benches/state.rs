@@ -4,11 +4,10 @@
 //! Timings are printed, not asserted. On Linux they are thread CPU time, which excludes other load
 //! on the machine. Elsewhere they are wall-clock time.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::state::{Command, Store};
+use kelson::internal::storage::data_file::DataFiles;
 use kelson::proto::etcdserverpb as pb;
 
 #[global_allocator]
@@ -142,7 +141,7 @@ impl Bench {
             loop {
                 let slice = self.store.compact_slice(revision, 1000);
                 slices += 1;
-                dropped += slice.dropped.len();
+                dropped += slice.dropped;
                 if slice.done {
                     break;
                 }
@@ -158,7 +157,8 @@ impl Bench {
         let meta = self.store.meta();
         let mut restored = Store::new();
         self.report("restore, per record", records.len(), || {
-            restored = Store::restore(meta, records.iter().cloned().map(Ok::<_, Infallible>)).expect("no source fails");
+            restored = Store::restore(meta, &DataFiles::in_memory(), records.iter().cloned().map(Ok))
+                .expect("the files are in memory");
         });
         assert_eq!(restored.sizes().live_bytes, self.store.sizes().live_bytes);
         self.report("hash, per key", self.keys, || {
