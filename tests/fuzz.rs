@@ -25,6 +25,8 @@ mod authority;
 mod commands;
 #[path = "fuzz/configuration.rs"]
 mod configuration;
+#[path = "fuzz/data_file.rs"]
+mod data_file;
 #[path = "fuzz/engine.rs"]
 mod engine;
 #[path = "fuzz/etcd_directory.rs"]
@@ -35,6 +37,8 @@ mod key_values;
 mod log_directory;
 #[path = "fuzz/log_records.rs"]
 mod log_records;
+#[path = "fuzz/manifest.rs"]
+mod manifest;
 #[path = "fuzz/member_directory.rs"]
 mod member_directory;
 #[path = "fuzz/metadata.rs"]
@@ -53,26 +57,31 @@ mod requests;
 mod snapshot_file;
 #[path = "fuzz/tls_files.rs"]
 mod tls_files;
+#[path = "fuzz/transfer.rs"]
+mod transfer;
 #[path = "fuzz/urls.rs"]
 mod urls;
 
 use engine::fuzz;
 
 /// All fuzz targets. Each has a test of the same name.
-const TARGETS: [&str; 14] = [
+const TARGETS: [&str; 17] = [
     "authorities",
     "commands",
     "configuration",
+    "data_file",
     "etcd_directory",
     "key_values",
     "log_directory",
     "log_records",
+    "manifest",
     "metadata",
     "member_directory",
     "peer_messages",
     "requests",
     "snapshot_file",
     "tls_files",
+    "transfer",
     "urls",
 ];
 
@@ -104,6 +113,11 @@ fn configuration() {
 }
 
 #[test]
+fn data_file() {
+    fuzz(data_file::DataFileBlocks::new);
+}
+
+#[test]
 fn etcd_directory() {
     fuzz(etcd_directory::EtcdDirectory::new);
 }
@@ -121,6 +135,11 @@ fn log_directory() {
 #[test]
 fn log_records() {
     fuzz(|| log_records::LogRecords);
+}
+
+#[test]
+fn manifest() {
+    fuzz(manifest::ManifestFile::new);
 }
 
 #[test]
@@ -160,6 +179,11 @@ fn snapshot_file() {
 #[test]
 fn tls_files() {
     fuzz(tls_files::TlsFiles::new);
+}
+
+#[test]
+fn transfer() {
+    fuzz(transfer::Transfer::new);
 }
 
 #[test]

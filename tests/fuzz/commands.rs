@@ -5,6 +5,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use kelson::internal::state::auth::{Caller, Change, Login};
 use kelson::internal::state::{Command, Store};
+use kelson::internal::storage::data_file::DataFiles;
 use kelson::proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
@@ -163,8 +164,8 @@ impl Target for Commands {
             answers = format!("{:?}", applied.response.err());
         }
         assert_same(&one, &other, "two members");
-        let records = one.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
-        let rebuilt = Store::restore(one.meta(), records).unwrap();
+        let records = one.view().records().into_iter().map(Ok);
+        let rebuilt = Store::restore(one.meta(), &DataFiles::in_memory(), records).unwrap();
         assert_same(&one, &rebuilt, "before and after a restart");
         while !one.compact_slice(i64::MAX, 10).done {}
         assert_eq!(one.hash_kv(0), other.hash_kv(0), "compaction frees what nobody sees");

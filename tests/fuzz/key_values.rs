@@ -1,4 +1,4 @@
-//! Fuzz target for encoded key-values from checkpoints, snapshot files and peers. `Record` must
+//! Fuzz target for encoded key-values from data files, snapshot files and peers. `Record` must
 //! decode them as prost does.
 
 use kelson::proto::{Put, Record};

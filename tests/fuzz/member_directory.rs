@@ -49,7 +49,7 @@ impl MemberDirectory {
             // The commands above have enabled authentication.
             let put = Command::WithCaller(Box::new((Caller::Cluster, Command::Put(put))));
             server.node().propose(put).await.unwrap().response.unwrap();
-            assert!(server.node().storage().checkpoint.flush().await);
+            server.node().storage().flusher.commit().await.unwrap();
             let hash = server.node().store().hash_kv(0).unwrap();
             server.shutdown().await;
             hash
@@ -126,6 +126,8 @@ impl Target for MemberDirectory {
             {
                 Ok(Ok(server)) => {
                     let hash = server.node().store().hash_kv(0).unwrap();
+                    // The hash comes from the index alone.
+                    assert!(server.node().store().view().read_records().all(|record| record.is_ok()));
                     server.shutdown().await;
                     assert!(is_forged || hash == self.hash, "{}: {hash:?}, not {:?}", name.display(), self.hash);
                     Verdict::Accepted(kind)

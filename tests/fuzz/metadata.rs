@@ -1,10 +1,11 @@
-//! Fuzz target for the metadata stored next to the records in checkpoints and snapshot files:
+//! Fuzz target for the metadata stored next to the records in manifests and snapshot files:
 //! `AppliedState` and `Meta`.
 
 use kelson::internal::persist::applied_state::{AppliedState, LastBatch};
 use kelson::internal::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
 use kelson::internal::state::meta::{AuthMeta, FORMAT_WITH_AUTH, LeaseMeta, Meta, UserMeta};
 use kelson::internal::state::{Command, Store};
+use kelson::internal::storage::data_file::DataFiles;
 use kelson::proto::{authpb, etcdserverpb as pb};
 
 use super::engine::{Target, Verdict};
@@ -112,7 +113,7 @@ fn read_meta(bytes: &[u8]) -> Verdict {
         Ok(meta) => meta,
         Err(error) => return Verdict::Refused(error.to_string()),
     };
-    let store = match Store::restore(meta, std::iter::empty::<Result<_, std::convert::Infallible>>()) {
+    let store = match Store::restore(meta, &DataFiles::in_memory(), std::iter::empty()) {
         Ok(store) => store,
         Err(error) => return Verdict::Refused(error.to_string()),
     };

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kelson::Config;
-use kelson::internal::persist::flush_policy;
 use kelson::internal::persist::snapshot::{self, Snapshots, StateView};
 use kelson::internal::state::Store;
+use kelson::internal::storage::data_file::DataFiles;
 use kelson::internal::storage::etcd_snapshot::SnapshotReader;
 use kelson::internal::storage::fs::{Disk, RealDisk};
 use kelson::restore::{Source, restore};
@@ -21,6 +21,7 @@ use super::commands::every_kind;
 use super::engine::{Target, Verdict};
 use super::metadata;
 use super::mutate::{self, Script};
+use super::transfer::install;
 
 const DAMAGES_MAX: usize = 6;
 const HASH_BYTES: usize = 32;
@@ -120,11 +121,11 @@ impl Target for SnapshotFile {
         }
         fs::write(self.path(), &file).unwrap();
         let read = read_all(&self.path());
-        let loaded = snapshot::load(&RealDisk, &self.path(), flush_policy::blob_sink(None));
+        let loaded = snapshot::load(&RealDisk, &self.path(), &DataFiles::in_memory());
         if let Ok(loaded) = &loaded {
             exercise(&loaded.store);
         }
-        let installed = if how & INSTALL != 0 { receive(&file) } else { Ok(()) };
+        let installed = if how & INSTALL != 0 { install(&Snapshots::memory_only(), &file).map(drop) } else { Ok(()) };
         assert!(how & INSTALL == 0 || installed.is_ok() <= loaded.is_ok(), "installed, but cannot be loaded");
         let restored = if how & RESTORE == RESTORE { self.restore(file.len()) } else { Ok(()) };
         // An etcd snapshot can be restored but not loaded directly.
@@ -184,19 +185,6 @@ fn exercise(store: &Store) {
     }
     while !store.compact_slice(i64::MAX, 10).done {}
     let _hashes = (before, store.hash_kv(0));
-}
-
-/// Installs `file` as if a peer had sent it in two chunks.
-fn receive(file: &[u8]) -> Result<(), String> {
-    let directory = in_memory();
-    let text = |error: std::io::Error| error.to_string();
-    let snapshots = Snapshots::open(Arc::new(RealDisk), directory.path().join("snapshot")).map_err(text)?;
-    let mut incoming = snapshots.receive().map_err(text)?;
-    let (head, rest) = file.split_at(file.len() / 2);
-    incoming.write_all(head).and_then(|()| incoming.write_all(rest)).map_err(text)?;
-    let received = incoming.finish().map_err(text)?;
-    let meta = received.meta().map_err(text)?;
-    snapshots.install(&meta, &received).map(drop).map_err(text)
 }
 
 /// Recomputes the checksums of both bbolt meta pages.
