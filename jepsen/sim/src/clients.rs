@@ -31,6 +31,8 @@ const LAST_KEY: &str = "\u{7f}";
 const FIRST_REVISION: i64 = 2;
 /// Maximum number of leases per client.
 const LEASES_MAX: usize = 3;
+/// The size of the padded values, which make their blocks worth compressing.
+const COMPRESSIBLE_BYTES: usize = 100;
 
 /// Client state that survives member restarts.
 pub struct Clients {
@@ -44,6 +46,8 @@ struct SharedState {
     states: Vec<Vec<ClientState>>,
     processes: u32,
     values: u64,
+    /// The number of keys that are put only once.
+    unique_keys: u64,
     stopped: bool,
     /// For each slot, the start revision of its next watch and the stream which that watch resumes.
     watched: Vec<(i64, Option<u64>)>,
@@ -77,7 +81,7 @@ impl Clients {
         let states =
             (0..plan.slots).map(|slot| (0..plan.clients).map(|number| state(slot, number)).collect()).collect();
         let watched = vec![(FIRST_REVISION, None); plan.slots];
-        let shared = Mutex::new(SharedState { states, processes, values: 0, stopped: false, watched });
+        let shared = Mutex::new(SharedState { states, processes, values: 0, unique_keys: 0, stopped: false, watched });
         Self { shared, written: Notify::new() }
     }
 
@@ -229,7 +233,17 @@ impl SharedState {
         let key = |rng: &mut Rng| format!("k{}", rng.below(plan.keys));
         let rng = &mut state.rng;
         match rng.below(100) {
-            0..30 => Request::put(key(rng), value),
+            // These records stay live in old data files, or are deleted for good.
+            0..8 => {
+                self.unique_keys += 1;
+                Request::put(format!("ku{}", self.unique_keys), format!("{value:.<COMPRESSIBLE_BYTES$}"))
+            }
+            8..13 => Request::Delete(Delete {
+                key: format!("ku{}", self.unique_keys.saturating_sub(rng.below(3))),
+                end: None,
+                prev_kv: false,
+            }),
+            13..30 => Request::put(key(rng), value),
             30..36 => Request::Delete(Delete { key: key(rng), end: None, prev_kv: rng.chance(0.5) }),
             36..38 => Request::Delete(Delete { key: "k".into(), end: Some("k3".into()), prev_kv: false }),
             38..52 => match state.known.pop() {

@@ -1,5 +1,5 @@
 //! A simulated member's storage: kelson's in-memory disk with tracing, and an in-memory backend for
-//! checkpoints.
+//! the index.
 
 use std::io;
 use std::path::Path;
@@ -218,6 +218,11 @@ impl File for TracedFile {
 pub struct SharedBackend(Arc<Mutex<MemoryBackend>>);
 
 impl SharedBackend {
+    /// Deletes all data.
+    pub fn clear(&self) {
+        *self.0.lock() = MemoryBackend::default();
+    }
+
     /// Discards unflushed writes.
     pub fn crash(&self) {
         self.0.lock().crash();

@@ -42,13 +42,10 @@ struct Args {
     /// Inject only these fault kinds, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Inject a known bug: no-sync, lying-sync, batch-twice, overtaken-batch or earlier-round; with
-    /// --self-heal also old-id-votes or second-cluster. With --operator: history-unchecked,
-    /// disk-read-once, missing-is-lost, any-cluster-joined, force-repeated or transfer-unchecked.
+    /// Inject a known bug: no-sync, lying-sync, or a mutant from jepsen/FOUND.md.
     #[arg(long)]
     mutant: Option<String>,
-    /// Simulate a data set larger than memory: flush records to blob files and treat reads of them
-    /// as cache misses.
+    /// Shrink the block cache to one byte, so that reads of flushed records miss it.
     #[arg(long)]
     cold: bool,
     /// Use delayed links, bursts of requests and reordered batches in every seed with several
@@ -114,7 +111,7 @@ fn plan_of(args: &Args, seed: u64) -> anyhow::Result<Plan> {
 
 fn mutant_of(args: &Args) -> anyhow::Result<Option<Mutant>> {
     let parse = |name| {
-        Mutant::of(name).ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; `sim --help` lists the mutants"))
+        Mutant::of(name).ok_or_else(|| anyhow::anyhow!("unknown mutant `{name}`; jepsen/FOUND.md lists the mutants"))
     };
     args.mutant.as_deref().map(parse).transpose()
 }

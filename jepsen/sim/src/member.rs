@@ -71,7 +71,7 @@ pub struct Slot {
     pub number: usize,
     /// The machine's disk.
     pub disk: Mutex<TracedDisk>,
-    /// The backend that stores checkpoints.
+    /// The backend that stores the index.
     pub backend: Mutex<SharedBackend>,
     /// The machine's clock.
     pub clock: Clock,

@@ -143,17 +143,7 @@ impl Mutant {
             "no-sync" => Some(Self::NoSync),
             "lying-sync" => Some(Self::LyingSync),
             "batch-twice" => Some(Self::BatchTwice),
-            "overtaken-batch" => Some(Self::Planted(mutants::Mutant::OvertakenBatch)),
-            "earlier-round" => Some(Self::Planted(mutants::Mutant::EarlierRound)),
-            "old-id-votes" => Some(Self::Planted(mutants::Mutant::OldIdVotes)),
-            "second-cluster" => Some(Self::Planted(mutants::Mutant::SecondCluster)),
-            "history-unchecked" => Some(Self::Planted(mutants::Mutant::HistoryUnchecked)),
-            "disk-read-once" => Some(Self::Planted(mutants::Mutant::DiskReadOnce)),
-            "missing-is-lost" => Some(Self::Planted(mutants::Mutant::MissingIsLost)),
-            "any-cluster-joined" => Some(Self::Planted(mutants::Mutant::AnyClusterJoined)),
-            "force-repeated" => Some(Self::Planted(mutants::Mutant::ForceRepeated)),
-            "transfer-unchecked" => Some(Self::Planted(mutants::Mutant::TransferUnchecked)),
-            _ => None,
+            _ => mutants::Mutant::ALL.iter().copied().find(|mutant| mutant.name() == name).map(Self::Planted),
         }
     }
 }

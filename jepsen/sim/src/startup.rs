@@ -15,6 +15,7 @@ use kelson::internal::bootstrap::self_heal::{self, Applicant, Cause};
 use kelson::internal::bootstrap::{Error, cluster_guards, force_new_cluster};
 use kelson::internal::lease::{Lessor, ttl_seconds_min};
 use kelson::internal::metrics::Metrics;
+use kelson::internal::persist::flusher::Flusher;
 use kelson::internal::raft::sim_observer::Observer;
 use kelson::internal::raft::transport::Dial;
 use kelson::internal::raft::{self, Identity, Node, NodeParts, Options};
@@ -36,6 +37,8 @@ pub const DATA_DIR: &str = "/data";
 pub const SEGMENT_BYTES: u64 = 32 << 10;
 /// Interval between watch progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(700);
+/// One start in this many finds its index deleted.
+const INDEX_LOST_ONE_IN: u64 = 3;
 /// A delay that outlasts every run.
 const NEVER: Duration = Duration::from_secs(86_400);
 
@@ -45,7 +48,7 @@ pub trait Environment {
     fn random(&self) -> u64;
     /// Returns the options of the WAL, which include the machine's clock.
     fn wal_options(&self) -> WalOptions;
-    /// Returns the checkpoint backend of the data directory that is about to be opened.
+    /// Returns the index backend of the data directory that is about to be opened.
     fn backend(&self) -> SharedBackend;
     /// Called if the data directory holds no member. Must reset the backend, which is not on the
     /// disk, so that a quarantine does not move it.
@@ -138,7 +141,7 @@ impl Startup<'_> {
         };
         cluster_guards::reject_other_history(config, &**disk, dial).await?;
         let metrics = Arc::new(Metrics::new(config));
-        let Some(storage) = self.recover_and_force(&metrics).await? else { return Ok(None) };
+        let Some(storage) = self.recover_and_force().await? else { return Ok(None) };
         let is_new = first.is_some();
         let ResolvedIdentity { identity, initial_members } =
             identity::resolve(config, &storage, None, first, dial).await?;
@@ -151,14 +154,14 @@ impl Startup<'_> {
     }
 
     /// Recovers the data and applies `--force-new-cluster`. Returns `None` to start over.
-    async fn recover_and_force(&self, metrics: &Arc<Metrics>) -> Result<Option<MemberStorage>, Error> {
+    async fn recover_and_force(&self) -> Result<Option<MemberStorage>, Error> {
         let writer = self.config.force_new_cluster.then(WriterThread::start).transpose()?;
         let options = self.environment.wal_options();
         let recovered = match &writer {
             Some(writer) => {
-                writer.adopt(|| self.recover(WalOptions { idle_delay: NEVER, sync_latency: None, ..options }, metrics))
+                writer.adopt(|| self.recover(WalOptions { idle_delay: NEVER, sync_latency: None, ..options }))
             }
-            None => self.recover(options, metrics),
+            None => self.recover(options),
         };
         let storage = match recovered {
             Ok(storage) => storage,
@@ -171,14 +174,17 @@ impl Startup<'_> {
             return Ok(storage);
         }
         drop((storage, writer));
-        self.recover(self.environment.wal_options(), metrics).map(Some)
+        self.recover(self.environment.wal_options()).map(Some)
     }
 
-    fn recover(&self, options: WalOptions, metrics: &Arc<Metrics>) -> Result<MemberStorage, Error> {
+    fn recover(&self, options: WalOptions) -> Result<MemberStorage, Error> {
         let (dir, wal_dir) = (Path::new(DATA_DIR), self.config.wal_dir.as_deref());
         cluster_guards::reject_rolled_back(&*self.disk, dir)?;
         let backend = self.environment.backend();
-        recover::open_simulated(&self.disk, dir, wal_dir, options, metrics, move || Box::new(backend.clone()))
+        if self.environment.random().is_multiple_of(INDEX_LOST_ONE_IN) {
+            backend.clear();
+        }
+        recover::open_simulated(&self.disk, dir, wal_dir, options, move || Box::new(backend.clone()))
     }
 
     /// Returns once the member can start over, or with `error` if a new ID does not repair that.
@@ -209,7 +215,7 @@ impl Startup<'_> {
             store: storage.store,
             applied_state: storage.applied_state,
             hub,
-            checkpoint: storage.checkpoint,
+            flusher: Flusher::new(storage.snapshots.clone(), storage.index, None),
             snapshots: storage.snapshots,
             disk_space: storage.disk_space,
             dial: self.dial.clone(),

@@ -51,6 +51,19 @@ fn detects_batch_applied_twice() {
     assert_eq!(output.status.code(), Some(1), "{}", shown(&output));
 }
 
+#[test]
+fn detects_data_file_bugs() {
+    for (mutant, finding) in [
+        ("manifest-before-files", "FAILED member: "),
+        ("file-deleted-in-use", "FAILED member: "),
+        ("deleted-key-returns", "FAILED state: "),
+    ] {
+        let run =
+            |seed: u64| sim(&["--seed", &seed.to_string(), "--only=compact,snapshot,power-cut", "--mutant", mutant]);
+        assert!((1..=30).any(|seed| shown(&run(seed)).contains(finding)), "no seed detects {mutant}");
+    }
+}
+
 /// These bugs have an effect only if batches or ReadIndex rounds overlap.
 #[test]
 fn detects_pipelining_bugs() {

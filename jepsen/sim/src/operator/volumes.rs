@@ -21,7 +21,7 @@ const MOUNT_POINTS: [&str; 2] = [DATA_DIR, WAL_DIR];
 pub(super) struct VolumePair {
     /// Holds each volume's files under its mount point.
     pub disk: SimDisk,
-    /// The checkpoint on the data volume.
+    /// The index on the data volume.
     pub backend: Arc<Mutex<SharedBackend>>,
     device: u64,
 }
