@@ -28,6 +28,7 @@ mod run_dir;
 pub mod shrink;
 pub mod siege;
 pub mod simulate;
+pub mod storage;
 pub mod target;
 pub mod tls;
 mod verdict;

@@ -20,6 +20,7 @@ use jepsen::report::{RunDir, Verdict, campaign, overview};
 use jepsen::run::faults::FaultScenario;
 use jepsen::run::{chaos, crash, endurance, faults, load, prove, repair, shrink, single_member, suite};
 use jepsen::siege::{self, Attack};
+use jepsen::storage::Storage;
 use jepsen::target::Template;
 use jepsen::tls::Credentials;
 use jepsen::workload::Kind;
@@ -473,6 +474,9 @@ struct RunArgs {
     /// Extra argument for the server; may be repeated
     #[arg(long = "etcd-args", allow_hyphen_values = true)]
     arguments: Vec<String>,
+    /// Conditions of kelson's storage
+    #[arg(long, value_enum, value_delimiter = ',')]
+    storage: Option<Vec<Storage>>,
     /// Start a cluster of this size, with each member in its own network namespace
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
     members: Option<u32>,
@@ -529,7 +533,13 @@ impl RunArgs {
         let target = self.binary.as_ref().map_or(self.target.clone(), |binary| binary.display().to_string());
         let template = Template::new(&target, self.arguments.clone())?;
         let link_delay_ms = self.link_delay_ms.unwrap_or(0);
-        Ok(Template { environment: self.env.clone(), tls: self.tls, link_delay_ms, ..template })
+        Ok(Template {
+            environment: self.env.clone(),
+            tls: self.tls,
+            link_delay_ms,
+            storage: self.storage.clone(),
+            ..template
+        })
     }
 
     fn credentials(&self) -> anyhow::Result<Option<Credentials>> {
@@ -838,12 +848,16 @@ struct TargetArgs {
     /// Extra argument for the server; may be repeated
     #[arg(long = "etcd-args", allow_hyphen_values = true)]
     arguments: Vec<String>,
+    /// Conditions of kelson's storage; without a value, none [default: small-cache for power-cut,
+    /// kill and every second run of a suite]
+    #[arg(long, value_enum, value_delimiter = ',', num_args = 0..=1)]
+    storage: Option<Vec<Storage>>,
 }
 
 impl TargetArgs {
     fn template(self) -> std::io::Result<Template> {
         let target = self.binary.map_or(self.target, |binary| binary.display().to_string());
-        Template::new(&target, self.arguments)
+        Ok(Template { storage: self.storage, ..Template::new(&target, self.arguments)? })
     }
 }
 
@@ -937,7 +951,7 @@ impl CrashArgs {
     /// Returns the options for `kill`. For `power-cut`, the caller also sets the durability model.
     fn options(self, crashes: usize) -> anyhow::Result<crash::Options> {
         Ok(crash::Options {
-            template: self.target.template()?,
+            template: self.target.template()?.with_small_cache(),
             plan: Plan::new(self.seed, crashes, self.creation_cuts, self.load_ms_max),
             power: None,
             lying_sync: false,

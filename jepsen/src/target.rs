@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::client::Client;
 use crate::log_pipe::LogPipe;
+use crate::storage::Storage;
 use crate::tls::Files;
 
 /// The range from which ports are allocated, below the kernel's ephemeral range.
@@ -70,6 +71,8 @@ pub struct Template {
     pub tls: bool,
     /// Steady one-way delay between cluster members.
     pub link_delay_ms: u64,
+    /// The conditions of kelson's storage. `None` leaves the choice to the test.
+    pub storage: Option<Vec<Storage>>,
 }
 
 /// The launch settings of one member.
@@ -205,6 +208,15 @@ impl Template {
         self
     }
 
+    /// Makes kelson flush and collect data files even in a short run, unless `--storage` is set.
+    #[must_use]
+    pub fn with_small_cache(mut self) -> Self {
+        if self.storage.is_none() && self.is_kelson() {
+            self.storage = Some(vec![Storage::SmallCache]);
+        }
+        self
+    }
+
     /// Returns the first of these optional flags with which `--version` succeeds.
     pub fn first_accepted(&self, flags: &[&str]) -> Option<String> {
         let is_accepted = |flag: &&str| !output_of(Command::new(&self.binary).args([flag, "--version"])).is_empty();
@@ -270,7 +282,7 @@ impl Template {
         }
     }
 
-    fn command(&self, launch: &Launch, data_dir: &Path) -> Command {
+    fn command(&self, launch: &Launch, data_dir: &Path, storage_flags: &[String]) -> Command {
         let mut words: Vec<OsString> = launch.inside.iter().map(Into::into).collect();
         words.extend(parent_death_wrapper().iter().map(OsString::from));
         words.push(self.binary.clone().into());
@@ -291,7 +303,7 @@ impl Template {
         for (flag, file) in launch.tls.iter().flat_map(Files::flags) {
             command.arg(flag).args(file);
         }
-        command.args(&self.arguments).args(&launch.arguments);
+        command.args(storage_flags).args(&self.arguments).args(&launch.arguments);
         command
     }
 
@@ -304,9 +316,13 @@ impl Template {
     /// kills the server when that thread exits.
     pub fn start_as(&self, launch: &Launch, data_dir: &Path, log: &Path) -> io::Result<Server> {
         let mut output = File::options().create(true).append(true).open(log)?;
+        let mut storage_flags = Vec::new();
+        for storage in self.storage.iter().flatten() {
+            storage_flags.extend(storage.prepare(data_dir, log, &mut output)?);
+        }
         writeln!(output, "---- start ----")?;
         let log_from = output.seek(SeekFrom::End(0))?;
-        let mut command = self.command(launch, data_dir);
+        let mut command = self.command(launch, data_dir, &storage_flags);
         let log_pipe = if launch.pipes_log {
             let (pipe, writer) = LogPipe::new(output)?;
             command.stdout(writer.try_clone()?).stderr(writer);

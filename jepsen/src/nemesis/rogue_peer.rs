@@ -109,7 +109,10 @@ async fn fetch_membership(url: &str) -> Option<(PeerClient<Channel>, MembersResp
 
 /// Returns true if a forged resync request yields any data. The response of an impostor has none.
 async fn leaks_data(client: &mut PeerClient<Channel>, envelope: Envelope) -> bool {
-    let Ok(mut parts) = client.fetch(FetchRequest { envelope: Some(envelope), index: 0 }).await else { return false };
+    let Ok(mut parts) = client.fetch(FetchRequest { envelope: Some(envelope), index: 0, ..Default::default() }).await
+    else {
+        return false;
+    };
     matches!(tokio::time::timeout(DEADLINE, parts.get_mut().message()).await, Ok(Ok(Some(_))))
 }
 

@@ -78,6 +78,7 @@ impl Options {
         }
         words.extend(self.template.arguments.iter().map(|argument| format!("--etcd-args={argument}")));
         words.extend(self.template.environment.iter().map(|(name, value)| format!("--env={name}={value}")));
+        words.extend(self.template.storage.iter().flatten().map(|storage| storage.flag()));
         if self.template.link_delay_ms > 0 {
             words.push(format!("--link-delay-ms={}", self.template.link_delay_ms));
         }

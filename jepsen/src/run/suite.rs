@@ -319,6 +319,7 @@ pub(super) async fn one(
     };
     let (members, kinds, schedule) = (entry.members, entry.kinds.clone(), entry.schedule.clone());
     let template = Template { link_delay_ms: entry.link_delay_ms, ..template.clone() }.with_io_threads(entry.seed);
+    let template = if entry.seed.is_multiple_of(2) { template.with_small_cache() } else { template };
     let template = if entry.installs { template.with_installs() } else { template };
     let (binary, version) = (template.binary.display().to_string(), template.version());
     if let Err(error) = chaos::run(chaos::Options { template, members, kinds, schedule, directories, load }).await {

@@ -27,7 +27,7 @@ const SHORT_TTL: (u64, u64) = (2, 6);
 const LEASES_MAX: usize = 12;
 /// Mostly small values, with a few that span several pages.
 const SMALL: Lengths = Lengths { usual: (30, 400), others: (4_000, 40_000), others_one_in: 60 };
-/// Mostly values of a few kilobytes, which kelson stores in separate files.
+/// Mostly values of a few kilobytes, which kelson tries to compress.
 const LARGE: Lengths = Lengths { usual: (1_200, 6_000), others: (30, 400), others_one_in: 4 };
 
 /// A distribution of value sizes, as ranges in bytes.

@@ -19,7 +19,7 @@ const TORN_BYTES: u32 = 6000;
 /// Number of single-bit flips, each applied to a pristine directory.
 const ROT_TRIALS: usize = 40;
 /// Time for background writes to finish before the process is killed.
-const SETTLE: Duration = Duration::from_millis(1500);
+const SETTLE: Duration = Duration::from_secs(5);
 /// Tolerance for the offset in an error message, which may point to the enclosing record or block.
 const OFFSET_WITHIN: usize = 4 << 10;
 /// Words that introduce an offset. Other numbers in a log line, such as its time, do not count.
@@ -100,7 +100,7 @@ pub async fn flipped_bit(template: &Template, log: PathBuf) -> anyhow::Result<Fi
 }
 
 pub async fn bit_rot(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let (mut fixture, _) = written(template, log).await?;
+    let (mut fixture, _) = written(&template.clone().with_small_cache(), log).await?;
     // Restart once, so that files written at startup or shutdown also exist.
     if let Some(wrong) = fixture.restart_and_judge().await? {
         return Ok(Finding::invalid(format!("before any corruption: {wrong}")));

@@ -55,7 +55,7 @@ const FULL: Duration = Duration::from_secs(8);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn space_freed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut fixture = Fixture::new(template, log, true)?;
+    let mut fixture = Fixture::new(&template.clone().with_small_cache(), log, true)?;
     let client = fixture.start_healthy().await?;
     fixture.put_acknowledged(&client, 50, 200).await?;
     let used = fixture.fs()?.bytes_used();
@@ -70,6 +70,14 @@ pub async fn space_freed(template: &Template, log: PathBuf) -> anyhow::Result<Fi
     while full.elapsed() < FULL {
         refused += u32::from(!fixture.put(&client, 200).await);
         tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    // Take any space that kelson has freed, so that the flush of a defragmentation fails.
+    fixture.fs()?.faults(|faults| faults.capacity_bytes = Some(0));
+    if template.is_kelson()
+        && fixture.server()?.ended()?.is_none()
+        && let Err(error) = client.defragment().await
+    {
+        println!("    the defragmentation on the full disk returned: {error}");
     }
     let said = fixture.health().await.unwrap_or_else(|error| error.to_string());
     fixture.fs()?.faults(|faults| faults.capacity_bytes = None);

@@ -218,7 +218,7 @@ impl FaultScenario {
             Self::SleptOnLeases => "every lease lasts for the TTL in its keep-alive response",
             Self::EndlessLease => "the TTL is rejected or capped, and writes succeed before and after a restart",
             Self::LastTerm => "writes succeed before and after a restart, and the term stays far from overflow",
-            Self::RottenSnapshot => "the server recovers all data from its other copies",
+            Self::RottenSnapshot => "the server survives a corrupt manifest, and refuses to start on corrupt records",
             Self::RottenForLearner => "the learner receives only an intact snapshot",
             Self::FirstStartKilled => "the next start finds no corrupt files",
             Self::ColdLog => "slow WAL reads do not block clients",

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use tonic::transport::Endpoint;
 
 use super::Finding;
-use super::fixture::{Fixture, POLL_INTERVAL, START_MAX, paths_below};
+use super::fixture::{Fixture, POLL_INTERVAL, START_MAX, lines_about, paths_below};
 use crate::chaosfs::SECTOR;
 use crate::client::Client;
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::target::Template;
+use crate::target::{NotReady, Template};
 
 /// Number and size of the puts. The total exceeds the socket buffers and flow-control windows.
 const PUTS: usize = 24;
@@ -32,6 +32,8 @@ const SMALL_PUTS: usize = 200;
 const SETTLED: Duration = Duration::from_secs(4);
 /// Fragment of the line that kelson logs when it rejects a received snapshot.
 const REFUSED: &str = "rejecting a peer's snapshot";
+/// The prefix of the fixture's keys.
+const KEY_PREFIX: &[u8] = b"fault/";
 
 pub async fn stalled_downloads(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let mut fixture = Fixture::new(template, log, false)?;
@@ -62,18 +64,22 @@ fn unlinked_files(pid: u32) -> anyhow::Result<usize> {
 pub async fn corrupt_at_startup(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let (mut fixture, _, file) = with_snapshot(template, log).await?;
     fixture.kill()?;
+    let damage = corrupt_file(&file.with_file_name("MANIFEST"))?;
+    if let Some(wrong) = fixture.restart_and_judge().await? {
+        return Ok(Finding::invalid(format!("{damage}; {wrong}")));
+    }
+    fixture.kill()?;
+    // The WAL has been purged, so these records have no other copy.
     let damage = corrupt_file(&file)?;
-    Ok(match fixture.restart_and_judge().await? {
-        None => {
-            Finding::valid(format!("{damage}; the server started with all {} acknowledged writes", fixture.answered()))
-        }
-        Some(wrong) => Finding::invalid(format!("{damage}; {wrong}")),
-    })
+    let has_exited = matches!(fixture.start().await?, Err(NotReady::Ended(_)));
+    let is_named = !lines_about(&fixture.server()?.log_text()?, &file.to_string_lossy()).is_empty();
+    let how = format!("survived a corrupt manifest; {damage}; exited: {has_exited}, named the file: {is_named}");
+    Ok(if has_exited && is_named { Finding::valid(how) } else { Finding::invalid(how) })
 }
 
 pub async fn corrupt_for_learner(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let (fixture, client, file) = with_snapshot(template, log).await?;
-    let (revision, damage) = (client.head().await?, corrupt_file(&file)?);
+    let (revision, damage) = (client.head().await?, corrupt_entries(&file)?);
     let learner = fixture.join(&client).await?;
     let has_all = learner.reaches(revision).await?;
     Ok(match learner.server.log_text()?.matches(REFUSED).count() {
@@ -86,14 +92,14 @@ pub async fn corrupt_for_learner(template: &Template, log: PathBuf) -> anyhow::R
 pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
     let (mut fixture, _, file) = with_snapshot(template, log).await?;
     fixture.kill()?;
-    let [sending, receiving] = ["sending-a1b2c3", "receiving-0"].map(|name| file.with_file_name(name));
-    std::fs::create_dir(&sending)?;
-    std::fs::copy(&file, sending.join("db"))?;
-    std::fs::copy(&file, &receiving)?;
+    let leftovers = ["sending-9998", "0000009999.data", "MANIFEST.new"].map(|name| file.with_file_name(name));
+    for path in &leftovers {
+        std::fs::copy(&file, path)?;
+    }
     if let Some(wrong) = fixture.restart_and_judge().await? {
         return Ok(Finding::invalid(wrong));
     }
-    Ok(match [sending, receiving].iter().find(|path| path.exists()) {
+    Ok(match leftovers.iter().find(|path| path.exists()) {
         None => Finding::valid(format!(
             "the temporary files were deleted; all {} acknowledged writes survived",
             fixture.answered()
@@ -103,14 +109,15 @@ pub async fn leftovers(template: &Template, log: PathBuf) -> anyhow::Result<Find
 }
 
 /// Starts a member and waits until it has written a snapshot and has no other pending. Also returns
-/// the snapshot's path.
+/// the path of its newest data file.
 async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Fixture, Client, PathBuf)> {
     let mut fixture = Fixture::new(&template.clone().with_installs(), log, false)?;
     let client = fixture.start_healthy().await?;
     fixture.put_acknowledged(&client, SMALL_PUTS, 1000).await?;
     let (started, mut newest, mut since) = (Instant::now(), None, Instant::now());
     while started.elapsed() < START_MAX {
-        let now = paths_below(&fixture.data_dir().join("member/state/snapshot")).into_iter().max();
+        let paths = paths_below(&fixture.data_dir().join("member/state/data"));
+        let now = paths.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "data")).max();
         if now != newest {
             (newest, since) = (now, Instant::now());
         } else if let Some(file) = now.filter(|_| since.elapsed() > SETTLED) {
@@ -118,15 +125,24 @@ async fn with_snapshot(template: &Template, log: PathBuf) -> anyhow::Result<(Fix
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    anyhow::bail!("timed out waiting for a stable snapshot in member/state/snapshot")
+    anyhow::bail!("timed out waiting for a stable snapshot in member/state/data")
 }
 
 /// Flips a bit in every sector of a file, so that any read hits corruption.
 fn corrupt_file(path: &Path) -> anyhow::Result<String> {
     let mut bytes = std::fs::read(path)?;
-    bytes.iter_mut().skip(SECTOR / 2).step_by(SECTOR).for_each(|byte| *byte ^= 1);
+    bytes.iter_mut().rev().step_by(SECTOR).for_each(|byte| *byte ^= 1);
     std::fs::File::options().write(true).open(path)?.write_all_at(&bytes, 0)?;
     Ok(format!("{} with a bit flipped in each sector", path.display()))
+}
+
+/// Flips a bit in the index entries at the end of a data file, which its records can replace.
+fn corrupt_entries(path: &Path) -> anyhow::Result<String> {
+    let bytes = std::fs::read(path)?;
+    let at = bytes.windows(KEY_PREFIX.len()).rposition(|window| window == KEY_PREFIX);
+    let at = at.ok_or_else(|| anyhow::anyhow!("{} has no unencrypted key", path.display()))?;
+    std::fs::File::options().write(true).open(path)?.write_all_at(&[bytes[at] ^ 1], at as u64)?;
+    Ok(format!("{} with a bit flipped at byte {at}", path.display()))
 }
 
 pub async fn restore_killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {

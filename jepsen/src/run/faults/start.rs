@@ -8,14 +8,17 @@ use super::Finding;
 use super::fixture::{Fixture, POLL_INTERVAL, START_MAX, paths_below};
 use super::membership::{MISSING, one_of_three};
 use crate::client::Client;
-use crate::history::{Action, Value};
+use crate::history::{Action, Outcome, Value};
 use crate::target::{Launch, Template};
 
 /// Marker in the names of files that a member quarantines as corrupt.
 const QUARANTINE_MARKER: &str = ".bad";
-/// Time for a member under writes to create all its initial files, including a checkpoint.
-/// On a slow host, the first checkpoint is due only after five seconds.
+/// Time for a member under writes to create all its initial files, including the index, which
+/// follows the first data file within three seconds.
 const FIRST_FILES: Duration = Duration::from_secs(8);
+/// Number and size of the puts, which fill one data file of the minimum size.
+const PUTS: u64 = 20;
+const PUT_BYTES: u32 = 3500;
 /// Polling interval for the data directory.
 const DIR_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A password variable, as container images set it.
@@ -24,12 +27,13 @@ const PASSWORD: (&str, &str) = ("ETCD_ROOT_PASSWORD", "correct-horse");
 const TOKEN: &str = "--initial-cluster-token";
 
 pub async fn killed(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
+    let template = &template.clone().with_small_cache();
     let mut fixture = Fixture::new(template, log.clone(), false)?;
     let (dir, mut kills) = (fixture.data_dir(), 0);
     let all = write_until(template, &dir, &log, usize::MAX).await?;
     // The first files appear one at a time, so kill at each. Later files appear in bursts, so kill
     // at every tenth.
-    for files in (1..all).filter(|files| *files <= 20 || files % 10 == 0) {
+    for files in (1..all).filter(|files| *files <= 25 || files % 10 == 0) {
         fixture.kill()?;
         std::fs::remove_dir_all(&dir)?;
         write_until(template, &dir, &log, files).await?;
@@ -62,11 +66,14 @@ async fn write_until(template: &Template, dir: &Path, log: &Path, files: usize) 
     let (mut server, started) = (template.start(dir, log)?, Instant::now());
     let client = Client::connect_lazy(&template.url(), None, FIRST_FILES)?;
     let writing = async {
-        for operation in 0.. {
-            let value = Value { operation, part: 0, length: 200 };
-            client.perform(&Action::Put { key: "first".into(), value, lease: 0 }).await;
-            tokio::time::sleep(DIR_POLL_INTERVAL).await;
+        for operation in 0..PUTS {
+            let put =
+                Action::Put { key: "first".into(), value: Value { operation, part: 0, length: PUT_BYTES }, lease: 0 };
+            while !matches!(client.perform(&put).await, Outcome::Acknowledged(_)) {
+                tokio::time::sleep(DIR_POLL_INTERVAL).await;
+            }
         }
+        std::future::pending::<()>().await;
     };
     let watching = async {
         while paths_below(dir).len() < files && started.elapsed() < FIRST_FILES {

@@ -162,7 +162,7 @@ fn mutants() -> Vec<Case> {
         // seeds from this one includes `unread-lists`.
         Case { seed: 889, ..mutant("unread-uncounted", &plans::UNREAD, &["liveness/broken: too much memory"]) },
         mutant("snapshot-error-fatal", &plans::FULL_DISK_SNAPSHOTS, &["liveness/broken: ended by itself"]),
-        mutant("checkpoint-not-reopened", &plans::ROOM_AGAIN, &["faults/room-again"]),
+        mutant("flush-not-retried", &plans::ROOM_AGAIN, &["faults/room-again"]),
         mutant("renewed-unproven", &plans::LATE_KEEP_ALIVES, &["faults/slept-on-leases"]),
         mutant("files-not-kept", &plans::CROWDED, &["faults/crowded"]),
         mutant("repeats-written", &plans::CROWDED, &["faults/crowded"]),
@@ -206,6 +206,9 @@ fn mutants() -> Vec<Case> {
         mutant("any-cluster-joined", &plans::SIM_REUSED_ADDRESS, &["sim/own-cluster"]),
         mutant("force-repeated", &plans::SIM_LEFTOVER_FORCE, &["sim/one-fork"]),
         mutant("transfer-unchecked", &plans::SIM_ONE_SIDED, &["sim/transfer"]),
+        mutant("manifest-before-files", &plans::SIM_DATA_FILES, &["sim/member"]),
+        mutant("file-deleted-in-use", &plans::SIM_DATA_FILES, &["sim/member"]),
+        mutant("deleted-key-returns", &plans::SIM_DATA_FILES, &["sim/state"]),
         mutant("let-in-early", &plans::PERMISSIONS, &["permissions/let-in"]),
         mutant("revoked-stays", &plans::PERMISSIONS, &["permissions/let-in"]),
     ]

@@ -274,7 +274,7 @@ async fn attempt(case: &Case, template: Template, seed: u64, dir: &Path) -> anyh
             };
             super::operator::run(options, false, out).await
         }
-        Shape::Simulation(faults) => simulation::run(&template.binary, case.target, faults, seed, dir),
+        Shape::Simulation(arguments) => simulation::run(&template.binary, case.target, arguments, seed, dir),
         Shape::Load(shape) => {
             let load = load::Options {
                 kind: shape.workload,

@@ -45,8 +45,8 @@ pub enum Shape {
         /// The number of sequences per attempt.
         sequences: u64,
     },
-    /// Seeds of `sim --operator` with these fault kinds, separated by commas.
-    Simulation(&'static str),
+    /// Seeds of `sim` with these arguments.
+    Simulation(&'static [&'static str]),
     /// A workload on a cluster.
     Load(Load),
 }
@@ -122,8 +122,11 @@ pub static POWER: Plan = on_kelson_and_etcd("power", Shape::Crash { power: true,
 /// written.
 pub static POWER_OFTEN: Plan =
     on_kelson_and_etcd("power-often", Shape::Crash { power: true, cuts: 60, load_ms_max: 300 });
-/// Kills of one member.
-pub static KILL: Plan = on_kelson_and_etcd("kill", Shape::Crash { power: false, cuts: 8, load_ms_max: 3000 });
+/// Kills of one member, which flushes often.
+pub static KILL: Plan = Plan {
+    environment: &[("KELSON_HOT_BYTES", "128KiB")],
+    ..on_kelson_and_etcd("kill", Shape::Crash { power: false, cuts: 8, load_ms_max: 3000 })
+};
 /// Failed fsyncs.
 pub static FAILED_SYNC: Plan = Plan {
     for_etcd: false,
@@ -505,20 +508,22 @@ pub static WIPE: Plan = Plan { for_etcd: false, ..on_kelson_and_etcd("wipe", Sha
 pub static WIPE_TWO: Plan =
     Plan { for_etcd: false, ..on_kelson_and_etcd("wipe-two", Shape::Repair(Scenario::WipeTwo)) };
 
-const fn simulation(name: &'static str, faults: &'static str) -> Plan {
-    Plan { for_etcd: false, ..on_kelson_and_etcd(name, Shape::Simulation(faults)) }
+const fn simulation(name: &'static str, arguments: &'static [&'static str]) -> Plan {
+    Plan { for_etcd: false, ..on_kelson_and_etcd(name, Shape::Simulation(arguments)) }
 }
 
+/// Power cuts between flushes, garbage collections and WAL purges.
+pub static SIM_DATA_FILES: Plan = simulation("sim-data-files", &["--only=compact,snapshot,power-cut"]);
 /// Twin histories and partial restores.
-pub static SIM_HISTORIES: Plan = simulation("sim-histories", "all-missing,partial-restore");
+pub static SIM_HISTORIES: Plan = simulation("sim-histories", &["--operator", "--only=all-missing,partial-restore"]);
 /// Volumes are mounted late.
-pub static SIM_LATE_MOUNT: Plan = simulation("sim-late-mount", "late-mount");
+pub static SIM_LATE_MOUNT: Plan = simulation("sim-late-mount", &["--operator", "--only=late-mount"]);
 /// Another cluster has a member's address.
-pub static SIM_REUSED_ADDRESS: Plan = simulation("sim-reused-address", "reused-address");
+pub static SIM_REUSED_ADDRESS: Plan = simulation("sim-reused-address", &["--operator", "--only=reused-address"]);
 /// A member keeps `--force-new-cluster`.
-pub static SIM_LEFTOVER_FORCE: Plan = simulation("sim-leftover-force", "leftover-force");
+pub static SIM_LEFTOVER_FORCE: Plan = simulation("sim-leftover-force", &["--operator", "--only=leftover-force"]);
 /// The preferred leader has one-sided links.
-pub static SIM_ONE_SIDED: Plan = simulation("sim-one-sided", "one-sided");
+pub static SIM_ONE_SIDED: Plan = simulation("sim-one-sided", &["--operator", "--only=one-sided"]);
 
 /// The plans that known-good targets must pass.
 pub static KNOWN_GOOD: &[&Plan] = &[
@@ -582,6 +587,7 @@ pub static KNOWN_GOOD: &[&Plan] = &[
     &WIDE,
     &WIPE,
     &WIPE_TWO,
+    &SIM_DATA_FILES,
     &SIM_HISTORIES,
     &SIM_LATE_MOUNT,
     &SIM_REUSED_ADDRESS,

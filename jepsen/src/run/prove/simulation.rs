@@ -1,4 +1,4 @@
-//! Runs the cases of `jepsen prove` that use `sim --operator`.
+//! Runs the cases of `jepsen prove` that use `sim`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,11 +20,11 @@ pub fn binary() -> anyhow::Result<PathBuf> {
 }
 
 /// Runs one attempt, and writes the violations to `verdict.json` in `dir`, as findings of `sim`.
-pub fn run(binary: &Path, target: Target, faults: &str, attempt: u64, dir: &Path) -> anyhow::Result<Verdict> {
+pub fn run(binary: &Path, target: Target, arguments: &[&str], attempt: u64, dir: &Path) -> anyhow::Result<Verdict> {
     std::fs::create_dir_all(dir)?;
     let (summary_path, seeds) = (dir.join("sim.json"), format!("{}..{}", attempt * SEEDS, (attempt + 1) * SEEDS));
     let mut command = Command::new(binary);
-    command.args(["--operator", "--only", faults, "--seeds", &seeds, "--out"]).arg(&summary_path);
+    command.args(arguments).args(["--seeds", &seeds, "--out"]).arg(&summary_path);
     if let Target::Mutant(name) = target {
         command.args(["--mutant", name]);
     }
