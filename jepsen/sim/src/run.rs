@@ -114,7 +114,8 @@ pub fn run(plan: Plan, prints: bool) -> (Outcome, Vec<(Duration, String)>) {
     nemesis.heal(&mut cluster);
     let healed = cluster.elapsed();
     // Waiting for the repair of a cluster that is already invalid would only cost time.
-    let is_decided = cluster.world.plan.self_heals && !cluster.world.monitor.broken().is_empty();
+    let plan = &cluster.world.plan;
+    let is_decided = (plan.self_heals || plan.mutant.is_some()) && !cluster.world.monitor.broken().is_empty();
     if !is_decided && let Err(why) = recover(&mut cluster) {
         cluster.world.monitor.record_violation("liveness", why);
     }
