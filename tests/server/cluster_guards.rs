@@ -20,6 +20,7 @@ use kelson::{Config, Server};
 use crate::clients::{Client, assert_same};
 use crate::common::port::free_url;
 use crate::common::{PATIENCE, until};
+use crate::data_files::manifest_index;
 use crate::processes::{KELSON, Member, initial_cluster, leader, start_all, start_three};
 
 const ROLLED_BACK: &str = "was rolled back";
@@ -296,7 +297,7 @@ async fn a_fetched_snapshot_replaces_an_uncommitted_tail_of_an_older_term() {
     let blank = |more| Entry { log_id: log_id(last.leader_id.term, last.index + more), payload: Payload::Blank };
     log_store::append(&log, (1..=5000).map(blank).collect()).unwrap();
     drop(log);
-    for lost in ["checkpoint", "snapshot", "records"] {
+    for lost in ["data", "index"] {
         let lost = members[2].data.join("member/state").join(lost);
         assert!(!lost.exists() || std::fs::remove_dir_all(&lost).is_ok());
     }
@@ -306,12 +307,7 @@ async fn a_fetched_snapshot_replaces_an_uncommitted_tail_of_an_older_term() {
         member.ready().await;
     }
     let keys = write_keys(&members[0].client(), 20).await;
-    // A snapshot's file name is its last index, in hexadecimal.
-    let has_snapshot_in_tail = |member: &Member| {
-        let files = std::fs::read_dir(member.data.join("member/state/snapshot")).unwrap();
-        let index = |name: String| u64::from_str_radix(name.split('.').next()?, 16).ok();
-        files.filter_map(|file| index(file.ok()?.file_name().into_string().ok()?)).any(|index| index > last.index + 5)
-    };
+    let has_snapshot_in_tail = |member: &Member| manifest_index(&member.data) > last.index + 5;
     until("both have a snapshot of the new term", async || {
         members[0].client().put("k", "v").await;
         members[..2].iter().all(has_snapshot_in_tail)

@@ -139,20 +139,14 @@ async fn initial_corrupt_check_stops_diverged_member() {
 
     servers.pop().unwrap().shutdown().await;
     let revision = write(&servers[0], "b").await;
-    // The planted write bypasses the WAL, so only the checkpoint keeps it across a restart.
+    // The planted write bypasses the WAL, so only a data file keeps it across a restart.
     let healthy = standalone(Server::start(last.clone())).await.unwrap();
     assert_eq!(healthy.node().store().revision(), revision, "it serves what the others have");
 
     let member = id(&healthy);
     plant(&healthy);
-    // The state is saved only if the log has advanced, and an index image may predate the write.
     write(&healthy, "after").await;
-    assert!(healthy.node().storage().checkpoint.flush().await);
     healthy.shutdown().await;
-    let image = dir.path().join("m2/member/state/records/image");
-    if image.exists() {
-        std::fs::remove_file(image).unwrap();
-    }
     write(&servers[0], "c").await;
     let error = standalone(Server::start(last.clone())).await.err().expect("a refusal").to_string();
     assert!(error.starts_with(&format!("corruption check: member {member:x} found data inconsistency")), "{error}");

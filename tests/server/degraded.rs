@@ -10,6 +10,7 @@ use kelson::proto::etcdserverpb::kv_client::KvClient;
 
 use crate::common::members::{channel, configs, shutdown, start};
 use crate::common::{put, until};
+use crate::data_files::manifest_index;
 use crate::processes::Member;
 
 /// Makes a member write a snapshot and purge its log after a few entries.
@@ -17,10 +18,7 @@ const SHORT_LOG: [&str; 3] = ["--snapshot-log-bytes=4096", "--snapshot-count=10"
 
 /// Writes until the members have purged every entry that they had before.
 async fn write_until_purged(members: &[Member]) {
-    let newest_snapshot = |member: &Member| {
-        let paths = member.data.join("member/state/snapshot").read_dir().unwrap().map(|file| file.unwrap().path());
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == "db")).max()
-    };
+    let newest_snapshot = |member: &Member| manifest_index(&member.data);
     // The first snapshot may have started earlier, and the third shows that the second was adopted.
     for _ in 0..3 {
         let before: Vec<_> = members.iter().map(newest_snapshot).collect();

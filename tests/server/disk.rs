@@ -1,6 +1,7 @@
 //! Tests of a member under low disk space, low memory and on-disk corruption.
 
 use std::path::Path;
+use std::time::Duration;
 
 use kelson::Config;
 use kelson::config::DiskReserve;
@@ -8,6 +9,8 @@ use kelson::proto::etcdserverpb as pb;
 use tonic::Code;
 
 use crate::common::{Member, delete, members, put, put_op, range, refusal, refused, then, until};
+use crate::data_files::{INDEX, data_files};
+use crate::namespaces::can_mount;
 use crate::processes;
 use crate::progress::until_stalled;
 
@@ -73,60 +76,46 @@ async fn memory_pressure_rejects_writes_until_limit_is_raised() {
     until("writes are taken again", async || client.kv(0).put(put("k", "v")).await.is_ok()).await;
 }
 
-/// After a graceful shutdown, the next start reuses the blob files through the index image. It must
-/// still verify their checksums.
+/// Half of each data file stays live, so space is freed only by rewriting files within the reserve.
 #[tokio::test]
-async fn blob_files_corrupted_while_stopped_are_never_served() {
-    const PUTS: usize = 100;
+async fn compaction_frees_space_on_a_nearly_full_disk() {
+    const VALUE_BYTES: usize = 256 << 10;
+    /// A WAL purge can end a shortage, so the disk is full only after this many rejections in a row.
+    const REJECTIONS: usize = 80;
+    if !can_mount() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut member = processes::Member::new(dir.path(), "m");
+    member.data = dir.path().join("small/data");
+    member.mounts = Some(format!("cd '{}'; mkdir small; mount -t tmpfs -o size=128m none small", dir.path().display()));
     member.start("", "new");
     member.ready().await;
-    let value = "a value of this member ".repeat(40);
-    for first in (0..12_000).step_by(PUTS) {
-        let puts = (first..first + PUTS).map(|number| put_op(&format!("{number:05}"), &value)).collect();
-        member.client().kv(0).txn(then(puts)).await.unwrap();
-    }
-    member.stop().await;
-    let (whole, revision) = {
-        member.restart();
-        member.ready().await;
-        member.client().all(0).await.unwrap()
-    };
-    assert_eq!((whole.len(), revision), (12_000, 121));
-    member.stop().await;
-    // Shutdown allows one second for writing the index image, which is not always enough on a busy
-    // machine.
-    let is_left = |member: &processes::Member| member.log().contains("index image written");
-    for _ in 0..10 {
-        if is_left(&member) {
-            break;
+    let (client, mut value) = (member.client(), vec![0; VALUE_BYTES]);
+    getrandom::fill(&mut value).unwrap();
+    let key = |number: usize| format!("{}/{number}", number % 2);
+    let write =
+        async |number| client.kv(0).put(pb::PutRequest { value: value.clone().into(), ..put(&key(number), "") }).await;
+    let (mut written, mut rejections) = (0, 0);
+    while rejections < REJECTIONS {
+        if write(written).await.is_ok() {
+            (written, rejections) = (written + 1, 0);
+        } else {
+            rejections += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        member.restart();
-        member.ready().await;
-        member.stop().await;
     }
-    assert!(is_left(&member), "{}", member.log());
+    assert_eq!(refusal(write(written).await).0, Code::ResourceExhausted);
+    assert!(written * VALUE_BYTES > 48 << 20, "only {written} values fit");
 
-    let records = member.data.join("member/state/records");
-    let files: Vec<_> = std::fs::read_dir(&records).unwrap().map(|entry| entry.unwrap().path()).collect();
-    let is_volume = |path: &&std::path::PathBuf| path.file_name().unwrap() != "image";
-    let volumes: Vec<_> = files.iter().filter(is_volume).collect();
-    assert!(volumes.len() > 1, "{files:?}");
-    for path in volumes {
-        let mut bytes = std::fs::read(path).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        std::fs::write(path, bytes).unwrap();
+    let revision = client.kv(0).delete_range(delete("1", "2")).await.unwrap().into_inner().header.unwrap().revision;
+    client.kv(0).compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    for number in written..written + written / 8 {
+        until("a write succeeds", async || write(number).await.is_ok()).await;
     }
-    member.restart();
-    member.ready().await;
-    assert!(member.client().all(0).await.is_err());
-    let (code, log) = member.ended().await;
-    assert!(code.is_none() && log.contains("checksum mismatch in a blob file"), "{code:?}: {log}");
-    member.restart();
-    member.ready().await;
-    assert!(member.client().all(0).await.unwrap() == (whole, revision), "the checkpoint has everything");
+    for number in (0..written).step_by(2) {
+        assert!(client.kv(0).range(range(&key(number), "")).await.unwrap().into_inner().kvs[0].value() == value);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,7 +153,7 @@ async fn removing_member_with_full_disk_clears_its_alarm() {
     members::shutdown(servers).await;
 }
 
-/// Records that do not fit in memory are read from disk, through a different lookup path.
+/// Records that do not fit in memory are read from the data files.
 #[tokio::test]
 async fn serves_a_store_larger_than_memory() {
     const KEYS: usize = 70_000;
@@ -176,7 +165,7 @@ async fn serves_a_store_larger_than_memory() {
     let value = |number: usize| format!("{number:05}").repeat(400);
     for first in (0..KEYS).step_by(100) {
         let puts = (first..first + 100).map(|number| put_op(&key(number), &value(number))).collect();
-        // A write may time out while the checkpoint lags. The comparison makes a retry harmless.
+        // A write may time out while the flusher lags. The comparison makes a retry harmless.
         let version = Some(pb::compare::TargetUnion::Version(0));
         let is_absent = pb::Compare { key: key(first).into(), target_union: version, ..Default::default() };
         let txn = pb::TxnRequest { compare: vec![is_absent], ..then(puts) };
@@ -184,10 +173,7 @@ async fn serves_a_store_larger_than_memory() {
         until_stalled(dir.path(), "a write succeeds", is_written).await;
     }
     for round in 0..2 {
-        until_stalled(dir.path(), "more than the memory holds", || async {
-            member.log().contains("records no longer fit in memory")
-        })
-        .await;
+        assert!(!data_files(&member.data).is_empty());
         let client = member.client();
         let mut kv = client.kv(0);
         for number in (round..KEYS).step_by(KEYS / 50) {
@@ -237,9 +223,7 @@ async fn member_with_corrupt_state_fetches_it_from_a_peer() {
     damaged.node().snapshot_now().await.unwrap();
     until("its log is purged", || async { damaged.node().storage().wal.state().first_index > 10 }).await;
     damaged.shutdown().await;
-    let state = dir.path().join(&configs[2].name).join("member/state");
-    for file in std::fs::read_dir(state.join("snapshot")).unwrap() {
-        let path = file.unwrap().path();
+    for path in data_files(&dir.path().join(&configs[2].name)) {
         let mut bytes = std::fs::read(&path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -328,7 +312,7 @@ async fn member_does_not_spawn_sync_command() {
     member.client().put("k", "v").await;
     member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
     // On a busy machine, the defragmentation continues in the background.
-    let manifest = member.data.join("member/state/checkpoint/MANIFEST");
-    until_stalled(dir.path(), "the checkpoint exists", async || manifest.exists()).await;
+    let manifest = member.data.join(INDEX).join("MANIFEST");
+    until_stalled(dir.path(), "the index exists", async || manifest.exists()).await;
     assert!(!ran.exists() && !member.log().contains("sync command"), "{}", member.log());
 }

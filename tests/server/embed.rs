@@ -1,14 +1,17 @@
 //! Tests of embedded members: starting, stopping and restarting them, and running several in one
 //! process.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use futures_util::FutureExt;
 use kelson::config::{ClusterState, Parsed};
 use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 
 use crate::common::*;
+use crate::data_files::DATA_FILES;
 
 fn on_disk(data_dir: &Path) -> Config {
     Config { data_dir: Some(data_dir.to_owned()), ..Config::for_test() }
@@ -62,30 +65,29 @@ async fn acknowledged_writes_survive_restart() {
     }
 }
 
-/// A snapshot writer that outlived its member could delete a snapshot that the next member on the
+/// A flusher that outlived its member could delete a data file that the next member on the
 /// same directory relies on.
 #[tokio::test]
 async fn stopped_member_writes_no_more_files() {
     let data = tempfile::tempdir().unwrap();
     let server = Server::start(on_disk(data.path())).await.unwrap();
-    // Enough data that the snapshot takes at least half a second.
+    // Enough data that a flush is in flight at the kill.
     let value = "v".repeat(1 << 20);
     for number in 0..32 {
         server.client().put(format!("k{number:02}"), value.clone()).await.unwrap();
     }
-    assert!(server.node().storage().checkpoint.flush().await, "nothing else holds up the end");
-    let is_writing = || {
-        let files = data.path().join("member/state/snapshot").read_dir().unwrap();
-        files.map(|file| file.unwrap().file_name()).any(|name| name.to_str().unwrap().ends_with(".tmp"))
+    let files = || -> BTreeMap<_, _> {
+        let files = data.path().join(DATA_FILES).read_dir().unwrap().map(Result::unwrap);
+        files.map(|file| (file.file_name(), file.metadata().unwrap().modified().unwrap())).collect()
     };
-    // Request a snapshot on every poll, in case the previous one finished between polls.
-    let begins = async || {
-        server.node().snapshot_now().await.unwrap();
-        is_writing()
-    };
-    until("a snapshot is being written", begins).await;
+    let flusher = server.node().storage().flusher.clone();
+    // The commit continues after its future is dropped.
+    drop(flusher.commit().now_or_never());
     server.kill();
-    assert!(!is_writing());
+    let at_kill = files();
+    assert!(flusher.writes_finished().now_or_never().is_some() && flusher.commit().await.is_err());
+    drop(flusher);
+    assert_eq!(files(), at_kill);
     let server = Server::start(on_disk(data.path())).await.unwrap();
     assert_eq!(server.client().get("k31").await.unwrap().map(|found| found.value.len()), Some(value.len()));
     server.shutdown().await;

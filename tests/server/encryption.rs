@@ -2,7 +2,7 @@
 //! and KMS outages.
 
 mod kms;
-mod repair;
+pub mod repair;
 mod state;
 
 use std::fs;
@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
 use crate::common::until;
+use crate::data_files::DATA_FILES;
 use crate::members::metric;
 use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
 
@@ -150,7 +151,7 @@ async fn no_plaintext_key_or_value_reaches_disk() {
         let found = [in_clear(&member.data), in_clear(&backups)].concat();
         if !is_encrypted {
             // Control: without encryption, the search finds the markers.
-            for place in ["log", "snapshot", "open-backups"] {
+            for place in ["log", "data", "open-backups"] {
                 assert!(is_below(&found, place), "{place}: {found:?}");
             }
             continue;
@@ -187,6 +188,32 @@ async fn no_plaintext_key_or_value_reaches_disk() {
             run(&["backup", "restore", "--from", from, "--data-dir", again.to_str().unwrap(), &flag]);
         assert!(is_restored && said.contains("60 keys"), "{said}");
         assert_eq!(in_clear(&again), Vec::<PathBuf>::new());
+    }
+}
+
+#[tokio::test]
+async fn encrypted_data_files_are_compressed_only_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, value) = (KeyFile::new(directory.path(), &KEYS[..1]), NAMES[1].repeat(20_000));
+    for compresses in [false, true] {
+        let mut member = Member::new(directory.path(), &compresses.to_string()).with(&[file.flag()]);
+        if compresses {
+            member = member.with(&["--encryption-compress".to_owned()]);
+        }
+        member.start(&initial_cluster([&member]), "new");
+        member.ready().await;
+        member.client().put(NAMES[0], &value).await;
+        member.stop().await;
+        let files = member.data.join(DATA_FILES).read_dir().unwrap();
+        let bytes: usize = files.map(|file| file.unwrap().metadata().unwrap().len() as usize).sum();
+        assert!(if compresses { bytes < value.len() / 10 } else { bytes > value.len() }, "{compresses}: {bytes}");
+        assert_eq!(in_clear(&member.data), Vec::<PathBuf>::new());
+
+        // Either setting reads the files of the other.
+        member = member.with(&[format!("--encryption-compress={}", !compresses)]);
+        member.restart();
+        member.ready().await;
+        assert!(member.client().get(0, NAMES[0]).await.unwrap().as_ref() == Some(&value));
     }
 }
 
@@ -361,7 +388,7 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     member.restart();
     member.ready().await;
     write(&member, 60..65).await;
-    member.stop().await;
+    member.kill();
     damage_log(&member);
 
     let old = member.data.to_str().unwrap();
@@ -394,7 +421,7 @@ async fn recover_salvages_encrypted_data_and_fails_on_missing_key() {
     file.set(&KEYS[1..2]);
     assert_eq!(starts("whole").await, 65);
 
-    // Snapshots embed their own data key. Everything else is lost with the data keys, and the loss
+    // Data files embed their own data key. Everything else is lost with the data keys, and the loss
     // is reported.
     damage_keys(&member);
     let (is_made, wrong) = recover("wrong");
@@ -467,7 +494,7 @@ async fn encryption_is_enabled_rotated_and_disabled_online() {
     assert!(is_below(&in_clear(&member.data), "log"));
 }
 
-/// An embedded member has no checkpoint, so the rotation must not wait for one.
+/// An embedded member has no index, so the rotation must not wait for one.
 #[tokio::test]
 async fn embedded_member_rotates_its_key() {
     let directory = tempfile::tempdir().unwrap();

@@ -7,19 +7,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use kelson::config::DiskReserve;
-use kelson::internal::base::member_scope::standalone;
 use kelson::internal::base::os;
+use kelson::internal::persist::manifest;
+use kelson::proto::etcdserverpb as pb;
 use kelson::{Config, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::common::{PATIENCE, until};
+use crate::common::{PATIENCE, members, put, until};
+use crate::data_files::{DATA_FILES, INDEX, data_files, manifest_index};
 use crate::stores::{self, KELSON};
 
 const KEYS: u8 = 32;
 const CORRUPTIONS: [fn(&fs::File); 2] = [overwrite, truncate];
 
-/// Moves records to blob files and purges the WAL with little data.
-fn mapped(dir: &Path) -> Config {
+/// Writes data files and purges the WAL with little data.
+fn small_cache(dir: &Path) -> Config {
     Config {
         data_dir: Some(dir.to_owned()),
         disk_reserve: DiskReserve::Off,
@@ -29,8 +31,8 @@ fn mapped(dir: &Path) -> Config {
     }
 }
 
-fn unmapped(dir: &Path) -> Config {
-    mapped(dir).without_mapped_files()
+fn default_cache(dir: &Path) -> Config {
+    small_cache(dir).without_mapped_files()
 }
 
 fn value(key: u8) -> Vec<u8> {
@@ -47,7 +49,6 @@ async fn fill(server: &Server) {
             until("the WAL is purged", || async { storage.wal.first_index() > 5 }).await;
         }
     }
-    assert!(storage.checkpoint.flush().await);
 }
 
 async fn start_filled(config: Config) -> Server {
@@ -98,13 +99,13 @@ fn truncate(file: &fs::File) {
 #[tokio::test]
 async fn corrupt_files_stop_only_their_member() {
     let root = tempfile::tempdir().unwrap();
-    let healthy = start_filled(unmapped(&root.path().join("healthy"))).await;
+    let healthy = start_filled(default_cache(&root.path().join("healthy"))).await;
     // This offset is in an entry after the snapshot, which the WAL also has in its cache.
     let one_entry: fn(&fs::File) = |file| file.write_all_at(&[0xa5; 512], 110_000).unwrap();
-    let cases = [("", CORRUPTIONS[0]), ("", CORRUPTIONS[1]), ("member/log", one_entry)];
-    for (number, (part, corruption)) in cases.into_iter().enumerate() {
+    let cases = [CORRUPTIONS.map(|all| ("", all)), CORRUPTIONS.map(|all| ("member/log", all))].concat();
+    for (number, (part, corruption)) in cases.into_iter().chain([("member/log", one_entry)]).enumerate() {
         let dir = root.path().join(number.to_string());
-        let server = start_filled(unmapped(&dir)).await;
+        let server = start_filled(default_cache(&dir)).await;
         if os::is_linux() {
             assert!(!fs::read_to_string("/proc/self/maps").unwrap().contains(dir.to_str().unwrap()));
         }
@@ -112,8 +113,11 @@ async fn corrupt_files_stop_only_their_member() {
         let acknowledged = storage.state.applied_index();
         corrupt(&dir.join(part), corruption);
         let reason = failure(&server).await;
-        assert!(reason.contains("is corrupt") && reason.contains(dir.to_str().unwrap()), "{reason}");
-        assert!(storage.snapshot_index() >= acknowledged, "the only intact copy is saved");
+        assert!(reason.contains(dir.to_str().unwrap()), "{reason}");
+        if part == "member/log" {
+            assert!(reason.contains("is corrupt"), "{reason}");
+            assert!(storage.snapshot_index() >= acknowledged, "the only intact copy is saved");
+        }
         assert!(server.client().with_timeout(Duration::from_millis(200)).put("late", "v").await.is_err());
         server.shutdown().await;
         assert_intact(&healthy).await;
@@ -122,55 +126,59 @@ async fn corrupt_files_stop_only_their_member() {
 }
 
 #[tokio::test]
-async fn corrupt_snapshot_and_index_image_lose_nothing() {
+async fn corrupt_manifest_loses_nothing() {
     for corruption in CORRUPTIONS {
         let dir = tempfile::tempdir().unwrap();
-        let server = start_filled(mapped(dir.path())).await;
-        let (state, before) = (dir.path().join("member/state"), server.node().storage().snapshot_index());
-        until("there is an index image", || async { state.join("records/image").exists() }).await;
-        corrupt(&state.join("records/image"), corruption);
-        corrupt(&state.join("snapshot"), corruption);
-        until("the snapshot is replaced", || async { server.node().storage().snapshot_index() > before }).await;
+        let server = start_filled(small_cache(dir.path())).await;
+        server.node().storage().flusher.commit().await.unwrap();
+        for name in manifest::NAMES {
+            corrupt(&dir.path().join(DATA_FILES).join(name), corruption);
+        }
+        until("the manifest is replaced", async || manifest_index(dir.path()) > 0).await;
         assert_intact(&server).await;
         server.kill();
-        assert_restarts(mapped(dir.path())).await;
+        assert_restarts(small_cache(dir.path())).await;
     }
 }
 
 #[tokio::test]
-async fn shutdown_first_replaces_a_corrupt_snapshot() {
+async fn shutdown_first_replaces_deleted_data_files() {
     let dir = tempfile::tempdir().unwrap();
-    let server = start_filled(unmapped(dir.path())).await;
-    let file = server.node().storage().snapshots.finished().unwrap().snapshot;
-    corrupt(file.path(), overwrite);
-    assert!(file.verify().is_err());
+    let server = start_filled(default_cache(dir.path())).await;
+    fs::remove_dir_all(dir.path().join(DATA_FILES)).unwrap();
     server.shutdown().await;
-    assert_restarts(unmapped(dir.path())).await;
+    assert_restarts(default_cache(dir.path())).await;
 }
 
 #[tokio::test]
-async fn corrupt_blob_file_stops_only_its_member_and_is_rebuilt() {
+async fn corrupt_data_file_stops_only_its_member_and_is_rebuilt() {
     let root = tempfile::tempdir().unwrap();
-    let healthy = start_filled(mapped(&root.path().join("healthy"))).await;
+    let healthy = start_filled(small_cache(&root.path().join("healthy"))).await;
     for is_write in [false, true] {
         let dir = root.path().join(is_write.to_string());
-        let server = start_filled(mapped(&dir)).await;
-        corrupt(&dir.join("member/state/records"), overwrite);
+        // The WAL is never purged, so the next start can rebuild the file.
+        let server = Server::start(small_cache(&dir)).await.unwrap();
         let client = server.client();
+        for key in 0..KEYS {
+            client.put(format!("k{key:02}"), value(key)).await.unwrap();
+        }
+        server.node().storage().flusher.commit().await.unwrap();
+        let mut kv = pb::kv_client::KvClient::new(members::channel(&server).await);
+        corrupt(&data_files(&dir)[0], overwrite);
         let request = async {
             if is_write {
-                assert!(client.put("k00", value(0)).await.is_err());
+                assert!(kv.put(pb::PutRequest { ignore_value: true, ..put("k00", "") }).await.is_err());
             } else {
                 assert!(client.get("k00").await.is_err());
             }
             std::future::pending::<String>().await
         };
         let reason = tokio::select! { reason = failure(&server) => reason, never = request => never };
-        assert!(reason.contains("blob file") && reason.contains(dir.to_str().unwrap()), "{reason}");
+        assert!(reason.contains("data file") && reason.contains(dir.to_str().unwrap()), "{reason}");
         assert!(client.with_timeout(Duration::from_millis(200)).get("k00").await.is_err());
         server.shutdown().await;
         assert_intact(&healthy).await;
-        assert_restarts(mapped(&dir)).await;
+        assert_restarts(small_cache(&dir)).await;
     }
     healthy.shutdown().await;
 }
@@ -190,39 +198,46 @@ async fn panic_on_a_members_thread_resolves_failed() {
 
 #[tokio::test]
 async fn each_member_has_its_own_memory_limit() {
-    const VALUE_BYTES: usize = 512 << 10;
+    // Only keys must stay in memory. Random ones share no prefix.
+    let key = || {
+        let mut key = vec![0; 256 << 10];
+        getrandom::fill(&mut key).unwrap();
+        key
+    };
     let root = tempfile::tempdir().unwrap();
-    let config = |name: &str, memory_limit_bytes| Config { memory_limit_bytes, ..unmapped(&root.path().join(name)) };
+    let config =
+        |name: &str, memory_limit_bytes| Config { memory_limit_bytes, ..default_cache(&root.path().join(name)) };
     let large = Server::start(config("large", 256 << 20)).await.unwrap();
     let small = Server::start(config("small", 16 << 20)).await.unwrap();
     // The process now exceeds the small member's limit.
-    for _ in 0..36 {
-        large.client().put("k", vec![1; VALUE_BYTES]).await.unwrap();
+    for _ in 0..72 {
+        large.client().put(key(), "v").await.unwrap();
     }
-    let is_full = || async { small.client().put("k", vec![1; VALUE_BYTES]).await.is_err() };
+    let is_full = || async { small.client().put(key(), "v").await.is_err() };
     until("the small member rejects writes", is_full).await;
     until("it raises an alarm", || async { !small.node().store().alarms().is_empty() }).await;
-    assert!(small.node().store().sizes().put_bytes >= 8 << 20, "only its own memory counts");
+    // A recent key is in the index, the history and the WAL's cache.
+    let put_bytes = small.node().store().sizes().put_bytes;
+    assert!(put_bytes >= 4 << 20, "only its own memory counts: {put_bytes}");
     large.client().put("k", "v").await.unwrap();
 }
 
 #[tokio::test]
 async fn directory_moves_between_the_library_and_the_binary() {
     let dir = tempfile::tempdir().unwrap();
-    start_filled(mapped(dir.path())).await.shutdown().await;
-    let checkpoint = dir.path().join("member/state/checkpoint");
-    for config in [mapped(dir.path()), unmapped(dir.path())] {
-        assert!(!checkpoint.exists());
+    start_filled(small_cache(dir.path())).await.shutdown().await;
+    let index = dir.path().join(INDEX);
+    for config in [small_cache(dir.path()), default_cache(dir.path())] {
+        assert!(!index.exists());
         let (data, flags) = (dir.path().to_str().unwrap(), ["--hot-bytes=64KiB"]);
         let binary = stores::Member::start_with(KELSON, data, None, None, &flags).await;
         let client = binary.client().await;
         let revision = client.put("binary", b"v", 0).await;
-        // A physical compaction waits for a checkpoint commit.
-        let compaction = kelson::proto::etcdserverpb::CompactionRequest { revision, physical: true };
+        let compaction = pb::CompactionRequest { revision, physical: true };
         client.kv().compact(compaction).await.unwrap();
         drop(client);
         binary.stop();
-        assert!(checkpoint.exists());
+        assert!(index.exists());
         let server = Server::start(config).await.unwrap();
         assert_eq!(server.node().store().revision(), revision);
         assert_intact(&server).await;
@@ -258,7 +273,7 @@ async fn relative_paths_survive_a_change_of_the_working_directory() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
         return;
     }
-    let config = Config { wal_dir: Some("wal".into()), ..unmapped(Path::new("data")) };
+    let config = Config { wal_dir: Some("wal".into()), ..default_cache(Path::new("data")) };
     let server = Server::start(config.clone()).await.unwrap();
     fs::create_dir("elsewhere").unwrap();
     std::env::set_current_dir("elsewhere").unwrap();
@@ -268,23 +283,6 @@ async fn relative_paths_survive_a_change_of_the_working_directory() {
     assert_eq!(fs::read_dir(".").unwrap().count(), 0);
     std::env::set_current_dir("..").unwrap();
     assert_restarts(config).await;
-}
-
-#[tokio::test]
-async fn checkpoint_is_kept_while_it_is_the_only_copy() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = standalone(Server::start(mapped(dir.path()))).await.unwrap();
-    fill(&server).await;
-    server.shutdown().await;
-    let state = dir.path().join("member/state");
-    corrupt(&state.join("snapshot"), overwrite);
-    let server = Server::start(unmapped(dir.path())).await.unwrap();
-    assert_intact(&server).await;
-    until("there is a new snapshot", || async { server.node().storage().snapshot_index() > 0 }).await;
-    server.shutdown().await;
-    assert!(state.join("checkpoint").exists());
-    assert_restarts(unmapped(dir.path())).await;
-    assert!(!state.join("checkpoint").exists());
 }
 
 #[tokio::test]

@@ -62,8 +62,8 @@ impl Resources {
 /// Starts, uses and stops a member. Returns handles that a host might keep.
 async fn run_member(number: usize, dir: &Path) -> Box<dyn Any> {
     let config = match number % 3 {
-        0 => Config::embedded(dir.join("heap")),
-        1 => Config { hot_bytes: 0, ..Config::embedded(dir.join("mapped")) },
+        0 => Config::embedded(dir.join("embedded")),
+        1 => Config { hot_bytes: 0, ..Config::embedded(dir.join("default-cache")) },
         _ => Config {
             listen_peer_urls: Url::parse_list("http://127.0.0.1:0").unwrap(),
             io_threads: 2,

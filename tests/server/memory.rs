@@ -71,7 +71,7 @@ async fn memory_report_accounts_for_most_of_rss() {
     let keys = (TXNS * PUTS) as u64;
     let grown = full.part("index") - idle.part("index");
     assert!((keys * 32..keys * 60).contains(&grown), "{}", full.0);
-    // Poll, because RSS and the breakdown are not sampled together, and the checkpoint updates its
+    // Poll, because RSS and the breakdown are not sampled together, and the index updates its
     // figure only after a commit.
     until("it is known what memory is used for", async || Split::of(&member).await.is_known()).await;
 }
@@ -98,7 +98,7 @@ async fn inspect_prints_memory_breakdown_of_running_member() {
             assert!(parts.contains_key(part), "{part}: {text}");
         }
         assert_eq!(parts.len(), Split::of(&member).await.parts().count(), "{text}");
-        assert_eq!([parts["records"].trim(), parts["watchers"].trim()], ["1.0 MB", "0 B"], "{text}");
+        assert_eq!([parts["history"].trim(), parts["watchers"].trim()], ["1.0 MB", "0 B"], "{text}");
     }
     member.stop().await;
     let (text, code) = inspect(&[&url]);
@@ -195,8 +195,7 @@ async fn uncompacted_history_leaves_the_heap_and_stays_readable() {
     await_past_off_the_heap(&member).await;
 }
 
-/// Without a cgroup, the kernel does not reclaim mapped pages at the limit. The member must evict
-/// them itself, or a full list would make all data resident.
+/// Without a cgroup, only the member itself keeps a full list from making all data resident.
 #[tokio::test]
 async fn rss_stays_near_limit_with_three_times_as_much_data() {
     const LIMIT_BYTES: u64 = 128 << 20;
@@ -264,7 +263,7 @@ async fn follower_catches_up_by_snapshot_with_data_above_memory_limit() {
     let mut members = Vec::from(["a", "b", "c"].map(|name| Member::new(directory.path(), name).with(&flags)));
     start_all(&mut members).await;
     let value = |number: usize| format!("{number:08}").repeat(VALUE_BYTES / 8);
-    // A write stalls, and may time out, while the checkpoint lags.
+    // A write stalls, and may time out, while the flusher lags.
     let put = async |client: &Client, key: &str, value: &str| {
         let is_written = async || client.kv(0).put(crate::common::put(key, value)).await.is_ok();
         until_stalled(directory.path(), "a write succeeds", is_written).await;

@@ -120,7 +120,8 @@ async fn exports_all_metrics_used_by_dashboards() {
     assert!(scrape.get("etcd_disk_wal_fsync_duration_seconds_count") > 0.0);
     let indexes = ["etcd_server_proposals_committed_total", "etcd_server_proposals_applied_total"];
     assert!(indexes.iter().all(|series| scrape.get(series) > 1.0));
-    until("a checkpoint", async || {
+    member.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
+    until("a manifest", async || {
         Scrape::of(&member).await.get("etcd_disk_backend_commit_duration_seconds_count") > 0.0
     })
     .await;
@@ -366,8 +367,6 @@ async fn size_in_use_reaches_quota_and_drops_after_compaction() {
 
 #[tokio::test]
 async fn db_size_matches_files_and_shrinks_after_compaction() {
-    // Each value is large enough for a blob file, however slowly the writes arrive. Less than 1 MiB
-    // per checkpoint goes into sled's own files, whose space is reused but may not be returned.
     const VALUE_BYTES: usize = 1200 << 10;
     const VALUES: usize = 20;
     let dir = tempfile::tempdir().unwrap();
@@ -378,7 +377,7 @@ async fn db_size_matches_files_and_shrinks_after_compaction() {
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).unwrap();
         let request = pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") };
-        // A write stalls, and may time out, while the checkpoint lags.
+        // A write stalls, and may time out, while the flusher lags.
         until_stalled(dir.path(), "a write succeeds", async || member.kv().put(request.clone()).await.is_ok()).await;
     }
     let defragmented = async || {
@@ -419,24 +418,24 @@ async fn disk_usage_metrics_match_du() {
     let channel = tonic::transport::Endpoint::from_shared(server.client_endpoint()).unwrap().connect_lazy();
     let mut kv = pb::kv_client::KvClient::new(channel);
     for key in 0..VALUES {
-        // Use incompressible values, large enough that their blob files are hard-linked.
+        // Use incompressible values.
         let mut value = vec![0; VALUE_BYTES];
         getrandom::fill(&mut value).unwrap();
         kv.put(pb::PutRequest { value: value.into(), ..put(&key.to_string(), "") }).await.unwrap();
     }
-    assert!(server.node().storage().checkpoint.flush().await);
-    server.node().snapshot_now().await.unwrap();
-    // `du` counts each file once, so listing the snapshots first excludes them from the state's
-    // total.
-    let parts = [("snapshot", data.join("member/state/snapshot")), ("state", data.join("member/state")), ("log", log)];
+    server.node().storage().flusher.commit().await.unwrap();
+    // `du` counts each file once, so listing the manifests first excludes them from the state.
+    let state = data.join("member/state");
+    let paths = [state.join("data/MANIFEST"), state.join("data/MANIFEST.copy"), state, log];
     until("the metrics say what du does", async || {
-        let du = std::process::Command::new("du").arg("-sk").args(parts.iter().map(|(_, dir)| dir)).output().unwrap();
+        let du = std::process::Command::new("du").arg("-sk").args(&paths).output().unwrap();
         let lines = String::from_utf8(du.stdout).unwrap();
         let found: Vec<f64> = lines.lines().map(|line| line.split('\t').next().unwrap().parse().unwrap()).collect();
         let scrape = Scrape::at(&server.client_endpoint()).await;
-        let said = parts.each_ref().map(|(part, _)| scrape.get(&format!("kelson_disk_{part}_bytes")));
-        let has_all = said[..2].iter().all(|bytes| *bytes >= (VALUES * VALUE_BYTES) as f64);
-        has_all && found == said.map(|bytes| (bytes / 1024.0).ceil())
+        let said = ["snapshot", "state", "log"].map(|part| scrape.get(&format!("kelson_disk_{part}_bytes")));
+        let [manifest, copy, state, log] = found[..] else { return false };
+        said[1] >= (VALUES * VALUE_BYTES) as f64
+            && [manifest + copy, state, log] == said.map(|bytes| (bytes / 1024.0).ceil())
     })
     .await;
     server.shutdown().await;

@@ -868,7 +868,7 @@ async fn verify_reports_corrupt_files_and_diverged_members() {
         let whole = text(KELSON, &["verify", data]);
         assert!(whole.contains("ok       log: ") && !whole.contains("CORRUPT"), "{whole}");
     }
-    for (data, below, damaged) in [(&first, "member/log", "log: "), (&second, "member/state/snapshot", "snapshot ")] {
+    for (data, below, damaged) in [(&first, "member/log", "log: "), (&second, "member/state/data", "data file ")] {
         let dir = Path::new(data).join(below);
         assert!(damage(dir.to_str().unwrap(), b"/marked/", b"/MARKED/") > 0, "{below}");
         let output = run(KELSON, &["verify", data]);
@@ -903,7 +903,7 @@ async fn recover_salvages_intact_data_and_reports_losses() {
     }
     let after = client.see().await;
     member.stop();
-    // On a busy machine, shutdown may time out before the checkpoint is complete, so retry.
+    // On a busy machine, shutdown may time out before the manifest is complete, so retry.
     let newest = format!("revision {},", after.revision);
     for _ in 0..10 {
         if String::from_utf8_lossy(&run(KELSON, &["verify", &old]).stdout).contains(&newest) {
@@ -915,7 +915,7 @@ async fn recover_salvages_intact_data_and_reports_losses() {
     let refused = no_start(KELSON, &old, &[]);
     assert!(refused.contains("kelson recover"), "{refused}");
 
-    // The checkpoint still has the entry that is corrupt in the WAL.
+    // The data files still have the entry that is corrupt in the WAL.
     let before = files(Path::new(&old));
     let said = text(KELSON, &["recover", &old, "--data-dir", &whole]);
     assert!(said.starts_with("corrupt: ") && said.contains("\nNo data loss detected"), "{said}");
@@ -929,9 +929,7 @@ async fn recover_salvages_intact_data_and_reports_losses() {
     assert_eq!(member.client().await.see().await, after);
     member.stop();
 
-    for state in ["checkpoint", "snapshot"] {
-        fs::remove_dir_all(Path::new(&old).join("member/state").join(state)).unwrap();
-    }
+    fs::remove_dir_all(Path::new(&old).join("member/state/data")).unwrap();
     let said = text(KELSON, &["recover", &old, "--data-dir", &part]);
     assert!(said.contains(&format!("LOST: every revision from {marked} on")), "{said}");
     let member = Member::start(KELSON, &part, None).await;

@@ -328,9 +328,10 @@ async fn interrupted_compaction_resumes_after_restart() {
         let puts = (0..100).map(|n| put_op(&format!("k{n:02}"), value)).collect();
         member.client().kv(0).txn(then(puts)).await.unwrap();
     }
-    // Wait for a checkpoint, because only persisted revisions need to be deleted from disk.
+    // Commit a manifest, so that the compacted revisions are in a data file.
+    member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await.unwrap();
     let flushes = "etcd_disk_backend_commit_duration_seconds_count";
-    until("a checkpoint", async || metric(&member, flushes).await > Some(0.0)).await;
+    until("a manifest", async || metric(&member, flushes).await > Some(0.0)).await;
     member.client().kv(0).compact(pb::CompactionRequest { revision: 3, physical: false }).await.unwrap();
     let dropped = async |member: &Member| {
         let page = page(member, "/metrics").await;
@@ -338,8 +339,10 @@ async fn interrupted_compaction_resumes_after_restart() {
         page.split_once(name).unwrap().1.lines().next().unwrap().parse::<u64>().unwrap()
     };
     until("some revisions to be dropped", async || dropped(&member).await > 0).await;
-    assert!(dropped(&member).await < 100, "it pauses for an hour");
-    member.kill();
+    let before = dropped(&member).await;
+    assert!(before < 100, "it pauses for an hour");
+    // This commits a manifest from the middle of the compaction. After a kill, the WAL would repeat it.
+    member.stop().await;
     member = member.with(&["--compaction-sleep-interval=1ms".to_owned()]);
     member.restart();
     member.ready().await;
@@ -347,7 +350,7 @@ async fn interrupted_compaction_resumes_after_restart() {
     let said = lines(&member.log());
     assert_eq!(line(&said, "resume scheduled compaction")["scheduled-compact-revision"], 3);
     assert_eq!(line(&said, "finished scheduled compaction")["compact-revision"], 3);
-    assert_eq!(dropped(&member).await, 100, "nothing of it was left");
+    assert_eq!(before + dropped(&member).await, 100, "nothing of it was left");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Waiting for a member's background work. Checkpoints and snapshots are written by threads with a
+//! Waiting for a member's background work. Data files and the index are written by threads with a
 //! low priority, which a busy machine may slow down by any factor, so no fixed timeout fits.
 
 use std::collections::BTreeMap;

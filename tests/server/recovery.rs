@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use crate::common::{delete, until};
 use crate::processes::{KELSON, Member};
 
 const WATERMARK: &str = "member/state/wal-watermark";
@@ -41,7 +40,7 @@ fn tool(member: &Member, before: &[&str], after: &[&OsStr]) -> (bool, String) {
 }
 
 /// Returns the member's log.
-async fn assert_refused(member: &mut Member) -> String {
+pub async fn assert_refused(member: &mut Member) -> String {
     let (is_intact, report) = tool(member, &["verify"], &[]);
     assert!(!is_intact && report.contains("kelson recover"), "{report}");
     let unchanged = tree(&member.data);
@@ -52,8 +51,9 @@ async fn assert_refused(member: &mut Member) -> String {
     log
 }
 
+/// Starts a member that never purges its WAL.
 async fn started(root: &Path) -> Member {
-    let mut member = Member::new(root, "m");
+    let mut member = Member::new(root, "m").with(&["--snapshot-log-bytes=1000000000".to_owned()]);
     member.start("", "new");
     member.ready().await;
     member
@@ -69,24 +69,11 @@ async fn fill_a_segment(member: &Member) -> usize {
     19
 }
 
-/// Waits until the checkpoint holds every write so far.
-async fn await_checkpoint(member: &Member) {
-    let (client, hint) = (member.client(), member.data.join("member/state/checkpoint/APPLIED"));
-    // The hint is written before a flush, so only the next round proves that one is complete.
-    for _ in 0..2 {
-        client.kv(0).delete_range(delete("absent", "")).await.unwrap();
-        let applied = client.status(0).await.unwrap().raft_applied_index;
-        let hinted = || fs::read(&hint).ok()?.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
-        until("a round of the checkpoint", || async { hinted() >= Some(applied) }).await;
-    }
-}
-
 #[tokio::test]
 async fn a_missing_newest_segment_is_refused_and_recover_has_every_write() {
     let root = tempfile::tempdir().unwrap();
     let mut member = started(root.path()).await;
     let revision = fill_a_segment(&member).await;
-    await_checkpoint(&member).await;
     member.stop().await;
     let segments = wal_files(&member, "log");
     segments[1..].iter().for_each(|path| fs::remove_file(path).unwrap());
@@ -123,7 +110,7 @@ async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_th
     fs::write(&segment, older).unwrap();
     assert!(assert_refused(&mut member).await.contains("an older copy"));
     let (is_done, report) = tool(&member, &["recover"], &["--data-dir".as_ref(), root.path().join("new").as_ref()]);
-    // On a slow machine the checkpoint may have the write.
+    // On a slow machine the manifest may have the write.
     assert!(
         is_done && (report.contains("LOST: every revision from 3 on") || report.contains("revision 3,")),
         "{report}"
@@ -151,26 +138,20 @@ async fn offline_tools_read_everything_and_write_nothing() {
     let mut member = started(root.path()).await;
     let revision = fill_a_segment(&member).await;
     member.stop().await;
-    for case in ["stopped", "killed", "corrupt checkpoint", "no state"] {
+    for case in ["stopped", "killed", "corrupt index", "corrupt manifest", "no state"] {
         match case {
             "killed" => {
                 member.restart();
                 member.ready().await;
                 member.kill();
             }
-            "corrupt checkpoint" => {
-                let state = member.data.join("member/state");
-                if state.join("records").exists() {
-                    fs::remove_dir_all(state.join("records")).unwrap();
-                }
-                fs::create_dir_all(state.join("checkpoint")).unwrap();
-                fs::write(state.join("checkpoint/MANIFEST"), "truncated").unwrap();
-            }
+            "corrupt index" => fs::write(member.data.join("member/state/index/MANIFEST"), "truncated").unwrap(),
+            "corrupt manifest" => fs::write(member.data.join("member/state/data/MANIFEST"), "truncated").unwrap(),
             "no state" => fs::remove_dir_all(member.data.join("member/state")).unwrap(),
             _ => {}
         }
         let (is_intact, report) = tool(&member, &["verify"], &[]);
-        assert_eq!(is_intact, case != "corrupt checkpoint", "{case}: {report}");
+        assert_eq!(is_intact, case != "corrupt manifest", "{case}: {report}");
         let (is_done, report) = tool(&member, &["inspect"], &[]);
         assert!(is_done && report.contains(&format!("revision   {revision},")), "{case}: {report}");
         let to = root.path().join(case);

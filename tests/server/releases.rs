@@ -141,11 +141,13 @@ async fn events(http: &mut Http, count: usize) -> Value {
     events.into()
 }
 
-/// Returns the files that the member has quarantined as unreadable.
-fn set_aside(data: &Path) -> Vec<PathBuf> {
-    let dirs = ["member/state", "member/state/snapshot"].map(|dir| data.join(dir).read_dir().unwrap());
-    let paths = dirs.into_iter().flatten().map(|entry| entry.unwrap().path());
-    paths.filter(|path| path.to_str().unwrap().contains(".bad")).collect()
+/// Checks that the directory has the current layout, and no old or quarantined state.
+fn assert_converted(data: &Path) {
+    assert_eq!(fs::read_to_string(data.join("member/version")).unwrap().trim(), "2");
+    assert!(data.join("member/state/data/MANIFEST").exists());
+    for path in data.join("member/state").read_dir().unwrap().map(|entry| entry.unwrap().path()) {
+        assert!(path.is_file() || path.ends_with("data") || path.ends_with("index"), "{}", path.display());
+    }
 }
 
 /// Starts a member on the fixture's directory `name` and checks its responses. The state
@@ -167,13 +169,13 @@ async fn goes_on(fixture: &Path, name: &str, lost: Option<&str>) {
     let recorded = fs::read_to_string(directory.path().join(format!("{name}.jsonl"))).unwrap();
     let server = standalone(Server::start(config.clone())).await.unwrap();
     compare(&server.client_endpoint(), &recorded, &[]).await;
-    assert!(server.node().storage().checkpoint.flush().await);
+    server.node().storage().flusher.commit().await.unwrap();
     server.kill();
     // Restart from the files that this release has written.
     let server = standalone(Server::start(config)).await.unwrap();
     compare(&server.client_endpoint(), &recorded, &[]).await;
     server.shutdown().await;
-    assert_eq!(set_aside(&data), Vec::<PathBuf>::new());
+    assert_converted(&data);
 }
 
 /// Opens untouched copies of the fixture's directory `name` in both ways that the library offers.
@@ -199,7 +201,7 @@ async fn assert_embeds(fixture: &Path, name: &str, responses: &str, is_encrypted
         // The member now has the default name.
         compare(&server.client_endpoint(), &recorded, &["name"]).await;
         server.shutdown().await;
-        assert_eq!(set_aside(&data), Vec::<PathBuf>::new());
+        assert_converted(&data);
     }
 }
 

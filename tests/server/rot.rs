@@ -1,5 +1,5 @@
-//! Tests of bit rot in a running member's blob files. Corrupt data must never be served or affect a
-//! transaction, and the next start must recover the correct data.
+//! Tests of bit rot in a member's data files. Corrupt data must never be served or affect a
+//! transaction. The next start recovers it from the WAL or a peer, or refuses.
 
 use std::cell::Cell;
 use std::fs;
@@ -9,15 +9,19 @@ use std::path::{Path, PathBuf};
 use kelson::proto::etcdserverpb as pb;
 
 use crate::common::{put_op, then, until};
+use crate::data_files::data_files;
+use crate::operator::random::Random;
 use crate::processes::{self, Member};
+use crate::stores::{KELSON, run, text};
 
-const CROWDED: &str = "records no longer fit in memory";
-const DAMAGED: &str = "checksum mismatch in a blob file; exiting";
-/// Marker in the middle of each value, followed by the value's key.
-const MARK: &str = "<mark>";
+const DAMAGED: &str = "cannot read a data file";
+const SMALL_FILES: &str = "--hot-bytes=64KiB";
+/// The key of the first record, and an offset within its value in the first data file.
+const FIRST: &str = "00000";
+const FIRST_VALUE_OFFSET: u64 = 100;
 const DIGITS: usize = 5;
 
-/// Writes numbered keys whose values can be located in a file.
+/// Writes numbered keys. Their values compress poorly, so that no file is small enough to be merged.
 struct Keys {
     value_bytes: usize,
     written: Cell<usize>,
@@ -29,8 +33,8 @@ impl Keys {
     }
 
     fn value(&self, key: &str) -> String {
-        let half = "v".repeat(self.value_bytes / 2);
-        format!("{half}{MARK}{key}{half}")
+        let mut random = Random::new(key.parse().unwrap());
+        (0..self.value_bytes).map(|_| char::from(b'a' + random.below(26) as u8)).collect()
     }
 
     /// Writes `count` more keys in one transaction.
@@ -51,133 +55,95 @@ impl Keys {
         assert!(member.client().get(0, key).await.unwrap() == Some(self.value(key)), "{key} has another value");
     }
 
-    /// Reads `key` until the member detects the corruption and exits. Earlier reads may still be
-    /// served from the heap.
-    async fn read_to_the_end(&self, member: &mut Member, key: &str) {
-        until("the member ends", || async {
-            let Ok(value) = member.client().get(0, key).await else { return true };
-            assert!(value == Some(self.value(key)), "a damaged value was answered");
+    /// Reads the first key until the member detects the corruption in `path` and exits. Earlier reads
+    /// may be served from the block cache, so other keys are read to displace it.
+    async fn read_to_the_end(&self, member: &mut Member, path: &Path) {
+        let client = member.client();
+        until("the member exits", async || {
+            for key in (0..self.written.get()).step_by(7).map(|number| format!("{number:0DIGITS$}")) {
+                let Ok(value) = client.get(0, &key).await else { return true };
+                assert!(value == Some(self.value(&key)), "a corrupt value was served");
+            }
             false
         })
         .await;
         let (code, log) = member.ended().await;
-        assert!(code != Some(0) && log.contains(DAMAGED), "{code:?}: {log}");
+        let names_file = |line: &str| line.contains(DAMAGED) && line.contains(path.to_str().unwrap());
+        assert!(code != Some(0) && log.lines().any(names_file), "{code:?}: {log}");
+    }
+
+    /// Writes until the first key has left the heap, and the data exceeds the block cache.
+    async fn fill(&self, member: &Member) {
+        until("there are several data files", async || {
+            self.write(member, (100_000 / self.value_bytes).min(100)).await;
+            data_files(&member.data).len() > 3
+        })
+        .await;
     }
 }
 
-/// Returns the data files in every directory called `name`.
-fn files_in(name: &str, below: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(below).into_iter().flatten().flatten().map(|entry| entry.path());
-    let (dirs, mut files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
-    files.retain(|path| {
-        below.ends_with(name) && !["image", "starts"].iter().any(|other| path.file_stem().unwrap() == *other)
-    });
-    files.extend(dirs.iter().flat_map(|dir| files_in(name, dir)));
-    files
+/// Flips a bit of the first value in place, and returns the path of its file.
+fn corrupt_first_value(member: &Member) -> PathBuf {
+    let path = data_files(&member.data).swap_remove(0);
+    let (file, mut byte) = (fs::File::options().read(true).write(true).open(&path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, FIRST_VALUE_OFFSET).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], FIRST_VALUE_OFFSET).unwrap();
+    path
 }
 
-/// Finds the oldest file in the `name` directories. Returns its last key, its path and the offset
-/// of that key's marker. The last key is used because sled may hold copies of the first ones.
-fn oldest_in(name: &str, member: &Member) -> Option<(String, PathBuf, usize)> {
-    let last_of = |path: PathBuf| {
-        let bytes = fs::read(&path).ok()?;
-        let at = bytes.windows(MARK.len() + DIGITS).rposition(|bytes| bytes.starts_with(MARK.as_bytes()))?;
-        Some((String::from_utf8(bytes[at + MARK.len()..][..DIGITS].to_vec()).unwrap(), path, at))
-    };
-    files_in(name, &member.data).into_iter().filter_map(last_of).min()
-}
-
-/// Flips a bit in place. A process that has the file mapped sees the change, as if the page had
-/// been reread from a faulty disk.
-fn flip(path: &Path, at: usize) {
-    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
-    file.read_exact_at(&mut byte, at as u64).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], at as u64).unwrap();
-}
-
-async fn started(dir: &Path, flags: &[String]) -> Member {
-    let mut member = Member::new(dir, "m").with(flags);
+async fn start_filled(dir: &Path, keys: &Keys) -> Member {
+    let mut member = Member::new(dir, "m").with(&[SMALL_FILES.to_owned()]);
     member.start("", "new");
     member.ready().await;
+    keys.fill(&member).await;
     member
 }
 
-/// Starts a member with more small records than it keeps in memory and corrupts one. Returns the
-/// member and the affected key.
-async fn crowded_and_damaged(dir: &Path, keys: &Keys) -> (Member, String) {
-    let member = started(dir, &["--hot-bytes=64KiB".to_owned()]).await;
-    for _ in 0..20 {
-        keys.write(&member, 100).await;
-    }
-    until("it is crowded", || async { member.log().contains(CROWDED) }).await;
-    let (key, path, at) = oldest_in("records", &member).unwrap();
-    keys.assert_right(&member, &key).await;
-    flip(&path, at);
-    (member, key)
+/// Restarts a member whose WAL still has every entry.
+async fn assert_rebuilds(member: &mut Member, keys: &Keys) {
+    member.restart();
+    member.ready().await;
+    assert!(member.log().contains("starting without unusable files"), "{}", member.log());
+    keys.assert_whole(member).await;
 }
 
-/// The checkpoint shares the blob file, so the next start must not trust the checkpoint either.
 #[tokio::test]
 async fn corrupt_large_value_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100_000));
-    let mut member = started(dir.path(), &[]).await;
-    until("the checkpoint has a file", || async {
-        keys.write(&member, 1).await;
-        oldest_in("values", &member).is_some()
-    })
-    .await;
-    // Write enough to push the value off the heap.
-    for _ in 0..14 {
-        keys.write(&member, 10).await;
-    }
-    let (key, path, at) = oldest_in("values", &member).unwrap();
-    flip(&path, at);
-    keys.read_to_the_end(&mut member, &key).await;
-    member.restart();
-    member.ready().await;
-    assert!(member.log().contains(" at byte "), "{}", member.log());
-    keys.assert_right(&member, &key).await;
-    keys.assert_whole(&member).await;
+    let mut member = start_filled(dir.path(), &keys).await;
+    let path = corrupt_first_value(&member);
+    keys.read_to_the_end(&mut member, &path).await;
+    assert_rebuilds(&mut member, &keys).await;
 }
 
-/// Under memory pressure, a page that was just verified may have been evicted and reread from disk.
+/// A block that was verified once must be verified again after it has left the cache.
 #[tokio::test]
 async fn small_value_corrupted_between_reads_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
-    let (mut member, key) = crowded_and_damaged(dir.path(), &keys).await;
-    keys.read_to_the_end(&mut member, &key).await;
-    member.restart();
-    member.ready().await;
-    keys.assert_right(&member, &key).await;
-    keys.assert_whole(&member).await;
+    let mut member = start_filled(dir.path(), &keys).await;
+    keys.assert_right(&member, FIRST).await;
+    let path = corrupt_first_value(&member);
+    keys.read_to_the_end(&mut member, &path).await;
+    assert_rebuilds(&mut member, &keys).await;
 }
 
-/// If the index image were kept, the next process would hit the same corruption.
 #[tokio::test]
-async fn index_image_survives_kill_but_not_blob_corruption() {
+async fn value_corrupted_while_stopped_is_never_served() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
-    let mut member = started(dir.path(), &["--hot-bytes=64KiB".to_owned()]).await;
-    for _ in 0..20 {
-        keys.write(&member, 100).await;
-    }
-    let image = member.data.join("member/state/records/image");
-    until("it is crowded", || async { member.log().contains(CROWDED) }).await;
-    until("there is an image", || async { image.exists() }).await;
-    keys.write(&member, 100).await;
-    member.kill();
-    member.restart();
-    member.ready().await;
-    assert!(member.log().contains(r#""from_image":true"#), "{}", member.log());
-    keys.assert_whole(&member).await;
+    let mut member = start_filled(dir.path(), &keys).await;
+    member.stop().await;
+    corrupt_first_value(&member);
+    assert_rebuilds(&mut member, &keys).await;
+}
 
-    assert!(image.exists());
-    let (key, path, at) = oldest_in("records", &member).unwrap();
-    flip(&path, at);
-    keys.read_to_the_end(&mut member, &key).await;
-    assert!(!image.exists());
-    member.restart();
-    member.ready().await;
-    keys.assert_whole(&member).await;
+#[tokio::test]
+async fn truncated_file_is_reported_and_the_next_start_does_without_it() {
+    let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
+    let mut member = start_filled(dir.path(), &keys).await;
+    let path = data_files(&member.data).swap_remove(0);
+    fs::write(&path, "").unwrap();
+    keys.read_to_the_end(&mut member, &path).await;
+    assert_rebuilds(&mut member, &keys).await;
 }
 
 /// Otherwise the member would take the wrong branch and permanently diverge from its peers and its
@@ -185,12 +151,13 @@ async fn index_image_survives_kill_but_not_blob_corruption() {
 #[tokio::test]
 async fn corrupt_value_never_decides_a_txn() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
-    let (mut member, key) = crowded_and_damaged(dir.path(), &keys).await;
+    let mut member = start_filled(dir.path(), &keys).await;
+    corrupt_first_value(&member);
     let is_as_written = pb::Compare {
         result: pb::compare::CompareResult::Equal.into(),
         target: pb::compare::CompareTarget::Value.into(),
-        key: key.clone().into(),
-        target_union: Some(pb::compare::TargetUnion::Value(keys.value(&key).into())),
+        key: FIRST.into(),
+        target_union: Some(pb::compare::TargetUnion::Value(keys.value(FIRST).into())),
         ..Default::default()
     };
     let (compare, failure) = (vec![is_as_written], vec![put_op("branch", "damaged")]);
@@ -203,53 +170,54 @@ async fn corrupt_value_never_decides_a_txn() {
     assert_eq!(member.client().get(0, "branch").await.unwrap().as_deref(), Some("whole"), "it was in the log");
 }
 
-/// While all data fits in memory, a successful checksum verification is cached. It must expire
-/// without waiting for the background scrub.
 #[tokio::test]
-async fn cached_checksum_verification_expires() {
-    let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(100));
-    let mut member = started(dir.path(), &["--hot-bytes=2MiB".to_owned()]).await;
-    for _ in 0..80 {
-        keys.write(&member, 100).await;
-    }
-    // Once a second blob file exists, reads are served from the first.
-    until("records are put away", || async { files_in("records", &member.data).len() > 1 }).await;
-    // The first round of the checkpoint verifies every blob file, and would find the corruption itself.
-    until("the checkpoint is filled", || async { member.data.join("member/state/checkpoint/APPLIED").exists() }).await;
-    let (key, path, at) = oldest_in("records", &member).unwrap();
-    keys.assert_right(&member, &key).await;
-    flip(&path, at);
-    until("the member ends", || async { member.client().get(0, &key).await.is_err() }).await;
-    let (code, log) = member.ended().await;
-    assert!(code.is_none() && log.contains(DAMAGED) && !log.contains(CROWDED), "{code:?}: {log}");
+async fn single_member_names_the_corrupt_file_and_recover_lists_the_lost_key() {
+    // Each value has a block of its own.
+    let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(5000));
+    let mut member = start_filled(dir.path(), &keys).await;
+    until("the first WAL segment is deleted", async || {
+        member.client().put("filler", &"v".repeat(1 << 20)).await;
+        !member.data.join("member/log/0000000001.log").exists()
+    })
+    .await;
+    let (mut expected, revision) = member.client().all(0).await.unwrap();
+    member.stop().await;
+    member.restart();
+    member.ready().await;
+    let path = corrupt_first_value(&member);
+    keys.read_to_the_end(&mut member, &path).await;
+
+    let log = crate::recovery::assert_refused(&mut member).await;
+    let (data, path) = (member.data.to_str().unwrap(), path.to_str().unwrap());
+    assert!(log.contains(path), "{log}");
+    assert!(String::from_utf8_lossy(&run(KELSON, &["verify", data]).stdout).contains(path));
+
+    let mut recovered = Member::new(dir.path(), "recovered");
+    let report = text(KELSON, &["recover", data, "--data-dir", recovered.data.to_str().unwrap()]);
+    let lost: Vec<_> = report.lines().filter_map(|line| line.strip_prefix("LOST: the key ")).collect();
+    assert!(report.contains(path) && lost == [format!("{FIRST:?}")], "{report}");
+    recovered.start("", "new");
+    recovered.ready().await;
+    expected.remove(FIRST).unwrap();
+    assert!(recovered.client().all(0).await.unwrap() == (expected, revision + 1));
 }
 
 #[tokio::test]
 async fn value_without_intact_local_copy_is_fetched_from_peer() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(4000));
-    let flags = ["--hot-bytes=64KiB", "--snapshot-log-bytes=100000", "--snapshot-catchup-entries=1"].map(str::to_owned);
+    let flags = [SMALL_FILES, "--snapshot-log-bytes=50000", "--snapshot-catchup-entries=1"].map(str::to_owned);
     let mut members = ["a", "b", "c"].map(|name| Member::new(dir.path(), name).with(&flags));
     processes::start_all(&mut members).await;
     let member = &mut members[2];
-    until("the checkpoint has files, and the log not everything", || async {
-        keys.write(member, 1).await;
-        let log = member.log();
-        log.contains(CROWDED) && log.contains("compacted Raft logs") && oldest_in("values", member).is_some()
-    })
-    .await;
-    let (key, path, at) = oldest_in("values", member).unwrap();
-    flip(&path, at);
-    keys.read_to_the_end(member, &key).await;
-    for snapshot in files_in("snapshot", &member.data) {
-        let bytes = fs::metadata(&snapshot).unwrap().len() as usize;
-        // A snapshot that was just started may be empty.
-        if bytes > 0 {
-            flip(&snapshot, bytes / 2);
-        }
-    }
+    keys.fill(member).await;
+    until("the WAL is purged", async || member.log().contains("compacted Raft logs")).await;
+    let path = corrupt_first_value(member);
+    keys.read_to_the_end(member, &path).await;
+
     member.restart();
     member.ready().await;
     assert!(member.log().contains("replaced the corrupt state with a snapshot from a peer"), "{}", member.log());
-    keys.assert_right(member, &key).await;
+    until("there is a leader", async || member.client().get(0, FIRST).await.is_ok()).await;
     keys.assert_whole(member).await;
+    assert!(!path.exists() && !path.with_extension("suspect").exists());
 }

@@ -306,13 +306,13 @@ fn invalid_restore_fails_before_creating_files() {
     let refused = refusal(&["snapshot", "restore", &good, "--data-dir", &new]);
     assert!(refused.contains("is not empty"), "{refused}");
     // The WAL records that a snapshot existed, so the member must not start without it.
-    fs::remove_dir_all(format!("{new}/member/state/snapshot")).unwrap();
+    fs::remove_dir_all(format!("{new}/member/state/data")).unwrap();
     let output = run(
         KELSON,
         &["--data-dir", &new, "--listen-client-urls", &free_url(), "--advertise-client-urls", "http://127.0.0.1:1"],
     );
     let log = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && log.contains("neither checkpoint nor snapshot"), "{log}");
+    assert!(!output.status.success() && log.contains("has no manifest"), "{log}");
 }
 
 /// Mirrors a kubeadm control plane, with TLS and client certificates, and also enables auth.

@@ -4,7 +4,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use kelson::internal::persist::flush::flush;
 use kelson::internal::state::{Command, Error, Store};
+use kelson::internal::storage::data_file::DataFiles;
 use kelson::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 
@@ -130,13 +132,17 @@ fn page(store: &Store, ended: &AtomicBool) -> u64 {
     walks
 }
 
-/// Checks that history yields every revision exactly once and in order. Compacts only up to the
-/// revision already read.
+/// Checks that history yields every uncompacted revision exactly once and in order. Drops versions
+/// only up to the revision already read.
 fn follow(store: &Store, ended: &AtomicBool) {
     let mut after = 1;
     loop {
         let at_end = ended.load(Ordering::Acquire);
-        let batches = store.backlog(after, 100, usize::MAX);
+        let Ok(batches) = store.history(after, i64::MAX, 100, usize::MAX) else {
+            assert!(after + 1 < store.compact_revision());
+            after = store.compact_revision() - 1;
+            continue;
+        };
         for batch in &batches {
             assert_eq!(batch.revision, after + 1);
             assert!(!batch.changes.is_empty());
@@ -174,13 +180,13 @@ fn reads_are_consistent_during_writes_and_compaction() {
 /// Returns the index bytes per superseded version after overwriting `keys` keys `again` times and
 /// flushing all records.
 fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
-    let store = Store::new();
+    let (store, files) = (Store::new(), DataFiles::in_memory());
     let index_bytes = |rounds: u64| {
         for number in (0..rounds).flat_map(|_| 0..keys) {
             let request = pb::PutRequest { value: vec![0; 300].into(), ..put(account(number), 0) };
             store.apply(&Command::Put(request)).0.response.unwrap();
         }
-        assert!(store.flush_all(4 << 20, &mut |packing| Some(packing.finish_in_memory())));
+        flush(&store, &store.unflushed(), &files, 0).unwrap();
         store.memory_usage().index_bytes
     };
     let before = index_bytes(1);

@@ -35,7 +35,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Flips a bit in every file of a directory that is not empty.
-fn corrupt_files(dir: &Path) {
+pub fn corrupt_files(dir: &Path) {
     let mut files = files(dir);
     files.retain(|_, bytes| !bytes.is_empty());
     assert!(!files.is_empty(), "{} has nothing to corrupt", dir.display());
@@ -127,7 +127,8 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     write(&member, 60..65).await;
     let expected = client(&member).see().await;
     member.kill();
-    corrupt_files(&member.data.join("member/state/checkpoint"));
+    corrupt_files(&member.data.join("member/state/index"));
+    fs::write(member.data.join("member/state/data/MANIFEST.copy"), "corrupt").unwrap();
 
     let before = files(&old);
     file.set(&[KEYS[2], KEYS[1], KEYS[0]]);

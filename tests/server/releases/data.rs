@@ -4,12 +4,18 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use futures_util::future::join_all;
+use kelson::internal::persist::upgrade::image_state;
+use kelson::internal::storage::data_dir::DataDir;
+use kelson::internal::storage::fs::RealDisk;
 use serde_json::Value;
 
-use super::{RELEASES, assert_embeds, compare, recorded_file, unpack};
+use super::{RELEASES, assert_converted, assert_embeds, compare, recorded_file, unpack};
 use crate::common::until;
+use crate::data_files::{FROM_INDEX, INDEX};
+use crate::encryption::repair::corrupt_files;
 use crate::gateway::Http;
 use crate::port::free_url;
 use crate::stores::{KELSON, Member, spawn, text};
@@ -66,8 +72,21 @@ impl Fixture {
     }
 
     /// Spawns the single member `a`, which logs to the file [`LOG`].
-    fn spawn_logging(&self) -> Member {
-        self.spawn("a", &["a"], &["--log-level=info"], fs::File::create(self.path(LOG)).unwrap().into())
+    fn spawn_logging(&self, flags: &[&str]) -> Member {
+        self.spawn(
+            "a",
+            &["a"],
+            &[&["--log-level=info"], flags].concat(),
+            fs::File::create(self.path(LOG)).unwrap().into(),
+        )
+    }
+
+    /// Runs the single member `a` until it has loaded its state, and returns its log.
+    async fn start_and_kill(&self, flags: &[&str]) -> String {
+        let mut member = self.spawn_logging(flags);
+        let mut is_over = || member.child.try_wait().unwrap().is_some() || self.read(LOG).contains("from_index");
+        until("the state is loaded", || std::future::ready(is_over())).await;
+        self.read(LOG)
     }
 
     /// Starts a cluster's initial members and waits until they serve requests.
@@ -96,6 +115,9 @@ impl Fixture {
             assert_eq!(found["kvs"][0]["mod_revision"], last_revision(&recorded) + 1, "{found}");
         }
         assert_eq!(quarantined(self.0.path()), Vec::<PathBuf>::new());
+        for name in names {
+            assert_converted(&self.path(name));
+        }
     }
 
     /// Checks that the fixture has the files that it was recorded for.
@@ -163,8 +185,7 @@ fn quarantined(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Opens a fixture intact, without the index image and blob files, and without the checkpoint, so
-/// that each of the formats has to be read.
+/// Opens a fixture intact, without the index image and blob files, and without the checkpoint.
 async fn assert_each_source_is_served(release: &str, name: &str, flags: &[&str]) {
     let image = image_name(release, name);
     for lost in [None, Some(CHECKPOINT)].into_iter().chain(image.map(|_| Some(RECORDS))) {
@@ -291,15 +312,64 @@ async fn a_member_continues_its_backup() {
 }
 
 /// A member ignores an image that it cannot read, so the responses alone do not show that it can.
-/// `image.rs` covers the images of 816d222.
 #[tokio::test]
-async fn the_first_start_loads_the_index_image() {
-    for release in SINCE_A1A0F98 {
+async fn the_position_of_every_index_image_is_read() {
+    let position = |fixture: &Fixture| {
+        let dir = DataDir::open_read_only(Arc::new(RealDisk), &fixture.path("a"), None).unwrap();
+        image_state(&dir).map(|state| state.index())
+    };
+    for release in RELEASES {
         for name in ["stopped", "killed"] {
-            let fixture = Fixture::unpack(release, name);
-            let _member = fixture.spawn_logging();
-            until("the member is ready", async || fixture.read(LOG).contains("ready to serve client requests")).await;
-            assert!(fixture.read(LOG).contains(r#""from_image":true"#), "{}", fixture.read(LOG));
+            assert!(position(&Fixture::unpack(release, name)) > Some(0));
+        }
+    }
+
+    // These files are from another store. They were only a cache, so the conversion must drop them.
+    let fixture = Fixture::unpack("a1a0f98", "stopped");
+    fs::remove_dir_all(fixture.path(RECORDS)).unwrap();
+    fs::create_dir(fixture.path(RECORDS)).unwrap();
+    for file in recorded_file("index-image-7", "").read_dir().unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), fixture.path(RECORDS).join(file.file_name())).unwrap();
+    }
+    assert_eq!(position(&fixture), Some(0));
+    fixture.assert_served(&["a"], &[]).await;
+}
+
+#[tokio::test]
+async fn the_checkpoint_is_converted_if_the_snapshot_is_corrupt() {
+    // These fixtures have a purged WAL. The others would be rebuilt from theirs.
+    for (release, name) in [("816d222", "stopped"), ("816d222", "imported"), ("a1a0f98", "imported")] {
+        let fixture = Fixture::unpack(release, name);
+        corrupt_files(&fixture.path("a/member/state/snapshot"));
+        let log = fixture.start_and_kill(&[]).await;
+        assert!(log.contains("the hashes match") && log.contains("starting without unusable files"), "{log}");
+        fixture.assert_served(&["a"], &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn the_library_converts_a_checkpoint_that_is_the_only_copy() {
+    let fixture = Fixture::unpack("816d222", "stopped");
+    corrupt_files(&fixture.path("a/member/state/snapshot"));
+    kelson::Server::open_dir(&fixture.path("a")).await.unwrap().kill();
+    assert_converted(&fixture.path("a"));
+    fixture.assert_served(&["a"], &[]).await;
+}
+
+/// A member rebuilds what it cannot read, so the log must show that it has used the files.
+#[tokio::test]
+async fn recorded_data_files_open_with_and_without_their_index() {
+    let key = &["--encryption-key-file=keys"][..];
+    for (name, flags) in [("plain", &[][..]), ("encrypted", key)] {
+        for has_index in [true, false] {
+            let fixture = Fixture::unpack("layout-2", name);
+            fixture.run(&[&["verify", "a"], flags].concat());
+            if !has_index {
+                fs::remove_dir_all(fixture.path("a").join(INDEX)).unwrap();
+            }
+            let log = fixture.start_and_kill(flags).await;
+            assert!(log.contains(FROM_INDEX) == has_index && !log.contains("unusable files"), "{log}");
+            fixture.assert_served(&["a"], flags).await;
         }
     }
 }
@@ -309,7 +379,7 @@ async fn the_first_start_loads_the_index_image() {
 async fn the_watermark_exposes_an_older_copy_of_the_wal() {
     for release in SINCE_A1A0F98 {
         let fixture = Fixture::unpack(release, "stale-wal");
-        let mut member = fixture.spawn_logging();
+        let mut member = fixture.spawn_logging(&[]);
         until("the member exits", || std::future::ready(member.child.try_wait().unwrap().is_some())).await;
         assert!(fixture.read(LOG).contains("an older copy"), "{}", fixture.read(LOG));
         // No other file shows the loss.
