@@ -71,13 +71,13 @@ mod tests {
         "values_follow_the_scale",
         "property::store_matches_the_model",
         "key_index::tests::",
-        "key_index::packed::",
+        "records_round_trip_in_every_mode",
         "key_index::key_count_log::",
         "revisions_stay_ordered_across_runs",
         "etcd_snapshot_round_trips_through_writer",
         "conversion_matches_loading_and_rewriting",
         "failed_background_write_fails_every_sync",
-        "existing_checkpoint_is_resumed_without_a_rebuild",
+        "transfer_applies_the_key_of_the_receiver",
         #[cfg(feature = "full")]
         "snapshot_install_is_atomic_across_crashes",
         #[cfg(feature = "full")]

@@ -546,8 +546,8 @@ mod tests {
                     "after {steps} steps, keeping {kept_fraction} of the unsynced data"
                 );
                 if let Some(dir) = opened.as_ref().ok().filter(|_| is_complete) {
-                    let snapshots = Snapshots::open(Arc::new(disk.clone()), dir.snapshot_dir()).unwrap();
-                    assert!(snapshots.newest_applied_state().unwrap().is_some(), "marked complete without a snapshot");
+                    let (_, copies) = Snapshots::scan_member(dir, false).unwrap();
+                    assert!(copies.newest.is_some(), "marked complete without a snapshot");
                 }
                 if result.is_ok() {
                     assert!(steps > 20 && is_complete);

@@ -16,6 +16,8 @@ pub mod prefix_writes;
 pub mod raft_types;
 pub mod snapshot;
 mod storage;
+#[cfg(test)]
+pub(crate) mod tests;
 pub mod upgrade;
 pub mod wal_entry;
 pub mod write_stall;

@@ -21,30 +21,6 @@ pub fn write_stall_bytes(max_bytes: usize, heap_bytes: usize, spare_bytes: u64) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb as pb;
-    use crate::state::Command;
-    use crate::storage::fs::{Faults, SimDisk, is_transient};
-
-    #[test]
-    fn load_on_a_full_disk_falls_back_to_the_heap_until_memory_runs_out() {
-        let (disk, store) = (SimDisk::new(), Store::new());
-        let blob_store = Arc::new(BlobStore::open(Arc::new(disk.clone()), "/records".into()).unwrap());
-        store.apply(&Command::Put(pb::PutRequest {
-            key: "k".into(),
-            value: vec![0; 5000].into(),
-            ..Default::default()
-        }));
-        let load = |has_memory| {
-            let records = store.view().records().into_iter().map(Ok::<_, io::Error>);
-            Store::restore_with(store.meta(), bounded_blob_sink(Some(blob_store.clone()), has_memory), records)
-        };
-        assert!(load(|_| false).is_ok(), "blob files take no memory");
-        disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::default() });
-        assert!(load(|_| true).unwrap().view().records() == store.view().records());
-        let error = io::Error::other(load(|_| false).map(drop).unwrap_err());
-        assert!(error.to_string().contains("free disk space"), "{error}");
-        assert!(is_transient(&error), "nothing is quarantined for it");
-    }
 
     /// With a fixed limit, unflushed history could exhaust memory long before the index does.
     #[test]

@@ -195,6 +195,12 @@ impl<S> WatchStream<S> {
         self.state.unsynced_next = unsynced_next;
     }
 
+    /// Returns true while the stream waits for history from the data files.
+    #[cfg(test)]
+    pub(super) fn is_reading(&self) -> bool {
+        self.state.unsynced.is_reading()
+    }
+
     /// Returns the capacity of the response queue.
     #[cfg(test)]
     pub(super) fn response_capacity(&self) -> usize {

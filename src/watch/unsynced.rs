@@ -60,6 +60,12 @@ impl UnsyncedQueue {
         }
     }
 
+    /// Returns true while a read of the data files is in flight.
+    #[cfg(test)]
+    pub fn is_reading(&self) -> bool {
+        self.reading.is_some()
+    }
+
     /// Returns the number of queue entries.
     #[cfg(test)]
     pub fn len(&self) -> usize {

@@ -22,9 +22,8 @@ use crate::api::grpc::limits::request_size::GRPC_STATUS;
 use crate::api::grpc::limits::response_budget::{Charge, ResponseBudget};
 use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::base::blocking;
-use crate::proto::Loader;
 use crate::proto::txn::{self, len_with_header, put_field_header};
-use crate::proto::{Record, etcdserverpb as pb, peer};
+use crate::proto::{HasRecords, Loader, Record, etcdserverpb as pb, peer};
 
 /// Size of the gRPC message prefix: a compression flag and a 4-byte length.
 pub const PREFIX_BYTES: usize = 5;
@@ -37,14 +36,11 @@ const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
 const INLINE_DROP_RECORDS_MAX: usize = 10_000;
 
 /// A response message that can be split into segments for incremental encoding.
-pub trait UnaryResponse: Message + Sized {
+pub trait UnaryResponse: Message + HasRecords + Sized {
     /// Appends the message to `segments`.
     fn append_to(self, segments: &mut Segments) {
         segments.push_message(&self);
     }
-
-    /// Visits the records in the message.
-    fn for_each_record<'a>(&'a mut self, _visit: &mut dyn FnMut(&'a mut Record)) {}
 
     /// Returns the "request count" and "response count" fields of etcd's request log: the number of
     /// operations and of keys.
@@ -58,20 +54,12 @@ impl UnaryResponse for pb::PutResponse {
         segments.push_records(2, prev_kv.into_iter().collect());
     }
 
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        self.prev_kv.iter_mut().for_each(visit);
-    }
-
     fn counts(&self) -> (i64, i64) {
         (1, 0)
     }
 }
 
 impl UnaryResponse for pb::RangeResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        self.kvs.iter_mut().for_each(visit);
-    }
-
     fn append_to(mut self, segments: &mut Segments) {
         let kvs = std::mem::take(&mut self.kvs);
         segments.push_message(&Self { header: self.header.take(), ..Self::default() });
@@ -85,10 +73,6 @@ impl UnaryResponse for pb::RangeResponse {
 }
 
 impl UnaryResponse for pb::DeleteRangeResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        self.prev_kvs.iter_mut().for_each(visit);
-    }
-
     fn append_to(mut self, segments: &mut Segments) {
         let prev_kvs = std::mem::take(&mut self.prev_kvs);
         segments.push_message(&self);
@@ -101,17 +85,6 @@ impl UnaryResponse for pb::DeleteRangeResponse {
 }
 
 impl UnaryResponse for pb::TxnResponse {
-    fn for_each_record<'a>(&'a mut self, visit: &mut dyn FnMut(&'a mut Record)) {
-        for op in self.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
-            match op {
-                Op::ResponseRange(range) => range.for_each_record(visit),
-                Op::ResponsePut(put) => put.for_each_record(visit),
-                Op::ResponseDeleteRange(deleted) => deleted.for_each_record(visit),
-                Op::ResponseTxn(nested) => nested.for_each_record(visit),
-            }
-        }
-    }
-
     fn append_to(self, segments: &mut Segments) {
         let mut lengths = txn::nested_lengths(&self);
         append_txn(self, &mut lengths, segments);
@@ -120,17 +93,6 @@ impl UnaryResponse for pb::TxnResponse {
     fn counts(&self) -> (i64, i64) {
         (self.responses.len() as i64, 0)
     }
-}
-
-/// Loads all records of `response`, for a caller that encodes it at once.
-///
-/// # Errors
-/// Fails if a data file is unreadable.
-pub async fn load<R: UnaryResponse>(mut response: R) -> Result<R, Status> {
-    let mut records = Vec::new();
-    response.for_each_record(&mut |record| records.push(record));
-    Loader::load(records).await?;
-    Ok(response)
 }
 
 /// Appends a transaction response. `lengths` yields the encoded lengths of its nested transactions.
@@ -165,6 +127,7 @@ fn append_txn(mut response: pb::TxnResponse, lengths: &mut vec::IntoIter<usize>,
 
 macro_rules! impl_for_peer_responses {
     ($($response:ident)*) => {
+        $(impl HasRecords for peer::$response {})*
         $(impl UnaryResponse for peer::$response {
             fn counts(&self) -> (i64, i64) {
                 (0, 0)
@@ -414,7 +377,8 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::proto::Put;
+    use crate::proto::{Put, load_response};
+    use crate::storage::data_file::tests::uncached;
 
     fn range(count: usize, value_bytes: usize) -> pb::RangeResponse {
         let record = |n: usize| {
@@ -432,9 +396,18 @@ mod tests {
         pb::RangeResponse { header, kvs: (0..count).map(record).collect(), more: true, count: count as i64 }
     }
 
-    /// Checks that the body matches prost's encoding and returns its frame sizes.
+    /// Checks that the body matches prost's encoding, also if its records need a blocking read, and
+    /// returns its frame sizes.
     async fn frame_sizes(response: impl UnaryResponse + Clone) -> Vec<usize> {
         let expected = response.encode_to_vec();
+        let mut stored = response.clone();
+        stored.for_each_record(&mut |record| *record = uncached(record, true));
+        assert!(load_response(stored.clone()).await.unwrap().encode_to_vec() == expected);
+        read_body(stored, &expected).await;
+        read_body(response, &expected).await
+    }
+
+    async fn read_body(response: impl UnaryResponse, expected: &[u8]) -> Vec<usize> {
         let mut body = UnaryBody::new(response, &ResponseBudget::new(0)).unwrap();
         let (mut bytes, mut sizes) = (Vec::new(), Vec::new());
         while let Some(frame) = body.frame().await {
@@ -447,7 +420,12 @@ mod tests {
             }
         }
         assert_eq!(bytes[..PREFIX_BYTES], [&[0][..], &(expected.len() as u32).to_be_bytes()].concat());
-        assert!(bytes[PREFIX_BYTES..] == expected, "{} bytes, expected {}", bytes.len() - PREFIX_BYTES, expected.len());
+        assert!(
+            bytes[PREFIX_BYTES..] == *expected,
+            "{} bytes, expected {}",
+            bytes.len() - PREFIX_BYTES,
+            expected.len()
+        );
         sizes
     }
 
@@ -481,5 +459,15 @@ mod tests {
             ],
         };
         assert!(frame_sizes(txn).await.len() > 5);
+    }
+
+    #[tokio::test]
+    async fn unreadable_record_fails_the_body_before_its_trailers() {
+        for count in [1, 2000] {
+            let mut response = range(count, 100);
+            response.kvs[count - 1] = uncached(&response.kvs[count - 1], false);
+            let body = UnaryBody::new(response, &ResponseBudget::new(0)).unwrap();
+            assert_eq!(body.collect().await.unwrap_err().code(), tonic::Code::Unavailable);
+        }
     }
 }

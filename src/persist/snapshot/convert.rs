@@ -126,25 +126,31 @@ impl RecordSource<'_> {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::sync::Arc;
 
     use super::*;
-    use crate::persist::flush_policy::blob_sink;
     use crate::persist::raft_types::log_id;
-    use crate::persist::snapshot::{self, StateView};
+    use crate::persist::snapshot::{Snapshots, StateView, bbolt};
     use crate::proto::etcdserverpb as pb;
     use crate::state::{Command, Store};
-    use crate::storage::fs::RealDisk;
+    use crate::storage::data_file::DataFiles;
+    use crate::storage::fs::{Disk, RealDisk};
 
-    /// Returns the store in a snapshot file and the file's record count.
-    fn load_and_count(path: &Path) -> (Store, usize) {
-        let records = SnapshotReader::open(path).unwrap().records().unwrap().count();
-        (snapshot::load(&RealDisk, path, blob_sink(None)).unwrap().store, records)
+    /// Returns the converted store and the number of records in its files.
+    fn convert(conversion: &Conversion<'_>) -> (Store, usize) {
+        let (snapshots, mut records) = (Snapshots::memory_only(), 0);
+        snapshots.save_initial(conversion).unwrap();
+        let manifest = snapshots.manifest().unwrap();
+        for file in &manifest.files {
+            file.for_each_entry(&[], &mut Default::default(), |_, _| records += 1).unwrap();
+        }
+        (manifest.load().unwrap().store, records)
     }
 
     #[test]
     fn conversion_matches_loading_and_rewriting() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to, by_state) = (dir.path().join("from"), dir.path().join("to"), dir.path().join("by state"));
+        let from = dir.path().join("from");
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let store = Store::new();
         let put = |key: &'static str| Command::Put(pb::PutRequest { key: key.into(), ..Default::default() });
@@ -168,23 +174,18 @@ mod tests {
             let records = RecordSource { file: &file, marker_revision: None, on_progress: &on_progress };
             let conversion = Conversion::new(applied_state.clone(), meta.clone(), records).unwrap();
             assert_eq!(conversion.keys(), 2);
-            conversion.write(&disk, &to).unwrap();
+            let (converted, count) = convert(&conversion);
             assert!(progress.get() > file.used_bytes() / 2);
-            let restored = snapshot::restore(&file, meta.clone(), blob_sink(None)).unwrap();
-            let state = StateView { applied_state: applied_state.clone(), meta, view: restored.view() };
-            state.write(&disk, &by_state).unwrap();
-            assert!(
-                std::fs::read(&to).unwrap() == std::fs::read(&by_state).unwrap(),
-                "compacted at {compact_revision}"
-            );
+            let restored = Store::restore(meta, &DataFiles::in_memory(), bbolt::records(&file).unwrap()).unwrap();
+            assert_eq!((converted.meta(), converted.view().records()), (restored.meta(), restored.view().records()));
+            assert_eq!(count, restored.view().versions().count(), "compacted at {compact_revision}");
         }
 
         let file = SnapshotReader::open(&from).unwrap();
         let meta = Meta { revision: 100, compact_revision: 100, ..store.meta() };
         let records = RecordSource { file: &file, marker_revision: Some(100), on_progress: &|_, _| () };
         let conversion = Conversion::new(applied_state, meta, records).unwrap();
-        conversion.write(&disk, &to).unwrap();
-        let (bumped, records) = load_and_count(&to);
+        let (bumped, records) = convert(&conversion);
         assert_eq!((bumped.revision(), bumped.view().count(&[0], &[0]), records), (100, 2, 3));
     }
 }

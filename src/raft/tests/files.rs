@@ -71,24 +71,23 @@ impl Disk for RecordingDisk {
 #[tokio::test]
 async fn raft_thread_makes_no_directory_changes() {
     let disk = RecordingDisk::new();
-    let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
+    let snapshots = open(&disk);
     let node = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     disk.changed.lock().clear();
 
     let vote = Some(peer::Ballot { term: 1, member_id: 9, committed: true });
-    let header = peer::SnapshotHead { vote, bytes: 8, ..peer::SnapshotHead::default() };
-    let truncated = futures_util::stream::iter([bytes::Bytes::from_static(b"half")]);
+    let header = peer::SnapshotHead { vote, bytes: 80, ..peer::SnapshotHead::default() };
+    let truncated = futures_util::stream::iter([bytes::Bytes::from_static(b"half of a file")]);
     node.handle_snapshot(header, Box::pin(truncated)).await.unwrap_err();
-    wait_until("the partial file is removed", || disk.read_dir(Path::new("/snapshots")).unwrap().is_empty()).await;
+    wait_until("the partial file is removed", || disk.read_dir(Path::new(DIR)).unwrap().is_empty()).await;
 
     node.propose(put("k", "v")).await.unwrap();
     node.snapshot_now().await.unwrap();
-    wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
-    let corrupt_path = snapshots.finished().unwrap().snapshot.path().to_owned();
-    disk.disk.flip_bit(&corrupt_path, 9000, 3).unwrap();
+    wait_until("a snapshot is written", || snapshots.manifest().is_some()).await;
+    let path = snapshots.manifest().unwrap().files[0].path();
+    disk.disk.flip_bit(&path, 0, 3).unwrap();
     Scrubber::new(node.storage().clone()).scrub().await;
-    let names = || disk.read_dir(Path::new("/snapshots")).unwrap();
-    wait_until("the snapshot is quarantined", || names().iter().any(|name| name.ends_with(".bad"))).await;
+    wait_until("the corrupt file is replaced", || !disk.exists(&path).unwrap()).await;
     node.shutdown().await;
     let changed = disk.changed.lock();
     assert!(changed.is_empty(), "{changed:?}");

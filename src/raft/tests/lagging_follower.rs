@@ -6,21 +6,23 @@ use prost::Message;
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::persist::snapshot::transfer::{FORMAT, Outgoing};
 use crate::raft::network;
 
-/// Returns a client for the peer at `url`, and a snapshot in `dir` to send to it.
-async fn client_and_snapshot(url: String, dir: &Path) -> (network::RaftClient, snapshot::Snapshot) {
+/// Returns a client for the peer at `url`, and a snapshot on `disk` to send to it.
+async fn client_and_snapshot(url: String, disk: &SimDisk) -> (network::RaftClient, snapshot::Snapshot) {
     let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
     let log_store = LogStore::new(wal, &recovered).unwrap();
     let (identity, tcp) = (Arc::new(Identity::new(7, 8)), Arc::new(transport::TcpDialer));
     let peers = Peers::new(identity, tcp, None, metrics(), Clock::system(), Duration::from_millis(100));
     let member = MemberInfo { peer_urls: vec![url], ..MemberInfo::default() };
     let client = Network(Arc::new(peers), log_store, Arc::new(Batcher::new(1))).new_client(9, &member).await;
-    let snapshots = Snapshots::open(Arc::new(RealDisk), dir.to_owned()).unwrap();
+    let snapshots = open(disk);
     let store = Store::new();
     let applied_state = AppliedState { log_id: Some(raft_types::log_id(1, 7)), ..AppliedState::default() };
-    let state = snapshot::StateView { applied_state, meta: store.meta(), view: store.view() };
-    (client, snapshots.save(&state).unwrap())
+    store.apply(&put("k", "v"));
+    snapshots.save(&store, applied_state).unwrap();
+    (client, snapshots.current().unwrap())
 }
 
 async fn send(client: &mut network::RaftClient, snapshot: &snapshot::Snapshot) -> bool {
@@ -31,42 +33,41 @@ async fn send(client: &mut network::RaftClient, snapshot: &snapshot::Snapshot) -
 /// Otherwise the leader reads its whole snapshot twice per second while a member is down.
 #[tokio::test]
 async fn snapshot_is_not_read_for_unreachable_member() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut client, snapshot) = client_and_snapshot("http://127.0.0.1:1".to_owned(), dir.path()).await;
-    let path = snapshot.snapshot.path().to_owned();
-    std::fs::write(&path, "damaged").unwrap();
+    let disk = SimDisk::new();
+    let (mut client, snapshot) = client_and_snapshot("http://127.0.0.1:1".to_owned(), &disk).await;
+    let file = &snapshot.snapshot.manifest.files[0];
+    disk.flip_bit(&file.path(), 30, 0).unwrap();
     assert!(!send(&mut client, &snapshot).await);
-    assert!(path.exists(), "a read would have quarantined the file");
+    assert!(!file.is_damaged() && !file.is_suspect().unwrap(), "a read would have marked the file");
 }
 
 /// Otherwise the leader reads its whole snapshot on every retry while the member's disk is full.
 #[tokio::test]
 async fn snapshot_is_not_reread_for_member_with_full_disk() {
-    let dir = tempfile::tempdir().unwrap();
+    let disk = SimDisk::new();
     let (url, offers) = spawn_full_peer().await;
-    let (mut client, snapshot) = client_and_snapshot(url, dir.path()).await;
-    let path = snapshot.snapshot.path().to_owned();
+    let (mut client, snapshot) = client_and_snapshot(url, &disk).await;
+    let file = &snapshot.snapshot.manifest.files[0];
     assert!(!send(&mut client, &snapshot).await);
     assert!(offers.load(Ordering::Relaxed) > 0);
-    std::fs::write(&path, "damaged").unwrap();
+    disk.flip_bit(&file.path(), 30, 0).unwrap();
     assert!(!send(&mut client, &snapshot).await);
-    assert!(path.exists(), "a read would have quarantined the file");
+    assert!(!file.is_damaged() && !file.is_suspect().unwrap(), "a read would have marked the file");
 }
 
 /// The follower would reject the file on every retry.
 #[tokio::test]
 async fn corrupt_snapshot_is_not_sent() {
-    let dir = tempfile::tempdir().unwrap();
-    let (url, offers) = spawn_full_peer().await;
-    let (mut client, snapshot) = client_and_snapshot(url, dir.path()).await;
-    let path = snapshot.snapshot.path().to_owned();
-    let mut bytes = std::fs::read(&path).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(&path, bytes).unwrap();
-    assert!(!send(&mut client, &snapshot).await);
-    assert_eq!(offers.load(Ordering::Relaxed), 0);
-    assert!(!path.exists(), "the file is quarantined");
+    let disk = SimDisk::new();
+    let (_, snapshot) = client_and_snapshot(spawn_full_peer().await.0, &disk).await;
+    let file = &snapshot.snapshot.manifest.files[0];
+    disk.flip_bit(&file.path(), 30, 0).unwrap();
+    let outgoing = Outgoing::new(&snapshot.snapshot.manifest, FORMAT, &[]).unwrap();
+    let bytes_before_file = outgoing.bytes - file.meta().frame_bytes();
+    let (reader, chunks) = network::stream_snapshot(outgoing, Default::default());
+    let chunks: Vec<_> = futures_util::StreamExt::collect(chunks).await;
+    assert_eq!(chunks.iter().map(|request| request.chunk.len() as u64).sum::<u64>(), bytes_before_file);
+    assert!(reader.await.unwrap().is_err() && file.is_damaged(), "a repair is due");
 }
 
 /// Starts a mock peer that rejects snapshots for lack of space and accepts all other calls. Returns
@@ -86,8 +87,11 @@ async fn spawn_full_peer() -> (String, Arc<AtomicU64>) {
                     counter.fetch_add(u64::from(is_offer), Ordering::Relaxed);
                     let code = if is_offer { "8" } else { "0" };
                     let mut response = respond.send_response(http::Response::new(()), false).unwrap();
-                    // An empty gRPC message.
-                    response.send_data(Bytes::from_static(&[0; 5]), false).unwrap();
+                    let message =
+                        peer::ConfirmResponse { transfer_format: FORMAT, ..Default::default() }.encode_to_vec();
+                    response
+                        .send_data([&[0, 0, 0, 0, message.len() as u8][..], &message].concat().into(), false)
+                        .unwrap();
                     response.send_trailers(status(code)).unwrap();
                 }
             });

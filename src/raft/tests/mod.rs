@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::StorageError;
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::applier::Applier;
@@ -26,30 +27,71 @@ use crate::config::DiskReserve;
 use crate::maintenance::retention::Retention;
 use crate::maintenance::scrub::Scrubber;
 use crate::persist::applied_state::AppliedState;
-use crate::persist::checkpoint::Checkpoint;
+use crate::persist::index::Index;
 use crate::persist::raft_types::{MemberInfo, TypeConfig};
 use crate::persist::snapshot::{self, Snapshots};
+use crate::persist::tests::{DIR, open};
 use crate::proto::peer;
 use crate::state::Response;
-use crate::storage::fs::{Disk as _, Faults, RealDisk, SimDisk};
+use crate::storage::fs::{Disk as _, Faults, SimDisk};
 use crate::storage::wal::{WalOptions, WalState};
 use crate::watch;
 
 struct InMemoryBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemoryBuilder {
-    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, CommittingMachine, ()> for InMemoryBuilder {
+    async fn build(&self) -> Result<((), LogStore, CommittingMachine), StorageError<TypeConfig>> {
         let (wal, recovered) = open_wal(Arc::new(SimDisk::new()));
         let store = Arc::new(Store::new());
-        let checkpoint = Checkpoint::memory_only(&store, Clock::system());
+        let snapshots = Snapshots::memory_only();
         let batchers = [Arc::new(Batcher::new(1)), Arc::new(Batcher::new(2))];
         let applied_state = AppliedState::default();
         let applier = Applier::new(0, store.clone(), hub(&store), applied_state, batchers, Box::new(|_| ()), meter());
         let applier = Arc::new(applier);
-        checkpoint.attach(applier.state.clone());
         let log_store = LogStore::new(wal, &recovered).expect("an empty log");
-        Ok(((), log_store, StateMachine::new(applier, Snapshots::memory_only(), checkpoint)))
+        let inner = StateMachine::new(applier.clone(), snapshots.clone(), flusher(&snapshots));
+        Ok(((), log_store, CommittingMachine { inner, applier }))
     }
+}
+
+/// Commits a manifest before it builds a snapshot, as the retention task does for a running node.
+struct CommittingMachine {
+    inner: StateMachine,
+    applier: Arc<Applier>,
+}
+
+impl RaftStateMachine<TypeConfig> for CommittingMachine {
+    type SnapshotData = snapshot::SnapshotData;
+    type SnapshotBuilder = Snapshots;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<raft_types::LogId>, raft_types::StoredMembership)> {
+        self.inner.applied_state().await
+    }
+
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
+    where
+        S: futures_util::Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + openraft::OptionalSend,
+    {
+        self.inner.apply(entries).await
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Snapshots {
+        let (snapshots, state) = (self.inner.get_snapshot_builder().await, &self.applier.state);
+        snapshots.save(&state.store, state.applied_state.lock().clone()).unwrap();
+        snapshots
+    }
+
+    async fn install_snapshot(&mut self, meta: &raft_types::SnapshotMeta, data: Self::SnapshotData) -> io::Result<()> {
+        self.inner.install_snapshot(meta, data).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<snapshot::Snapshot>> {
+        self.inner.get_current_snapshot().await
+    }
+}
+
+fn flusher(snapshots: &Snapshots) -> Flusher {
+    Flusher::new(snapshots.clone(), Index::default(), None)
 }
 
 fn metrics() -> Arc<Metrics> {
@@ -78,7 +120,7 @@ macro_rules! conform {
     )*};
 }
 
-type OpenraftSuite = Suite<TypeConfig, LogStore, StateMachine, InMemoryBuilder, ()>;
+type OpenraftSuite = Suite<TypeConfig, LogStore, CommittingMachine, InMemoryBuilder, ()>;
 
 /// Runs the entire suite. Only `transfer_snapshot` takes the builder, because it needs two members.
 #[tokio::test]
@@ -188,7 +230,7 @@ async fn start_node_with_parts(
         wal,
         recovered,
         hub: hub(&store),
-        checkpoint: Checkpoint::memory_only(&store, Clock::system()),
+        flusher: flusher(&snapshots),
         store,
         applied_state: AppliedState::default(),
         snapshots,
@@ -326,8 +368,7 @@ async fn wal_failure_on_idle_member_fails_node() {
 #[tokio::test]
 async fn few_large_entries_trigger_snapshot_and_purge() {
     const LOG_BYTES: u64 = 1 << 20;
-    let dir = tempfile::tempdir().unwrap();
-    let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
+    let snapshots = open(&SimDisk::new());
     let member =
         node_with(Arc::new(SimDisk::new()), 1, snapshots, |options| options.snapshot_log_bytes = LOG_BYTES).await;
     let value = "v".repeat(256 << 10);
@@ -347,7 +388,7 @@ async fn few_large_entries_trigger_snapshot_and_purge() {
     member.shutdown().await;
 }
 
-/// A memory-only checkpoint never flushes, so unflushed history only grows.
+/// Without a flusher, unflushed history only grows.
 #[tokio::test]
 async fn write_stall_grows_with_unflushed_history() {
     const ALLOWED: usize = 100_000;
@@ -355,6 +396,7 @@ async fn write_stall_grows_with_unflushed_history() {
         options.history_bytes = Some(ALLOWED)
     })
     .await;
+    member.storage().flusher.abandon();
     let value = "v".repeat(ALLOWED / 4);
     let mut delays = Vec::new();
     for n in 0..12 {
@@ -369,9 +411,8 @@ async fn write_stall_grows_with_unflushed_history() {
 
 /// Without backpressure, a follower that is catching up can run out of memory.
 #[tokio::test]
-async fn apply_stalls_while_checkpoint_is_far_behind() {
+async fn apply_stalls_while_flusher_is_far_behind() {
     use futures_util::{FutureExt, stream};
-    use openraft::storage::RaftStateMachine;
 
     const MIB: usize = 1 << 20;
     let store = Arc::new(Store::new());
@@ -382,17 +423,16 @@ async fn apply_stalls_while_checkpoint_is_far_behind() {
     // (unflushed history in MiB, write stall limit in MiB, apply stalls)
     let cases = [(60, Some(1), false), (70, None, false), (70, Some(40), false), (70, Some(30), true)];
     for ((history, allowed, stalls), index) in cases.into_iter().zip(1..) {
-        while store.history_heap_bytes() < history * MIB {
+        while store.unflushed_bytes() < history * MIB {
             store.apply(&put("k", &value));
         }
-        // The checkpoint thread is not running.
-        let checkpoint = Checkpoint::memory_only(&store, Clock::system());
-        let mut machine = StateMachine::new(applier.clone(), Snapshots::memory_only(), checkpoint.clone())
+        // The flusher is not running.
+        let snapshots = Snapshots::memory_only();
+        let mut machine = StateMachine::new(applier.clone(), snapshots.clone(), flusher(&snapshots))
             .with_history_limit(allowed.map(|allowed| allowed * MIB));
         let entry = raft_types::Entry { log_id: raft_types::log_id(1, index), payload: openraft::EntryPayload::Blank };
         let mut applying = Box::pin(machine.apply(stream::iter([Ok((entry, None))])));
         assert_eq!((&mut applying).now_or_never().is_none(), stalls, "entry {index}");
-        assert_eq!(checkpoint.is_commit_requested(), allowed.is_some(), "the flush starts before the stall");
         if stalls {
             assert_eq!(applier.applied_index(), index - 1);
             applying.await.unwrap();
@@ -440,33 +480,6 @@ async fn maximum_snapshot_count_disables_automatic_snapshots() {
     member.shutdown().await;
 }
 
-/// All members have the same log and would otherwise snapshot simultaneously. This member is the
-/// second of two, so it waits for 1.5 times the threshold.
-#[tokio::test]
-async fn first_snapshots_are_staggered_across_members() {
-    const LOG_BYTES: u64 = 100_000;
-    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), |options| {
-        options.snapshot_log_bytes = LOG_BYTES;
-        options.snapshot_count = 1;
-    })
-    .await;
-    let both = BTreeMap::from([3, 7].map(|id| (id, MemberInfo::default())));
-    let with_learner = raft_types::Membership::new(vec![[7].into()], both).unwrap();
-    member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
-    let value = "v".repeat(LOG_BYTES as usize / 10);
-    let write_up_to = async |bytes: u64| {
-        while member.storage().wal.bytes_after(0) < bytes {
-            member.propose(put("k", &value)).await.unwrap();
-        }
-    };
-    write_up_to(LOG_BYTES * 5 / 4).await;
-    Retention::new(member.clone(), false).enforce(false).await;
-    assert_eq!(member.storage().snapshot_index(), 0, "the snapshot is not due yet");
-    write_up_to(LOG_BYTES * 7 / 4).await;
-    wait_until("a snapshot is written", || member.storage().snapshot_index() > 0).await;
-    member.shutdown().await;
-}
-
 /// Replication to a follower delays a purge. The next snapshot must not lower the pending purge
 /// index, which violates an openraft invariant and is fatal.
 #[tokio::test]
@@ -508,40 +521,36 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 #[tokio::test]
 async fn snapshot_succeeds_after_disk_space_is_freed() {
     let disk = SimDisk::new();
-    let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
+    let snapshots = open(&disk);
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
-    disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
+    disk.set_faults(Faults { capacity_bytes: Some(10), ..Faults::default() });
     member.snapshot_now().await.unwrap();
     wait_until("the member warns", || !member.storage().warnings().is_empty()).await;
-    assert!(
-        member.storage().warnings()[0].contains("disk full: the file system of /snapshots"),
-        "{:?}",
-        member.storage().warnings()
-    );
-    wait_until("the failure is counted", || member.meter().metrics.disk.snapshot_failures.get() == 1).await;
+    assert!(member.storage().warnings()[0].contains(DIR), "{:?}", member.storage().warnings());
+    wait_until("the failure is counted", || member.meter().metrics.disk.snapshot_failures.get() > 0).await;
     member.propose(put("k", "w")).await.unwrap();
 
     disk.set_faults(Faults::default());
     member.snapshot_now().await.unwrap();
-    wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
+    wait_until("a snapshot is written", || snapshots.manifest().is_some()).await;
     wait_until("the warning clears", || member.storage().warnings().is_empty()).await;
     member.shutdown().await;
 }
 
 /// The warning must not last until the next snapshot, which may never be due.
 #[tokio::test]
-async fn disk_full_warning_clears_without_new_snapshot() {
+async fn disk_full_warning_clears_without_new_request() {
     let disk = SimDisk::new();
-    let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
+    let snapshots = open(&disk);
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
-    disk.set_faults(Faults { capacity_bytes: Some(1000), ..Faults::default() });
+    disk.set_faults(Faults { capacity_bytes: Some(10), ..Faults::default() });
     member.snapshot_now().await.unwrap();
     wait_until("the member warns", || !member.storage().warnings().is_empty()).await;
     disk.set_faults(Faults::default());
     wait_until("the warning clears", || member.storage().warnings().is_empty()).await;
-    assert!(snapshots.finished().is_none());
+    assert!(snapshots.manifest().is_some(), "the flusher retries");
     member.shutdown().await;
 }
 
@@ -549,38 +558,27 @@ async fn disk_full_warning_clears_without_new_snapshot() {
 #[tokio::test]
 async fn corrupt_snapshot_is_detected_and_rewritten() {
     let disk = SimDisk::new();
-    let snapshots = Snapshots::open(Arc::new(disk.clone()), "/snapshots".into()).unwrap();
+    let snapshots = open(&disk);
     let member = node_with(Arc::new(SimDisk::new()), 1, snapshots.clone(), |_| ()).await;
     member.propose(put("k", "v")).await.unwrap();
     member.snapshot_now().await.unwrap();
-    wait_until("a snapshot is written", || snapshots.finished().is_some()).await;
-    for corruptions in 1..=2 {
-        let first = snapshots.finished().unwrap().snapshot;
+    wait_until("a snapshot is written", || snapshots.manifest().is_some()).await;
+    for corruptions in 1..=3 {
+        let file = || snapshots.manifest().unwrap().files[0].clone();
+        let first = file();
         first.verify().unwrap();
-        if corruptions == 1 {
-            disk.flip_bit(first.path(), 9000, 3).unwrap();
-        } else {
-            disk.remove(first.path()).unwrap();
+        match corruptions {
+            1 => disk.flip_bit(&first.path(), first.bytes() - 1, 3).unwrap(),
+            2 => disk.flip_bit(&Path::new(DIR).join("MANIFEST"), 20, 3).unwrap(),
+            _ => disk.remove(&first.path()).unwrap(),
         }
         Scrubber::new(member.storage().clone()).scrub().await;
-        assert_eq!(member.meter().metrics.disk.scrub_corruptions.get(), corruptions);
-        assert!(first.verify().is_err());
-        wait_until("the snapshot is rewritten", || snapshots.finished().is_some()).await;
-        snapshots.finished().unwrap().snapshot.verify().unwrap();
+        // The supervisor may notice a missing file before the scrubber does.
+        assert!((corruptions.min(2)..=corruptions).contains(&member.meter().metrics.disk.scrub_corruptions.get()));
+        wait_until("the file is rewritten", || file().verify().is_ok() && !snapshots.needs_rewrite()).await;
+        assert!(snapshots.verify_manifest().unwrap());
     }
     member.shutdown().await;
-}
-
-#[test]
-fn partial_snapshot_files_are_removed_at_startup() {
-    let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name);
-    std::fs::create_dir(at("sending-a1b2")).unwrap();
-    for name in ["sending-a1b2/db", "sending-c3", "receiving-0", "0000000000000007.db.tmp"] {
-        std::fs::write(at(name), b"half").unwrap();
-    }
-    Snapshots::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 /// Corrupts the WAL, and checks that a scrub leads to a new snapshot and a purge of the corrupt
@@ -599,7 +597,7 @@ async fn purge_corrupt_entries(corrupt: impl FnOnce(&SimDisk)) -> u64 {
     let corrupt_index = member.storage.corrupt_wal_index.load(Ordering::Acquire);
     assert!(corrupt_index > 0);
     wait_until("the corrupt entry is purged", || member.storage().wal.state().first_index > corrupt_index).await;
-    assert!(snapshots.finished().is_some() && member.storage().wal.failure().is_none());
+    assert!(snapshots.manifest().is_some() && member.storage().wal.failure().is_none());
     member.shutdown().await;
     member.storage().wal.close();
     // The whole corrupt segment must be gone, or reopening the WAL fails.
@@ -772,22 +770,4 @@ async fn diverged_leader_fails_node() {
     let reason = tokio::time::timeout(Duration::from_secs(30), node.failed()).await.expect("the node fails");
     assert!(reason.starts_with("leader 9 has a different entry") && node.has_diverged(), "{reason}");
     node.shutdown().await;
-}
-
-#[test]
-fn snapshot_ahead_of_checkpoint_is_ignored() {
-    let dir = tempfile::tempdir().unwrap();
-    let snapshots = || Snapshots::open(Arc::new(RealDisk), dir.path().to_owned()).unwrap();
-    let applied_state = |index| AppliedState { log_id: Some(raft_types::log_id(1, index)), ..AppliedState::default() };
-    let store = Store::new();
-    let state = snapshot::StateView { applied_state: applied_state(7), meta: store.meta(), view: store.view() };
-    snapshots().save(&state).unwrap();
-
-    let lagging = snapshots();
-    lagging.adopt_newest(&applied_state(6), 0).unwrap();
-    assert!(lagging.current().is_none(), "the log holds the entries in between");
-    let caught_up = snapshots();
-    caught_up.adopt_newest(&applied_state(7), 0).unwrap();
-    assert_eq!(caught_up.current().unwrap().meta.last_log_id, applied_state(7).log_id);
-    assert_eq!(snapshots().load().unwrap().unwrap().applied_state.log_id, applied_state(7).log_id);
 }

@@ -22,20 +22,21 @@ fn noise() -> impl FnMut() -> u8 {
     }
 }
 
-/// A snapshot of a store that only grows would fill the disk and free nothing.
+/// The disk has no space for a second copy of even one value.
 #[tokio::test]
-async fn nearly_full_disk_gets_a_snapshot_only_if_it_frees_space() {
+async fn compaction_frees_space_on_a_nearly_full_disk() {
     let disk = SimDisk::new();
-    disk.set_faults(Faults { capacity_bytes: Some(100 * VALUE_BYTES as u64), ..Faults::default() });
-    let snapshots = Snapshots::open(Arc::new(disk), "/snapshots".into()).unwrap();
-    let member = node_with(Arc::new(SimDisk::new()), 1, snapshots, |_| ()).await;
-    fill(&member, 20, noise()).await;
-    Retention::new(member.clone(), false).enforce(false).await;
-    assert_eq!(member.storage().snapshot_index(), 0, "the store has only grown");
-    fill(&member, 10, noise()).await;
+    let member = node_with(Arc::new(SimDisk::new()), 1, open(&disk), |_| ()).await;
+    fill(&member, 3, noise()).await;
+    fill(&member, 2, noise()).await;
+    member.storage().flusher.commit().await.unwrap();
+    assert!(disk.used_bytes() > 5 * VALUE_BYTES as u64);
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes() + 10_000), ..Faults::default() });
     let request = pb::CompactionRequest { revision: member.store().revision(), physical: true };
     assert!(member.propose(Command::Compact(request)).await.unwrap().response.is_ok());
-    wait_until("a third of the log is garbage", || member.storage().snapshot_index() > 0).await;
+    // The simulated disk frees a deleted file only when its directory is synced.
+    let used_bytes = || disk.sync_dir(Path::new(DIR)).map(|()| disk.used_bytes()).unwrap();
+    wait_until("the garbage is deleted", || used_bytes() < 4 * VALUE_BYTES as u64).await;
     member.shutdown().await;
 }
 
@@ -74,7 +75,7 @@ async fn wal_without_readers_is_purged_after_a_snapshot() {
 async fn unapplied_entries_trigger_no_snapshot() {
     let configure = |options: &mut Options| options.snapshot_log_bytes = 2 * VALUE_BYTES as u64;
     let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
-    fill(&member, 1, || b'v').await;
+    member.propose(put("k", "v")).await.unwrap();
     // Without Raft, nothing else appends or applies.
     member.raft.shutdown().await.unwrap();
     let wal = &member.storage().wal;
@@ -83,6 +84,6 @@ async fn unapplied_entries_trigger_no_snapshot() {
     wal.append((last + 1..=last + 4).map(entry).collect(), Box::new(drop));
     wait_until("the entries are appended", || wal.bytes_after(last) >= 4 * VALUE_BYTES as u64).await;
     Retention::new(member.clone(), false).enforce(false).await;
-    assert!(member.storage().snapshots.finished().is_none());
+    assert!(member.storage().snapshots.manifest().is_none());
     member.shutdown().await;
 }

@@ -71,3 +71,18 @@ fn plan_runs(index: &KeyIndex) -> (Vec<Range<Revision>>, usize) {
     let bounds: Vec<Revision> = std::iter::once(first).chain(ends).chain([last]).collect();
     (bounds.windows(2).map(|pair| pair[0]..pair[1]).collect(), versions / runs)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revisions_stay_ordered_across_runs() {
+        let (mut index, revisions) = (KeyIndex::default(), 1..=RUN_VERSIONS.get() as i64 + 1);
+        for main in revisions.clone() {
+            index.write(&(main * 7919 % 1009).to_be_bytes(), |_| Version { main, ..Version::default() });
+        }
+        assert_eq!(plan_runs(&index).0.len(), 2);
+        assert!(iter_by_revision(&index, |_| |_| true).map(|version| version.main).eq(revisions));
+    }
+}

@@ -352,17 +352,17 @@ fn tombstone_at_compacted_revision_survives_until_next_compaction() {
 }
 
 #[test]
-fn nothing_newer_than_the_checkpoint_is_dropped() {
+fn nothing_newer_than_the_limit_is_dropped() {
     let store = Store::new();
     for value in ["1", "2", "3"] {
         apply_ok(&store, &put("a", value));
     }
     apply_ok(&store, &compact(4));
     assert_eq!(compact_fully(&store, 1), []);
-    let revisions = |batches: Vec<SharedBatch>| batches.iter().map(|batch| batch.revision).collect::<Vec<_>>();
-    assert_eq!(revisions(store.backlog(1, 10, usize::MAX)), [2, 3, 4], "the checkpoint gets every batch");
+    let unflushed = || store.unflushed().records().map(|(revision, ..)| revision.main).collect::<Vec<_>>();
+    assert_eq!(unflushed(), [2, 3, 4]);
     assert_eq!(compact_fully(&store, 3), [(Revision { main: 2, sub: 0 }, false)]);
-    assert_eq!(revisions(store.backlog(1, 10, usize::MAX)), [4]);
+    assert_eq!(unflushed(), [3, 4], "a flush omits dropped versions");
     assert_eq!(compact_fully(&store, 4), [(Revision { main: 3, sub: 0 }, false)]);
     assert_eq!(get(&store, "a"), "a=3@4");
 }
@@ -392,7 +392,7 @@ fn lease_ttl_is_clamped_on_grant_and_restore() {
     assert_eq!(effects.lease, Some(LeaseChange::Granted { id: 5, ttl: TTL_SECONDS_MAX }));
     let oversized = LeaseMeta { id: 6, ttl: i64::MAX, remaining_ttl: i64::MAX };
     let meta = Meta { leases: vec![oversized], ..store.meta() };
-    let restored = Store::restore(meta, std::iter::empty::<Result<_, std::convert::Infallible>>()).unwrap();
+    let restored = Store::restore(meta, &DataFiles::in_memory(), std::iter::empty()).unwrap();
     assert_eq!((store.leases(), restored.leases()), (vec![(5, TTL_SECONDS_MAX)], vec![(6, TTL_SECONDS_MAX)]));
 }
 
@@ -510,7 +510,7 @@ fn a_record_without_key_and_value_is_restored() {
     let revision = |main| Revision { main, sub: 0 };
     let records = [(revision(2), false, first), (revision(1_000), false, Record::default())];
     let meta = Meta { format: 1, revision: 1_000, compact_revision: 1_000, ..Meta::default() };
-    let store = Store::restore(meta, records.into_iter().map(Ok::<_, std::convert::Infallible>)).unwrap();
+    let store = Store::restore(meta, &DataFiles::in_memory(), records.into_iter().map(Ok)).unwrap();
     assert_eq!((store.revision(), store.compact_revision()), (1_000, 1_000));
     assert_eq!(get_all(&store), "a=1@2");
     assert_eq!(apply_ok(&store, &put("b", "1")), 1_001);
@@ -525,19 +525,22 @@ fn restore_ignores_newer_records_and_rejects_invalid_ones() {
     let meta = store.meta();
     apply_ok(&store, &put("a", "2"));
     let records = store.view().records();
-    let source = || records.clone().into_iter().map(Ok::<_, &str>);
-    let restored = Store::restore(meta.clone(), source()).unwrap();
+    let source = || records.clone().into_iter().map(Ok);
+    let restored = Store::restore(meta.clone(), &DataFiles::in_memory(), source()).unwrap();
     assert_eq!((get_all(&restored), restored.revision()), ("a=1@2".into(), 2));
     assert_eq!(restored.lease(5).unwrap().keys, [bytes("a")]);
-    let out_of_order = Store::restore(Meta { revision: 9, ..meta.clone() }, source().chain(source())).unwrap_err();
-    assert!(matches!(out_of_order, RestoreError::Order { .. }), "{out_of_order}");
+    let out_of_order =
+        Store::restore(Meta { revision: 9, ..meta.clone() }, &DataFiles::in_memory(), source().chain(source()))
+            .unwrap_err();
+    assert_eq!(out_of_order.kind(), std::io::ErrorKind::InvalidData, "{out_of_order}");
     // A sub-revision wider than 32 bits must be an error, not a panic.
     let (_, tombstone, record) = records[0].clone();
     let invalid = (Revision { main: 1, sub: 1 << 32 }, tombstone, record);
-    let invalid = Store::restore(meta.clone(), std::iter::once(Ok::<_, &str>(invalid))).unwrap_err();
-    assert!(matches!(invalid, RestoreError::Revision(_)), "{invalid}");
-    let failed = Store::restore(meta, std::iter::once(Err("disk"))).unwrap_err();
-    assert!(matches!(failed, RestoreError::Source("disk")), "{failed}");
+    let invalid = Store::restore(meta.clone(), &DataFiles::in_memory(), std::iter::once(Ok(invalid))).unwrap_err();
+    assert_eq!(invalid.kind(), std::io::ErrorKind::InvalidData, "{invalid}");
+    let failed =
+        Store::restore(meta, &DataFiles::in_memory(), std::iter::once(Err(std::io::Error::other("disk")))).unwrap_err();
+    assert_eq!(failed.to_string(), "disk");
 }
 
 #[test]
@@ -598,8 +601,9 @@ fn flush_handles_a_revision_that_spans_list_chunks() {
     apply_ok(&store, &put("k", "v"));
     let before = store.view().records();
     let pinned = store.view();
-    store.install_flushed(store.prepare_flush_after(0, i64::MAX, 1 << 20).finish_in_memory(), store.generation());
-    assert!(store.view().records().iter().all(|(.., record)| record.block().is_some()));
+    flush(&store, &store.unflushed(), &DataFiles::in_memory(), 0).unwrap();
+    let view = store.view();
+    assert!(view.versions().all(|version| view.records.get(version).is_stored()));
     assert_eq!((store.view().records(), pinned.records()), (before.clone(), before));
 }
 

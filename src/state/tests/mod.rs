@@ -7,10 +7,17 @@ mod features;
 mod model;
 mod property;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::*;
+use crate::persist::applied_state::AppliedState;
+use crate::persist::flush::flush;
+use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::proto::{Record, etcdserverpb as pb};
+use crate::storage::data_file::DataFiles;
 
 fn put(key: &str, value: &str) -> Command {
     Command::Put(pb::PutRequest { key: bytes(key), value: bytes(value), ..pb::PutRequest::default() })
@@ -53,50 +60,54 @@ fn apply_ok(store: &Store, command: &Command) -> i64 {
 
 /// Runs physical compaction to completion, and returns the dropped versions in order.
 fn compact_fully(store: &Store, up_to: i64) -> Vec<(Revision, bool)> {
-    let mut dropped = Vec::new();
+    let (before, mut reported) = (indexed_versions(store), 0);
     loop {
         let slice = store.compact_slice(up_to, 7);
-        dropped.extend(slice.dropped);
+        reported += slice.dropped;
         if slice.done {
-            dropped.sort();
-            return dropped;
+            return dropped_since(store, &before, reported);
         }
     }
 }
 
+/// Returns the revision and tombstone flag of every version in the index.
+fn indexed_versions(store: &Store) -> BTreeSet<(Revision, bool)> {
+    let mut versions = Vec::new();
+    store.view().index.for_each(|entry| versions.extend(entry.versions()));
+    versions.iter().map(|version| (version.revision(), version.is_tombstone)).collect()
+}
+
+/// Returns the versions that have left the index, whose number compaction has `reported`.
+fn dropped_since(store: &Store, before: &BTreeSet<(Revision, bool)>, reported: usize) -> Vec<(Revision, bool)> {
+    let dropped: Vec<_> = before.difference(&indexed_versions(store)).copied().collect();
+    assert_eq!(dropped.len(), reported);
+    dropped
+}
+
 /// Rebuilds the store from the content of a snapshot.
 fn restore_from_snapshot(store: &Store) -> Store {
-    let meta = Meta::decode(&store.meta().encode()).unwrap();
-    let records = store.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
-    Store::restore(meta, records).unwrap()
+    restore_into(store, &DataFiles::in_memory())
 }
 
-/// Simulates a graceful restart: flushes all records, then loads an index image.
-fn restart_gracefully(store: &Store) -> Store {
-    assert!(store.flush_all(200, &mut |builder| Some(builder.finish_in_memory())));
-    from_image(&store.image())
+fn restore_into(store: &Store, dir: &Arc<DataFiles>) -> Store {
+    let (meta, view) = (Meta::decode(&store.meta().encode()).unwrap(), store.view());
+    let records = view
+        .read_records()
+        .map(|item| item.map(|(version, record)| (version.revision(), version.is_tombstone, record)));
+    Store::restore(meta, dir, records).unwrap()
 }
 
-/// Simulates a crash: loads an index image that was written while the store kept changing.
-fn restart_after_crash(store: &Store) -> Store {
-    let mut image = store.image();
-    let pending = Some(store.prepare_flush_after(0, store.revision() / 2, 100)).filter(|builder| !builder.is_empty());
-    let later = Command::WithCaller(Box::new((super::auth::Caller::Cluster, put("later", ""))));
-    assert_eq!(store.apply(&later).0.response.is_ok(), store.alarms().is_empty());
-    let mut flush = |builder: BlobBuilder| Ok::<_, ()>(builder.finish_in_memory());
-    image.flush_heap_records(store, pending.map(BlobBuilder::finish_in_memory).iter(), 200, &mut flush).unwrap();
-    from_image(&image)
-}
-
-fn from_image(image: &StoreImage) -> Store {
-    let mappings = image.blob_files().iter().map(|blob_file| blob_file.block().unverified_bytes().clone()).collect();
-    let mut chunks = std::collections::VecDeque::new();
-    let is_complete = image.write(image.meta().revision, &mut |chunk| {
-        chunks.push_back(chunk.to_vec());
-        true
-    });
-    assert!(is_complete);
-    Store::from_image(Meta::decode(&image.meta().encode()).unwrap(), mappings, &mut || chunks.pop_front()).unwrap()
+/// Flushes the store, whose files are in `dir`, and loads its manifest. If `is_crash` is set, the
+/// store keeps changing during the flush.
+fn restart(store: &Store, dir: &Arc<DataFiles>, is_crash: bool) -> Store {
+    let (meta, unflushed) = (store.meta(), store.unflushed());
+    if is_crash {
+        let later = Command::WithCaller(Box::new((super::auth::Caller::Cluster, put("later", ""))));
+        assert_eq!(store.apply(&later).0.response.is_ok(), store.alarms().is_empty());
+    }
+    let manifest = Manifest::new(AppliedState::default(), &meta, flush(store, &unflushed, dir, 0).unwrap());
+    let stored = StoredManifest::from_bytes(&manifest.stored.to_bytes()).unwrap();
+    Manifest::open(dir, stored).unwrap().load().unwrap().store
 }
 
 /// Formats each record as `key=value@mod_revision`.

@@ -10,6 +10,7 @@ use proptest::test_runner::TestRunner;
 use super::model::{Model, ModelEvent, in_range, record};
 use super::*;
 use crate::base::tunable::test_size;
+use crate::persist::gc;
 use crate::state::auth::Caller;
 
 /// Few enough keys that operations collide, but enough for a tree of several levels. Some are
@@ -40,11 +41,13 @@ enum Op {
     Alarmed(pb::AlarmRequest, Vec<Op>),
     /// Compacts at a percentage of the current revision.
     Compact(u8),
-    /// Runs a compaction slice with the checkpoint at a percentage of the history, and with a key
+    /// Runs a compaction slice up to a percentage of the history, and with a key
     /// limit.
     Slice(u8, usize),
-    /// Flushes up to a percentage of the history, into blob files of the given size.
-    Flush(u8, usize),
+    /// Flushes, and keeps this much history on the heap. The put arrives during the flush.
+    Flush(u64, Option<pb::PutRequest>),
+    /// Rewrites up to this many adjacent files, starting at a percentage of all files.
+    Collect(usize, usize),
     /// Reads a range at a percentage of the history. Above 110, reads the latest revision.
     Range(pb::RangeRequest, u8),
     Page(Bytes, Bytes, u8, usize, bool),
@@ -55,7 +58,7 @@ enum Op {
     Replace,
     /// Shuts down gracefully and restarts.
     Restart,
-    /// Crashes and restarts from an index image.
+    /// Crashes and restarts from a manifest.
     Crash,
 }
 
@@ -76,7 +79,7 @@ fn any_range() -> impl Strategy<Value = (Bytes, Bytes)> {
 fn any_put() -> impl Strategy<Value = pb::PutRequest> {
     let lease = prop_oneof![3 => Just(0_i64), 1 => 1..4_i64];
     let rarely = || prop::bool::weighted(0.15);
-    // A few hot keys get enough versions to use every packed representation.
+    // A few hot keys get enough versions to fill several runs.
     let keys = prop_oneof![3 => any_key(), 1 => (3..5_u8).prop_map(key)];
     (keys, 0..4_u8, lease, any::<bool>(), rarely(), rarely()).prop_map(
         |(key, value, lease, prev_kv, ignore_value, ignore_lease)| pb::PutRequest {
@@ -220,24 +223,25 @@ fn any_metadata_op() -> impl Strategy<Value = Op> {
 
 fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        30 => any_put().prop_map(|put| Op::Command(Command::Put(put))),
-        6 => any_delete().prop_map(|delete| Op::Command(Command::DeleteRange(delete))),
-        8 => any_txn().prop_map(|txn| Op::Command(Command::Txn(txn))),
-        3 => (1..4_i64).prop_map(|id| Op::Command(grant(id, 60))),
-        1 => (1..4_i64).prop_map(|id| Op::Command(revoke(id))),
-        2 => (0..120_u8).prop_map(Op::Compact),
-        6 => (0..=100_u8, 1..40_usize).prop_map(|(up_to, keys)| Op::Slice(up_to, keys)),
-        6 => (0..=100_u8, 20..400_usize).prop_map(|(up_to, bytes)| Op::Flush(up_to, bytes)),
-        10 => (any_range_request(), 0..250_u8).prop_map(|(range, at)| Op::Range(range, at)),
-        4 => (any_range(), 0..200_u8, 1..20_usize, any::<bool>())
-            .prop_map(|((key, end), at, max, keys_only)| Op::Page(key, end, at, max, keys_only)),
-        2 => any_read_txn().prop_map(Op::ReadTxn),
-        2 => Just(Op::Pin),
-        1 => Just(Op::Restore),
-        1 => Just(Op::Replace),
-        2 => Just(Op::Restart),
-        2 => Just(Op::Crash),
-    ]
+            30 => any_put().prop_map(|put| Op::Command(Command::Put(put))),
+            6 => any_delete().prop_map(|delete| Op::Command(Command::DeleteRange(delete))),
+            8 => any_txn().prop_map(|txn| Op::Command(Command::Txn(txn))),
+            3 => (1..4_i64).prop_map(|id| Op::Command(grant(id, 60))),
+            1 => (1..4_i64).prop_map(|id| Op::Command(revoke(id))),
+            2 => (0..120_u8).prop_map(Op::Compact),
+            6 => (0..=100_u8, 1..40_usize).prop_map(|(up_to, keys)| Op::Slice(up_to, keys)),
+            6 => (prop_oneof![Just(0), 0..2000_u64], prop::option::of(any_put())).prop_map(|(bytes, put)| Op::Flush(bytes, put)),
+    4 => (1..4_usize, 0..100_usize).prop_map(|(files, percent)| Op::Collect(files, percent)),
+            10 => (any_range_request(), 0..250_u8).prop_map(|(range, at)| Op::Range(range, at)),
+            4 => (any_range(), 0..200_u8, 1..20_usize, any::<bool>())
+                .prop_map(|((key, end), at, max, keys_only)| Op::Page(key, end, at, max, keys_only)),
+            2 => any_read_txn().prop_map(Op::ReadTxn),
+            2 => Just(Op::Pin),
+            1 => Just(Op::Restore),
+            1 => Just(Op::Replace),
+            2 => Just(Op::Restart),
+            2 => Just(Op::Crash),
+        ]
 }
 
 /// The store under test, its model, and the observations so far.
@@ -248,11 +252,12 @@ struct Harness {
     /// The store that was under test before the last replacement. It has not changed since.
     lagging: Store,
     model: Model,
+    dir: Arc<DataFiles>,
     /// The `up_to` of the last slice. Never decreases.
-    checkpoint: i64,
+    up_to: i64,
     pins: Vec<(View, Model)>,
     /// Revisions dropped by compaction slices.
-    dropped: std::collections::BTreeSet<Revision>,
+    dropped: BTreeSet<Revision>,
     /// The key written by each revision.
     written: std::collections::BTreeMap<Revision, Vec<u8>>,
 }
@@ -261,7 +266,7 @@ impl Harness {
     fn new() -> Self {
         let (store, uncompacted, lagging, model) = (Store::new(), Store::new(), Store::new(), Model::new());
         let (pins, dropped, written) = Default::default();
-        Self { store, uncompacted, lagging, model, checkpoint: 0, pins, dropped, written }
+        Self { store, uncompacted, lagging, model, dir: DataFiles::in_memory(), up_to: 0, pins, dropped, written }
     }
 
     fn step(&mut self, op: Op) {
@@ -286,19 +291,26 @@ impl Harness {
                 self.apply(&compact(revision));
             }
             Op::Slice(percent, keys_max) => {
-                self.checkpoint = self.checkpoint.max(self.model.revision() * i64::from(percent) / 100);
-                let up_to = self.checkpoint;
+                self.up_to = self.up_to.max(self.model.revision() * i64::from(percent) / 100);
+                let up_to = self.up_to;
+                let before = indexed_versions(&self.store);
                 let slice = self.store.compact_slice(up_to, keys_max);
-                for (revision, _) in slice.dropped {
-                    assert!(revision.main <= up_to, "{revision:?} is newer than the checkpoint at {up_to}");
+                for (revision, _) in dropped_since(&self.store, &before, slice.dropped) {
+                    assert!(revision.main <= up_to, "{revision:?} is newer than {up_to}");
                     assert!(self.dropped.insert(revision), "{revision:?} is dropped once");
                 }
             }
-            Op::Flush(percent, bytes) => {
-                let (store, generation) = (&self.store, self.store.generation());
-                let up_to = self.model.revision() * i64::from(percent) / 100;
-                for builder in [store.prepare_flush(up_to, 0, bytes), store.prepare_gc(bytes)].into_iter().flatten() {
-                    store.install_flushed(builder.finish_in_memory(), generation);
+            Op::Flush(heap_bytes, put) => {
+                let unflushed = self.store.unflushed();
+                if let Some(put) = put {
+                    self.step(Op::Command(Command::Put(put)));
+                }
+                flush(&self.store, &unflushed, &self.dir, heap_bytes).unwrap();
+            }
+            Op::Collect(count, percent) => {
+                let files = self.store.files();
+                if let Some(files) = files[files.len() * percent / 100..].chunks(count).next() {
+                    gc::rewrite(&self.store, files, &self.dir).unwrap();
                 }
             }
             Op::Range(mut range, percent) => {
@@ -318,16 +330,16 @@ impl Harness {
             }
             Op::Pin => self.pins.push((self.store.view(), self.model.clone())),
             Op::Restore => {
-                self.store = restore_from_snapshot(&self.store);
+                self.store = restore_into(&self.store, &self.dir);
                 self.mark_omitted_as_dropped();
             }
-            Op::Restart => self.store = restart_gracefully(&self.store),
-            Op::Crash => self.store = restart_after_crash(&self.store),
+            Op::Restart => self.store = restart(&self.store, &self.dir, false),
+            Op::Crash => self.store = restart(&self.store, &self.dir, true),
             Op::Replace => {
                 let put_bytes = self.lagging.sizes().put_bytes;
                 let generation = self.lagging.generation();
                 let before = (self.lagging.view(), self.lagging.meta(), self.lagging.hash_kv(0));
-                let old = self.lagging.replace(restore_from_snapshot(&self.store));
+                let old = self.lagging.replace(restore_into(&self.store, &self.dir));
                 assert_eq!((old.meta(), old.hash_kv(0)), (before.1, before.2), "the old state is returned intact");
                 assert_eq!(before.0.records(), old.view().records(), "a pinned view is unaffected");
                 assert_eq!(self.lagging.sizes().put_bytes, put_bytes, "put_bytes carries over");
@@ -341,8 +353,7 @@ impl Harness {
 
     /// Counts the versions that a snapshot omits as dropped.
     fn mark_omitted_as_dropped(&mut self) {
-        let retained: std::collections::BTreeSet<_> =
-            self.store.view().records().iter().map(|(revision, ..)| *revision).collect();
+        let retained: BTreeSet<_> = self.store.view().records().iter().map(|(revision, ..)| *revision).collect();
         self.dropped.extend(self.written.keys().filter(|revision| !retained.contains(revision)));
     }
 
@@ -426,7 +437,7 @@ impl Harness {
         assert_eq!(store.compact_revision(), model.compact_revision);
         store.view().index.check_invariants();
         self.check_sizes();
-        self.check_blob_files();
+        self.check_files();
         self.check_history();
         self.check_counts();
         self.check_prefixes();
@@ -438,7 +449,7 @@ impl Harness {
         assert_eq!(store.leases(), leases);
         assert_eq!((store.lease_count(), store.lease_ttl(2)), (leases.len(), model.leases.get(&2).copied()));
         assert_eq!(store.leases_from(2, 1), Vec::from_iter(leases.iter().copied().find(|(id, _)| *id >= 2)));
-        assert_eq!(store.attached_key_count(), leases.iter().map(|(id, _)| store.lease_key_count(*id)).sum::<usize>());
+
         for id in model.leases.keys() {
             let keys: Vec<Vec<u8>> = store.lease(*id).unwrap().keys.iter().map(|key| key.to_vec()).collect();
             assert_eq!(keys, model.lease_keys(*id), "keys of lease {id}");
@@ -471,10 +482,11 @@ impl Harness {
 
     fn check_sizes(&self) {
         let mut expected = Sizes { put_bytes: self.store.sizes().put_bytes, ..Sizes::default() };
-        self.store.view().index.for_each(|entry| {
+        let view = self.store.view();
+        view.index.for_each(|entry| {
             for (pos, version) in entry.versions().enumerate() {
-                let bytes = version.record().as_bytes().len() as u64;
-                if pos == 0 && !version.is_tombstone() {
+                let bytes = view.records.get(version).as_bytes().len() as u64;
+                if pos == 0 && !version.is_tombstone {
                     expected.live_bytes += bytes;
                     expected.keys += 1;
                 } else {
@@ -486,24 +498,19 @@ impl Harness {
         assert_eq!(expected.keys, self.model.newest().len() as u64);
     }
 
-    /// Asserts that each blob file's live bytes match the index, and that unused files are dropped.
-    fn check_blob_files(&self) {
-        self.store.drop_empty_blob_files();
-        for blob_file in &self.store.data.read().blob_files {
-            let mut live_bytes = 0;
-            self.store.view().index.for_each(|entry| {
-                let records =
-                    entry.versions().map(|version| version.record()).filter(|record| blob_file.contains(record));
-                live_bytes += records.map(|record| record.as_bytes().len() as u64).sum::<u64>();
-            });
-            assert_eq!(blob_file.live_bytes(), live_bytes);
-            assert!(live_bytes > 0 || blob_file.last_revision() >= self.model.compact_revision);
+    /// Asserts that the live records of the files and the unflushed ones are exactly those indexed.
+    fn check_files(&self) {
+        let (unflushed, mut live) = (self.store.unflushed(), Vec::new());
+        for file in unflushed.files() {
+            let before = live.len();
+            file.for_each_entry(&file.dead(), &mut Default::default(), |_, version| {
+                live.push((version.revision(), version.is_tombstone))
+            })
+            .unwrap();
+            assert_eq!(file.garbage_bytes() == file.bytes(), live.len() == before);
         }
-        let blob_files = self.store.blob_files();
-        for block in self.store.view().index.blocks() {
-            let is_known = blob_files.iter().any(|blob_file| std::sync::Arc::ptr_eq(blob_file.block(), block));
-            assert!(is_known, "the index keeps a dropped blob file alive");
-        }
+        live.extend(unflushed.records().map(|(revision, is_tombstone, _)| (revision, is_tombstone)));
+        assert_eq!(live, Vec::from_iter(indexed_versions(&self.store)));
     }
 
     /// Reads all history after a revision, as a watcher does.
@@ -522,7 +529,7 @@ impl Harness {
         let all = self.history((compacted - 1).max(0));
         let expected: Vec<_> = self.model.events.range(compacted..).collect();
         assert_eq!(all.len(), expected.len());
-        assert_eq!(self.store.backlog((compacted - 1).max(0), 1, usize::MAX).first(), all.first());
+
         for (batch, (revision, events)) in all.iter().zip(expected) {
             assert_eq!(batch.revision, *revision);
             if batch.revision > compacted {
@@ -584,21 +591,21 @@ impl Harness {
         self.check();
         assert_eq!(self.store.hash_kv(0), hash, "physical compaction does not change the hash");
         let records = self.store.view().records();
-        let retained: std::collections::BTreeSet<_> =
+        let retained: BTreeSet<_> =
             records.iter().map(|(revision, _, record)| (revision.main, record.key().to_vec())).collect();
         assert_eq!(retained, self.model.retained());
         let mut in_index = Vec::new();
         self.store.view().index.for_each(|entry| in_index.extend(entry.versions().map(|v| v.revision())));
         in_index.sort();
         assert!(in_index.iter().eq(records.iter().map(|(revision, ..)| revision)));
-        let dropped: std::collections::BTreeSet<_> =
+        let dropped: BTreeSet<_> =
             self.written.keys().filter(|revision| in_index.binary_search(revision).is_err()).copied().collect();
         assert_eq!(self.dropped, dropped);
         // Nothing depends on when the slices ran.
         compact_fully(&self.uncompacted, i64::MAX);
         assert_eq!(self.uncompacted.view().records(), records);
         assert!(self.uncompacted.sizes().history_bytes <= uncompacted_sizes.history_bytes);
-        let rebuilt = restore_from_snapshot(&self.store);
+        let rebuilt = restore_into(&self.store, &self.dir);
         assert_eq!(rebuilt.view().records(), records);
         assert_eq!(rebuilt.meta(), self.store.meta());
         self.store = rebuilt;
@@ -640,23 +647,25 @@ fn assert_batch(batch: &EventBatch, expected: &[ModelEvent]) {
 
 /// Guards the coverage of `store_matches_the_model`.
 #[test]
-fn generated_sequences_cover_every_packed_representation() {
+fn generated_sequences_collect_and_reload_dead_records() {
     let mut runner = TestRunner::deterministic();
-    let (mut packed, mut compacted) = ([0; 3], [0; 3]);
+    let garbage = |store: &Store| store.files().iter().map(|file| file.garbage_bytes()).sum::<u64>();
+    let (mut marked, mut collected, mut reloaded) = (0, 0, 0);
     for _ in 0..60 {
         let mut harness = Harness::new();
         for op in vec(any_op(), 1..160).new_tree(&mut runner).unwrap().current() {
-            let (before, is_slice) = (harness.store.view().index.packed_keys(), matches!(op, Op::Slice(..)));
-            harness.step(op);
-            let after = harness.store.view().index.packed_keys();
-            for form in 0..3 {
-                packed[form] += usize::from(after[form] > before[form]);
-                compacted[form] += usize::from(is_slice && after[form] < before[form]);
+            let before = garbage(&harness.store);
+            harness.step(op.clone());
+            let after = garbage(&harness.store);
+            match op {
+                Op::Slice(..) if after > before => marked += 1,
+                Op::Collect(..) if after < before => collected += 1,
+                Op::Restart | Op::Crash if after > 0 => reloaded += 1,
+                _ => {}
             }
         }
     }
-    assert!(packed.iter().all(|steps| *steps >= 20), "steps that created each representation: {packed:?}");
-    assert!(compacted.iter().all(|steps| *steps > 0), "slices that removed each representation: {compacted:?}");
+    assert!([marked, collected, reloaded].iter().all(|steps| *steps >= 10), "{marked}, {collected}, {reloaded}");
 }
 
 proptest! {

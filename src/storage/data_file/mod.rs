@@ -12,7 +12,7 @@ pub mod format;
 mod reader;
 mod salvage;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};

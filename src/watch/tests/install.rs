@@ -3,6 +3,8 @@
 use super::contract::format_events;
 use super::*;
 use crate::state::{Command, Store};
+use crate::storage::data_file::DataFiles;
+use crate::storage::data_file::tests::uncached;
 
 /// A leader's store, and a follower's store with its hub.
 struct Fixture {
@@ -42,8 +44,8 @@ impl Fixture {
     }
 
     fn replace_store(&self) {
-        let records = self.leader.view().records().into_iter().map(Ok::<_, std::convert::Infallible>);
-        drop(self.follower.replace(Store::restore(self.leader.meta(), records).unwrap()));
+        let records = self.leader.view().records().into_iter().map(Ok);
+        drop(self.follower.replace(Store::restore(self.leader.meta(), &DataFiles::in_memory(), records).unwrap()));
     }
 }
 
@@ -62,6 +64,16 @@ fn open_watch(fixture: &Fixture, request: pb::WatchCreateRequest) -> Client {
     client.watch(request);
     assert!(client.next().created);
     client
+}
+
+/// Waits for the next item of a stream whose records are loaded on the blocking pool.
+fn wait_for_next(client: &mut Client) -> Result<pb::WatchResponse, Status> {
+    loop {
+        match client.poll() {
+            Poll::Ready(item) => return item.expect("the stream is open"),
+            Poll::Pending => client.wait_until_woken(),
+        }
+    }
 }
 
 /// Returns the events of all responses that are ready.
@@ -209,4 +221,44 @@ fn snapshot_without_changes_does_not_affect_watchers() {
     fixture.install();
     fixture.put("a", "3");
     assert_eq!(events(&mut client), ["PUT a=2 @3", "PUT a=3 @4"]);
+}
+
+#[test]
+fn history_in_files_and_on_the_heap_is_delivered_in_order() {
+    let fixture = Fixture::new();
+    (2..1500).for_each(|revision| fixture.put_on_leader("a", &revision.to_string()));
+    fixture.install();
+    (1500..1510).for_each(|revision| fixture.put("a", &revision.to_string()));
+    assert!(!fixture.follower.is_history_on_heap(2));
+    let (mut client, mut received) = (open_watch(&fixture, with_prev_kv(starting_at(3, key("a")))), Vec::new());
+    let expected: Vec<_> = (3..1510).map(|n| format!("PUT a={n} @{n} was {}", n - 1)).collect();
+    while received.len() < expected.len() {
+        let response = wait_for_next(&mut client).unwrap();
+        assert!(!response.events.iter().flat_map(|event| event.kv.iter().chain(&event.prev_kv)).any(Record::is_stored));
+        received.extend(format_events(&response));
+    }
+    assert_eq!(received, expected);
+}
+
+#[test]
+fn uncached_previous_record_is_loaded_or_ends_the_stream() {
+    let (history, hub) = hub(Options::default());
+    write(&history, &hub, &[("a", Some("1"))]);
+    let mut client = Client::new(&hub);
+    client.watch(with_prev_kv(key("a")));
+    assert!(client.next().created);
+    let delete = |is_readable| {
+        history.0.lock().records.values_mut().for_each(|record| *record = uncached(record, is_readable));
+        write(&history, &hub, &[("a", None)]);
+    };
+    delete(true);
+    client.request_progress();
+    let previous = wait_for_next(&mut client).unwrap().events.remove(0).prev_kv.unwrap();
+    assert!(!previous.is_stored() && previous.value() == b"1");
+    assert_eq!(client.next().header, Some(header(3)), "progress follows the event");
+    write(&history, &hub, &[("a", Some("2"))]);
+    client.next();
+    delete(false);
+    assert_eq!(wait_for_next(&mut client).unwrap_err().code(), tonic::Code::Unavailable);
+    assert!(matches!(client.poll(), Poll::Ready(None)), "nothing follows an error");
 }

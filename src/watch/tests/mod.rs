@@ -8,12 +8,13 @@ mod threads;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::Stream;
 use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -230,15 +231,32 @@ impl Client {
     }
 
     fn poll(&mut self) -> Poll<Option<Result<pb::WatchResponse, Status>>> {
+        // Provides the blocking pool to synchronous tests.
+        static RUNTIME: LazyLock<Runtime> =
+            LazyLock::new(|| Builder::new_current_thread().enable_time().build().unwrap());
+        let _runtime = Handle::try_current().is_err().then(|| RUNTIME.enter());
         let waker = Waker::from(self.wake_flag.clone());
         loop {
             self.wake_flag.0.store(false, Ordering::SeqCst);
             let poll = Pin::new(&mut self.stream).poll_next(&mut Context::from_waker(&waker));
+            if poll.is_pending() && self.stream.is_reading() {
+                self.wait_until_woken();
+            }
             // A stream that yields wakes itself and must be polled again.
             if poll.is_ready() || !self.woken() {
                 return poll;
             }
         }
+    }
+
+    fn wait_until_woken(&self) {
+        for _ in 0..60_000 {
+            if self.woken() {
+                return;
+            }
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        panic!("the stream was not woken");
     }
 
     fn woken(&self) -> bool {

@@ -1,5 +1,6 @@
-//! Tests of startup recovery: crashes during snapshot installation, index images and corrupt files.
+//! Tests of startup recovery: crashes during snapshot installation and corrupt files.
 
+mod conversion;
 mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,18 +9,14 @@ use bytes::Bytes;
 
 use super::*;
 use crate::logging::capture_logs;
-use crate::persist::index_image;
-use crate::persist::index_image::BackendState;
+use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{MemberInfo, Membership, StoredMembership, log_id};
-use crate::persist::snapshot::StateView;
+use crate::persist::snapshot::transfer::FORMAT;
+use crate::persist::tests::{assert_no_leftovers, receive, stream_of};
 use crate::proto::etcdserverpb as pb;
-use crate::raft::applier::Applier;
-use crate::raft::batcher::Batcher;
 use crate::raft::log_store::save_self_vote;
-use crate::raft::metrics::Meter;
 use crate::raft::{Identity, Node, NodeParts, Options};
-use crate::state::{BlobBuilder, Command, HashKv};
-use crate::storage::backend::{WriteBatch, meta_key};
+use crate::state::{Command, HashKv};
 use crate::storage::fs::{self, Faults, OpenMode};
 use crate::storage::wal::LogEntry;
 use crate::watch::{self, Hub};
@@ -35,10 +32,9 @@ const BLANK: u8 = 0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CrashPoint {
     Receiving,
+    BeforeCommit,
     BeforePurge,
     AfterPurge,
-    DuringCheckpointRebuild,
-    AfterCheckpointRebuild,
 }
 
 struct TestDir(tempfile::TempDir);
@@ -52,10 +48,6 @@ impl TestDir {
 
     fn state_dir(&self) -> PathBuf {
         self.0.path().join("member/state")
-    }
-
-    fn state_dirs(&self) -> Vec<String> {
-        self.list("").into_iter().filter(|name| self.state_dir().join(name).is_dir()).collect()
     }
 
     fn list(&self, subdir: &str) -> Vec<String> {
@@ -94,22 +86,16 @@ fn hub(store: &Arc<Store>) -> Arc<Hub> {
     Arc::new(Hub::new(store.clone(), |_| pb::ResponseHeader::default(), watch::Options::default()))
 }
 
-/// Flushes the checkpoint at `applied_state` and closes it.
-async fn write_checkpoint(storage: MemberStorage, applied_state: AppliedState) {
-    let checkpoint = run_checkpoint(storage, applied_state);
-    assert!(checkpoint.flush().await);
-    checkpoint.close().await;
+/// Commits a manifest of the store as of `applied_state`.
+fn save(storage: &MemberStorage, applied_state: AppliedState) {
+    storage.snapshots.save(&store_at(applied_state.index()), applied_state).unwrap();
 }
 
-fn run_checkpoint(storage: MemberStorage, applied_state: AppliedState) -> Checkpoint {
-    let metrics = Arc::new(Metrics::new(&Config::for_test()));
-    let meter = Meter::new(metrics, Clock::system(), Duration::MAX);
-    let store = storage.store;
-    let batcher = Arc::new(Batcher::new(1));
-    let applier =
-        Applier::new(1, store.clone(), hub(&store), applied_state, [batcher.clone(), batcher], Box::new(|_| ()), meter);
-    storage.checkpoint.attach(applier.state);
-    storage.checkpoint
+#[track_caller]
+fn assert_state(storage: &MemberStorage, index: u64) {
+    assert_eq!(storage.applied_state.log_id, applied_state(index).log_id);
+    assert_eq!(hash(&storage.store), hash(&store_at(index)));
+    assert_eq!(storage.store.view().records(), store_at(index).view().records());
 }
 
 fn append(wal: &Wal, entries: std::ops::RangeInclusive<u64>) {
@@ -126,46 +112,34 @@ fn purge(wal: &Wal, index: u64) {
     durable.recv().unwrap().unwrap();
 }
 
-/// Creates a member whose WAL and checkpoint both end at [`OLD`].
-async fn member() -> TestDir {
+/// Creates a member whose WAL and manifest both end at [`OLD`].
+fn member() -> TestDir {
     let dir = TestDir(tempfile::tempdir().unwrap());
-    let mut storage = dir.open().unwrap();
-    storage.store = Arc::new(store_at(OLD));
+    let storage = dir.open().unwrap();
     append(&storage.wal, 0..=OLD);
-    write_checkpoint(storage, applied_state(OLD)).await;
+    save(&storage, applied_state(OLD));
     dir
 }
 
+/// Returns the stream of a snapshot at [`NEW`].
+fn snapshot_stream() -> Vec<u8> {
+    let sender = Snapshots::memory_only();
+    sender.save(&store_at(NEW), applied_state(NEW)).unwrap();
+    stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap()
+}
+
 /// Sends the member a snapshot and simulates a crash at `crash_point`.
-async fn send_snapshot(dir: &TestDir, crash_point: CrashPoint) {
-    let storage = dir.open().unwrap();
-    let store = store_at(NEW);
-    let sent = Snapshots::memory_only();
-    let sent =
-        sent.save(&StateView { applied_state: applied_state(NEW), meta: store.meta(), view: store.view() }).unwrap();
+fn send_snapshot(dir: &TestDir, crash_point: CrashPoint) {
+    let (storage, stream) = (dir.open().unwrap(), snapshot_stream());
     if crash_point == CrashPoint::Receiving {
-        let mut incoming = storage.snapshots.receive().unwrap();
-        incoming.write_all(b"half a file").unwrap();
-        std::mem::forget(incoming);
-        return;
+        return storage.snapshots.receive().write_all(&stream[..stream.len() - 1]).unwrap();
     }
-    storage.snapshots.install(&sent.meta, &sent.snapshot).unwrap();
+    let received = receive(&storage.snapshots, &stream).unwrap();
+    if crash_point >= CrashPoint::BeforePurge {
+        storage.snapshots.commit(received).unwrap();
+    }
     if crash_point >= CrashPoint::AfterPurge {
         purge(&storage.wal, NEW);
-    }
-    drop(storage);
-    if crash_point == CrashPoint::DuringCheckpointRebuild {
-        let data_dir = DataDir::open(Arc::new(RealDisk), dir.0.path(), None).unwrap();
-        let mut backend = open::reopen(&backend_options(&data_dir), false).unwrap();
-        let mut batch = WriteBatch::default();
-        batch.delete(&meta_key("mark"));
-        batch.delete(&meta_key("state"));
-        backend.write(&batch).unwrap();
-        backend.flush().unwrap();
-    }
-    if crash_point == CrashPoint::AfterCheckpointRebuild {
-        let storage = dir.open().unwrap();
-        write_checkpoint(storage, applied_state(NEW)).await;
     }
 }
 
@@ -173,40 +147,29 @@ fn hash(store: &Store) -> HashKv {
     store.hash_kv(0).unwrap()
 }
 
-#[tokio::test]
-async fn snapshot_install_is_atomic_across_crashes() {
+#[test]
+fn snapshot_install_is_atomic_across_crashes() {
     use CrashPoint::*;
-    for crash_point in [Receiving, BeforePurge, AfterPurge, DuringCheckpointRebuild, AfterCheckpointRebuild] {
-        let dir = member().await;
-        send_snapshot(&dir, crash_point).await;
-        let index = if crash_point == Receiving { OLD } else { NEW };
+    for (crash_point, index) in [(Receiving, OLD), (BeforeCommit, OLD), (BeforePurge, NEW), (AfterPurge, NEW)] {
+        let dir = member();
+        send_snapshot(&dir, crash_point);
         let storage = dir.open().unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(index).log_id, "{crash_point:?}");
-        assert_eq!(hash(&storage.store), hash(&store_at(index)), "{crash_point:?}");
-        assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"], "nothing is quarantined: {crash_point:?}");
-        let files = if crash_point == Receiving { vec![] } else { vec![format!("{NEW:016x}.db")] };
-        assert_eq!(dir.list("snapshot"), files, "{crash_point:?}");
-        assert_eq!(storage.snapshots.current().is_some(), crash_point != Receiving, "{crash_point:?}");
-        if crash_point == Receiving {
-            continue;
-        }
-        // From here on the checkpoint alone is enough.
-        purge(&storage.wal, NEW);
-        append(&storage.wal, NEW + 1..=NEW + 2);
-        write_checkpoint(storage, applied_state(NEW)).await;
-        RealDisk.remove(&dir.state_dir().join("snapshot").join(&files[0])).unwrap();
+        assert_state(&storage, index);
+        assert_no_leftovers(&storage.snapshots);
+        purge(&storage.wal, index);
+        append(&storage.wal, index + 1..=index + 2);
+        drop(storage);
         let storage = dir.open().unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(NEW).log_id, "{crash_point:?}");
-        assert_eq!(hash(&storage.store), hash(&store_at(NEW)), "{crash_point:?}");
-        assert_eq!(storage.recovered.last, Some((NEW + 2, 1)));
+        assert_state(&storage, index);
+        assert_eq!(storage.recovered.last, Some((index + 2, 1)));
     }
 }
 
 #[tokio::test]
 async fn raft_resumes_after_interrupted_snapshot_install() {
-    for crash_point in [CrashPoint::BeforePurge, CrashPoint::AfterPurge, CrashPoint::DuringCheckpointRebuild] {
-        let dir = member().await;
-        send_snapshot(&dir, crash_point).await;
+    for crash_point in [CrashPoint::BeforePurge, CrashPoint::AfterPurge] {
+        let dir = member();
+        send_snapshot(&dir, crash_point);
         let storage = dir.open().unwrap();
         let node = start(&storage).await;
         assert_eq!(hash(node.store()), hash(&store_at(NEW)), "{crash_point:?}");
@@ -219,21 +182,14 @@ async fn raft_resumes_after_interrupted_snapshot_install() {
         let reopened = dir.open().unwrap();
         assert!(reopened.applied_state.log_id > applied_state(NEW).log_id, "{crash_point:?}");
         assert_eq!(reopened.store.view().count(b"after", b""), 1);
-        assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"]);
+        assert_no_leftovers(&reopened.snapshots);
     }
 }
 
 #[tokio::test]
 async fn raft_resumes_with_state_ahead_of_wal() {
-    let dir = member().await;
-    let mut storage = dir.open().unwrap();
-    let old = store_at(OLD);
-    storage
-        .snapshots
-        .save(&StateView { applied_state: applied_state(OLD), meta: old.meta(), view: old.view() })
-        .unwrap();
-    storage.store = Arc::new(store_at(OLD + 2));
-    write_checkpoint(storage, applied_state(OLD + 2)).await;
+    let dir = member();
+    save(&dir.open().unwrap(), applied_state(OLD + 2));
     let storage = dir.open().unwrap();
     assert_eq!((storage.applied_state.log_id, storage.recovered.last), (applied_state(OLD + 2).log_id, Some((OLD, 1))));
     let node = start(&storage).await;
@@ -241,10 +197,10 @@ async fn raft_resumes_with_state_ahead_of_wal() {
     assert_eq!(hash(node.store()).revision, store_at(OLD + 2).revision() + 1);
     node.shutdown().await;
     drop((node, storage));
-    // The old snapshot ends before the purged index, so it must not be the current snapshot.
+    // The current snapshot must reach the purged index.
     let storage = dir.open().unwrap();
     assert!(
-        storage.snapshots.current().is_none_or(|snapshot| snapshot.meta.last_log_id >= applied_state(OLD + 2).log_id)
+        storage.snapshots.current().is_some_and(|snapshot| snapshot.meta.last_log_id >= applied_state(OLD + 2).log_id)
     );
     let node = start_with_session(2, &storage).await;
     node.propose(Command::Put(pb::PutRequest { key: "again".into(), ..pb::PutRequest::default() })).await.unwrap();
@@ -253,7 +209,7 @@ async fn raft_resumes_with_state_ahead_of_wal() {
 
 #[tokio::test]
 async fn recovers_from_crash_during_force_new_cluster() {
-    let dir = member().await;
+    let dir = member();
     let storage = dir.open().unwrap();
     let removal = Some(log_id(2, OLD + 1));
     let info = MemberInfo { peer_urls: Vec::new(), becomes_voter: false };
@@ -262,7 +218,7 @@ async fn recovers_from_crash_during_force_new_cluster() {
     let applied_state = AppliedState { log_id: removal, membership, ..AppliedState::default() };
     let store = store_at(OLD);
     save_self_vote(&storage.wal, 1, 2).unwrap();
-    storage.snapshots.save(&StateView { applied_state, meta: store.meta(), view: store.view() }).unwrap();
+    storage.snapshots.save(&store, applied_state).unwrap();
     drop(storage);
     let storage = dir.open().unwrap();
     assert_eq!((storage.applied_state.log_id, hash(&storage.store)), (removal, hash(&store)));
@@ -300,7 +256,7 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
         store: storage.store.clone(),
         applied_state: storage.applied_state.clone(),
         hub: hub(&storage.store),
-        checkpoint: storage.checkpoint.clone(),
+        flusher: Flusher::new(storage.snapshots.clone(), storage.index.clone(), None),
         snapshots: storage.snapshots.clone(),
         disk_space: storage.disk_space.clone(),
         dial: Arc::new(crate::raft::transport::TcpDialer),
@@ -315,148 +271,39 @@ async fn start_with_session(session_id: u64, storage: &MemberStorage) -> Arc<Nod
     node
 }
 
-#[tokio::test]
-async fn local_snapshot_is_skipped_if_wal_reaches_it() {
-    let dir = member().await;
-    let storage = dir.open().unwrap();
-    append(&storage.wal, OLD + 1..=NEW);
-    let store = store_at(NEW);
-    storage
-        .snapshots
-        .save(&StateView { applied_state: applied_state(NEW), meta: store.meta(), view: store.view() })
-        .unwrap();
-    drop(storage);
-    let storage = dir.open().unwrap();
-    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id, "the WAL is replayed");
-    assert_eq!(hash(&storage.store), hash(&store_at(OLD)));
-}
-
-/// Writing a large snapshot takes minutes and must not delay serving.
-#[tokio::test]
-async fn serves_before_rewriting_snapshot_after_crash() {
-    let dir = member().await;
-    let storage = dir.open().unwrap();
-    append(&storage.wal, OLD + 1..=NEW);
-    purge(&storage.wal, OLD - 1);
-    let store = store_at(NEW);
-    storage
-        .snapshots
-        .save(&StateView { applied_state: applied_state(NEW), meta: store.meta(), view: store.view() })
-        .unwrap();
-    drop(storage);
-    let storage = dir.open().unwrap();
-    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id, "the WAL is replayed");
-    assert!(storage.snapshots.is_missing(), "openraft needs a pending snapshot to start");
-    assert_eq!(dir.list("snapshot"), [format!("{NEW:016x}.db")], "the snapshot is kept in case the checkpoint is lost");
-    let node = start(&storage).await;
-    node.propose(Command::Put(pb::PutRequest { key: "after".into(), ..pb::PutRequest::default() })).await.unwrap();
-    let written = async {
-        while storage.snapshots.finished().is_none() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+/// Briefly running out of file descriptors must not force a rebuild from the WAL or from a peer.
+#[test]
+fn transient_error_is_not_treated_as_corruption() {
+    let disk = simulated_member(false);
+    for opens in 0..40 {
+        disk.set_faults(Faults { fail_open_after: Some(opens), ..Faults::default() });
+        let result = open_on(&disk);
+        disk.set_faults(Faults::default());
+        match result {
+            Ok(storage) => assert_state(&storage, OLD),
+            Err(error) => assert!(opens < 39 && !error.is_corruption(), "open {opens}: {error}"),
         }
-    };
-    tokio::time::timeout(Duration::from_secs(60), written).await.expect("the snapshot is written promptly");
-    node.shutdown().await;
-}
-
-/// Briefly running out of file descriptors must not force a rebuild from an old snapshot and a long
-/// WAL.
-#[tokio::test]
-async fn transient_error_does_not_quarantine_checkpoint() {
-    let dir = TestDir(tempfile::tempdir().unwrap());
-    let storage = dir.open().unwrap();
-    append(&storage.wal, 0..=OLD);
-    let store = storage.store.clone();
-    let checkpoint = run_checkpoint(storage, applied_state(OLD));
-    assert!(checkpoint.flush().await);
-    // Values of this size are stored in a separate file.
-    for number in 0..20_u8 {
-        let value = vec![number; 3000].into();
-        let put = pb::PutRequest { key: format!("{number}").into(), value, ..pb::PutRequest::default() };
-        assert!(store.apply(&Command::Put(put)).0.response.is_ok());
-    }
-    assert!(checkpoint.flush().await);
-    checkpoint.close().await;
-    RealDisk.remove(&dir.state_dir().join(IMAGE)).unwrap();
-
-    let data_dir = DataDir::open(Arc::new(RealDisk), dir.0.path(), None).unwrap();
-    let disk = SimDisk::new();
-    let blob_store = Arc::new(BlobStore::open(Arc::new(disk.clone()), "/records".into()).unwrap());
-    disk.set_faults(Faults { fail_open_after: Some(0), ..Faults::default() });
-    let span = Span { last: OLD, ..Span::default() };
-    let error = open_checkpoint(backend_options(&data_dir), span, 0, Some(blob_store)).map(drop).unwrap_err();
-    assert!(matches!(error, Error::Checkpoint(_)), "{error}");
-    drop(data_dir);
-    assert_eq!(dir.state_dirs(), ["checkpoint", "records", "snapshot"]);
-    assert_eq!(hash(&dir.open().unwrap().store), hash(&store));
-}
-
-const IMAGE: &str = "records/image";
-
-#[tokio::test]
-async fn restart_after_graceful_shutdown_uses_index_image() {
-    let dir = member().await;
-    let checkpoint = dir.state_dir().join("checkpoint");
-    for index in [OLD, OLD + 1] {
-        assert!(RealDisk.exists(&dir.state_dir().join(IMAGE)).unwrap());
-        // Leave the image as the only source. A missing or stale checkpoint is rebuilt.
-        RealDisk.rename(&checkpoint, &dir.0.path().join(format!("gone-{index}"))).unwrap();
-        let storage = dir.open().unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(index).log_id);
-        assert_eq!(hash(&storage.store), hash(&store_at(index)));
-        append(&storage.wal, index + 1..=index + 1);
-        put(&storage.store, index + 1);
-        // The checkpoint does not contain this state yet.
-        run_checkpoint(storage, applied_state(index + 1)).close().await;
-        write_checkpoint(dir.open().unwrap(), applied_state(index + 1)).await;
-        RealDisk.remove(&dir.state_dir().join(IMAGE)).unwrap();
-        let storage = dir.open().unwrap();
-        assert_eq!(hash(&storage.store), hash(&store_at(index + 1)), "the checkpoint has caught up");
-        assert_eq!(dir.list("records"), [""; 0], "unreferenced blob files are deleted");
-        write_checkpoint(storage, applied_state(index + 1)).await;
     }
 }
 
-/// Forgetting to mount the WAL disk must not cost the next start a full load of the checkpoint.
-#[tokio::test]
-async fn failed_wal_open_preserves_index_image() {
-    let dir = member().await;
-    let (segment, moved) = (dir.0.path().join("member/log/0000000001.log"), dir.0.path().join("away"));
-    let original = dir.list("records");
-    RealDisk.rename(&segment, &moved).unwrap();
-    assert!(matches!(dir.open().map(drop), Err(Error::DataDir(crate::storage::data_dir::Error::EmptyLog(_)))));
-    assert_eq!(dir.list("records"), original);
-    RealDisk.rename(&moved, &segment).unwrap();
-    // Leave the image as the only source.
-    RealDisk.rename(&dir.state_dir().join("checkpoint"), &moved).unwrap();
-    assert_eq!(hash(&dir.open().unwrap().store), hash(&store_at(OLD)));
-}
-
-#[tokio::test]
-async fn corrupt_entry_in_long_wal_fails_start_unless_checkpointed() {
-    for (checkpoint_index, should_fail) in [(OLD, true), (NEW, false)] {
+#[test]
+fn corrupt_entry_in_long_wal_fails_start_unless_the_manifest_covers_it() {
+    for (manifest_index, should_fail) in [(OLD, true), (NEW, false)] {
         let dir = TestDir(tempfile::tempdir().unwrap());
         let open = || {
             let mut data_dir = DataDir::open(Arc::new(RealDisk), dir.0.path(), None)?;
             let small = WalOptions { segment_bytes: 0, cache_bytes_max: 0, ..WalOptions::in_memory(Clock::system()) };
             let options = WalOptions { indexed_scan_min_bytes: Some(0), ..small };
-            let (backend, metrics) = (backend_options(&data_dir), Arc::new(Metrics::new(&Config::for_test())));
-            let reopen_options = backend.clone();
-            let reopen: BackendOpener = Box::new(move |may_recreate| open::reopen(&reopen_options, may_recreate));
-            let probe = Probe { checkpoint: backend.clone(), temp_dir: data_dir.state_dir().join("probe") };
-            let survey = survey(&data_dir, options, Some(&probe), Purpose::Rejoin)?;
-            commit(survey, &mut data_dir, &Clock::system(), &metrics, reopen, |span, snapshot_index, blob_store| {
-                open_checkpoint(backend, span, snapshot_index, blob_store)
-            })
+            recover_dir(&mut data_dir, options)
         };
-        let mut storage = open().unwrap();
+        let storage = open().unwrap();
         let wal = storage.wal.clone();
         append(&wal, 0..=OLD + 1);
         let marked = LogEntry { index: OLD + 2, term: 1, kind: BLANK, payload: "marked".into() };
         wal.append(vec![marked], Box::new(|_| ()));
         append(&wal, OLD + 3..=2_000);
-        storage.store = Arc::new(store_at(checkpoint_index));
-        write_checkpoint(storage, applied_state(checkpoint_index)).await;
+        save(&storage, applied_state(manifest_index));
+        drop(storage);
         wal.close();
         let segment = dir.0.path().join("member/log/0000000001.log");
         let offset = fs::read(&RealDisk, &segment).unwrap().windows(6).position(|part| part == b"marked").unwrap();
@@ -468,232 +315,84 @@ async fn corrupt_entry_in_long_wal_fails_start_unless_checkpointed() {
     }
 }
 
-#[tokio::test]
-async fn image_ahead_of_wal_and_checkpoint_is_ignored() {
-    let dir = member().await;
-    let mut storage = dir.open().unwrap();
-    storage.store = Arc::new(store_at(OLD + 2));
-    run_checkpoint(storage, applied_state(OLD + 2)).close().await;
-    assert!(RealDisk.exists(&dir.state_dir().join(IMAGE)).unwrap());
-    let storage = dir.open().unwrap();
-    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id);
-    assert_eq!(hash(&storage.store), hash(&store_at(OLD)));
-}
-
-#[tokio::test]
-async fn corrupt_image_falls_back_to_checkpoint() {
-    let dir = member().await;
-    let original = fs::read(&RealDisk, &dir.state_dir().join(IMAGE)).unwrap();
-    let blob_file = dir.list("records").into_iter().find(|name| name.parse::<u64>().is_ok()).unwrap();
-    for case in 0..4 {
-        let file = RealDisk.open(&dir.state_dir().join(IMAGE), OpenMode::Create).unwrap();
-        match case {
-            0 => file.write_at(0, &original[..original.len() / 2]).unwrap(),
-            1 => file.write_at(0, &[&original[..20], &[original[20] ^ 1], &original[21..]].concat()).unwrap(),
-            2 => {}
-            _ => {
-                file.write_at(0, &original).unwrap();
-                RealDisk.remove(&dir.state_dir().join("records").join(&blob_file)).unwrap();
+#[test]
+fn start_and_install_survive_a_power_cut_at_every_write() {
+    let stream = snapshot_stream();
+    for keep in [0.0, 0.5, 1.0] {
+        for writes in 0.. {
+            let disk = simulated_member(true);
+            disk.set_faults(Faults { power_off_after: Some(writes), ..Faults::default() });
+            let install = |snapshots: &Snapshots| snapshots.commit(receive(snapshots, &stream)?);
+            let is_done = open_on(&disk).is_ok_and(|storage| install(&storage.snapshots).is_ok());
+            disk.crash(keep, writes);
+            let storage = open_on(&disk).unwrap();
+            assert_state(&storage, if is_done || storage.applied_state.index() == NEW { NEW } else { OLD });
+            assert_no_leftovers(&storage.snapshots);
+            if is_done {
+                break;
             }
         }
-        let storage = dir.open().unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id);
-        assert_eq!(hash(&storage.store), hash(&store_at(OLD)));
-        drop(storage);
-        assert_eq!(dir.list("records"), [""; 0]);
-        RealDisk.open(&dir.state_dir().join("records").join(&blob_file), OpenMode::Create).unwrap();
-    }
-}
-
-/// Writes an index image of the state at `index`, with half of the records already in a blob file.
-fn write_image(storage: &MemberStorage, index: u64) {
-    let (blob_store, store) = (storage.checkpoint.blob_store().unwrap(), store_at(index));
-    let mut flush = |packing: BlobBuilder| blob_store.put(packing.as_bytes()).map(|bytes| packing.finish_mapped(bytes));
-    store.install_flushed(flush(store.prepare_flush_after(0, store.revision() / 2, 1 << 20)).unwrap(), 0);
-    let mut image = store.image();
-    image.flush_heap_records(&store, std::iter::empty(), 1 << 20, &mut flush).unwrap();
-    index_image::write(&blob_store, &image, &applied_state(index), &BackendState::default(), &|| true).unwrap();
-}
-
-#[tokio::test]
-async fn image_is_reused_even_if_snapshot_is_newer() {
-    let dir = member().await;
-    write_image(&dir.open().unwrap(), OLD - 3);
-    for start in 0..3 {
-        let storage = dir.open().unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(OLD - 3).log_id);
-        assert_eq!(hash(&storage.store), hash(&store_at(OLD - 3)));
-        if start == 1 {
-            let store = store_at(OLD);
-            let view = StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() };
-            storage.snapshots.save(&view).unwrap();
-            purge(&storage.wal, OLD - 3);
-        }
-    }
-}
-
-/// If a lost WAL tail goes unnoticed, a stale checkpoint must not replace the writes made since.
-#[tokio::test]
-async fn checkpoint_from_diverged_history_is_ignored() {
-    let dir = member().await;
-    let storage = dir.open().unwrap();
-    let (done, durable) = sync_channel(1);
-    storage.wal.truncate_after(Some(OLD - 3), Box::new(drop));
-    let entries = (OLD - 2..=OLD + 1).map(|index| LogEntry { index, term: 2, kind: BLANK, payload: Bytes::new() });
-    storage.wal.append(entries.collect(), Box::new(move |result| done.send(result).unwrap()));
-    durable.recv().unwrap().unwrap();
-    drop(storage);
-    assert_eq!(dir.open().unwrap().applied_state.log_id, None, "the whole WAL is replayed");
-}
-
-#[tokio::test]
-async fn invalid_or_corrupt_image_is_ignored() {
-    for case in ["purged", "ahead", "long log", "installed", "cut", "flipped", "file gone", "file cut"] {
-        let dir = member().await;
-        let storage = dir.open().unwrap();
-        write_image(&storage, if case == "ahead" { OLD + 1 } else { OLD - 3 });
-        let (image, mut expected) = (dir.state_dir().join(IMAGE), OLD);
-        let newest = dir.list("records").iter().filter_map(|name| name.parse::<u64>().ok()).max().unwrap();
-        let blob_file = dir.state_dir().join(format!("records/{newest}"));
-        let bytes = fs::read(&RealDisk, &image).unwrap();
-        let open = |path: &Path| RealDisk.open(path, OpenMode::Write).unwrap();
-        match case {
-            "purged" => purge(&storage.wal, OLD - 2),
-            "long log" => {
-                let long = LogEntry { index: OLD + 1, term: 1, kind: BLANK, payload: vec![0; 5 << 20].into() };
-                storage.wal.append(vec![long], Box::new(drop));
-                append(&storage.wal, OLD + 2..=OLD + 2);
-            }
-            "installed" => {
-                let (store, sent) = (store_at(NEW), Snapshots::memory_only());
-                let view = StateView { applied_state: applied_state(NEW), meta: store.meta(), view: store.view() };
-                let sent = sent.save(&view).unwrap();
-                storage.snapshots.install(&sent.meta, &sent.snapshot).unwrap();
-                expected = NEW;
-            }
-            "cut" => open(&image).set_len(bytes.len() as u64 - 1).unwrap(),
-            "flipped" => open(&image).write_at(bytes.len() as u64 / 2, &[!bytes[bytes.len() / 2]]).unwrap(),
-            "file gone" => RealDisk.remove(&blob_file).unwrap(),
-            "file cut" => open(&blob_file).set_len(1).unwrap(),
-            _ => {}
-        }
-        drop(storage);
-        let storage = dir.open().unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(expected).log_id, "{case}");
-        assert_eq!(hash(&storage.store), hash(&store_at(expected)), "{case}");
-        assert_eq!(dir.list("records"), [""; 0], "{case}");
     }
 }
 
 #[test]
-fn image_survives_power_cut_if_blob_files_are_intact() {
-    for is_intact in [true, false] {
-        let (disk, records) = (SimDisk::new(), Path::new("/data/member/state/records"));
-        let storage = open_without_checkpoint(&disk).unwrap();
-        append(&storage.wal, 0..=OLD);
-        write_image(&storage, OLD);
-        drop(storage);
-        disk.crash(0.0, 1);
-        if !is_intact {
-            disk.flip_bit(&records.join("0"), 20, 0).unwrap();
-        }
-        let storage = open_without_checkpoint(&disk).unwrap();
-        assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id.filter(|_| is_intact));
-        assert_eq!(hash(&storage.store) == hash(&store_at(OLD)), is_intact);
+fn corrupt_file_does_not_fail_the_start_if_redundant() {
+    let flip = |disk: &SimDisk, name, offset| {
+        disk.flip_bit(&Path::new("/data/member/state/data").join(name), offset, 0).unwrap()
+    };
+    for name in crate::persist::manifest::NAMES {
+        let disk = simulated_member(true);
+        flip(&disk, name, 30);
+        let storage = open_on(&disk).unwrap();
+        assert_state(&storage, OLD);
+        assert!(storage.snapshots.needs_rewrite());
     }
+    let disk = simulated_member(false);
+    flip(&disk, "0000000001.data", 30);
+    let storage = open_on(&disk).unwrap();
+    assert_eq!((storage.applied_state.log_id, storage.recovered.last), (None, Some((OLD, 1))), "the WAL is replayed");
 }
 
-/// Opens a member on `disk` as if there were never enough space to open the checkpoint.
-fn open_without_checkpoint(disk: &SimDisk) -> Result<MemberStorage, Error> {
-    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mut data_dir = DataDir::open(disk.clone(), Path::new("/data"), None)?;
-    let reopen: BackendOpener = Box::new(|_| Err(backend::Error::NoRoom { path: "/data".into(), free: 0, needed: 1 }));
-    let metrics = Arc::new(Metrics::new(&Config::for_test()));
-    let options = WalOptions::in_memory(Clock::system());
-    let survey = survey(&data_dir, options, None, Purpose::Rejoin)?;
-    let storage = commit(survey, &mut data_dir, &Clock::system(), &metrics, reopen, |_, _, _| Ok((None, None)))?;
+/// Creates a member at [`OLD`] on a simulated disk.
+fn simulated_member(is_purged: bool) -> SimDisk {
+    let disk = SimDisk::new();
+    let storage = open_on(&disk).unwrap();
+    append(&storage.wal, 0..=OLD);
+    save(&storage, applied_state(OLD));
+    if is_purged {
+        purge(&storage.wal, OLD);
+    }
+    disk
+}
+
+fn open_on(disk: &SimDisk) -> Result<MemberStorage, Error> {
+    let mut data_dir = DataDir::open(Arc::new(disk.clone()), Path::new("/data"), None)?;
+    let storage = recover_dir(&mut data_dir, WalOptions::in_memory(Clock::system()))?;
     Ok(MemberStorage { data_dir: Some(data_dir), ..storage })
+}
+
+fn recover_dir(data_dir: &mut DataDir, wal_options: WalOptions) -> Result<MemberStorage, Error> {
+    let options =
+        SurveyOptions { purpose: Purpose::Rejoin, temp_dir: &data_dir.state_dir(), compresses_encrypted: false };
+    commit(survey(data_dir, wal_options, options)?, data_dir, EntryBlocks::new())
 }
 
 #[tokio::test]
 async fn intact_member_serves_reads_on_full_disk() {
-    let disk = SimDisk::new();
-    let storage = open_without_checkpoint(&disk).unwrap();
-    append(&storage.wal, 0..=OLD);
-    let store = store_at(OLD);
-    // A record of this size goes to a blob file if there is space.
-    let put = pb::PutRequest { key: "long".into(), value: vec![b'v'; 3000].into(), ..pb::PutRequest::default() };
-    assert!(store.apply(&Command::Put(put)).0.response.is_ok());
-    storage
-        .snapshots
-        .save(&StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() })
-        .unwrap();
-    drop(storage);
+    let (disk, store) = (simulated_member(false), store_at(OLD));
 
     disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
-    let storage = open_without_checkpoint(&disk).unwrap();
+    let storage = open_on(&disk).unwrap();
     let node = start(&storage).await;
     node.read_barrier().await.unwrap();
     assert_eq!(hash(node.store()), hash(&store));
     node.shutdown().await;
 }
 
-/// Flips a bit in a snapshot. kelson's own bucket, which every start reads, is near the start of
-/// the file.
-fn corrupt_snapshot(dir: &TestDir, name: &str, offset: u64) {
-    let path = dir.state_dir().join("snapshot").join(name);
-    let file = RealDisk.open(&path, OpenMode::Write).unwrap();
-    let mut byte = [0];
-    file.read_at(offset, &mut byte).unwrap();
-    file.write_at(offset, &[byte[0] ^ 1]).unwrap();
-}
-
-#[tokio::test]
-async fn corrupt_snapshot_is_quarantined_if_redundant() {
-    let dir = member().await;
-    let storage = dir.open().unwrap();
-    let store = store_at(OLD);
-    let snapshot = storage
-        .snapshots
-        .save(&StateView { applied_state: applied_state(OLD), meta: store.meta(), view: store.view() })
-        .unwrap();
-    let name = snapshot.snapshot.path().file_name().unwrap().to_str().unwrap().to_owned();
-    let own_bucket = {
-        let bytes = fs::read(&RealDisk, snapshot.snapshot.path()).unwrap();
-        bytes.windows(6).position(|part| part == b"log_id").unwrap() as u64
-    };
-    drop((storage, snapshot));
-    corrupt_snapshot(&dir, &name, own_bucket);
-    let storage = dir.open().unwrap();
-    assert_eq!(storage.applied_state.log_id, applied_state(OLD).log_id);
-    assert_eq!(dir.list("snapshot"), [format!("{name}.bad")]);
-    drop(storage);
-
-    // Without a checkpoint, the WAL is sufficient as long as it was never purged.
-    let bad = dir.state_dir().join("snapshot").join(format!("{name}.bad"));
-    RealDisk.rename(&bad, &dir.state_dir().join("snapshot").join(&name)).unwrap();
-    let checkpoint = dir.state_dir().join("checkpoint");
-    let gone = dir.0.path().join("gone");
-    RealDisk.rename(&checkpoint, &gone).unwrap();
-    RealDisk.remove(&dir.state_dir().join(IMAGE)).unwrap();
-    let storage = dir.open().unwrap();
-    assert_eq!((storage.applied_state.log_id, storage.recovered.last), (None, Some((OLD, 1))));
-    drop(storage);
-
-    // If the snapshot is needed, the start reports the corruption and leaves the file in place.
-    RealDisk.rename(&bad, &dir.state_dir().join("snapshot").join(&name)).unwrap();
-    let storage = dir.open().unwrap();
-    purge(&storage.wal, OLD);
-    drop(storage);
-    RealDisk.rename(&bad, &dir.state_dir().join("snapshot").join(&name)).unwrap();
-    let error = dir.open().map(drop).unwrap_err().to_string();
-    assert!(error.contains(&name) && error.contains("neither checkpoint nor snapshot"), "{error}");
-    assert_eq!(dir.list("snapshot"), [name]);
-}
-
 #[test]
 fn short_wal_is_an_error_only_for_sole_voter() {
-    let span = Span { purged: 5, last: 10, ..Span::default() };
+    let wal = open_on(&SimDisk::new()).unwrap().wal;
+    let span = span::Span { purged: 5, last: 10, purged_id: None, member_id: None, wal };
     let single_member = AppliedState { log_id: Some(log_id(1, 11)), ..AppliedState::default() };
     assert!(span.check_continues(&single_member).is_err() && span.check_continues(&applied_state(11)).is_ok());
     assert!(
@@ -701,9 +400,6 @@ fn short_wal_is_an_error_only_for_sole_voter() {
             && span.check_continues(&applied_state(5)).is_ok()
             && span.check_continues(&applied_state(4)).is_err()
     );
-    let superseded = [(4, 9), (5, 9), (5, 10), (5, 11), (11, 11), (12, 11)];
-    let superseded = superseded.map(|(applied, snapshot)| span.is_superseded(&applied_state(applied), snapshot));
-    assert_eq!(superseded, [true, false, false, true, false, false]);
 }
 
 #[test]

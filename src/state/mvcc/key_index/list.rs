@@ -222,7 +222,7 @@ mod tests {
                 assert_eq!(list.find_newest(|item| item.0 <= at_rev).map_or(0, |item| item.0), at_rev.min(1_000));
                 assert_eq!(list.count_newer(at_rev, u64::MAX) as i64, (1_000 - at_rev).max(0));
             }
-            assert!(list.iter_oldest_first().map(|item| item.0).eq(1..=1_000));
+            assert!(list.iter().map(|item| item.0).eq((1..=1_000).rev()));
         }
     }
 

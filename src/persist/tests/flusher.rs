@@ -1,0 +1,266 @@
+//! Tests of the flusher's thread, and of the index that follows it.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::*;
+use crate::base::clock::Clock;
+use crate::config::{CompactionPauses, Config, DiskReserve};
+use crate::metrics::Metrics;
+use crate::persist::LiveState;
+use crate::persist::flusher::Flusher;
+use crate::persist::index::{self, Index};
+use crate::persist::manifest::Copies;
+use crate::storage::backend::memory::MemoryBackend;
+use crate::storage::backend::{Backend, Error, Visitor, WriteBatch};
+use crate::storage::disk_space::DiskSpace;
+
+/// A backend that outlives its member.
+#[derive(Clone, Default)]
+struct SharedBackend(Arc<Mutex<MemoryBackend>>);
+
+impl Backend for SharedBackend {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        self.0.lock().get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<(), Error> {
+        self.0.lock().scan(from, to, visit)
+    }
+
+    fn write(&mut self, batch: &WriteBatch) -> Result<(), Error> {
+        self.0.lock().write(batch)
+    }
+
+    fn flush(&mut self) -> Result<(), Error> {
+        self.0.lock().flush()
+    }
+
+    fn size_on_disk(&self) -> Result<u64, Error> {
+        Ok(0)
+    }
+}
+
+fn start(snapshots: &Snapshots, store: Store) -> (Flusher, Arc<LiveState>) {
+    start_with(snapshots, store, Index::default(), None)
+}
+
+fn start_with(
+    snapshots: &Snapshots,
+    store: Store,
+    index: Index,
+    pauses: Option<CompactionPauses>,
+) -> (Flusher, Arc<LiveState>) {
+    let metrics = Arc::new(Metrics::new(&Config::for_test()));
+    let live = Arc::new(LiveState::new(Arc::new(store), applied_state(3), metrics, Clock::system()));
+    let flusher = Flusher::new(snapshots.clone(), index, pauses);
+    flusher
+        .start(live.clone(), Arc::new(DiskSpace::new(Arc::new(SimDisk::new()), Vec::new(), DiskReserve::Off)))
+        .unwrap();
+    (flusher, live)
+}
+
+/// Changes the store under the lock that the applier holds.
+fn write(live: &LiveState, change: impl FnOnce(&Store)) {
+    let _applying = live.applied_state.lock();
+    change(&live.store);
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), poll).await.expect("the condition holds in time");
+}
+
+#[tokio::test]
+async fn stale_or_foreign_index_is_harmless_and_catches_up() {
+    let (disk, backend) = (SimDisk::new(), SharedBackend::default());
+    let update_index = async |snapshots: &Snapshots| {
+        let shared = backend.clone();
+        let index = Index::new(Box::new(move || Ok(Box::new(shared.clone()))), None, false);
+        start_with(snapshots, load(snapshots), index, None).0.close().await;
+        backend.0.lock().crash();
+    };
+    let missing_blocks = |snapshots: &Snapshots, expected: &Store| {
+        let (loaded, missing) = snapshots.manifest().unwrap().load_with(index::read(&backend).unwrap()).unwrap();
+        assert_same(&loaded.store, expected);
+        missing
+    };
+    // The same revisions, with other keys.
+    let (foreign, store) = (open(&SimDisk::new()), Store::new());
+    (100..200).for_each(|key| put(&store, key, 0));
+    foreign.save(&store, applied_state(3)).unwrap();
+    update_index(&foreign).await;
+    for index in 1..=4 {
+        let snapshots = open(&disk);
+        let store = load(&snapshots);
+        advance(&store, index);
+        collect(&store, &snapshots).unwrap();
+        snapshots.save(&store, applied_state(3)).unwrap();
+        assert!(missing_blocks(&snapshots, &model(index)) > 0);
+        update_index(&snapshots).await;
+        assert_eq!(missing_blocks(&snapshots, &model(index)), 0);
+        let blocks = snapshots.manifest().unwrap().files.iter().flat_map(|file| file.entry_blocks()).count();
+        assert_eq!(index::read(&backend).unwrap().len(), blocks, "obsolete entries are deleted");
+    }
+}
+
+#[tokio::test]
+async fn slow_or_failed_index_delays_no_commit() {
+    let (disk, barrier) = (SimDisk::new(), Arc::new(std::sync::Barrier::new(2)));
+    let mut first_open = Some(barrier.clone());
+    let opener: index::Opener = Box::new(move || {
+        if let Some(barrier) = first_open.take() {
+            barrier.wait();
+            barrier.wait();
+        }
+        Err(Error::NoRoom { path: DIR.into(), free: 0, needed: 1 })
+    });
+    let (flusher, live) = start_with(&open(&disk), model(3), Index::new(opener, None, true), None);
+    barrier.wait();
+    write(&live, |store| put(store, 1, 0));
+    flusher.commit().await.unwrap();
+    barrier.wait();
+    flusher.close().await;
+    assert!(flusher.index().last_error().is_some() && flusher.last_error().is_none());
+    assert_same(&load(&open(&disk)), &live.store);
+}
+
+#[tokio::test]
+async fn manifest_with_many_leases_is_not_rewritten_at_each_flush() {
+    for (leases, commits) in [(0, 3..=20), (5000, 1..=1)] {
+        let (snapshots, store) = (open(&SimDisk::new()), Store::new());
+        (1..=leases).for_each(|id| grant(&store, id));
+        let (flusher, live) = start(&snapshots, store);
+        flusher.commit().await.unwrap();
+        for round in 0..10 {
+            let value = vec![b'v'; 4 * snapshots.dir().file_bytes()].into();
+            let put = Command::Put(pb::PutRequest { key: vec![round].into(), value, ..Default::default() });
+            write(&live, |store| apply(store, &put));
+            flusher.wake();
+            wait_until(|| live.store.unflushed_bytes() == 0).await;
+        }
+        flusher.abandon();
+        let sequence = Copies::read(snapshots.dir()).unwrap().newest.unwrap().sequence;
+        assert!(commits.contains(&sequence), "{sequence} commits with {leases} leases");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_writes_and_compactions_leave_a_consistent_manifest() {
+    let (disk, expected) = (SimDisk::new(), Store::new());
+    let snapshots = open(&disk);
+    let (flusher, live) = start(&snapshots, Store::new());
+    for n in 0..2000 {
+        let change = |store: &Store| match n % 29 {
+            28 => compact(store),
+            5 | 17 => delete(store, n % 53),
+            _ => put(store, n * n % 53, 0),
+        };
+        change(&expected);
+        write(&live, change);
+        flusher.wake();
+        if n % 97 == 0 {
+            flusher.commit().await.unwrap();
+            assert_same(&load(&snapshots), &expected);
+        }
+    }
+    flusher.defragment().await.unwrap();
+    assert!(snapshots.manifest().unwrap().files.iter().all(|file| file.garbage_bytes() == 0));
+    flusher.close().await;
+    assert_no_leftovers(&snapshots);
+    assert_same(&load(&open(&disk)), &expected);
+}
+
+#[tokio::test]
+async fn paused_compaction_resumes_after_a_restart() {
+    let (disk, store) = (SimDisk::new(), Store::new());
+    (0..200).for_each(|n| put(&store, n % 100, 0));
+    compact(&store);
+    let (before, pauses) =
+        (store.sizes().history_bytes, CompactionPauses { revisions: 1, time: Duration::from_secs(3600) });
+    let (flusher, paused) = start_with(&open(&disk), store, Index::default(), Some(pauses));
+    flusher.commit().await.unwrap();
+    flusher.close().await;
+    let snapshots = open(&disk);
+    let store = load(&snapshots);
+    assert!((1..before).contains(&store.sizes().history_bytes), "the progress is kept");
+    let (flusher, live) = start(&snapshots, store);
+    assert!(flusher.compaction_done(201).await && live.compactions.try_next().is_some());
+    assert_eq!(live.store.sizes().history_bytes, 0);
+    assert_same(&live.store, &paused.store);
+    flusher.close().await;
+}
+
+#[tokio::test]
+async fn compaction_waits_for_its_hash_unless_an_alarm_is_active() {
+    for has_alarm in [false, true] {
+        let (flusher, live) = start(&open(&SimDisk::new()), model(3));
+        live.compactions.enqueue(live.store.view(), live.store.revision());
+        live.compactions.try_next().unwrap();
+        write(&live, compact);
+        flusher.commit().await.unwrap();
+        assert!(live.store.sizes().history_bytes > 0);
+        let alarm = Command::Alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: pb::AlarmType::Nospace.into() });
+        if has_alarm {
+            write(&live, |store| apply(store, &alarm));
+        } else {
+            live.compactions.finish(None);
+        }
+        flusher.commit().await.unwrap();
+        assert_eq!(live.store.sizes().history_bytes, 0);
+        flusher.close().await;
+    }
+}
+
+#[tokio::test]
+async fn compaction_runs_on_a_full_disk_and_the_files_catch_up() {
+    let disk = SimDisk::new();
+    let snapshots = open(&disk);
+    let store = populate(&snapshots);
+    put(&store, 0, 0);
+    compact(&store);
+    disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::default() });
+    let (flusher, live) = start(&snapshots, store);
+    assert!(flusher.compaction_done(live.store.revision()).await);
+    assert_eq!(flusher.commit().await.unwrap_err().kind(), io::ErrorKind::StorageFull);
+    disk.set_faults(Faults::default());
+    flusher.defragment().await.unwrap();
+    flusher.abandon();
+    assert_no_leftovers(&snapshots);
+    assert_same(&load(&open(&disk)), &live.store);
+}
+
+#[tokio::test]
+async fn key_rotation_rewrites_every_file() {
+    let (disk, options) = (SimDisk::new(), encrypted("a"));
+    populate(&open(&disk));
+    let snapshots = open_with(&disk, &options);
+    assert!(snapshots.outdated_bytes() > 0);
+    let (flusher, _live) = start(&snapshots, load(&snapshots));
+    wait_until(|| snapshots.outdated_bytes() == 0).await;
+    flusher.abandon();
+    for name in snapshots.dir().list().unwrap() {
+        assert!(!["secret", "log_id"].iter().any(|text| contains(&disk, &snapshots.dir().path().join(&name), text)));
+    }
+    assert_recovers(&disk, &options, 3);
+}
+
+#[test]
+fn flush_and_collection_do_not_affect_a_state_installed_meanwhile() {
+    let snapshots = open(&SimDisk::new());
+    let store = populate(&snapshots);
+    advance(&store, 4);
+    let unflushed = store.unflushed();
+    drop(store.replace(model(5)));
+    crate::persist::flush::flush(&store, &unflushed, snapshots.dir(), 0).unwrap();
+    gc::rewrite(&store, unflushed.files(), snapshots.dir()).unwrap();
+    drop(unflushed);
+    snapshots.save(&store, applied_state(5)).unwrap();
+    assert_same(&load(&snapshots), &model(5));
+    assert_no_leftovers(&snapshots);
+}

@@ -1,0 +1,103 @@
+//! Tests of copying a snapshot to another member.
+
+use super::*;
+use crate::persist::snapshot::transfer::FORMAT;
+
+/// The format of earlier releases.
+const ETCD_FORMAT: u32 = 0;
+
+fn sent(disk: &SimDisk, options: &Options) -> Arc<Manifest> {
+    let sender = open_with(disk, options);
+    populate(&sender);
+    sender.manifest().unwrap()
+}
+
+#[test]
+fn transfer_applies_the_key_of_the_receiver() {
+    for from in [Options::default(), encrypted("a")] {
+        for to in [Options::default(), encrypted("b")] {
+            for format in [FORMAT, ETCD_FORMAT] {
+                let (disk, stream) = (SimDisk::new(), stream_of(&sent(&SimDisk::new(), &from), format, &[]).unwrap());
+                let receiver = open_with(&disk, &to);
+                // The receiver's own file has the number of one of the sender's.
+                receiver.save(&model(1), applied_state(1)).unwrap();
+                let received = receive(&receiver, &stream).unwrap();
+                assert!(
+                    received.files.iter().all(|file| contains(&disk, &file.path(), "secret") == to.cipher.is_none())
+                );
+                receiver.commit(received).unwrap();
+                assert_no_leftovers(&receiver);
+                disk.crash(0.0, 1);
+                assert_recovers(&disk, &to, 3);
+            }
+        }
+    }
+}
+
+#[test]
+fn large_values_are_stored_and_sent_compressed() {
+    let (sender, store) = (Snapshots::memory_only(), Store::new());
+    apply(
+        &store,
+        &Command::Put(pb::PutRequest { key: "k".into(), value: vec![b'v'; 1 << 20].into(), ..Default::default() }),
+    );
+    sender.save(&store, applied_state(1)).unwrap();
+    let manifest = sender.manifest().unwrap();
+    assert!(manifest.file_bytes() < 10_000);
+    for (format, bytes) in [(FORMAT, 0..10_000), (ETCD_FORMAT, 1 << 20..2 << 20)] {
+        let stream = stream_of(&manifest, format, &[]).unwrap();
+        assert!(bytes.contains(&stream.len()));
+        assert_same(&receive(&Snapshots::memory_only(), &stream).unwrap().load().unwrap().store, &store);
+    }
+}
+
+#[test]
+fn interrupted_transfer_resumes_at_the_first_missing_file() {
+    let manifest = sent(&SimDisk::new(), &Options::default());
+    let (stream, mut kept) = (stream_of(&manifest, FORMAT, &[]).unwrap(), BTreeSet::new());
+    for len in (0..stream.len()).step_by(31) {
+        let receiver = open(&SimDisk::new());
+        assert!(receive(&receiver, &stream[..len]).is_err());
+        let received = receiver.received_files();
+        kept.insert(received.len());
+        let rest = stream_of(&manifest, FORMAT, &received).unwrap();
+        let omitted: u64 = manifest.files[..received.len()].iter().map(|file| file.meta().frame_bytes()).sum();
+        assert_eq!(rest.len(), stream.len() - omitted as usize);
+        assert_eq!(receive(&open(&SimDisk::new()), &rest).is_ok(), omitted == 0, "a restart forgets the files");
+        receiver.commit(receive(&receiver, &rest).unwrap()).unwrap();
+        assert_same(&load(&receiver), &model(3));
+        assert_no_leftovers(&receiver);
+    }
+    assert_eq!(kept, [0, 1, 2].into());
+}
+
+#[test]
+fn corrupt_or_truncated_transfer_is_rejected_on_receipt() {
+    let (manifest, receiver) = (sent(&SimDisk::new(), &Options::default()), open(&SimDisk::new()));
+    for (format, step) in [(ETCD_FORMAT, 1021), (FORMAT, 1)] {
+        let mut stream = stream_of(&manifest, format, &[]).unwrap();
+        for offset in (0..stream.len()).step_by(step).chain([1, 32, 33].map(|bytes| stream.len() - bytes)) {
+            assert!(receive(&receiver, &stream[..offset]).is_err(), "format {format}, {offset} bytes");
+            stream[offset] ^= 1;
+            assert!(receive(&receiver, &stream).is_err(), "format {format}, byte {offset}");
+            stream[offset] ^= 1;
+        }
+        assert!(receive(&receiver, &[&stream[..], &[0]].concat()).is_err());
+        drop(receive(&receiver, &stream).unwrap());
+        assert_no_leftovers(&receiver);
+    }
+}
+
+/// The copy would have valid checksums and hide the corruption.
+#[test]
+fn corrupt_record_is_neither_sent_nor_rewritten() {
+    let disk = SimDisk::new();
+    let snapshots = open(&disk);
+    let store = model(1);
+    snapshots.save(&store, applied_state(1)).unwrap();
+    let manifest = snapshots.manifest().unwrap();
+    disk.flip_bit(&manifest.files[0].path(), 30, 0).unwrap();
+    assert!(stream_of(&manifest, FORMAT, &[]).is_err() && manifest.files[0].is_damaged());
+    assert!(gc::rewrite(&store, &store.files(), snapshots.dir()).is_err() && snapshots.corruption().is_some());
+    assert!(stream_of(&manifest, ETCD_FORMAT, &[]).is_err());
+}
