@@ -201,7 +201,9 @@ fn bytes_per_superseded_version(keys: u64, again: u64) -> u64 {
 /// A Kubernetes storage version migration rewrites every object without compacting in between.
 #[test]
 fn flushed_superseded_versions_use_little_index_memory() {
-    for (keys, again, bytes_max) in [(10_000, 1, 16), (2000, 10, 13), (100, 200, 11), (1, 20_000, 10)] {
+    // A version takes about 15 bytes in the key index and 9 in its file's block index. A key's first
+    // superseded version also allocates their list.
+    for (keys, again, bytes_max) in [(10_000, 1, 60), (2000, 10, 30), (100, 200, 30), (1, 20_000, 30)] {
         let bytes = bytes_per_superseded_version(keys, again);
         assert!((1..=bytes_max).contains(&bytes), "{bytes} bytes where {keys} keys are written again {again} times");
     }
