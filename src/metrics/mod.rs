@@ -553,10 +553,8 @@ impl Disk {
             ),
             snapshot_failures: registrar
                 .counter("kelson_snapshot_failures_total", "Failed attempts to write a local snapshot."),
-            scrubbed_bytes: registrar.counter(
-                "kelson_scrubbed_bytes_total",
-                "Bytes of WAL, data files, manifests and index verified by the scrubber.",
-            ),
+            scrubbed_bytes: registrar
+                .counter("kelson_scrubbed_bytes_total", "Bytes of WAL and data files verified by the scrubber."),
             scrub_corruptions: registrar.counter("kelson_scrub_damage_total", "Corruptions found by the scrubber."),
             wal_bytes: registrar
                 .gauge("kelson_disk_log_bytes", "Disk space used by the WAL, including preallocated segments."),

@@ -41,7 +41,6 @@ use crate::raft::transport::codec::{self, Malformed};
 use crate::raft::transport::connection::ResponseStream;
 use crate::raft::transport::connection::progress::unless_stalled;
 use crate::raft::transport::{CallError, Peer, Peers};
-use crate::storage::fs::File;
 
 /// Maximum unacknowledged requests per follower. Several members may each have a full window of
 /// batches in flight, and a batch can take one request for its entry and one for its commit.

@@ -228,6 +228,10 @@ impl Node {
             return Err(Rejection::NoSpace { bytes: header.bytes, free_bytes }.into());
         }
         let mut file = DeferredDrop::new(self.storage.snapshots.receive());
+        let reject = |error: io::Error| {
+            tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "rejecting a peer's snapshot");
+            to_fatal(error)
+        };
         let mut received = 0;
         while let Ok(Some(chunk)) = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await {
             received += chunk.len() as u64;
@@ -237,17 +241,14 @@ impl Node {
             self.record_leader_contact();
             let mut writer = file.into_inner();
             let written = disk.spawn(move || writer.write_all(&chunk).map(|()| writer)).await;
-            file = DeferredDrop::new(written.map_err(|error| to_fatal(io::Error::other(error)))?.map_err(to_fatal)?);
+            file = DeferredDrop::new(written.map_err(io::Error::other).flatten().map_err(reject)?);
         }
         if received != header.bytes {
             return Err(Malformed(format!("received {received} bytes of a snapshot of {} bytes", header.bytes)).into());
         }
         let file = file.into_inner();
         let received = read_on_own_thread(move || disk.track(|| file.finish()).map(snapshot_of));
-        let snapshot = received.await.map_err(|error| {
-            tracing::warn!(from = format!("{from:x}"), bytes = header.bytes, %error, "rejecting a peer's snapshot");
-            to_fatal(error)
-        })?;
+        let snapshot = received.await.map_err(reject)?;
         tracing::info!(
             "local-member-id" = format!("{:x}", self.identity.member_id),
             "remote-snapshot-sender-id" = format!("{from:x}"),

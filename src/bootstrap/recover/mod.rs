@@ -31,7 +31,7 @@ use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::upgrade::{self, OldState};
 use crate::state::Store;
-use crate::storage::backend::{Backend, open};
+use crate::storage::backend::open;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_file::{self, DataFiles, EntryBlocks, is_data_loss};
 use crate::storage::disk_space::DiskSpace;
@@ -197,9 +197,11 @@ fn commit(survey: Survey, data_dir: &mut DataDir, entries: EntryBlocks) -> Resul
         Base::Empty => snapshots.adopt(None).map(|()| LoadedState::default())?,
     };
     repair.run()?;
-    // This raises the layout version, so that no earlier release starts next to a manifest.
+
     data_dir.commit()?;
     if let Some(manifest) = converted {
+        // No earlier release may start on a converted directory, so this cannot be postponed.
+        data_dir.write_layout()?;
         snapshots.commit(Arc::new(manifest))?;
     }
     upgrade::remove_old_files(data_dir)?;

@@ -264,7 +264,8 @@ impl DataDir {
         Ok(())
     }
 
-    fn write_layout(&mut self) -> Result<(), Error> {
+    /// Performs the part of [`DataDir::commit`] that a full disk postpones.
+    pub fn write_layout(&mut self) -> Result<(), Error> {
         pairing::pair(&*self.disk, &self.paths)?;
         self.repair_identity()?;
         if self.has_unrecorded_etcd {

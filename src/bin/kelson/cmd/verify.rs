@@ -20,7 +20,7 @@ pub const COMMAND: Command = Command {
     usage: "DIRECTORY [--wal-dir DIR]\n--endpoints URL,URL,…",
     long: "Verifies all checksums in the data directory of a stopped member, or compares the hashes of running
 members. Works with both kelson and etcd. Exits with status 1 if a check fails or the member would
-refuse to start. Nothing is written to the directory; the index is read from a temporary copy
+refuse to start. Nothing is written to the directory; temporary files are created
 in $TMPDIR.",
     example: "  kelson verify /var/lib/kelson
   kelson verify --endpoints http://10.0.0.1:2379,http://10.0.0.2:2379,http://10.0.0.3:2379",

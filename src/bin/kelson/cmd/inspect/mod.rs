@@ -22,7 +22,7 @@ pub const COMMAND: Command = Command {
     name: "inspect",
     usage: "DIRECTORY [--prefix PREFIX] [--depth N]\nURL",
     long: "Summarizes the data directory of a stopped kelson or etcd member. Nothing is written to the
-directory; the index is read from a temporary copy in $TMPDIR.
+directory; temporary files are created in $TMPDIR.
 
 Given a URL, shows the memory usage of running members instead. This form takes the endpoint, TLS
 and authentication flags of kelson ctl.",
