@@ -125,3 +125,19 @@ async fn either_copy_of_the_manifest_repairs_the_other() {
         until("the copy is rewritten", async || StoredManifest::from_bytes(&fs::read(&path).unwrap()).is_ok()).await;
     }
 }
+
+#[tokio::test]
+async fn a_stopping_member_leaves_a_directory_alone_that_replaced_its_own() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut other = member_with_files(dirs[0].path()).await;
+    write_keys(&other, "b").await;
+    let expected = state(&other).await;
+    other.stop().await;
+    let mut member = member_with_files(dirs[1].path()).await;
+    fs::rename(&member.data, dirs[1].path().join("aside")).unwrap();
+    fs::rename(&other.data, &member.data).unwrap();
+    member.stop().await;
+    fs::rename(&member.data, &other.data).unwrap();
+    start(&mut other).await;
+    assert!(state(&other).await == expected);
+}

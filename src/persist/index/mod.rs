@@ -152,7 +152,7 @@ impl Updater {
         if !shared.status.lock().exists && snapshots.manifest().is_none_or(|manifest| manifest.files.is_empty()) {
             return Ok(());
         }
-        let _guard = snapshots.write_gate().enter().map_err(|_| Error::Ending)?;
+        let _guard = snapshots.dir().enter().map_err(|_| Error::Ending)?;
         shared.status.lock().exists = true;
         let mut open = match self.open.take().filter(|open| !open.backend.has_outdated_key()) {
             Some(open) => open,

@@ -108,7 +108,7 @@ impl Committer {
     /// # Errors
     /// Fails on an I/O error. The disk then holds this manifest or the previous one.
     pub fn commit(&mut self, dir: &DataFiles, manifest: &Manifest) -> io::Result<()> {
-        let _guard = dir.options().write_gate.enter()?;
+        let _guard = dir.enter()?;
         dir.disk().sync_dir(dir.path())?;
         let addresses = |files: &[Arc<DataFile>]| files.iter().map(Arc::as_ptr).collect::<BTreeSet<_>>();
         let (old, new) = (addresses(&self.files), addresses(&manifest.files));

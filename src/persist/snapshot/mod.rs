@@ -242,13 +242,12 @@ impl Snapshots {
     /// Makes a rewrite due for the manifest and each of its files that has been deleted.
     pub fn find_missing_files(&self) -> io::Result<()> {
         let Some(manifest) = self.manifest().filter(|_| !self.is_in_memory()) else { return Ok(()) };
-        let (dir, names) = (self.dir(), self.dir().list()?);
+        let (_guard, dir, names) = (self.dir().enter()?, self.dir(), self.dir().list()?);
         manifest.files.iter().filter(|file| !names.contains(&file.meta().name())).for_each(|file| file.mark_damaged());
         if !NAMES.iter().all(|name| names.contains(*name)) {
             self.0.committer.lock().key_id = None;
         }
         if names.is_empty() && !dir.disk().exists(dir.path())? {
-            let _guard = self.write_gate().enter()?;
             dir.disk().create_dir(dir.path())?;
             dir.disk().sync_dir(parent_of(dir.path()))?;
         }

@@ -34,7 +34,7 @@ pub use self::salvage::Salvaged;
 pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes};
 use super::disk_space::require_free_space;
 use super::encryption::{Cipher, DataKey, random_bytes};
-use super::fs::{Disk, File, OpenMode, RealDisk, SimDisk};
+use super::fs::{Disk, File, OpenMode, RealDisk, SimDisk, parent_of};
 use super::temp_dir::ScratchDir;
 use super::write_gate::WriteGate;
 use crate::base::member_scope::MemberScope;
@@ -76,6 +76,8 @@ pub struct DataFiles {
     options: Options,
     /// A temporary directory, with a key that exists only in memory.
     temporary: Option<(ScratchDir, Arc<DataKey>)>,
+    /// The device and inode of the parent directory when this one was opened, if known.
+    parent: Option<(u64, u64)>,
     file_bytes: usize,
     next_number: AtomicU64,
     /// The items of record blocks, by file and block number.
@@ -96,7 +98,8 @@ impl DataFiles {
     /// # Errors
     /// Fails if the directory cannot be listed.
     pub fn open(disk: Arc<dyn Disk>, path: PathBuf, options: Options) -> io::Result<Arc<Self>> {
-        let files = Self::new(disk, path, options);
+        let mut files = Self::new(disk, path, options);
+        files.parent = files.current_parent()?;
         files.list()?.iter().filter_map(|name| number_of(name)).for_each(|number| files.reserve_number(number));
         Ok(Arc::new(files))
     }
@@ -150,6 +153,7 @@ impl DataFiles {
             path,
             options,
             temporary: None,
+            parent: None,
             file_bytes: file_bytes.max(FILE_BYTES_MIN).min(FILE_BYTES_MAX.get()) as usize,
             next_number: AtomicU64::new(1),
             blocks: Mutex::new(Cache::new(cache_bytes.min(CACHE_BYTES_MAX.get()))),
@@ -159,6 +163,24 @@ impl DataFiles {
             corruption: OnceLock::new(),
             scope: MemberScope::current(),
         }
+    }
+
+    fn current_parent(&self) -> io::Result<Option<(u64, u64)>> {
+        Ok(self.disk.stat(parent_of(&self.path))?.map(|stat| (stat.device, stat.inode)))
+    }
+
+    /// Allows the calling thread to change the member's state until the guard is dropped.
+    ///
+    /// # Errors
+    /// Fails if the member has stopped, or if its path now leads to another directory. An operator may
+    /// move a restored directory into place before stopping the old process.
+    pub fn enter(&self) -> io::Result<impl Sized + '_> {
+        let guard = self.options.write_gate.enter()?;
+        if self.parent.is_some() && self.current_parent()? != self.parent {
+            let reason = "the directory was moved or replaced while the member was running";
+            return Err(with_path(parent_of(&self.path), io::Error::other(reason)));
+        }
+        Ok(guard)
     }
 
     /// Returns the disk that holds the directory.
@@ -231,7 +253,7 @@ impl DataFiles {
     /// Deletes the files whose last handle is gone. Handles are dropped on any thread, so they leave
     /// this blocking work to the owner. The next start deletes what this call cannot.
     pub fn remove_unused(&self) {
-        let Ok(_guard) = self.options.write_gate.enter() else { return };
+        let Ok(_guard) = self.enter() else { return };
         let unused = std::mem::take(&mut *self.unused.lock());
         for meta in unused {
             // Closed outside the lock, because that frees the file's space.
@@ -263,7 +285,7 @@ impl DataFiles {
     /// Stops the member because it cannot read the file `path`, and makes the next start verify it.
     fn report_corruption(&self, path: &Path, error: &io::Error) {
         let reason = self.corruption.get_or_init(|| {
-            let marked = self.options.write_gate.enter().and_then(|_guard| {
+            let marked = self.enter().and_then(|_guard| {
                 self.disk.open(&path.with_extension(SUSPECT), OpenMode::Create)?;
                 self.disk.sync_dir(&self.path)
             });

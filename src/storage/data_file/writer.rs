@@ -51,7 +51,7 @@ pub struct BlockWriter {
 impl BlockWriter {
     /// Creates a file with a new number and the current key.
     pub fn create(dir: &Arc<DataFiles>, salt: impl FnOnce(u64) -> u64) -> io::Result<Self> {
-        let _guard = dir.options.write_gate.enter()?;
+        let _guard = dir.enter()?;
         let (number, key, mut buffer) = (dir.next_number(), dir.key(), PREAMBLE.to_vec());
         let meta = FileMeta { number, salt: salt(number), ..FileMeta::default() };
         let wrapped = key.as_ref().map(|key| key.wrapped().encode_to_vec()).unwrap_or_default();
