@@ -208,3 +208,14 @@ fn flushed_superseded_versions_use_little_index_memory() {
         assert!((1..=bytes_max).contains(&bytes), "{bytes} bytes where {keys} keys are written again {again} times");
     }
 }
+
+#[test]
+fn a_write_during_a_flush_keeps_no_flushed_event_on_the_heap() {
+    let (store, files) = (Store::new(), DataFiles::in_memory());
+    let write = |number| store.apply(&Command::Put(put(account(number), 0))).0.revision;
+    write(0);
+    let unflushed = store.unflushed();
+    let later = write(1);
+    flush(&store, &unflushed, &files, 0).unwrap();
+    assert_eq!(store.heap_batches(0).map(|batch| batch.revision).collect::<Vec<_>>(), [later]);
+}

@@ -25,6 +25,8 @@ pub struct Records {
     chunks: Arc<Vec<Arc<Chunk>>>,
     /// The total size of all batches that were ever pushed.
     pushed_bytes: u64,
+    /// True if the next batch must start a chunk.
+    is_sealed: bool,
 }
 
 /// The batches of consecutive revisions. The writer fills the slots while readers share the chunk.
@@ -63,7 +65,8 @@ impl Records {
             (batch.revision - chunk.first_revision) as usize == chunk.slots.len()
                 || self.pushed_bytes - chunk.start_bytes >= CHUNK_BYTES
         };
-        if self.chunks.last().is_none_or(is_full) {
+        if self.is_sealed || self.chunks.last().is_none_or(is_full) {
+            self.is_sealed = false;
             let slots = vec![OnceLock::new(); CHUNK_BATCHES.get()].into();
             let chunk = Chunk { first_revision: batch.revision, start_bytes: self.pushed_bytes, slots };
             Arc::make_mut(&mut self.chunks).push(Arc::new(chunk));
@@ -77,6 +80,11 @@ impl Records {
             chunk.slots[(batch.revision - chunk.first_revision) as usize].set(batch).is_ok(),
             "a revision is pushed once"
         );
+    }
+
+    /// Completes the newest chunk, so that later writes cannot keep [`Records::trim`] from dropping it.
+    pub fn seal(&mut self) {
+        self.is_sealed = true;
     }
 
     /// Drops the oldest chunks while the heap holds more than `bytes_max`, but only those that were

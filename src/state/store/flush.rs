@@ -60,7 +60,8 @@ impl Store {
 
     /// Captures the input of a flush.
     pub fn unflushed(&self) -> Unflushed {
-        let data = self.data.read();
+        let mut data = self.data.write();
+        data.records.seal();
         let (records, flushed) = (data.records.clone(), data.flushed.clone());
         Unflushed { records, flushed, revision: data.revision, generation: data.generation }
     }
