@@ -179,8 +179,12 @@ impl KeyRotation {
         if !is_done {
             return wants_snapshot;
         }
-        if let Ok(Err(error)) = crate::base::blocking::spawn(move || cipher.retain_only(key)).await {
+        let keys = cipher.clone();
+        if let Ok(Err(error)) = crate::base::blocking::spawn(move || keys.retain_only(key)).await {
             tracing::warn!(%error, "encryption: cannot delete the old keys; will retry");
+            self.stale = None;
+        } else if cipher.current_id() != key {
+            // The key has changed since the measurement.
             self.stale = None;
         } else if !self.leftovers.is_empty() {
             self.in_progress = true;
