@@ -89,19 +89,22 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let SalvageResult { mut entries, undecryptable, corruption: wal_corruptions } =
         salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
             .map_err(|error| to_message(&error))?;
-    let mut replay = |state: &mut LoadedState| {
+    let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
         while let Some(entry) = entries.remove(&next_index(&state.applied_state)) {
+            if let Some(losses) = &mut losses {
+                losses.observe(&entry, &state.applied_state).map_err(|error| to_message(&error))?;
+            }
             force_new_cluster::apply(entry, &state.store, &mut state.applied_state, &member.files)
                 .map_err(|error| to_message(&error))?;
         }
         Ok::<_, String>(())
     };
-    replay(&mut state)?;
-    if let Some((damaged, losses)) =
+    replay(&mut state, None)?;
+    if let Some((damaged, mut losses)) =
         damaged_files::load(&member, state.applied_state.index()).map_err(|error| to_message(&error))?
     {
         state = damaged;
-        replay(&mut state)?;
+        replay(&mut state, Some(&mut losses))?;
         (state.store, lost_records) = losses.remove_from(state.store, &member).map_err(|error| to_message(&error))?;
     }
     let LoadedState { store, applied_state } = state;
@@ -111,6 +114,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         wal_corruptions
     });
     let Some(applied) = applied_state.log_id else {
+        corruptions.push(format!("{} has no usable manifest", dir.data_files_dir().display()));
         return Err(format!("no intact data to recover from: {}", corruptions.join("; ")));
     };
     let first = next_index(&applied_state);

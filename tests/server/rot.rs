@@ -203,6 +203,42 @@ async fn single_member_names_the_corrupt_file_and_recover_lists_the_lost_key() {
 }
 
 #[tokio::test]
+async fn recover_names_a_transaction_that_compared_a_lost_value() {
+    let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(5000));
+    let mut member = start_filled(dir.path(), &keys).await;
+    until("the first WAL segment is deleted", async || {
+        member.client().put("filler", &"v".repeat(1 << 20)).await;
+        !member.data.join("member/log/0000000001.log").exists()
+    })
+    .await;
+    member.stop().await;
+    member.restart();
+    member.ready().await;
+    member.client().maintenance(0).defragment(pb::DefragmentRequest::default()).await.unwrap();
+    let is_as_written = pb::Compare {
+        target: pb::compare::CompareTarget::Value.into(),
+        key: FIRST.into(),
+        target_union: Some(pb::compare::TargetUnion::Value(keys.value(FIRST).into())),
+        ..Default::default()
+    };
+    let txn = pb::TxnRequest { compare: vec![is_as_written], ..then(vec![put_op("branch", "taken")]) };
+    let response = member.client().kv(0).txn(txn).await.unwrap().into_inner();
+    assert!(response.succeeded);
+    member.kill();
+    corrupt_first_value(&member);
+
+    let mut recovered = Member::new(dir.path(), "recovered");
+    let report =
+        text(KELSON, &["recover", member.data.to_str().unwrap(), "--data-dir", recovered.data.to_str().unwrap()]);
+    recovered.start("", "new");
+    recovered.ready().await;
+    let (found, revision) = recovered.client().all(0).await.unwrap();
+    // The key survives only if a manifest happened to follow the transaction.
+    assert_ne!(found.contains_key("branch"), report.contains("check the keys \"branch\""), "{report}");
+    assert!(revision > response.header.unwrap().revision);
+}
+
+#[tokio::test]
 async fn value_without_intact_local_copy_is_fetched_from_peer() {
     let (dir, keys) = (tempfile::tempdir().unwrap(), Keys::new(4000));
     let flags = [SMALL_FILES, "--snapshot-log-bytes=50000", "--snapshot-catchup-entries=1"].map(str::to_owned);
