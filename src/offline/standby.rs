@@ -94,7 +94,7 @@ impl Standby {
         }
         let mut dir =
             DataDir::open_for_restore(disk, data_dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
-        let state = if dir.is_new() { None } else { Some(State::open(&config, &mut dir)?) };
+        let state = if dir.is_new() { None } else { Some(State::open(config, &mut dir)?) };
         let mut standby = Self { config: config.clone(), dir, state };
         // Resume an interrupted snapshot installation from the local file, because the source may
         // be gone.

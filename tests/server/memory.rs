@@ -149,7 +149,7 @@ async fn await_past_off_the_heap(member: &Member) {
 #[tokio::test]
 async fn uncompacted_history_leaves_the_heap_and_stays_readable() {
     let directory = tempfile::tempdir().unwrap();
-    let mut member = Member::new(directory.path(), "m");
+    let mut member = Member::new(directory.path(), "m").with(&["--hot-bytes=8MiB".to_owned()]);
     member.start(&initial_cluster([&member]), "new");
     member.ready().await;
     let client = member.client();

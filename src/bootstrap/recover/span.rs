@@ -10,7 +10,6 @@ use crate::raft::log_store::LogStore;
 use crate::storage::wal::{Wal, WalState};
 
 /// The range of entries that the WAL covers.
-
 pub(super) struct Span {
     /// The last entry that was purged; 0 if none was.
     pub purged: u64,

@@ -43,6 +43,7 @@ pub fn watermark_path(data_dir: &DataDir) -> PathBuf {
 }
 
 /// The state on which the WAL is replayed.
+#[expect(clippy::large_enum_variant, reason = "a start creates one")]
 pub enum Base {
     /// The normal case.
     Manifest(Manifest),

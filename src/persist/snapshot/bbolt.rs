@@ -52,7 +52,7 @@ impl StateView {
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<FileSummary, etcd_snapshot::Error> {
-        self.write_with(disk, path, WriteOptions { hash_in_parallel: true, ..WriteOptions::default() }, |_| Ok(()))
+        self.write_with(disk, path, WriteOptions { hash_in_parallel: true }, |_| Ok(()))
     }
 
     /// Like [`StateView::write`], with options. `on_record` receives the size of each record, and
