@@ -158,6 +158,10 @@ impl Retention {
         if self.progress.rotation_needs_snapshot || self.storage.corrupt_wal_index.load(Ordering::Acquire) > last {
             return true;
         }
+        // However few its entries, this snapshot frees a whole segment.
+        if self.storage.disk_space.is_low() && wal.last_index_in_same_segment(last + 1) < applied {
+            return true;
+        }
         let threshold = self.log_bytes(|manifest| manifest.bytes() * LOG_BYTES_PER_MANIFEST_BYTE);
         // A snapshot covers only applied entries. A follower that is catching up has many others.
         let wal_bytes = wal.bytes_after(last).saturating_sub(wal.bytes_after(applied));

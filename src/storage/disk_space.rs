@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use super::fs::{Disk, Space};
@@ -80,12 +80,22 @@ pub struct DiskSpace {
     is_tmpfs_low: AtomicBool,
     /// See [`DiskSpace::set_memory_low`].
     is_memory_low: AtomicBool,
+    /// See [`DiskSpace::set_unflushed_bytes`].
+    unflushed_bytes: AtomicU64,
 }
 
 impl DiskSpace {
     /// Creates a monitor for the file systems of `dirs`.
     pub fn new(disk: Arc<dyn Disk>, dirs: Vec<PathBuf>, reserve: DiskReserve) -> Self {
-        Self { disk, dirs, reserve, is_low: false.into(), is_tmpfs_low: false.into(), is_memory_low: false.into() }
+        Self {
+            disk,
+            dirs,
+            reserve,
+            is_low: false.into(),
+            is_tmpfs_low: false.into(),
+            is_memory_low: false.into(),
+            unflushed_bytes: 0.into(),
+        }
     }
 
     /// Returns the first file system whose free space is below the reserve. To avoid flapping, a
@@ -101,7 +111,9 @@ impl DiskSpace {
                 }
             };
             let reserve = reserve_size_bytes(self.reserve, space);
-            let needed_bytes = if was_low { reserve + reserve / 4 } else { reserve };
+            let is_flush_target = reserve > 0 && self.dirs.first() == Some(dir);
+            let unflushed_bytes = if is_flush_target { self.unflushed_bytes.load(Ordering::Relaxed) } else { 0 };
+            let needed_bytes = unflushed_bytes.saturating_add(if was_low { reserve + reserve / 4 } else { reserve });
             let free_bytes = space.free_bytes;
             (free_bytes < needed_bytes).then(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes })
         });
@@ -124,6 +136,12 @@ impl DiskSpace {
     /// that the WAL is purged and garbage is collected early.
     pub fn set_tmpfs_low(&self, is_low: bool) {
         self.is_tmpfs_low.store(is_low, Ordering::Release);
+    }
+
+    /// Records the history that must still be written to the first directory. It needs space beyond
+    /// the reserve, because neither the WAL nor a data file can be deleted before that flush.
+    pub fn set_unflushed_bytes(&self, bytes: u64) {
+        self.unflushed_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Records whether the member is near its memory limit.
@@ -181,5 +199,15 @@ mod tests {
             [reserve_for(1 << 40), reserve_for(1 << 30), reserve_for(128 << 20)],
             [64 << 20, 64 << 20, 16 << 20]
         );
+    }
+
+    #[test]
+    fn unflushed_history_needs_space_beyond_the_reserve() {
+        let dir = tempfile::tempdir().unwrap();
+        let space =
+            DiskSpace::new(Arc::new(crate::storage::fs::RealDisk), vec![dir.path().into()], DiskReserve::Bytes(1));
+        assert_eq!(space.poll(), None);
+        space.set_unflushed_bytes(1 << 60);
+        assert_eq!(space.poll().unwrap().needed_bytes, (1 << 60) + 1);
     }
 }

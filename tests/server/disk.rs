@@ -97,16 +97,21 @@ async fn compaction_frees_space_on_a_nearly_full_disk() {
     let write =
         async |number| client.kv(0).put(pb::PutRequest { value: value.clone().into(), ..put(&key(number), "") }).await;
     let (mut written, mut rejections) = (0, 0);
+    // Until the flusher has caught up, the values take space twice.
+    while written * VALUE_BYTES <= 48 << 20 {
+        until("the disk holds 48 MiB", async || write(written).await.is_ok()).await;
+        written += 1;
+    }
     while rejections < REJECTIONS {
-        if write(written).await.is_ok() {
+        let result = write(written).await;
+        if result.is_ok() {
             (written, rejections) = (written + 1, 0);
         } else {
+            assert_eq!(refusal(result).0, Code::ResourceExhausted);
             rejections += 1;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    assert_eq!(refusal(write(written).await).0, Code::ResourceExhausted);
-    assert!(written * VALUE_BYTES > 48 << 20, "only {written} values fit");
 
     let revision = client.kv(0).delete_range(delete("1", "2")).await.unwrap().into_inner().header.unwrap().revision;
     client.kv(0).compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
