@@ -119,7 +119,7 @@ pub(super) fn with<T>(read: impl Fn(&MemberScope) -> T) -> T {
     CURRENT.try_with(|current| read(&current.borrow())).unwrap_or_else(|_| read(&MemberScope(None)))
 }
 
-/// Declares that kelson owns the process, so members get no scope. [`fail`] calls `end_process`.
+/// Declares that kelson owns the process, so members get no scope. [`fatal`] calls `end_process`.
 pub fn claim_process(end_process: fn() -> !) {
     END_PROCESS.get_or_init(|| end_process);
 }

@@ -236,7 +236,7 @@ fn convert(old: &OldState, snapshots: &Snapshots) -> io::Result<Manifest> {
 /// Recovers an open directory for a tool that writes to it. There is no index.
 ///
 /// # Errors
-/// See [`open`].
+/// Fails whenever a start would.
 pub fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberStorage, Error> {
     let options = SurveyOptions {
         purpose: Purpose::Rejoin,
@@ -246,11 +246,11 @@ pub fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberSt
     commit(survey(data_dir, WalOptions::new(Clock::system()), options)?, data_dir, EntryBlocks::new())
 }
 
-/// Like [`open`], for a simulated member. The WAL and the data files are on `disk`, and `backend`
+/// Like [`open()`], for a simulated member. The WAL and the data files are on `disk`, and `backend`
 /// returns an index backend that outlives the member.
 ///
 /// # Errors
-/// See [`open`].
+/// See [`open()`].
 #[cfg(feature = "simulation")]
 pub fn open_simulated(
     disk: &Arc<dyn Disk>,
