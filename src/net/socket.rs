@@ -172,19 +172,53 @@ impl Listener {
     pub async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
             Self::Tcp(listener) => {
-                let (stream, address) = listener.accept().await?;
+                let (stream, address) = skip_aborted(|| listener.accept()).await?;
                 // Report an IPv4-mapped IPv6 address as plain IPv4.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok(AcceptedSocket::Tcp(stream.into_std()?, address))
             }
-            Self::Unix(listener, _) => Ok(AcceptedSocket::Unix(listener.accept().await?.0.into_std()?)),
+            Self::Unix(listener, _) => {
+                Ok(AcceptedSocket::Unix(skip_aborted(|| listener.accept()).await?.0.into_std()?))
+            }
         }
     }
 }
 
+/// Calls `accept`, and retries at once after `ECONNABORTED`, as Go does. macOS reports that for a
+/// connection that was reset in the backlog, so a backoff would delay the other connections.
+///
+/// # Errors
+/// Returns any other error, and `ECONNABORTED` after a full backlog of aborted connections.
+pub async fn skip_aborted<T, F>(mut accept: impl FnMut() -> F) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    for _ in 0..BACKLOG {
+        match accept().await {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+            result => return result,
+        }
+    }
+    accept().await
+}
+
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+
+    use rustix::io::Errno;
+
     use super::*;
+
+    #[tokio::test]
+    async fn accept_retries_only_aborted_connections() {
+        let mut results = [Err(Errno::CONNABORTED), Ok(1), Err(Errno::MFILE), Ok(2)].into_iter();
+        let mut accept = || ready(results.next().unwrap_or(Err(Errno::CONNABORTED)).map_err(io::Error::from));
+        for expected in [Ok(1), Err(Errno::MFILE), Ok(2), Err(Errno::CONNABORTED)] {
+            let result = skip_aborted(&mut accept).await;
+            assert_eq!(result.map_err(|error| Errno::from_io_error(&error).unwrap()), expected);
+        }
+    }
 
     #[tokio::test]
     async fn wildcard_is_dual_stack_and_reports_canonical_addresses() {

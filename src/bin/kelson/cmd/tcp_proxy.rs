@@ -13,6 +13,7 @@ use kelson::config::go_parse::parse_duration;
 use kelson::internal::base::dns::{self, Srv};
 use kelson::internal::base::task;
 use kelson::internal::logging::field_list;
+use kelson::internal::net::socket::skip_aborted;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -193,7 +194,7 @@ async fn serve(listener: &TcpListener, endpoints: Endpoints, retry_delay: Durati
         }
     });
     loop {
-        match listener.accept().await {
+        match skip_aborted(|| listener.accept()).await {
             Ok((client, _)) => drop(task::spawn(relay(client, endpoints.clone(), retry_delay))),
             // Accept errors such as `EMFILE` are transient, so give up only if the retry task has
             // died.

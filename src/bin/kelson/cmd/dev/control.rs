@@ -22,6 +22,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kelson::config::Url;
 use kelson::internal::api::http::Ui;
+use kelson::internal::net::socket::skip_aborted;
 use kelson::testing::{Cluster, FaultError, RestartedMembers};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -450,7 +451,7 @@ async fn accept(listener: TcpListener, site: Arc<Site>, actions: mpsc::Sender<Pe
         if connections.len() >= CONNECTIONS_MAX {
             connections.join_next().await;
         }
-        match listener.accept().await {
+        match skip_aborted(|| listener.accept()).await {
             Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, site.clone(), actions.clone()))),
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a control connection");

@@ -28,6 +28,7 @@ use kelson::internal::base::clock::Clock;
 use kelson::internal::base::task;
 use kelson::internal::maintenance::certificate_expiry::ExpiryMonitor;
 use kelson::internal::metrics::{Metrics, Prefixes};
+use kelson::internal::net::socket::skip_aborted;
 use kelson::internal::raft::transport::Io;
 use kelson::internal::tls::{HandshakeInfo, Inventory, Transports, leaf_common_name};
 use kelson::proto::etcdserverpb as pb;
@@ -306,7 +307,7 @@ impl Proxy {
         scope: Scope,
     ) {
         loop {
-            match listener.accept().await {
+            match skip_aborted(|| listener.accept()).await {
                 Ok((stream, address)) => {
                     drop(task::spawn(self.clone().serve_connection(stream, address, tls.clone(), scope)))
                 }

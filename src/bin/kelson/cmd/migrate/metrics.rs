@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kelson::config::Url;
+use kelson::internal::net::socket::skip_aborted;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -29,7 +30,7 @@ pub async fn listen(url: &str) -> Result<TcpListener, String> {
 /// Responds to every request with the contents of `file`.
 pub async fn serve(listener: TcpListener, file: PathBuf) {
     loop {
-        let Ok((client, _)) = listener.accept().await else {
+        let Ok((client, _)) = skip_aborted(|| listener.accept()).await else {
             // Back off: the process may be out of file descriptors.
             tokio::time::sleep(CLIENT_TIMEOUT).await;
             continue;
