@@ -1,12 +1,14 @@
 //! Trust anchors for `verify`: those of a CA file, or those of the operating system.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use super::key_file::no_certificate;
 use super::pem::{self, CERTIFICATE};
 use super::x509::Certificate;
+use crate::base::os;
 
 /// The CA bundles of Linux distributions, in Go's order. `SSL_CERT_FILE` replaces them.
 const SYSTEM_FILES: [&str; 6] = [
@@ -19,6 +21,9 @@ const SYSTEM_FILES: [&str; 6] = [
 ];
 /// The directories that Go reads in addition. `SSL_CERT_DIR` replaces them.
 const SYSTEM_DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
+
+/// Distinct certificates in DER.
+type DerSet = BTreeSet<Vec<u8>>;
 
 /// Parses the CA file at `path`. As in etcd, a certificate counts under any PEM label.
 ///
@@ -54,12 +59,39 @@ pub fn is_system_file(path: &Path) -> bool {
 
 /// Loads the system's CAs. Like Go, it skips certificates that it cannot parse.
 pub fn system() -> Vec<Certificate> {
-    let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
-    let bundle = variable("SSL_CERT_FILE").map(PathBuf::from);
+    let keychain = (!os::is_linux()).then_some(read_keychain);
+    let distinct = read_system(env::var_os("SSL_CERT_FILE"), env::var_os("SSL_CERT_DIR"), keychain);
+    distinct.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+}
+
+/// Reads the Keychain if the system has one, unless a variable selects files. The two are never
+/// merged, because the bundle may hold a CA that the Keychain distrusts.
+fn read_system(
+    bundle: Option<OsString>,
+    directories: Option<OsString>,
+    keychain: Option<impl FnOnce() -> DerSet>,
+) -> DerSet {
+    match keychain {
+        Some(read) if bundle.is_none() && directories.is_none() => read(),
+        _ => read_files(bundle.filter(|path| !path.is_empty()), directories.filter(|paths| !paths.is_empty())),
+    }
+}
+
+/// Reads the CAs that macOS's user, administrator and system settings trust for TLS.
+fn read_keychain() -> DerSet {
+    let loaded = rustls_native_certs::load_native_certs();
+    for error in &loaded.errors {
+        tracing::warn!(%error, "cannot read system CAs");
+    }
+    loaded.certs.iter().map(|der| der.to_vec()).collect()
+}
+
+fn read_files(bundle: Option<OsString>, directories: Option<OsString>) -> DerSet {
+    let bundle = bundle.map(PathBuf::from);
     let mut paths =
         Vec::from_iter(bundle.or_else(|| SYSTEM_FILES.iter().map(PathBuf::from).find(|path| path.exists())));
     let warn = |path: &Path, error: io::Error| tracing::warn!(%error, path = %path.display(), "cannot read system CAs");
-    for directory in env::split_paths(&variable("SSL_CERT_DIR").unwrap_or_else(|| SYSTEM_DIRECTORIES.into())) {
+    for directory in env::split_paths(&directories.unwrap_or_else(|| SYSTEM_DIRECTORIES.into())) {
         match fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             Ok(entries) => paths.extend(entries.iter().map(fs::DirEntry::path).filter(|path| path.is_file())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -73,5 +105,24 @@ pub fn system() -> Vec<Certificate> {
             Err(error) => warn(&path, error),
         }
     }
-    distinct.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+    distinct
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keychain_replaces_the_bundle_unless_a_variable_is_set() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.pem");
+        fs::write(&file, "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n").unwrap();
+        let keychain = || DerSet::from([vec![9]]);
+        assert_eq!(read_system(None, None, Some(keychain)), keychain());
+        assert!(read_system(None, None, Some(DerSet::new)).is_empty());
+        for (bundle, directories) in [(Some(file.into()), None), (None, Some(dir.path().into()))] {
+            let found = read_system(bundle, directories, Some(keychain));
+            assert!(found.contains([1, 2, 3].as_slice()) && found.is_disjoint(&keychain()));
+        }
+    }
 }
