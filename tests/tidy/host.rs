@@ -20,11 +20,22 @@ const ITEMS: [(&str, &[&str]); 3] = [
     ("tokio", &["process", "signal"]),
     ("libc", &["abort", "exit", "_exit", "fork", "kill", "raise", "setenv", "signal", "system"]),
 ];
+/// Calls that read or install rustls's default provider. The builders panic without one if the host
+/// enables ring. `tests/tls-host` runs such a host.
+const DEFAULT_PROVIDER_CALLS: [&str; 6] = [
+    "install_default",
+    "CryptoProvider::get_default",
+    "ClientConfig::builder(",
+    "ServerConfig::builder(",
+    "Verifier::builder(",
+    "builder_with_protocol_versions",
+];
 
 fn process_wide_calls(sources: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
     for source in sources {
         findings.extend(source.forbid(&CALLS, REASON));
+        findings.extend(source.forbid(&DEFAULT_PROVIDER_CALLS, "uses the host's rustls provider; pass one"));
         for (root, items) in ITEMS {
             for path in paths::starting_with(&source.code, root) {
                 let is_listed = path.segments.iter().any(|segment| items.contains(segment));
@@ -52,4 +63,10 @@ fn detects_process_wide_calls() {
                 std::process::id();\ntask.abort();";
     let findings = process_wide_calls(&[Source::new("src/a.rs", text)]);
     assert_eq!(locations(&findings), ["src/a.rs:1", "src/a.rs:2", "src/a.rs:3", "src/a.rs:4"]);
+}
+
+#[test]
+fn detects_use_of_the_default_tls_provider() {
+    let text = "ClientConfig::builder();\nClientConfig::builder_with_provider(provider);";
+    assert_eq!(locations(&process_wide_calls(&[Source::new("src/a.rs", text)])), ["src/a.rs:1"]);
 }

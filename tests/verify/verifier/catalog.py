@@ -283,6 +283,14 @@ SUITES = (
         timeout_minutes=60,
     ),
     Suite(
+        "tls-hosts", "deployment",
+        "A program outside the checkout embeds a member and uses rustls itself, with ring and with aws-lc-rs.",
+        formats.CHECKS, (tools.CARGO, tools.CC),
+        full="tests/tls-host/run.sh",
+        timeout_minutes=60,
+        from_source=True,
+    ),
+    Suite(
         "release-packages", "deployment",
         "The [release binaries and packages](../../packages/release/README.md) install and run.",
         formats.CHECKS, (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.QEMU, tools.GROFF, tools.RELEASE_PACKAGES),
