@@ -25,8 +25,8 @@ pub struct MemoryBudget {
 /// Reserved for reads, snapshots and operations that free memory. Writes are rejected once usage
 /// reaches it.
 pub const RESERVE: MemoryBudget = MemoryBudget::new(8, 0, u64::MAX);
-/// Unflushed history at which writes stall.
-pub const HISTORY: MemoryBudget = MemoryBudget::new(8, 0, 512 * MIB);
+/// Unflushed history at which writes stall. Four flushes are enough to keep the flusher busy.
+pub const HISTORY: MemoryBudget = MemoryBudget::new(8, 0, 64 * MIB);
 /// The minimum unflushed history at which applying Raft log entries stalls too.
 pub const APPLY_STALL_HISTORY: MemoryBudget = MemoryBudget::new(4, 16 * MIB, 64 * MIB);
 /// Responses that clients have not read yet. Large or slowly arriving requests get twice this
