@@ -134,12 +134,6 @@ impl Flusher {
         compacted.wait_for(|&reached| reached >= revision).await.is_ok_and(|reached| *reached != EXITED)
     }
 
-    /// Returns a future that resolves after the thread's final write.
-    pub fn writes_finished(&self) -> impl Future<Output = ()> + use<> {
-        let mut compacted = self.0.compacted.subscribe();
-        async move { drop(compacted.wait_for(|&reached| reached == EXITED).await) }
-    }
-
     /// Returns true if the thread has exited unexpectedly.
     pub fn has_exited(&self) -> bool {
         self.0.thread.lock().as_ref().is_some_and(WorkerLoop::is_finished)

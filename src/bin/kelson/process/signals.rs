@@ -2,11 +2,9 @@
 //!
 //! Exiting abruptly is always safe, because every acknowledged write is in the WAL. A graceful
 //! shutdown only saves peers and clients time, so it is limited to [`GRACEFUL_TIMEOUT`], and a
-//! member that is not yet serving skips it. A member with millions of keys can
-//! [extend](extend_deadline) the limit to finish its last flush.
+//! member that is not yet serving skips it.
 
 use std::io;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use kelson::internal::base::{log_backlog, task};
@@ -21,18 +19,6 @@ const GRACEFUL_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Time until the watchdog forces an exit, after the first and the second signal respectively.
 const FORCED_EXIT_TIMEOUT: Duration = Duration::from_millis(1950);
 const SECOND_SIGNAL_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// Extra time added to the deadlines that follow the first signal.
-static EXTENSION: OnceLock<Duration> = OnceLock::new();
-
-/// Extends the deadline of the shutdown in progress. Only the first call has an effect.
-pub fn extend_deadline(extra: Duration) {
-    EXTENSION.get_or_init(|| extra);
-}
-
-fn extension() -> Duration {
-    EXTENSION.get().copied().unwrap_or_default()
-}
 
 /// Spawns a thread that forces an exit at the deadline, even if all other threads are blocked.
 ///
@@ -59,7 +45,7 @@ async fn wait_for_forced_exit() -> io::Result<i32> {
     let (mut terminate, mut interrupt) = register_signals()?;
     next_signal(&mut terminate, &mut interrupt).await;
     tokio::select! {
-        () = sleep_until_deadline(FORCED_EXIT_TIMEOUT, std::future::pending()) => return Ok(0),
+        () = tokio::time::sleep(FORCED_EXIT_TIMEOUT) => return Ok(0),
         _ = next_signal(&mut terminate, &mut interrupt) => {}
     }
     tokio::time::sleep(SECOND_SIGNAL_TIMEOUT).await;
@@ -110,51 +96,16 @@ pub async fn start_or_exit<T>(shutdown: impl Future<Output = &'static str>, star
 
 /// Awaits a graceful `shutdown`, and exits the process if it takes too long, for example because no
 /// member can take over leadership or requests are waiting for a quorum.
-///
-/// An [extension](extend_deadline) of the deadline ends as soon as `persisted` resolves.
-pub async fn finish_or_exit(shutdown: impl Future<Output = ()>, persisted: impl Future<Output = ()>) {
-    tokio::select! {
-        () = shutdown => {}
-        () = sleep_until_deadline(GRACEFUL_TIMEOUT, persisted) => {
-            let limit = GRACEFUL_TIMEOUT + extension();
-            tracing::warn!(?limit, "graceful shutdown timed out; exiting immediately");
-            std::process::exit(0);
-        }
+pub async fn finish_or_exit(shutdown: impl Future<Output = ()>) {
+    if tokio::time::timeout(GRACEFUL_TIMEOUT, shutdown).await.is_err() {
+        tracing::warn!(limit = ?GRACEFUL_TIMEOUT, "graceful shutdown timed out; exiting immediately");
+        std::process::exit(0);
     }
-}
-
-/// Sleeps for `base`, and then for the [extension](extend_deadline) or until `persisted`
-/// resolves.
-async fn sleep_until_deadline(base: Duration, persisted: impl Future<Output = ()>) {
-    tokio::time::sleep(base).await;
-    tokio::time::timeout(extension(), persisted).await.ok();
 }
 
 async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "terminated",
         _ = interrupt.recv() => "interrupt",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::{pending, ready};
-
-    use tokio::time::timeout;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn deadline_extension_lasts_until_state_is_persisted() {
-        let (short, long) = (Duration::from_millis(50), Duration::from_secs(600));
-        assert!(timeout(long, sleep_until_deadline(Duration::ZERO, pending())).await.is_ok());
-        extend_deadline(100 * long);
-        assert!(timeout(short, sleep_until_deadline(Duration::ZERO, pending())).await.is_err());
-        assert!(timeout(long, sleep_until_deadline(Duration::ZERO, ready(()))).await.is_ok());
-        assert!(
-            timeout(short, sleep_until_deadline(100 * long, ready(()))).await.is_err(),
-            "the base timeout always applies"
-        );
     }
 }

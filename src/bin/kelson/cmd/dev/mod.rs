@@ -195,7 +195,7 @@ async fn serve(
     tokio::select! {
         reason = &mut shutdown_signal => {
             tracing::info!(reason, "stopping");
-            signals::finish_or_exit(cluster.shutdown(), std::future::ready(())).await;
+            signals::finish_or_exit(cluster.shutdown()).await;
             Ok(())
         }
         reason = control.serve(&mut cluster, stats.as_deref(), chaos) => {
