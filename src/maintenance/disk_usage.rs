@@ -52,16 +52,19 @@ impl DiskUsage {
     /// Waits until the latest compaction has freed its disk space and the files have been measured
     /// again. Returns after two seconds at most, while the work continues in the background. Does
     /// not block other requests.
-    pub async fn reclaim(&self) {
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written within that time.
+    pub async fn reclaim(&self) -> io::Result<()> {
         let reclaimed = async {
-            match self.storage.flusher.defragment().await {
-                Ok(()) => self.measure_files().await,
-                Err(error) => tracing::debug!(%error, "defragmentation has failed"),
-            }
+            self.storage.flusher.defragment().await?;
+            self.measure_files().await;
+            Ok(())
         };
-        if tokio::time::timeout(RECLAIM_WAIT_MAX, reclaimed).await.is_err() {
-            tracing::debug!("defragmentation continues in the background");
-        }
+        tokio::time::timeout(RECLAIM_WAIT_MAX, reclaimed).await.unwrap_or_else(|_| {
+            tracing::info!("defragmentation continues in the background");
+            Ok(())
+        })
     }
 
     async fn measure_files(&self) {

@@ -141,3 +141,15 @@ async fn a_stopping_member_leaves_a_directory_alone_that_replaced_its_own() {
     start(&mut other).await;
     assert!(state(&other).await == expected);
 }
+
+#[tokio::test]
+async fn defragmentation_reports_a_failed_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = member_with_files(dir.path()).await;
+    let obstacle = member.data.join(DATA_FILES).join("MANIFEST.new");
+    until("the name is free", async || fs::create_dir(&obstacle).is_ok()).await;
+    let defragment = async || member.client().maintenance(0).defragment(pb::DefragmentRequest {}).await;
+    until("it fails", async || defragment().await.is_err_and(|error| error.message().contains("MANIFEST"))).await;
+    fs::remove_dir(obstacle).unwrap();
+    defragment().await.unwrap();
+}

@@ -205,16 +205,19 @@ impl Maintenance {
 
     /// Waits for background space reclamation, so that the next `Status` reports the final size.
     /// The member keeps serving requests.
-    pub async fn defragment(&self) -> pb::DefragmentResponse {
+    ///
+    /// # Errors
+    /// Fails if a data file or the manifest cannot be written.
+    pub async fn defragment(&self) -> Result<pb::DefragmentResponse, Status> {
         tracing::info!("starting defragment");
         let meter = self.node.meter();
         let started = meter.clock.now();
         if let Some(disk_usage) = &self.disk_usage {
-            disk_usage.reclaim().await;
+            disk_usage.reclaim().await.map_err(|error| Status::unknown(format!("failed to defragment: {error}")))?;
         }
         meter.metrics.disk.backend_defrag_seconds.observe(meter.since(started).as_secs_f64());
         tracing::info!("finished defragment");
-        pb::DefragmentResponse { header: None }
+        Ok(pb::DefragmentResponse { header: None })
     }
 
     async fn hash_at(&self, revision: i64, histogram: fn(&Mvcc) -> &Histogram) -> Result<HashKv, Error> {
@@ -320,7 +323,7 @@ service_impl!(
             request: Request<pb::DefragmentRequest>,
         ) -> Result<Response<pb::DefragmentResponse>, Status> {
             self.access.require_root(&Credentials::from(&request)).await?;
-            Ok(Response::new(Self::defragment(self).await))
+            Self::defragment(self).await.map(Response::new)
         }
 
         async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
