@@ -27,10 +27,10 @@ use super::synced::{self, SyncedDispatcher};
 use super::unsynced::{self, UnsyncedQueue};
 use super::watch_set::WatchSet;
 use super::watcher::{Progress, Watcher};
-use crate::proto::Loader;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::Event;
+use crate::proto::{Loader, Record};
 
 /// Watch ID in the response to a rejected create request or to a progress request.
 const INVALID_WATCH_ID: i64 = -1;
@@ -52,12 +52,17 @@ const WORK_PER_STEP: usize = 10;
 /// Maximum number of pending progress requests that each get their own response. Further requests
 /// share the last response.
 const PROGRESS_REQUESTS_MAX: u32 = 1024;
+/// The most bytes of previous records that the stream loads for one response.
+const LOADED_BYTES_MAX: usize = 1 << 20;
 
 /// A watch response stream, created by [`Hub::stream`] and passed to tonic by `api::grpc`. Dropping
 /// the stream cancels its watches.
 ///
 /// The stream stays open after the client half-closes. It yields at most one error, as its last
 /// item.
+///
+/// One delete can cover more values than fit in memory. The previous records of such a response
+/// remain [stored](Record::stored), and the consumer loads them as it sends them.
 pub struct WatchStream<S> {
     /// Client requests. `None` after the client has half-closed.
     inbound: Option<S>,
@@ -125,9 +130,13 @@ impl ResponseQueue {
         }
     }
 
-    /// Loads the previous records of the next response from the data files.
+    /// Loads the previous records of the next response from the data files, unless they are too many.
     fn poll_load(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
         let Some(next) = self.first.as_mut().or(self.overflow.front_mut()) else { return Poll::Ready(Ok(())) };
+        let stored = next.events.iter().filter_map(|event| event.prev_kv.as_ref()).filter(|record| record.is_stored());
+        if stored.map(Record::size).sum::<usize>() > LOADED_BYTES_MAX {
+            return Poll::Ready(Ok(()));
+        }
         self.loader.poll_load(cx, next.events.iter_mut().filter_map(|event| event.prev_kv.as_mut()))
     }
 

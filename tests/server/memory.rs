@@ -241,6 +241,22 @@ async fn rss_stays_near_limit_with_three_times_as_much_data() {
         }
         assert_is_near(&member, life);
     }
+
+    // One response then carries as many values as the limit.
+    let mut watches = WatchClient::new(member.route.channel(&member.client_url)).max_decoding_message_size(usize::MAX);
+    let mut watch = Duplex::open(|requests| async move { watches.watch(requests).await });
+    let create = pb::WatchCreateRequest { key: "/".into(), range_end: "0".into(), prev_kv: true, ..Default::default() };
+    watch.send(pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }).await;
+    assert!(watch.next().await.unwrap().unwrap().created);
+    let delete =
+        pb::DeleteRangeRequest { key: "/".into(), range_end: object_key(KEYS / 3).into(), ..Default::default() };
+    member.client().kv(0).delete_range(delete).await.unwrap();
+    let events = watch.next().await.unwrap().unwrap().events;
+    assert_eq!(events.len(), KEYS / 3);
+    assert!(
+        events.into_iter().zip(0..).all(|(event, number)| event.prev_kv.unwrap().value() == value(number).as_bytes())
+    );
+    assert_is_near(&member, "a watched delete");
 }
 
 #[tokio::test]
