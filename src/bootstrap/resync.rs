@@ -14,6 +14,7 @@ use super::{identity, resync_responder};
 use crate::base::clock::Clock;
 use crate::bootstrap::Error;
 use crate::config::Config;
+use crate::persist::applied_state::AppliedState;
 use crate::persist::snapshot::Snapshots;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::log_store;
@@ -27,10 +28,10 @@ use crate::tls::Transports;
 /// Number of times that all peers are tried.
 const ATTEMPTS: u32 = 60;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// This case is checked before the directory is opened, so that the failed start changes nothing.
-const NO_PEERS: &str = "--initial-cluster names no other member";
+/// This case is checked before anything is written, so that the failed start changes nothing.
+const NO_PEERS: &str = "--initial-cluster names no other member; if there are any, list them there";
 
-/// Fetches a snapshot that covers entry `index` from a peer in `--initial-cluster`.
+/// Fetches a snapshot that covers entry `index` from a peer in `--initial-cluster` or the manifest.
 ///
 /// # Errors
 /// Fails if no peer provides one. The error includes `reason`, the original recovery failure.
@@ -42,15 +43,27 @@ pub async fn resync_state(
     dial: &Arc<dyn Dial>,
     transports: &Transports,
 ) -> Result<(), Error> {
-    if identity::other_peer_urls(config).next().is_none() {
-        return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_PEERS})")));
-    }
     let data_dir = DataDir::open(Arc::new(RealDisk), dir, config.wal_dir.as_deref())?.unlock(&config.encryption)?;
     let Some((member_id, cluster_id)) = identity::load_ids(&data_dir)? else { return Err(Error::Recovery(reason)) };
+    let stored = Snapshots::scan_member(&data_dir, false)?.1.newest;
+    let state = stored.as_ref().and_then(|stored| AppliedState::decode(&stored.applied_state).ok()).unwrap_or_default();
+    let mut peers = configured_peers(config);
+    // The first member of a cluster that has grown is not configured with the others.
+    for (id, member) in state.membership.nodes().filter(|_| !config.force_new_cluster) {
+        if *id != member_id && !peers.contains(&member.peer_urls) {
+            peers.push(member.peer_urls.clone());
+        }
+    }
+    if peers.is_empty() {
+        return Err(Error::Recovery(format!("{reason}; no other member has sent its state ({NO_PEERS})")));
+    }
     let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
     let snapshots = Snapshots::for_replacement(&data_dir, config.compresses_encrypted())?;
+    if let Some(stored) = stored.filter(|_| state.index() >= index) {
+        snapshots.release_unnamed(&stored)?;
+    }
     let fetching = async {
-        let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+        let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
         let (from, ()) = fetched
             .map_err(|cause| Error::Recovery(format!("{reason}; no other member has sent its state ({cause})")))?;
         tracing::warn!(from, reason, "replaced the corrupt state with a snapshot from a peer");
@@ -89,6 +102,10 @@ pub async fn resync_all(
     .await
 }
 
+fn configured_peers(config: &Config) -> Vec<Vec<String>> {
+    identity::other_peer_urls(config).map(identity::url_strings).collect()
+}
+
 fn no_quorum_error(reason: &str, cause: &str) -> Error {
     Error::Recovery(format!("{reason}. --resync-from-peers needs a quorum without this member: {cause}"))
 }
@@ -101,12 +118,13 @@ async fn replace_all(
     reason: String,
     fetcher: &ResyncClient,
 ) -> Result<(), Error> {
+    let peers = configured_peers(config);
     let to_error = |cause: String| no_quorum_error(&reason, &cause);
     // Reach a quorum before changing anything. Without one, the local data may be the only copy.
-    let (_, index) = try_peers(config, &reason, |urls| fetcher.barrier(urls)).await.map_err(to_error)?;
+    let (_, index) = try_peers(&peers, &reason, |urls| fetcher.barrier(urls)).await.map_err(to_error)?;
     let quarantine_name = data_dir.begin_resync()?;
     let snapshots = Snapshots::for_replacement(data_dir, config.compresses_encrypted())?;
-    let fetched = try_peers(config, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
+    let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
     let (from, ()) = fetched.map_err(to_error)?;
     let fetched = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     let last = fetched.ok_or_else(|| Error::Recovery("the received snapshot has no applied entry".to_owned()))?;
@@ -133,7 +151,7 @@ async fn replace_all(
 /// Tries `request` on each peer in turn, with retries. Returns the URLs and response of the first
 /// peer that succeeds, or the last error.
 async fn try_peers<T, F>(
-    config: &Config,
+    peers: &[Vec<String>],
     reason: &str,
     request: impl Fn(Vec<String>) -> F,
 ) -> Result<(String, T), String>
@@ -142,10 +160,9 @@ where
 {
     let mut last_error = NO_PEERS.to_owned();
     for attempt in 0..ATTEMPTS {
-        for urls in identity::other_peer_urls(config) {
-            let urls = identity::url_strings(urls);
+        for urls in peers {
             let from = urls.join(",");
-            match request(urls).await {
+            match request(urls.clone()).await {
                 Ok(response) => return Ok((from, response)),
                 Err(error) => last_error = format!("{from}: {error}"),
             }

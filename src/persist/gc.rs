@@ -39,10 +39,13 @@ pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -
         Effort::LowSpace => 16,
         Effort::Full => u64::MAX,
     };
+    // Decompression would use up the disk reserve.
+    let is_due =
+        |file: &Arc<DataFile>| file.is_outdated() && !(effort == Effort::LowSpace && file.needs_decompression());
     let wasteful = (0..files.len()).filter(|pos| garbage[*pos].saturating_mul(divisor) >= files[*pos].bytes());
     let first = wasteful
         .min_by_key(|pos| (live(*pos) << 20).div_ceil(files[*pos].bytes()))
-        .or_else(|| files.iter().position(|file| file.is_outdated()))
+        .or_else(|| files.iter().position(is_due))
         .or_else(|| {
             (0..(files.len() + 1).saturating_sub(SMALL_FILES_MAX))
                 .find(|pos| (*pos..pos + SMALL_FILES_MAX).all(is_small))

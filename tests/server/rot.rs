@@ -250,7 +250,8 @@ async fn value_without_intact_local_copy_is_fetched_from_peer() {
     let path = corrupt_first_value(member);
     keys.read_to_the_end(member, &path).await;
 
-    member.restart();
+    // As on the first member of a cluster that has grown, the flags name no peer.
+    member.start("", "new");
     member.ready().await;
     assert!(member.log().contains("replaced the corrupt state with a snapshot from a peer"), "{}", member.log());
     until("there is a leader", async || member.client().get(0, FIRST).await.is_ok()).await;

@@ -35,6 +35,9 @@ pub struct StoredManifest {
     /// The data files in revision order.
     #[prost(message, repeated, tag = "4")]
     pub files: Vec<StoredFile>,
+    /// The incarnation of the member that wrote it, if known. See `storage::data_dir::pairing`.
+    #[prost(fixed64, optional, tag = "5")]
+    pub incarnation: Option<u64>,
 }
 
 /// One data file of a manifest.
@@ -57,6 +60,8 @@ pub struct Copies {
     pub are_equal: bool,
     /// The data key of `newest`, or 0.
     pub key_id: u64,
+    /// The incarnation, which has been taken out of `newest` because no peer needs it.
+    pub incarnation: Option<u64>,
     /// The error of each copy that exists and is corrupt.
     pub errors: Vec<String>,
 }
@@ -113,8 +118,9 @@ impl Copies {
             }
         }
         let are_equal = matches!(&intact[..], [first, second] if first == second);
-        let (newest, key_id) = intact.into_iter().max_by_key(|(copy, _)| copy.sequence).unzip();
-        Ok(Self { newest, are_equal, key_id: key_id.unwrap_or(0), errors })
+        let (mut newest, key_id) = intact.into_iter().max_by_key(|(copy, _)| copy.sequence).unzip();
+        let incarnation = newest.as_mut().and_then(|newest| newest.incarnation.take());
+        Ok(Self { newest, incarnation, are_equal, key_id: key_id.unwrap_or(0), errors })
     }
 }
 

@@ -32,6 +32,7 @@ impl Manifest {
     pub fn new(applied_state: AppliedState, meta: &Meta, files: Vec<Arc<DataFile>>) -> Self {
         let stored = StoredManifest {
             sequence: 0,
+            incarnation: None,
             applied_state: applied_state.encode().into(),
             meta: meta.encode(),
             files: files.iter().map(|file| StoredFile { meta: *file.meta(), dead: file.dead().into() }).collect(),
@@ -96,6 +97,8 @@ impl Manifest {
 pub struct Committer {
     /// The sequence number of the last attempt.
     pub sequence: u64,
+    /// The incarnation of the member, if known.
+    pub incarnation: Option<u64>,
     /// The data key of both copies, or `None` if they may differ or be corrupt.
     pub key_id: Option<u64>,
     /// The files that either copy may name. After a failed commit, those of both manifests.
@@ -117,7 +120,9 @@ impl Committer {
             self.files.push(file.clone());
         }
         (self.sequence, self.key_id) = (self.sequence.saturating_add(1), None);
-        self.key_id = Some(StoredManifest { sequence: self.sequence, ..manifest.stored.clone() }.write(dir)?);
+        let stored =
+            StoredManifest { sequence: self.sequence, incarnation: self.incarnation, ..manifest.stored.clone() };
+        self.key_id = Some(stored.write(dir)?);
         self.files.extract_if(.., |file| !new.contains(&Arc::as_ptr(file))).for_each(|file| file.set_committed(false));
         Ok(())
     }

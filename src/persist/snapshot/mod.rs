@@ -24,7 +24,7 @@ pub use self::bbolt::{ClientSnapshot, SnapshotProducer, StateView, load};
 use self::throttle::Throttle;
 use super::applied_state::{AppliedState, LoadedState};
 use super::flush::flush;
-use super::manifest::{Committer, Copies, Manifest, NAMES};
+use super::manifest::{Committer, Copies, Manifest, NAMES, StoredManifest};
 use super::raft_types::{SnapshotMeta, TypeConfig};
 use crate::base::clock::Clock;
 use crate::state::{Meta, Store};
@@ -112,15 +112,20 @@ impl Snapshots {
         // A missing file's number must not go to another file.
         copies.newest.iter().flat_map(|stored| &stored.files).for_each(|file| dir.reserve_number(file.meta.number));
         let sequence = copies.newest.as_ref().map_or(0, |stored| stored.sequence);
-        let committer = Committer { sequence, key_id: copies.are_equal.then_some(copies.key_id), files: Vec::new() };
+        let committer =
+            Committer { sequence, key_id: copies.are_equal.then_some(copies.key_id), ..Committer::default() };
         Ok((Self::new(dir, false, committer), copies))
     }
 
-    /// Like [`Snapshots::scan`], for a member's directory.
+    /// Like [`Snapshots::scan`], for a member's directory. Fails if the manifest is another's.
     pub fn scan_member(data_dir: &DataDir, compresses_encrypted: bool) -> io::Result<(Self, Copies)> {
         let (cipher, write_gate) = (data_dir.cipher().cloned(), data_dir.write_gate().clone());
         let options = data_file::Options { cipher, compresses_encrypted, write_gate };
-        Self::scan(DataFiles::open(data_dir.disk().clone(), data_dir.data_files_dir(), options)?)
+        let (snapshots, copies) =
+            Self::scan(DataFiles::open(data_dir.disk().clone(), data_dir.data_files_dir(), options)?)?;
+        snapshots.0.committer.lock().incarnation =
+            Some(data_dir.pair_manifest(copies.incarnation).map_err(io::Error::other)?);
+        Ok((snapshots, copies))
     }
 
     /// Opens a member's directory in order to commit a snapshot that replaces whatever it holds.
@@ -150,6 +155,16 @@ impl Snapshots {
                 || name.starts_with(TEMPORARY_PREFIX)
                 || name.strip_suffix(".new").is_some_and(|name| NAMES.contains(&name))
         })
+    }
+
+    /// Lets the next transfer delete the files that `stored` does not name, such as those of an
+    /// interrupted transfer. The WAL must continue `stored`, which makes them redundant.
+    pub fn release_unnamed(&self, stored: &StoredManifest) -> io::Result<()> {
+        let named: BTreeSet<u64> = stored.files.iter().map(|file| file.meta.number).collect();
+        let names = self.dir().list()?;
+        let numbers = names.iter().filter_map(|name| data_file::number_of(name));
+        numbers.filter(|number| !named.contains(number)).for_each(|number| self.dir().mark_unused(number));
+        Ok(())
     }
 
     fn remove_where(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
@@ -257,7 +272,7 @@ impl Snapshots {
     /// Returns the size of the manifest and the data files that lack the current key. Blocks.
     pub fn outdated_bytes(&self) -> u64 {
         // No transfer is worth keeping an old key for.
-        self.0.received.lock().retain(|file| !file.is_outdated());
+        self.0.received.lock().retain(|file| !file.has_old_key());
         self.dir().outdated_bytes()
             + self.manifest().filter(|_| self.needs_rewrite()).map_or(0, |manifest| manifest.bytes())
     }

@@ -101,3 +101,35 @@ fn corrupt_record_is_neither_sent_nor_rewritten() {
     assert!(gc::rewrite(&store, &store.files(), snapshots.dir()).is_err() && snapshots.corruption().is_some());
     assert!(stream_of(&manifest, ETCD_FORMAT, &[]).is_err());
 }
+
+#[test]
+fn transfer_deletes_what_a_killed_receiver_has_left() {
+    let (disk, stream) = (SimDisk::new(), stream_of(&sent(&SimDisk::new(), &Options::default()), FORMAT, &[]).unwrap());
+    open(&disk).save(&model(1), applied_state(1)).unwrap();
+    let interrupted = || {
+        let (receiver, copies) =
+            Snapshots::scan(DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap()).unwrap();
+        receiver.release_unnamed(&copies.newest.unwrap()).unwrap();
+        assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
+        receiver.dir().list().unwrap().len()
+    };
+    assert_eq!(interrupted(), interrupted());
+    assert_recovers(&disk, &Options::default(), 1);
+}
+
+#[test]
+fn encrypted_receiver_keeps_compressed_files_for_a_retry_and_on_a_full_disk() {
+    let (sender, store) = (Snapshots::memory_only(), Store::new());
+    for index in 1..=2 {
+        let put = pb::PutRequest { key: "k".into(), value: vec![b'v'; 10_000].into(), ..Default::default() };
+        apply(&store, &Command::Put(put));
+        sender.save(&store, applied_state(index)).unwrap();
+    }
+    let (stream, receiver) =
+        (stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap(), open_with(&SimDisk::new(), &encrypted("a")));
+    assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
+    assert_eq!((receiver.outdated_bytes(), receiver.received_files().len()), (0, 1));
+    let files = &receive(&receiver, &stream).unwrap().files;
+    assert!(gc::select(files, receiver.dir(), gc::Effort::Normal).is_some());
+    assert!(gc::select(files, receiver.dir(), gc::Effort::LowSpace).is_none());
+}

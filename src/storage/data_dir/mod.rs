@@ -52,7 +52,7 @@ mod volumes;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use self::error::io_error;
 use self::keys::DeferredKeys;
@@ -137,6 +137,8 @@ pub struct DataDir {
     was_unstarted: bool,
     /// True if etcd's files are present but there is no import record for them.
     has_unrecorded_etcd: bool,
+    /// The incarnation that a member without labels will get.
+    unlabelled_incarnation: OnceLock<u64>,
     cipher: Option<Cipher>,
     deferred_keys: DeferredKeys,
     write_gate: Arc<WriteGate>,
@@ -207,6 +209,7 @@ impl DataDir {
             was_unstarted,
             has_unrecorded_etcd,
             cipher: None,
+            unlabelled_incarnation: OnceLock::new(),
             deferred_keys,
             write_gate,
             locks,
@@ -224,7 +227,7 @@ impl DataDir {
     fn prepare(&mut self) -> Result<(), Error> {
         self.locks.create_files(&*self.disk, &self.paths)?;
         self.remove_outer_version()?;
-        pairing::pair(&*self.disk, &self.paths)?;
+        self.pair()?;
         // A process killed at this point may have left unsynced directory entries.
         for dir in [&self.paths.root, &self.paths.member] {
             ignore_not_writable(self.disk.sync_dir(dir).map_err(io_error("sync", dir)))?;
@@ -266,7 +269,7 @@ impl DataDir {
 
     /// Performs the part of [`DataDir::commit`] that a full disk postpones.
     pub fn write_layout(&mut self) -> Result<(), Error> {
-        pairing::pair(&*self.disk, &self.paths)?;
+        self.pair()?;
         self.repair_identity()?;
         if self.has_unrecorded_etcd {
             etcd_files::record_import(&*self.disk, &self.paths)?;

@@ -12,13 +12,14 @@
 //! ```
 //!
 //! A label is an empty file. It cannot be truncated and needs no data block on a full disk. Copying
-//! one member over another leaves two labels instead of replacing one.
+//! one member over another leaves two labels instead of replacing one. The manifest stores the ID
+//! too, because `member/state/data` can be replaced alone.
 
 use std::io;
 use std::path::Path;
 
 use super::error::io_error;
-use super::{Error, Paths, ensure_dir, list, set_marker};
+use super::{DataDir, Error, Paths, ensure_dir, list, set_marker};
 use crate::storage::fs::Disk;
 
 const MEMBER: &str = "incarnation-";
@@ -83,28 +84,57 @@ impl Labels {
     }
 }
 
-/// Durably labels all three directories, generating an incarnation ID if the member has none. The
-/// caller must have checked that the WAL directory holds no other member's WAL.
-pub(super) fn pair(disk: &dyn Disk, paths: &Paths) -> Result<(), Error> {
-    let labels = Labels::parse(&list(disk, &paths.member)?, &list(disk, &paths.wal)?, &list(disk, &paths.state)?);
-    let generate_id =
-        || getrandom::u64().map_err(|error| io_error("label", &paths.member)(io::Error::other(error.to_string())));
-    let id = labels.incarnation().map_or_else(generate_id, Ok)?;
-    let [pending, done] = [PENDING, ""].map(|suffix| paths.member.join(label_name(MEMBER, id, suffix)));
-    if labels.member.is_empty() {
-        set_marker(disk, &pending, true)?;
+impl DataDir {
+    /// Durably labels all three directories, generating an incarnation ID if the member has none. The
+    /// caller must have checked that the WAL directory holds no other member's WAL.
+    pub(super) fn pair(&self) -> Result<(), Error> {
+        let (disk, paths, labels) = (&*self.disk, &self.paths, self.labels()?);
+        let id = self.incarnation(&labels, None)?;
+        let [pending, done] = [PENDING, ""].map(|suffix| paths.member.join(label_name(MEMBER, id, suffix)));
+        if labels.member.is_empty() {
+            set_marker(disk, &pending, true)?;
+        }
+        for &stale in labels.wal.iter().filter(|&&other| other != id) {
+            set_marker(disk, &paths.wal.join(label_name(WAL, stale, "")), false)?;
+        }
+        write_label(disk, &paths.wal, WAL, id)?;
+        write_label(disk, &paths.state, STATE, id)?;
+        if labels.member.is_empty() {
+            // A killed process may have left a label that is not durable.
+            disk.sync_dir(&paths.wal).map_err(io_error("sync", &paths.wal))?;
+            disk.rename(&pending, &done)
+                .and_then(|()| disk.sync_dir(&paths.member))
+                .map_err(io_error("write", &done))?;
+        }
+        Ok(())
     }
-    for &stale in labels.wal.iter().filter(|&&other| other != id) {
-        set_marker(disk, &paths.wal.join(label_name(WAL, stale, "")), false)?;
+
+    /// Returns the incarnation to store in the manifest, which now has `stored`. Writes nothing.
+    ///
+    /// # Errors
+    /// Fails if the manifest belongs to another incarnation.
+    pub fn pair_manifest(&self, stored: Option<u64>) -> Result<u64, Error> {
+        let id = self.incarnation(&self.labels()?, stored)?;
+        match stored.is_none_or(|stored| stored == id) {
+            true => Ok(id),
+            false => Err(Error::Foreign { member: self.paths.member.clone(), dir: self.data_files_dir() }),
+        }
     }
-    write_label(disk, &paths.wal, WAL, id)?;
-    write_label(disk, &paths.state, STATE, id)?;
-    if labels.member.is_empty() {
-        // A killed process may have left a label that is not durable.
-        disk.sync_dir(&paths.wal).map_err(io_error("sync", &paths.wal))?;
-        disk.rename(&pending, &done).and_then(|()| disk.sync_dir(&paths.member)).map_err(io_error("write", &done))?;
+
+    fn labels(&self) -> Result<Labels, Error> {
+        let (disk, Paths { member, wal, state, .. }) = (&*self.disk, &self.paths);
+        Ok(Labels::parse(&list(disk, member)?, &list(disk, wal)?, &list(disk, state)?))
     }
-    Ok(())
+
+    /// Without labels, the member keeps the ID `stored` in its manifest, or else gets a new one.
+    fn incarnation(&self, labels: &Labels, stored: Option<u64>) -> Result<u64, Error> {
+        if let Some(id) = labels.incarnation() {
+            return Ok(id);
+        }
+        let id = stored.map_or_else(getrandom::u64, Ok);
+        let id = id.map_err(|error| io_error("label", &self.paths.member)(io::Error::other(error.to_string())))?;
+        Ok(*self.unlabelled_incarnation.get_or_init(|| id))
+    }
 }
 
 fn write_label(disk: &dyn Disk, dir: &Path, prefix: &str, id: u64) -> Result<(), Error> {

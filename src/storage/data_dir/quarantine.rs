@@ -49,7 +49,7 @@ impl DataDir {
 
     /// Records that the new WAL and state are complete and durable.
     pub fn finish_resync(&self) -> Result<(), Error> {
-        pairing::pair(&*self.disk, &self.paths)?;
+        self.pair()?;
         // The data no longer comes from a restored snapshot.
         self.set_restored(false)?;
         self.set_marker(RESYNCING, false)

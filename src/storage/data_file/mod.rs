@@ -250,6 +250,11 @@ impl DataFiles {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Leaves a file that is not open to [`DataFiles::remove_unused`].
+    pub fn mark_unused(&self, number: u64) {
+        self.unused.lock().push(FileMeta { number, ..FileMeta::default() });
+    }
+
     /// Deletes the files whose last handle is gone. Handles are dropped on any thread, so they leave
     /// this blocking work to the owner. The next start deletes what this call cannot.
     pub fn remove_unused(&self) {

@@ -187,10 +187,19 @@ impl DataFile {
         self.index.revision(self.index.record_count() - 1)
     }
 
-    /// Returns true if the file has an old key, or is compressed although that is not allowed.
+    /// Returns true if the file must be rewritten for the sake of encryption.
     pub fn is_outdated(&self) -> bool {
-        let Frames { dir, meta, key, .. } = &self.frames;
-        key.as_ref().map_or(0, |key| key.id()) != dir.key_id() || meta.is_compressed && !dir.compresses()
+        self.has_old_key() || self.needs_decompression()
+    }
+
+    /// Returns true if the file lacks the current key.
+    pub fn has_old_key(&self) -> bool {
+        self.frames.key.as_ref().map_or(0, |key| key.id()) != self.frames.dir.key_id()
+    }
+
+    /// Returns true if the file is compressed although that is not allowed.
+    pub fn needs_decompression(&self) -> bool {
+        self.meta().is_compressed && !self.frames.dir.compresses()
     }
 
     /// Records that the file is missing or corrupt. The flusher then rewrites it, which stops the

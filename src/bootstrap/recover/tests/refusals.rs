@@ -101,3 +101,26 @@ fn last_corrupt_copies_are_left_in_place() {
         assert_state(&dir.open().unwrap(), OLD);
     }
 }
+
+#[test]
+fn data_files_of_another_member_at_the_same_index_are_rejected() {
+    let (dir, other) = (member_with_id(VOTER_ID), member_with_id(VOTER_ID));
+    RealDisk.rename(&dir.state_dir().join("data"), &other.0.path().join("away")).unwrap();
+    RealDisk.rename(&other.state_dir().join("data"), &dir.state_dir().join("data")).unwrap();
+    let error = open_error(&dir);
+    assert!(!error.is_corruption() && error.to_string().contains("data belongs to a different member"), "{error}");
+}
+
+/// Some copying tools skip empty files.
+#[test]
+fn member_without_labels_keeps_the_incarnation_of_its_manifest() {
+    let dir = member_with_id(VOTER_ID);
+    for (parent, prefix) in [("member", "incarnation-"), ("member/log", "wal-of-"), ("member/state", "state-of-")] {
+        let parent = dir.0.path().join(parent);
+        let label = RealDisk.read_dir(&parent).unwrap().into_iter().find(|name| name.starts_with(prefix));
+        RealDisk.remove(&parent.join(label.unwrap())).unwrap();
+    }
+    for _ in 0..2 {
+        assert_state(&dir.open().unwrap(), OLD);
+    }
+}
