@@ -1,5 +1,5 @@
 // Measures etcd embedded in a Go program, for `benches/run embedded`. The workload, arguments and
-// output are those of ../main.rs.
+// output are those of ../main.rs. etcd has one in-process transport, so "channel" also uses v3client.
 package main
 
 import (
@@ -11,6 +11,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -18,10 +19,13 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3client"
 )
 
-const (
-	key        = "key"
-	valueBytes = 256
+var (
+	callerCounts = []int{1, 64}
+	value        = strings.Repeat("v", 256)
 )
+
+// A call runs one operation and returns the time of its completion.
+type call func() (time.Time, error)
 
 func main() {
 	if err := run(os.Args[1:]); err != nil {
@@ -30,8 +34,8 @@ func main() {
 }
 
 func run(args []string) (err error) {
-	if len(args) != 3 || (args[0] != "in-process" && args[0] != "TCP") {
-		return errors.New("usage: embedded-etcd in-process|TCP DATA_DIR SECONDS")
+	if len(args) != 3 || !slices.Contains([]string{"in-process", "channel", "TCP"}, args[0]) {
+		return errors.New("usage: embedded-etcd in-process|channel|TCP DATA_DIR SECONDS")
 	}
 	usesTCP := args[0] == "TCP"
 	period, err := time.ParseDuration(args[2] + "s")
@@ -53,14 +57,25 @@ func run(args []string) (err error) {
 		}
 		defer func() { err = errors.Join(err, client.Close()) }()
 	}
-	ctx, value := context.Background(), strings.Repeat("v", valueBytes)
-	get := func() error { _, err := client.Get(ctx, key); return err }
-	put := func() error { _, err := client.Put(ctx, key, value); return err }
-	if err := get(); err != nil {
+	if _, err := client.Get(context.Background(), callerKey(0)); err != nil {
 		return err
 	}
 	fmt.Println("Start", time.Since(began).Seconds())
-	return errors.Join(printMedian("Put", period, put), printMedian("Get", period, get))
+	if _, err := client.Put(context.Background(), callerKey(0), value); err != nil || period == 0 {
+		return err
+	}
+	for _, count := range callerCounts {
+		for _, operation := range []string{"Put", "Get", "Watch"} {
+			if err := measure(client, operation, count, period); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func callerKey(caller int) string {
+	return fmt.Sprintf("key-%d", caller)
 }
 
 func configure(dir string, usesTCP bool) *embed.Config {
@@ -74,16 +89,80 @@ func configure(dir string, usesTCP bool) *embed.Config {
 	return config
 }
 
-func printMedian(name string, period time.Duration, call func() error) error {
-	var latencies []time.Duration
-	for end := time.Now().Add(period); len(latencies) == 0 || time.Now().Before(end); {
-		began := time.Now()
-		if err := call(); err != nil {
+func measure(client *clientv3.Client, operation string, count int, period time.Duration) (err error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	calls := make([]call, count)
+	for i := range calls {
+		if calls[i], err = newCall(ctx, client, operation, callerKey(i)); err != nil {
 			return err
 		}
-		latencies = append(latencies, time.Since(began))
 	}
+	results, errs := make([][]time.Duration, count), make([]error, count)
+	var callers sync.WaitGroup
+	began := time.Now()
+	for i := range calls {
+		callers.Go(func() { results[i], errs[i] = repeat(calls[i], began.Add(period)) })
+	}
+	callers.Wait()
+	seconds := time.Since(began).Seconds()
+	if err := errors.Join(errs...); err != nil {
+		return err
+	}
+	latencies := slices.Concat(results...)
 	slices.Sort(latencies)
-	fmt.Println(name, latencies[len(latencies)/2].Seconds())
+	fmt.Println(operation, count, latencies[len(latencies)/2].Seconds(), float64(len(latencies))/seconds)
 	return nil
+}
+
+func repeat(once call, end time.Time) ([]time.Duration, error) {
+	var latencies []time.Duration
+	for len(latencies) == 0 || time.Now().Before(end) {
+		began := time.Now()
+		completed, err := once()
+		if err != nil {
+			return nil, err
+		}
+		latencies = append(latencies, completed.Sub(began))
+	}
+	return latencies, nil
+}
+
+func newCall(ctx context.Context, client *clientv3.Client, operation, key string) (call, error) {
+	switch operation {
+	case "Get":
+		return func() (time.Time, error) { _, err := client.Get(ctx, key); return time.Now(), err }, nil
+	case "Put":
+		return func() (time.Time, error) { _, err := client.Put(ctx, key, value); return time.Now(), err }, nil
+	default:
+		return newWatchCall(ctx, client, key)
+	}
+}
+
+func newWatchCall(ctx context.Context, client *clientv3.Client, key string) (call, error) {
+	responses := client.Watch(ctx, key, clientv3.WithCreatedNotify())
+	if response := <-responses; !response.Created {
+		return nil, errors.Join(errors.New("the watch was not created"), response.Err())
+	}
+	// The event can arrive before the put's response, so another goroutine takes its time.
+	deliveries := make(chan time.Time, 1)
+	go func() {
+		defer close(deliveries)
+		for response := range responses {
+			if len(response.Events) != 1 {
+				return
+			}
+			deliveries <- time.Now()
+		}
+	}()
+	return func() (time.Time, error) {
+		if _, err := client.Put(ctx, key, value); err != nil {
+			return time.Time{}, err
+		}
+		delivered, ok := <-deliveries
+		if !ok {
+			return time.Time{}, errors.New("expected one event")
+		}
+		return delivered, nil
+	}, nil
 }
