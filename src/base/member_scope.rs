@@ -1,4 +1,5 @@
-//! The member on whose behalf the current thread runs: its memory settings and its first failure.
+//! The member on whose behalf the current thread runs: its memory settings, its first failure
+//! and its [`Host`].
 //!
 //! `embed` starts each member in a new scope with [`isolate`]. Threads and blocking jobs inherit
 //! the scope of their creator, so members in one process neither share limits nor fail together.
@@ -10,16 +11,17 @@ use std::any::Any;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{io, thread};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
+use tracing::Dispatch;
 
 /// The state of code outside any scope.
-static PROCESS: State = State::new(false);
+static PROCESS: State = State::new(false, None);
 /// See [`claim_process`].
 static END_PROCESS: OnceLock<fn() -> !> = OnceLock::new();
 
@@ -34,9 +36,19 @@ pub struct MemberScope(Option<Arc<State>>);
 #[derive(Debug)]
 struct State {
     is_embedded: bool,
+    host: Option<Arc<Host>>,
     memory: Memory,
     failure: OnceLock<String>,
     failed: Notify,
+}
+
+/// The program that has asked to start or stop a member in its process.
+#[derive(Debug)]
+pub struct Host {
+    /// The subscriber for the member's events. `None` leaves them to the global one.
+    pub log: Option<Dispatch>,
+    /// Set if the host has stopped waiting; see [`check_cancelled`].
+    pub has_cancelled: AtomicBool,
 }
 
 /// The settings of [`memory_budget`](super::memory_budget), which documents them.
@@ -47,9 +59,9 @@ pub(super) struct Memory {
 }
 
 impl State {
-    const fn new(is_embedded: bool) -> Self {
+    const fn new(is_embedded: bool, host: Option<Arc<Host>>) -> Self {
         let memory = Memory { limit_bytes: AtomicU64::new(u64::MAX), hot_bytes: AtomicU64::new(u64::MAX) };
-        Self { is_embedded, memory, failure: OnceLock::new(), failed: Notify::const_new() }
+        Self { is_embedded, host, memory, failure: OnceLock::new(), failed: Notify::const_new() }
     }
 }
 
@@ -64,7 +76,17 @@ impl Drop for Entered {
 
 impl MemberScope {
     fn new(is_embedded: bool) -> Self {
-        Self(Some(Arc::new(State::new(is_embedded))))
+        Self(Some(Arc::new(State::new(is_embedded, with(|outer| outer.state().host.clone())))))
+    }
+
+    /// Creates a scope for a request of `host`, which the members that start in it inherit.
+    pub fn for_host(host: Arc<Host>) -> Self {
+        Self(Some(Arc::new(State::new(starts_embedded(), Some(host)))))
+    }
+
+    /// Returns the subscriber of the member's host.
+    pub fn log(&self) -> Option<&Dispatch> {
+        self.state().host.as_ref()?.log.as_ref()
     }
 
     /// Returns the scope of the current thread.
@@ -75,6 +97,7 @@ impl MemberScope {
     /// Runs `work` in this scope.
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let _entered = Entered(CURRENT.replace(self.clone()));
+        let _log = self.log().map(tracing::dispatcher::set_default);
         work()
     }
 
@@ -124,6 +147,26 @@ pub fn claim_process(end_process: fn() -> !) {
     END_PROCESS.get_or_init(|| end_process);
 }
 
+/// Returns true after [`claim_process`].
+pub fn is_process_claimed() -> bool {
+    END_PROCESS.get().is_some()
+}
+
+fn starts_embedded() -> bool {
+    with(|outer| outer.0.as_ref().is_none_or(|outer| outer.is_embedded))
+}
+
+/// Lets the long, blocking steps of a start end early.
+///
+/// # Errors
+/// Fails if the host has cancelled the start. The error's kind does not suggest corruption.
+pub fn check_cancelled() -> io::Result<()> {
+    match with(|scope| scope.state().host.as_ref().is_some_and(|host| host.has_cancelled.load(Ordering::Relaxed))) {
+        true => Err(io::Error::other("the start was cancelled")),
+        false => Ok(()),
+    }
+}
+
 /// Returns true if the current member runs in another program's process.
 pub fn is_embedded() -> bool {
     with(|scope| scope.state().is_embedded)
@@ -134,10 +177,10 @@ pub fn is_embedded() -> bool {
 /// # Errors
 /// Returns the error of `start`, or passes the message of its panic to `panicked`.
 pub async fn isolate<T, E>(start: impl Future<Output = Result<T, E>>, panicked: fn(String) -> E) -> Result<T, E> {
-    if END_PROCESS.get().is_some() {
+    if is_process_claimed() {
         return start.await;
     }
-    let scope = MemberScope::new(with(|outer| outer.0.as_ref().is_none_or(|outer| outer.is_embedded)));
+    let scope = MemberScope::new(starts_embedded());
     let result = AssertUnwindSafe(scope.run(start)).catch_unwind().await;
     result.unwrap_or_else(|panic| Err(panicked(describe(&*panic))))
 }

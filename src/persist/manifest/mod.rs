@@ -14,6 +14,7 @@ use prost::Message;
 
 pub use self::format::{Copies, NAMES, StoredFile, StoredManifest};
 use super::applied_state::{AppliedState, LoadedState};
+use crate::base::member_scope::check_cancelled;
 use crate::state::{Meta, Store};
 use crate::storage::data_file::{DataFile, DataFiles, EntryBlocks, invalid};
 
@@ -45,7 +46,8 @@ impl Manifest {
     /// # Errors
     /// Fails if a file is missing, or its header or block index is unreadable.
     pub fn open(dir: &Arc<DataFiles>, stored: StoredManifest) -> io::Result<Self> {
-        let files = stored.files.iter().map(|file| DataFile::open(dir, file.meta)).collect::<io::Result<_>>()?;
+        let open = |file: &StoredFile| check_cancelled().and_then(|()| DataFile::open(dir, file.meta));
+        let files = stored.files.iter().map(open).collect::<io::Result<_>>()?;
         Self::with_files(stored, files)
     }
 

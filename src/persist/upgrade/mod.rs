@@ -23,6 +23,7 @@ pub use self::image::image_state;
 use super::applied_state::AppliedState;
 use super::manifest::Manifest;
 use super::snapshot::bbolt;
+use crate::base::member_scope::check_cancelled;
 use crate::proto::{Record, Revision};
 use crate::state::Meta;
 use crate::storage::data_dir::{DataDir, remove_all};
@@ -167,6 +168,7 @@ enum Pass {
 
 impl Sink {
     fn push(&mut self, revision: Revision, is_tombstone: bool, record: &Record) -> io::Result<()> {
+        check_cancelled()?;
         if revision.main > self.last_revision {
             return Ok(());
         }

@@ -1,9 +1,12 @@
 //! Rebuilds a store from its [`Meta`] and the index entries of its data files.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Store;
+use crate::base::member_scope::check_cancelled;
+use crate::base::memory_budget;
 use crate::proto::{Record, Revision, Version};
 use crate::state::Meta;
 use crate::state::alarm::Alarms;
@@ -24,17 +27,24 @@ impl Store {
     ) -> io::Result<(Self, usize)> {
         let (mut data, mut leases) = (Self::new().data.into_inner(), Leases::new(&meta.leases));
         let (mut loaded, mut blocks_read) = (Vec::<Arc<DataFile>>::new(), 0);
+        let (mut batch, batch_bytes_max) = (Batch::default(), memory_budget::FLUSH.bytes());
         for (file, dead) in files {
+            check_cancelled()?;
             if loaded.last().is_some_and(|last| last.last_revision() >= file.first_revision())
                 || file.last_revision().main > meta.revision
             {
                 return Err(invalid(format!("{}: the revisions are out of order", file.path().display())));
             }
-            blocks_read +=
-                file.for_each_entry(dead, &mut copies, |key, version| data.add_version(&key, version, &mut leases))?;
-            drop((data.index.prune_key_count_log(meta.compact_revision), data.index.trim_key_count_log()));
+            blocks_read += file.for_each_entry(dead, &mut copies, |key, version| {
+                batch.push(&key, &version);
+                if batch.bytes.len() >= batch_bytes_max {
+                    batch.drain_into(&mut data, &mut leases);
+                }
+            })?;
             loaded.push(file.clone());
         }
+        batch.drain_into(&mut data, &mut leases);
+        drop(data.index.prune_key_count_log(meta.revision));
         data.records.set_files(&loaded);
         (data.revision, data.compact_revision) = (meta.revision.max(1), meta.compact_revision.max(0));
         data.flushed.revision = data.revision;
@@ -74,12 +84,40 @@ impl Store {
     }
 }
 
+/// Versions that wait to be added in key order. In revision order, each would miss the CPU caches
+/// at several levels of a large index.
+#[derive(Default)]
+struct Batch {
+    /// Each key, followed by its encoded version.
+    bytes: Vec<u8>,
+    keys: Vec<Range<u32>>,
+}
+
+impl Batch {
+    fn push(&mut self, key: &[u8], version: &Version) {
+        self.keys.push(self.bytes.len() as u32..(self.bytes.len() + key.len()) as u32);
+        self.bytes.extend_from_slice(key);
+        version.encode(&mut self.bytes);
+    }
+
+    fn drain_into(&mut self, data: &mut super::StoreData, leases: &mut Leases) {
+        let key = |range: &Range<u32>| &self.bytes[range.start as usize..range.end as usize];
+        // The sort is stable, so the versions of a key stay in order.
+        self.keys.sort_by_key(key);
+        for range in self.keys.drain(..) {
+            let version = Version::decode(&mut &self.bytes[range.end as usize..]).expect("`push` has encoded it");
+            data.add_version(key(&range), version, leases);
+        }
+        self.bytes.clear();
+    }
+}
+
 impl super::StoreData {
-    /// Adds a version that is newer than all others.
+    /// Adds a version that is newer than all others of its key.
     fn add_version(&mut self, key: &[u8], version: Version, leases: &mut Leases) {
         let sizes = &mut self.sizes;
         *if version.is_tombstone { &mut sizes.history_bytes } else { &mut sizes.live_bytes } += u64::from(version.size);
-        self.index.write(key, |entry| {
+        self.index.load(key, |entry| {
             let previous = entry.and_then(|entry| entry.live()).unwrap_or_default();
             sizes.live_bytes -= u64::from(previous.size);
             sizes.history_bytes += u64::from(previous.size);

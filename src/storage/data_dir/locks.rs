@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::error::io_error;
 use super::{Error, LOCK, Paths, is_same_dir, kind};
+use crate::base::member_scope::check_cancelled;
 use crate::base::tunable::Tunable;
 use crate::storage::fs::{self, Disk, Lock, OpenMode};
 
@@ -83,6 +84,7 @@ impl Locks {
         }
         let mut attempts = 1;
         loop {
+            check_cancelled().map_err(io_error("lock", path))?;
             let lock = if is_shared { disk.lock_shared(path) } else { disk.lock(path) };
             if let Some(lock) = lock.map_err(io_error("lock", path))? {
                 self.held.push((path.to_owned(), lock));

@@ -61,6 +61,7 @@ use self::survey::{Purpose, Survey};
 use super::etcd_wal;
 use super::fs::{self, Disk, Kind, OpenMode};
 use super::write_gate::WriteGate;
+use crate::base::member_scope::check_cancelled;
 use crate::storage::encryption::Cipher;
 
 pub use self::error::Error;
@@ -188,6 +189,7 @@ impl DataDir {
         let mut survey = Survey::scan(&*disk, &paths)?;
         let mut is_new = survey.validate(purpose)?;
         if is_new && !purpose.is_read_only() {
+            check_cancelled().map_err(io_error("create", data_dir))?;
             ensure_dir(&*disk, &paths.member)?;
             ensure_dir(&*disk, &paths.wal)?;
             // Another process may have created a member before these directories could be locked.

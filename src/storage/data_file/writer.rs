@@ -12,6 +12,7 @@ use super::block_index::BlockIndex;
 use super::format::{self, COMPRESSED_RECORDS, ENTRIES, Framing, Item, KEY_FRAME, PREAMBLE, RECORDS};
 use super::reader::is_dead;
 use super::{DataFile, DataFiles, EntryBlocks, FileMeta, invalid, with_path};
+use crate::base::member_scope::check_cancelled;
 use crate::base::tunable::Tunable;
 use crate::proto::{Record, Revision, Version};
 use crate::storage::encryption::DataKey;
@@ -51,6 +52,7 @@ pub struct BlockWriter {
 impl BlockWriter {
     /// Creates a file with a new number and the current key.
     pub fn create(dir: &Arc<DataFiles>, salt: impl FnOnce(u64) -> u64) -> io::Result<Self> {
+        check_cancelled()?;
         let _guard = dir.enter()?;
         let (number, key, mut buffer) = (dir.next_number(), dir.key(), PREAMBLE.to_vec());
         let meta = FileMeta { number, salt: salt(number), ..FileMeta::default() };

@@ -233,6 +233,14 @@ impl KeyIndex {
         }
     }
 
+    /// Like [`KeyIndex::write`], but the versions of different keys may come in any order. The key
+    /// count log cannot record them, so it must be [pruned](Self::prune_key_count_log) past them.
+    pub fn load(&mut self, key: &[u8], make_version: impl FnOnce(Option<Entry<'_>>) -> Version) {
+        if let Some(split) = self.root.write(key, make_version) {
+            self.root = std::mem::replace(&mut self.root, Subtree::empty()).grow(split);
+        }
+    }
+
     /// Adds a tombstone, built by `make_version`, to every live key in `range`, in key order.
     pub fn delete_range(&mut self, range: KeyRange<'_>, mut make_version: impl FnMut(Entry<'_>) -> Version) {
         match range {
