@@ -22,7 +22,8 @@ const OS_SPECIFIC: &[&str] = &[
     "tcp_user_timeout",
     "from_raw_os_error",
 ];
-const OS_SPECIFIC_IN_RUSTIX: [&str; 6] = ["thread", "mm", "fallocate", "statfs", "setrlimit", "setpriority_process"];
+const OS_SPECIFIC_IN_RUSTIX: [&str; 7] =
+    ["thread", "mm", "fallocate", "statfs", "statvfs", "setrlimit", "setpriority_process"];
 /// On macOS these leave data in the drive's cache.
 const WEAK_SYNCS: [&str; 4] = ["fsync", "fdatasync", "sync", "syncfs"];
 

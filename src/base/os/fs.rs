@@ -21,6 +21,22 @@ use super::read_kernel_file;
 #[cfg(target_os = "linux")]
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
+/// Returns the available and the total bytes of the file system that holds `dir`.
+///
+/// # Errors
+/// Returns the OS error.
+pub fn space(dir: &Path) -> io::Result<[u64; 2]> {
+    let (blocks, block_bytes) = if super::is_linux() {
+        let stats = rustix::fs::statvfs(dir)?;
+        ([stats.f_bavail, stats.f_blocks], stats.f_frsize)
+    } else {
+        // On macOS, `statvfs` has 32-bit block counts, which overflow at 16 TiB.
+        let stats = rustix::fs::statfs(dir)?;
+        ([stats.f_bavail, stats.f_blocks], stats.f_bsize as u64)
+    };
+    Ok(blocks.map(|count| count.saturating_mul(block_bytes)))
+}
+
 /// Returns true if the file system or a seccomp filter does not offer the call that failed. Use it
 /// only for calls that have a fallback, and never for a sync.
 pub fn is_refused(error: &io::Error) -> bool {

@@ -26,6 +26,8 @@ use crate::storage::fs::{Disk, File};
 /// Keys in the kelson bucket.
 const APPLIED_STATE_KEY: &[u8] = b"mark";
 const META_KEY: &[u8] = b"state";
+/// The record bytes that an import writes between checks of the free space.
+pub(super) const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// A consistent point-in-time view of the state, to be written as a snapshot.
 pub struct StateView {
@@ -192,15 +194,26 @@ fn members(applied_state: &AppliedState, meta: &Meta) -> Vec<etcd_snapshot::Memb
 /// # Errors
 /// Fails if the file is unreadable, its hash does not match, or kelson did not write it.
 pub fn load(disk: &dyn Disk, path: &Path, dir: &Arc<DataFiles>) -> io::Result<LoadedState> {
-    import(&SnapshotReader::open_on(disk, path)?, dir)?.load()
+    import(&SnapshotReader::open_on(disk, path)?, dir, || Ok(()))?.load()
 }
 
-/// Verifies a snapshot file, and copies its records to new files in `dir`.
-pub(super) fn import(reader: &SnapshotReader, dir: &Arc<DataFiles>) -> io::Result<Manifest> {
+/// Verifies a snapshot file, and copies its records to new files in `dir`. Calls `check_space`
+/// after each `SPACE_CHECK_BYTES`.
+pub(super) fn import(
+    reader: &SnapshotReader,
+    dir: &Arc<DataFiles>,
+    check_space: impl Fn() -> io::Result<()>,
+) -> io::Result<Manifest> {
     reader.verify_hash()?;
     let ((applied_state, meta), mut writer) = (read_kelson_bucket(reader)?, Writer::new(dir));
+    let mut unchecked_bytes = 0;
     for item in records(reader)? {
         let (revision, is_tombstone, record) = item?;
+        unchecked_bytes += record.size();
+        if unchecked_bytes >= SPACE_CHECK_BYTES {
+            check_space()?;
+            unchecked_bytes = 0;
+        }
         if revision.main <= meta.revision {
             writer.push(revision, is_tombstone, &record)?;
         }

@@ -268,10 +268,16 @@ impl Incoming {
     /// # Errors
     /// Fails on an I/O error, or if the stream is truncated or corrupt.
     pub fn finish(mut self) -> io::Result<Arc<Manifest>> {
+        // The size of converted files is not known in advance, and they must not take the reserve.
+        let check_space = || match self.snapshots.lacks_space_for(bbolt::SPACE_CHECK_BYTES as u64)? {
+            Some(_) => Err(io::Error::new(io::ErrorKind::StorageFull, "no space to convert the snapshot")),
+            None => Ok(()),
+        };
         let manifest = match &self.stage {
             Stage::Spool(file, _) => bbolt::import(
                 &SnapshotReader::from_file(file.clone(), self.snapshots.dir().path())?,
                 self.snapshots.dir(),
+                check_space,
             ),
             Stage::Files if self.missing.is_empty() && self.buffer.is_empty() => {
                 Manifest::with_files(std::mem::take(&mut self.stored), self.files.drain(..).flatten().collect())

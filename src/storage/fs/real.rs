@@ -110,15 +110,12 @@ impl Disk for RealDisk {
     }
 
     fn space(&self, dir: &Path) -> io::Result<Option<Space>> {
-        let stats = match rustix::fs::statvfs(dir) {
-            Ok(stats) => stats,
+        let Ok([free_bytes, total_bytes]) = os::fs::space(dir) else {
             // If the directory is accessible, its file system just does not report its space.
-            Err(_) => return fs::metadata(dir).map(|_| None),
+            return fs::metadata(dir).map(|_| None);
         };
-        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         // No blocks means unknown or unlimited: ramfs, tmpfs with `size=0`, FUSE without statfs.
-        Ok((stats.f_blocks > 0)
-            .then(|| Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) }))
+        Ok((total_bytes > 0).then_some(Space { free_bytes, total_bytes }))
     }
 
     fn stat(&self, path: &Path) -> io::Result<Option<FileStat>> {
@@ -223,5 +220,20 @@ impl File for RealFile {
 
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn total_space_matches_statvfs() {
+        let dir = tempfile::tempdir().unwrap();
+        let stats = rustix::fs::statvfs(dir.path()).unwrap();
+        let total_bytes = RealDisk.space(dir.path()).unwrap().map_or(0, |space| space.total_bytes);
+        // The size of a pooled file system, such as ZFS, can change between the calls.
+        assert!(total_bytes.abs_diff(stats.f_blocks * stats.f_frsize) <= total_bytes / 10);
+        assert!(RealDisk.space(&dir.path().join("missing")).is_err());
     }
 }

@@ -463,7 +463,10 @@ impl Replay {
             let (file, len) = (&*segment.file, segment.header.bytes);
             let read = match full {
                 Some(_) => read_full(file, len, std::mem::take(&mut buffer)),
-                None => read_sparse(file, len),
+                None => {
+                    drop(std::mem::take(&mut buffer));
+                    read_sparse(file, len)
+                }
             };
             let mut bytes = read.map_err(read_error(&segment.path, 0))?;
             let tail_pages = segment.header.apply_tail_pages(&mut bytes);
