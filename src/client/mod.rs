@@ -26,6 +26,7 @@
 //! # }
 //! ```
 
+pub(crate) mod direct;
 mod route;
 mod txn;
 mod watch;
@@ -33,11 +34,10 @@ mod watch;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status};
+use tonic::Status;
+use tonic::transport::Endpoint;
 
-use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::api::services::direct::Unary;
 use crate::proto::{Record, etcdserverpb as pb};
 
 pub(crate) use route::{ChannelPool, Route};
@@ -86,12 +86,28 @@ pub struct KeyValue {
     pub lease: i64,
 }
 
+/// Returns the value of a record. A large one is shared instead of copied.
+fn value_of(record: &Record) -> Bytes {
+    const SHARED_BYTES_MIN: usize = 1 << 10;
+    struct Value(Record);
+    impl AsRef<[u8]> for Value {
+        fn as_ref(&self) -> &[u8] {
+            self.0.value()
+        }
+    }
+    if record.size() < SHARED_BYTES_MIN {
+        Bytes::copy_from_slice(record.value())
+    } else {
+        Bytes::from_owner(Value(record.clone()))
+    }
+}
+
 impl From<&Record> for KeyValue {
     fn from(record: &Record) -> Self {
         let fields = record.fields();
         Self {
             key: Bytes::copy_from_slice(record.key()),
-            value: Bytes::copy_from_slice(record.value()),
+            value: value_of(record),
             create_revision: fields.create_revision,
             mod_revision: fields.mod_revision,
             version: fields.version,
@@ -149,7 +165,7 @@ impl Client {
     /// See [`Error`].
     pub async fn put_leased(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> Result<i64, Error> {
         let request = pb::PutRequest { key: key.into(), value: value.into(), lease, ..pb::PutRequest::default() };
-        let response = self.await_response(self.kv()?.put(request)).await?;
+        let response = self.call(request).await?;
         Ok(revision(response.header))
     }
 
@@ -173,8 +189,8 @@ impl Client {
 
     async fn range(&self, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, Error> {
         let request = pb::RangeRequest { key, range_end, ..pb::RangeRequest::default() };
-        let response = self.await_response(self.kv()?.range(request)).await?;
-        Ok(response.kvs.iter().map(KeyValue::from).collect())
+        let response = self.call(request).await?;
+        Ok(response.kvs.into_iter().map(|record| KeyValue::from(&record)).collect())
     }
 
     /// Deletes a key. Returns true if it existed.
@@ -197,7 +213,7 @@ impl Client {
 
     async fn delete_range(&self, key: Bytes, range_end: Bytes) -> Result<i64, Error> {
         let request = pb::DeleteRangeRequest { key, range_end, ..pb::DeleteRangeRequest::default() };
-        Ok(self.await_response(self.kv()?.delete_range(request)).await?.deleted)
+        Ok(self.call(request).await?.deleted)
     }
 
     /// Executes a transaction atomically.
@@ -205,7 +221,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, Error> {
-        Ok(self.await_response(self.kv()?.txn(txn.into_request())).await?.into())
+        Ok(self.call(txn.into_request()).await?.into())
     }
 
     /// Compacts the history up to `revision`. A watch that starts at an earlier revision is then
@@ -214,7 +230,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn compact(&self, revision: i64) -> Result<(), Error> {
-        self.await_response(self.kv()?.compact(pb::CompactionRequest { revision, physical: false })).await.map(drop)
+        self.call(pb::CompactionRequest { revision, physical: false }).await.map(drop)
     }
 
     /// Watches a key for future changes.
@@ -259,7 +275,7 @@ impl Client {
     pub async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
         let request = pb::LeaseGrantRequest { ttl: i64::try_from(seconds).unwrap_or(i64::MAX), id: 0 };
-        Ok(self.await_response(self.lease()?.lease_grant(request)).await?.id)
+        Ok(self.call(request).await?.id)
     }
 
     /// Renews a lease. Returns false if it no longer exists.
@@ -267,14 +283,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn keep_alive(&self, lease: i64) -> Result<bool, Error> {
-        let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
-        let mut client = self.lease()?;
-        let call = async {
-            let mut responses = client.lease_keep_alive(requests).await?.into_inner();
-            let response = responses.message().await?;
-            response.map(Response::new).ok_or_else(|| Status::unavailable("the server closed the stream"))
-        };
-        Ok(self.await_response(call).await?.ttl > 0)
+        Ok(self.call(pb::LeaseKeepAliveRequest { id: lease }).await?.ttl > 0)
     }
 
     /// Revokes a lease and deletes its keys.
@@ -282,29 +291,13 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn revoke(&self, lease: i64) -> Result<(), Error> {
-        self.await_response(self.lease()?.lease_revoke(pb::LeaseRevokeRequest { id: lease })).await.map(drop)
+        self.call(pb::LeaseRevokeRequest { id: lease }).await.map(drop)
     }
 
-    fn channel(&self) -> Result<Channel, Error> {
-        self.route.current().map(|pool| pool.channel()).ok_or(Error::NobodyRuns)
+    async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response, Error> {
+        let member = self.route.current().ok_or(Error::NobodyRuns)?;
+        Ok(tokio::time::timeout(self.timeout, member.call(request)).await.map_err(|_| Error::Late(self.timeout))??)
     }
-
-    fn kv(&self) -> Result<KvClient<Channel>, Error> {
-        Ok(KvClient::new(self.channel()?).max_decoding_message_size(usize::MAX))
-    }
-
-    fn lease(&self) -> Result<LeaseClient<Channel>, Error> {
-        Ok(LeaseClient::new(self.channel()?))
-    }
-
-    async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        call_with_timeout(self.timeout, call).await.map(Response::into_inner)
-    }
-}
-
-async fn call_with_timeout<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
-    let result = tokio::time::timeout(timeout, call).await;
-    Ok(result.map_err(|_| Error::Late(timeout))??)
 }
 
 fn revision(header: Option<pb::ResponseHeader>) -> i64 {

@@ -2,10 +2,17 @@
 
 use std::sync::Arc;
 
+use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
 use tokio::sync::watch::Sender;
+use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+use super::direct::DirectClient;
+use crate::api::services::direct::Unary;
+use crate::proto::Codec;
 
 /// Maximum cached connections per member. A test process creates many runtimes, but uses few at a
 /// time.
@@ -14,6 +21,8 @@ const CONNECTIONS_MAX: usize = 64;
 /// The channels to one member, one per runtime. A channel works only while the runtime that created
 /// it is running.
 pub struct ChannelPool {
+    /// Replaces the channels while a member of this process is running.
+    direct: Option<DirectClient>,
     factory: Box<dyn Fn() -> Channel + Send + Sync>,
     // Oldest first.
     connections: Mutex<Vec<(Id, Channel)>>,
@@ -22,12 +31,35 @@ pub struct ChannelPool {
 impl ChannelPool {
     /// Creates an empty pool.
     pub fn new(endpoint: Endpoint) -> Arc<Self> {
-        Self::with_factory(move || endpoint.connect_lazy())
+        Self::with_factory(None, move || endpoint.connect_lazy())
     }
 
     /// Creates an empty pool that gets its channels from `factory`.
-    pub fn with_factory(factory: impl Fn() -> Channel + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { factory: Box::new(factory), connections: Mutex::default() })
+    pub fn with_factory(
+        direct: Option<DirectClient>,
+        factory: impl Fn() -> Channel + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Arc::new(Self { direct, factory: Box::new(factory), connections: Mutex::default() })
+    }
+
+    /// Returns the handle for direct calls, if the member accepts them.
+    pub fn direct(&self) -> Option<&DirectClient> {
+        self.direct.as_ref().filter(|direct| direct.is_open())
+    }
+
+    /// Makes a call, directly if possible.
+    pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response, Status> {
+        match self.direct() {
+            Some(direct) => direct.call(request).await,
+            // Boxed, because it would dominate the size of this future.
+            None => Box::pin(self.call_remote(request)).await,
+        }
+    }
+
+    async fn call_remote<Q: Unary>(&self, request: Q) -> Result<Q::Response, Status> {
+        let mut grpc = Grpc::new(self.channel()).max_decoding_message_size(usize::MAX);
+        grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+        Ok(grpc.unary(Request::new(request), PathAndQuery::from_static(Q::PATH), Codec::default()).await?.into_inner())
     }
 
     /// Returns the channel for the current runtime.

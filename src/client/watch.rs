@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::Either;
 use futures_util::stream::{self, StreamExt};
 use tonic::{Status, Streaming};
 
-use super::{ChannelPool, Error, Route, revision};
+use super::{ChannelPool, Error, Route, revision, value_of};
+use crate::api::services::direct::WatchReceiver;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::mvccpb::event::EventType;
@@ -16,6 +18,9 @@ use crate::proto::{etcdserverpb as pb, mvccpb};
 
 /// Delay between attempts to reconnect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The responses of a direct or a remote call.
+type Responses = Either<WatchReceiver, Streaming<pb::WatchResponse>>;
 
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +39,7 @@ impl From<mvccpb::Event> for Event {
         let record = event.kv.unwrap_or_default();
         Self {
             key: Bytes::copy_from_slice(record.key()),
-            value: is_put.then(|| Bytes::copy_from_slice(record.value())),
+            value: is_put.then(|| value_of(&record)),
             revision: record.mod_revision(),
         }
     }
@@ -50,7 +55,7 @@ pub struct Watch {
     /// first response.
     request: pb::WatchCreateRequest,
     /// The current member and its response stream.
-    stream: Option<(Arc<ChannelPool>, Streaming<pb::WatchResponse>)>,
+    stream: Option<(Arc<ChannelPool>, Responses)>,
     events: VecDeque<Event>,
     timeout: Duration,
 }
@@ -92,7 +97,7 @@ impl Watch {
     async fn receive(&mut self) -> Result<(), Error> {
         let Some((pool, responses)) = &mut self.stream else { return self.connect().await };
         let response = tokio::select! {
-            response = responses.message() => response?,
+            response = responses.next() => response.transpose()?,
             () = self.route.changed_from(pool) => {
                 self.stream = None;
                 return Ok(());
@@ -104,11 +109,15 @@ impl Watch {
     async fn connect(&mut self) -> Result<(), Error> {
         let pool = self.route.current().ok_or(Error::NobodyRuns)?;
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(self.request.clone())) };
-        // Keep the request stream open, because closing it ends the watch.
-        let requests = stream::once(async { request }).chain(stream::pending());
-        let mut client = WatchClient::new(pool.channel()).max_decoding_message_size(usize::MAX);
-        let mut responses = client.watch(requests).await?.into_inner();
-        let created = responses.message().await?;
+        let mut responses = if let Some(direct) = pool.direct() {
+            Either::Left(direct.watch(request)?)
+        } else {
+            // Keep the request stream open, because closing it ends the watch.
+            let requests = stream::once(async { request }).chain(stream::pending());
+            let mut client = WatchClient::new(pool.channel()).max_decoding_message_size(usize::MAX);
+            Either::Right(client.watch(requests).await?.into_inner())
+        };
+        let created = responses.next().await.transpose()?;
         self.handle_response(created)?;
         self.stream = Some((pool, responses));
         Ok(())

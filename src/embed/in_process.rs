@@ -1,5 +1,8 @@
 //! Access to a member from its own process, without sockets.
 //!
+//! The built-in client makes [direct calls](crate::client::direct). tonic's channel type is
+//! always an HTTP/2 connection.
+//!
 //! A channel speaks HTTP/2 over an in-memory pipe. Calls therefore run on the member's threads,
 //! under the same authentication, budgets and flow control as remote calls, and the host never
 //! holds a reference into the member's state.
@@ -19,7 +22,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{Error, Server};
 use crate::api::router::{GrpcHandler, ResponseFuture, Router};
+use crate::api::services::direct::Backend;
 use crate::base::task;
+use crate::client::direct::DirectServer;
 use crate::client::{ChannelPool, Client, Route};
 use crate::config::{AutoCompaction, Config};
 use crate::net::listener;
@@ -44,8 +49,8 @@ impl Config {
     /// Returns the configuration of a durable, single member inside an application. It differs from
     /// [`Config::default`] in these ways:
     ///
-    /// - It has no listeners. Use [`Server::channel`].
-    /// - It compacts the history to the last 10,000 revisions every five minutes.
+    /// - It has no listeners. Use [`Server::client`] or [`Server::channel`].
+    /// - It compacts the history to the last 10,000 revisions at each start and every five minutes.
     /// - It serves calls on one thread, however many cores the machine has.
     pub fn embedded(data_dir: impl Into<PathBuf>) -> Self {
         let config = Self {
@@ -99,17 +104,24 @@ impl Server {
         new_channel(self.backlog())
     }
 
-    /// Returns a client that makes one channel for each runtime that uses it.
-    pub(super) fn in_process_client(&self) -> Client {
-        let backlog = self.backlog();
-        Client::with_route(Route::fixed(ChannelPool::with_factory(move || new_channel(backlog.clone()))))
+    /// Returns a client that calls this member's services directly, under the same rules as on a
+    /// socket. It has no privileges, and does not keep the member running.
+    ///
+    /// Once the member has stopped, the client connects to [`Server::client_endpoint`] if that is
+    /// an `http://` URL, so that it finds a restarted member. Otherwise its calls fail.
+    pub fn client(&self) -> Client {
+        let (direct, backlog) = (self.direct.as_ref().map(DirectServer::client), self.backlog());
+        let url = Some(self.client_endpoint()).filter(|url| url.starts_with("http://"));
+        let endpoint = url.map(|url| Endpoint::from_shared(url).expect("a member's own address is a URL"));
+        let connect = move || endpoint.as_ref().map_or_else(|| new_channel(backlog.clone()), Endpoint::connect_lazy);
+        Client::with_route(Route::fixed(ChannelPool::with_factory(direct, connect)))
     }
 
     fn backlog(&self) -> Weak<Backlog> {
         self.client_listeners.pipes.as_ref().map_or_else(Weak::new, Arc::downgrade)
     }
 
-    /// Starts to accept channels. They close together with the client ports.
+    /// Starts to accept channels and direct calls. They close together with the client ports.
     pub(super) fn listen_in_process(&mut self, config: &Config, traffic: TrafficCounters) {
         let options = listener::Options {
             // A pipe cannot fail silently, and an idle host runtime would not respond to pings.
@@ -128,6 +140,7 @@ impl Server {
         let accept = listener::pipe::accept(backlog, self.io_threads.clone(), Arc::new(handler), options, draining);
         self.client_listeners.add(task::spawn_on(self.raft.handle(), accept));
         self.client_listeners.pipes = Some(Arc::new(pipes));
+        self.direct = Backend::new(&self.services).map(|backend| DirectServer::new(backend, self.io_threads.clone()));
     }
 }
 

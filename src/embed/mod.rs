@@ -7,6 +7,7 @@
 mod error;
 mod in_process;
 mod lifecycle_log;
+mod lifecycle_thread;
 mod listeners;
 mod memory_report;
 mod pause;
@@ -35,9 +36,10 @@ use crate::bootstrap::{
     self, cluster_guards, discovery, etcd_import, force_new_cluster, identity, recover, restore, resync, self_heal,
     wait_leader,
 };
-use crate::client::Client;
+use crate::client::direct::DirectServer;
 use crate::config::{Config, Url};
 use crate::maintenance::certificate_expiry::ExpiryMonitor;
+use crate::maintenance::compactor;
 use crate::maintenance::space_alarm::memory::set_limit;
 use crate::maintenance::{self, corrupt};
 use crate::metrics::Metrics;
@@ -53,6 +55,7 @@ use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{Disk, RealDisk};
 use crate::tls::{self, Transports};
 use crate::watch::{self, Hub};
+use lifecycle_thread::Phase;
 use listeners::Listeners;
 use storage_guard::StorageGuard;
 use tasks::Tasks;
@@ -136,6 +139,10 @@ enum Attempt {
 /// A running member.
 pub struct Server {
     config: Arc<Config>,
+    /// The subscriber of the host program.
+    log: Option<tracing::Dispatch>,
+    // Dropped before the runtimes that its calls use.
+    direct: Option<DirectServer>,
     endpoints: Vec<String>,
     /// The traffic kind and address of each client listener.
     serving: Vec<(lifecycle_log::TrafficKind, String)>,
@@ -154,7 +161,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a member and returns once it is serving clients.
+    /// Starts a member and returns once it is serving clients. There is no timeout.
+    ///
+    /// The work runs on another thread. Dropping the future does not block: it cancels the start,
+    /// and the directory can be opened again at once. The member logs to the `tracing` subscriber
+    /// that is current when the future is first polled.
     ///
     /// # Errors
     /// See [`Error`]. Nothing is left running after a failure.
@@ -193,7 +204,10 @@ impl Server {
         config: Config,
         mut overrides: Overrides,
     ) -> Pin<Box<dyn Future<Output = Result<Self, Error>> + Send>> {
-        Box::pin(async move {
+        let is_hosted = !member_scope::is_process_claimed();
+        let config = if is_hosted { config.with_absolute_paths() } else { config };
+        let log = is_hosted.then(crate::logging::host::current).flatten();
+        let start = Box::pin(async move {
             self_heal::withdraw_declared_loss(&config, rejoin::disk())?;
             let mut may_resync = true;
             loop {
@@ -204,12 +218,13 @@ impl Server {
                     Attempt::Resync => may_resync = false,
                 }
             }
-        })
+        });
+        Box::pin(async move { lifecycle_thread::run(Phase::Start, log, start).await? })
     }
 
-    async fn open(config: Config, overrides: &mut Overrides, may_resync: bool) -> Result<Attempt, Error> {
+    async fn open(mut config: Config, overrides: &mut Overrides, may_resync: bool) -> Result<Attempt, Error> {
         let clock = overrides.clock.clone();
-        let mut config = if member_scope::is_embedded() { config.with_absolute_paths() } else { config };
+
         // Validate before creating anything, so that a failed first start leaves no directory or
         // certificates.
         let needs_import = match rejoin::resume(&config).and_then(|()| etcd_import::needs_import(&config)) {
@@ -224,7 +239,7 @@ impl Server {
         let transports = Transports::open(&config, &clock)?;
         let certificates = ExpiryMonitor::new(tls::Inventory::new(&config, &transports, "--discovery-"), clock.clone());
         if needs_import {
-            let migrated = task::spawn_blocking(move || etcd_import::migrate(&config).map(|()| config));
+            let migrated = blocking::spawn(move || etcd_import::migrate(&config).map(|()| config));
             config = migrated.await.map_err(io::Error::other)??;
         }
         let backups = backup::configured_store(&config).map_err(Error::Backup)?;
@@ -354,6 +369,8 @@ impl Server {
             Arc::new(Services::new(&config, access, backup_status, disk_usage, &node, &lessor, raft.handle())?);
         let mut server = Self {
             config: config.clone(),
+            log: member_scope::MemberScope::current().log().cloned(),
+            direct: None,
             endpoints: Vec::new(),
             serving: Vec::new(),
             node,
@@ -390,7 +407,8 @@ impl Server {
             if matches!(error, Error::Corrupt(_)) {
                 // The member may be the leader by now. Transfer leadership and close the files for
                 // the next start.
-                server.shutdown().await;
+                server.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
+                server.stop().await;
             } else {
                 server.teardown().await;
             }
@@ -466,6 +484,9 @@ impl Server {
             lifecycle_log::warn_if_peer_urls_ignored(&config, identity, &self.node.members());
         }
         lifecycle_log::log_cluster_version(identity, is_new, self.node.store());
+        if member_scope::is_embedded() {
+            compactor::catch_up(config.auto_compaction, &self.node).await;
+        }
         self.log_serving();
         Ok(())
     }
@@ -531,15 +552,6 @@ impl Server {
         &self.endpoints
     }
 
-    /// Returns a client for this member. It connects to [`Server::client_endpoint`] if that is an
-    /// `http://` URL, and otherwise uses [`Server::channel`].
-    pub fn client(&self) -> Client {
-        if !self.client_endpoint().starts_with("http://") {
-            return self.in_process_client();
-        }
-        Client::connect(&self.client_endpoint()).expect("a member's own address is a URL")
-    }
-
     /// Returns the member's Raft node.
     #[doc(hidden)]
     pub fn node(&self) -> &Arc<Node> {
@@ -559,9 +571,18 @@ impl Server {
 
     /// Shuts down gracefully: transfers leadership, stops accepting connections, cancels watches,
     /// drains in-flight calls and commits a manifest.
+    ///
+    /// Dropping the future after its first poll does not block. The member then stops as after
+    /// [`Server::kill`], and the directory can be opened again at once.
     pub async fn shutdown(self) {
-        self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
-        self.stop().await;
+        let log = self.log.clone();
+        let shutdown = async move {
+            self.transfer_leadership(LEADER_TRANSFER_TIMEOUT).await;
+            self.stop().await;
+        };
+        if let Err(error) = lifecycle_thread::run(Phase::Shutdown, log, Box::pin(shutdown)).await {
+            tracing::warn!(%error, "the member did not shut down gracefully");
+        }
     }
 
     /// Returns the additional time that a shutdown may take for a large store. This is zero, because a
@@ -587,6 +608,7 @@ impl Server {
     pub(crate) async fn stop_within(mut self, drain_timeout: Duration) {
         let config = self.config.clone();
         lifecycle_log::log_closing(&config, false);
+        self.direct = None;
         self.client_listeners.close();
         self.services.stop();
         self.tasks.stop();
@@ -621,7 +643,7 @@ impl Server {
     /// Drops the server on a blocking thread, because dropping joins threads and waits for file
     /// writers.
     async fn teardown(self) {
-        if task::spawn_blocking(move || drop(self)).await.is_err() {
+        if blocking::spawn(move || drop(self)).await.is_err() {
             tracing::warn!("a thread panicked during shutdown");
         }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use crate::base::member_scope;
 use crate::persist::flusher::Flusher;
 use crate::persist::snapshot::Snapshots;
 use crate::raft::NodeParts;
@@ -62,7 +63,7 @@ impl Drop for StorageGuard {
             // member) and the directory unlocked.
             drop((writers, data_dir, done));
         };
-        if let Err(error) = std::thread::Builder::new().name("shutdown".to_owned()).spawn(stop_writers) {
+        if let Err(error) = member_scope::spawn_thread("shutdown", stop_writers) {
             tracing::debug!(%error, "cannot spawn the shutdown thread; stopping the writers inline");
             return self.writers.stop();
         }

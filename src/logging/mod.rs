@@ -5,6 +5,7 @@
 //! `{"level":…,"ts":…,"caller":…,"msg":…}`, followed by the event's fields. `repeats` suppresses
 //! duplicate messages, and `queue` keeps a blocked output from blocking the member.
 
+pub(crate) mod host;
 mod journal;
 mod queue;
 mod repeats;

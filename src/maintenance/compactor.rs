@@ -19,6 +19,26 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 /// Revision samples per compaction interval in periodic mode.
 const SAMPLES_PER_INTERVAL: u32 = 10;
+/// The longest delay that [`catch_up`] adds to a start.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Carries out a compaction by revision count that is due when an embedded member starts. Its host
+/// may always exit before the first poll, and before any background work is done.
+pub async fn catch_up(setting: AutoCompaction, node: &Node) {
+    let (now, store, flusher) = (node.meter().clock.now(), node.store(), &node.storage().flusher);
+    let is_leader = node.leadership().leader == Some(node.status().member_id);
+    let Some(mut compactor) = Compactor::new(setting, now).filter(|_| is_leader) else { return };
+    let due = compactor.due_revision(now, store.revision());
+    let Some(revision) = due.filter(|revision| *revision > store.compact_revision()) else { return };
+    let compact = async {
+        let request = pb::CompactionRequest { revision, physical: false };
+        compactor.record_result(now, revision, node.propose(Command::Compact(request)).await);
+        compactor.last == revision && flusher.compaction_done(revision).await && flusher.commit().await.is_ok()
+    };
+    if tokio::time::timeout(CATCH_UP_TIMEOUT, compact).await != Ok(true) {
+        tracing::info!(revision, "starting before the compaction is complete");
+    }
+}
 
 /// Decides when to compact and to which revision. Its only inputs are the time and the current
 /// revision.

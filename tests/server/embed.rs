@@ -85,7 +85,7 @@ async fn stopped_member_writes_no_more_files() {
     drop(flusher.commit().now_or_never());
     server.kill();
     let at_kill = files();
-    assert!(flusher.writes_finished().now_or_never().is_some() && flusher.commit().await.is_err());
+    assert!(flusher.compaction_done(i64::MAX).now_or_never() == Some(false) && flusher.commit().await.is_err());
     drop(flusher);
     assert_eq!(files(), at_kill);
     let server = Server::start(on_disk(data.path())).await.unwrap();

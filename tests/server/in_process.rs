@@ -9,6 +9,7 @@ use kelson::{Config, Role, Server, Status, Subscription};
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
 use pb::maintenance_client::MaintenanceClient;
+use pb::watch_client::WatchClient;
 use tonic::Code;
 
 use crate::common::{PATIENCE, port, put, range, refusal, refused, until};
@@ -67,15 +68,25 @@ async fn channel_and_subscription_report_a_stopped_member() {
 }
 
 #[tokio::test]
-async fn unread_watches_do_not_block_a_channel() {
+async fn unread_watches_block_no_other_call() {
     let server = Server::start(in_memory()).await.unwrap();
-    let (client, mut watches) = (server.client(), Vec::new());
+    let (client, channel, mut watches) = (server.client(), server.channel(), Vec::new());
     for _ in 0..8 {
-        watches.push(client.watch("k").await.unwrap());
+        let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+        let mut piped =
+            WatchClient::new(channel.clone()).watch(tokio_stream::once(request)).await.unwrap().into_inner();
+        assert!(piped.message().await.unwrap().unwrap().created);
+        watches.push((client.watch("k").await.unwrap(), piped));
     }
-    client.put("k", "v".repeat(1 << 20)).await.unwrap();
-    assert_eq!(client.get("k").await.unwrap().unwrap().value.len(), 1 << 20);
-    assert_eq!(watches[7].next().await.unwrap().revision, 2);
+    for _ in 0..6 {
+        client.put("k", "v".repeat(1 << 20)).await.unwrap();
+    }
+    assert_eq!(KvClient::new(channel).range(range("k", "")).await.unwrap().into_inner().kvs[0].value().len(), 1 << 20);
+    for revision in 2..8 {
+        assert_eq!(watches[7].0.next().await.unwrap().revision, revision);
+    }
+    assert_eq!(watches[7].1.message().await.unwrap().unwrap().events[0].kv.as_ref().unwrap().mod_revision(), 2);
 }
 
 #[tokio::test]
@@ -88,9 +99,11 @@ async fn host_needs_no_tls_and_no_free_connection() {
         ..Config::embedded(dir.path())
     };
     let server = Server::start(config).await.unwrap();
-    let (one, other) = (server.client(), server.client());
-    one.put("k", "v").await.unwrap();
-    assert_eq!(other.get("k").await.unwrap().unwrap().value, "v");
+    let mut channels = [(); 2].map(|()| KvClient::new(server.channel()));
+    for channel in &mut channels {
+        channel.put(put("k", "v")).await.unwrap();
+    }
+    assert_eq!(server.client().get("k").await.unwrap().unwrap().version, 2);
 }
 
 #[tokio::test]

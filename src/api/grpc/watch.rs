@@ -24,6 +24,19 @@ impl WatchService {
     pub fn new(hub: Arc<Hub>, access: Option<Arc<Authenticator>>) -> Self {
         Self { hub, access }
     }
+
+    /// Opens a stream of watches on behalf of a client.
+    pub async fn open<S>(&self, credentials: Credentials, requests: S, options: StreamOptions) -> WatchStream<S>
+    where
+        S: futures_util::Stream<Item = Result<pb::WatchRequest, Status>> + Unpin,
+    {
+        let stream = self.hub.stream(requests, options);
+        let Some(access) = &self.access else { return stream };
+        // Catch up first, in case this member has not applied the client's login yet. The result is
+        // ignored because each watch is authorized when it is created.
+        drop(access.require_user(&credentials).await);
+        stream.with_access_policy(Box::new(access.watch_authorizer(credentials)))
+    }
 }
 
 service_impl!(
@@ -37,12 +50,7 @@ service_impl!(
         ) -> Result<Response<WatchStream<Streaming<pb::WatchRequest>>>, Status> {
             let options = StreamOptions { require_leader: validate::requires_leader(request.metadata().as_ref()) };
             let credentials = Credentials::from(&request);
-            let stream = self.hub.stream(request.into_inner(), options);
-            let Some(access) = &self.access else { return Ok(Response::new(stream)) };
-            // Catch up first, in case this member has not applied the client's login yet. The result is
-            // ignored because each watch is authorized when it is created.
-            drop(access.require_user(&credentials).await);
-            Ok(Response::new(stream.with_access_policy(Box::new(access.watch_authorizer(credentials)))))
+            Ok(Response::new(self.open(credentials, request.into_inner(), options).await))
         }
     }
 );

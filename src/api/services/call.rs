@@ -65,7 +65,8 @@ impl Call {
         self.grpc_headers.timeout.map(|timeout| timeout.saturating_sub(waited()))
     }
 
-    fn finish(&mut self, code: Code) {
+    /// Records the outcome.
+    pub fn finish(&mut self, code: Code) {
         self.is_finished = true;
         let now = self.slow_log.clock.now();
         let elapsed = now.saturating_sub(self.started);

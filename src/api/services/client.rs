@@ -23,6 +23,7 @@ use super::call::{Call, counted_body, finish_response, reject, request_stats, se
 use crate::api::grpc::authn::Authenticator;
 use crate::api::grpc::concurrency::ConnectionHandle;
 use crate::api::grpc::limits::request_budget::RequestBudget;
+use crate::api::grpc::limits::slow_client::{Reclaimable, SLOW_CLIENT_TIMEOUT};
 use crate::api::middleware::audit::Audit;
 use crate::api::middleware::gzip::{Direction, GzipBody};
 use crate::api::middleware::headers::{self, GrpcHeaders};
@@ -66,7 +67,7 @@ const LEARNER_METHODS: [&str; 6] = [
     "/grpc.health.v1.Health/Watch",
 ];
 
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Methods with a streaming response, whose status arrives in the trailers.
 const STREAMING_METHODS: [&str; 6] = [
@@ -94,6 +95,8 @@ pub(super) struct ClientServices {
     pub watch: grpc::watch::WatchService,
     pub watch_encoder: Arc<watch_body::WatchEncoder>,
     pub lease: pb::lease_server::LeaseServer<grpc::lease::Lease>,
+    /// The Lease service without tonic's wrapper, for direct calls.
+    pub lease_direct: grpc::lease::Lease,
     pub cluster: pb::cluster_server::ClusterServer<grpc::cluster::Cluster>,
     pub maintenance: pb::maintenance_server::MaintenanceServer<grpc::maintenance::Maintenance>,
     pub auth: pb::auth_server::AuthServer<grpc::auth::Auth>,
@@ -242,12 +245,16 @@ impl ClientServices {
     /// Serves a Watch stream, using the shared response encoder.
     fn serve_watch(&self, request: Request<Body>, call: Option<Call>) -> ResponseFuture {
         let (service, encoder, bytes_max) = (self.watch.clone(), self.watch_encoder.clone(), self.message_bytes_max);
+        // Unsent events keep the files of their previous records from being deleted.
+        let storage = self.node.storage().clone();
+        let must_delete_files = move || storage.disk_space.is_low() || storage.snapshots.dir().outdated_bytes() > 0;
         let future = async move {
             let decoder = Codec::<pb::WatchResponse, pb::WatchRequest>::default().decoder();
             let request = request.map(|body| Streaming::new_request(decoder, body, None, Some(bytes_max)));
             match service.watch(tonic::Request::from_http(request)).await {
                 Ok(stream) => {
-                    let mut response = Response::new(WatchBody::body(stream.into_inner(), encoder));
+                    let body = WatchBody::body(stream.into_inner(), encoder);
+                    let mut response = Response::new(Reclaimable::stream(body, SLOW_CLIENT_TIMEOUT, must_delete_files));
                     response.headers_mut().insert(CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
                     response
                 }
@@ -298,7 +305,7 @@ impl ClientServices {
     }
 
     /// Admits a call and starts tracking it. Returns `None` for reflection, which has no metrics.
-    fn begin_call<B>(
+    pub fn begin_call<B>(
         &self,
         request: &Request<B>,
         grpc_headers: GrpcHeaders,

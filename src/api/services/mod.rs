@@ -3,6 +3,7 @@
 
 mod call;
 mod client;
+pub(crate) mod direct;
 mod peer;
 
 use std::io;
@@ -128,6 +129,7 @@ impl Services {
             request_budget: request_budget.clone(),
             watch: grpc::watch::WatchService::new(hub.clone(), Some(access.clone())),
             watch_encoder: Arc::default(),
+            lease_direct: lease.clone(),
             lease: sized!(pb::lease_server::LeaseServer::new(lease)),
             cluster: sized!(pb::cluster_server::ClusterServer::new(grpc::cluster::Cluster::new(access.clone()))),
             maintenance: sized!(pb::maintenance_server::MaintenanceServer::from_arc(maintenance.clone())),

@@ -316,19 +316,25 @@ async fn pause_expires_automatically() {
 
 #[tokio::test]
 async fn client_supports_kv_watch_txn_and_lease() {
+    check_client(Cluster::start(1).await.unwrap().client()).await;
+}
+
+#[tokio::test]
+async fn direct_client_supports_kv_watch_txn_and_lease() {
+    check_client(crate::Server::start(crate::Config::for_test()).await.unwrap().client()).await;
+}
+
+async fn check_client(client: Client) {
     use crate::client::{Compare, Error, Event, Op, Txn};
-    let cluster = Cluster::start(1).await.unwrap();
-    let client = cluster.client();
     let mut watch = client.watch_prefix("a/").await.unwrap();
     // With such a short timeout, creating the watch may itself time out.
-    let short_timeout = client.with_timeout(Duration::from_millis(20));
+    let short_timeout = client.clone().with_timeout(Duration::from_millis(20));
     let mut other = loop {
         match short_timeout.watch("b").await {
             Err(Error::Late(_)) => {}
             result => break result.unwrap(),
         }
     };
-    let client = cluster.client();
     for key in ["a/1", "a/2", "c"] {
         client.put(key, "v").await.unwrap();
     }

@@ -106,6 +106,20 @@ impl RequestBudget {
         Reservation { budget: self.clone(), id, signal, complete_bytes: 0 }
     }
 
+    /// Charges a complete request of `bytes` if it is large.
+    ///
+    /// # Errors
+    /// Fails if it does not fit.
+    pub fn admit(&self, bytes: usize) -> Result<Option<Reservation>, Status> {
+        if bytes < LARGE_REQUEST_BYTES {
+            return Ok(None);
+        }
+        let mut reservation = self.reserve();
+        reservation.resize(bytes);
+        reservation.finish();
+        if reservation.is_rejected() { Err(too_many_requests()) } else { Ok(Some(reservation)) }
+    }
+
     /// Wraps a request body so that it is charged if it turns out to be large or slow.
     pub fn track<B>(&self, body: B) -> BudgetedBody<B> {
         BudgetedBody { body, budget: self.clone(), reservation: None, bytes: 0 }

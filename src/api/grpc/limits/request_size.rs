@@ -5,6 +5,7 @@
 //! response headers through [`translate_headers`].
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tonic::{Code, Status};
@@ -42,7 +43,12 @@ pub fn translate_headers(headers: &mut HeaderMap) {
 fn grpc_go_message(tonic_text: &str) -> Option<String> {
     let [before, between, after] = TONIC_MESSAGE_PARTS;
     let (size, limit) = tonic_text.strip_prefix(before)?.strip_suffix(after)?.split_once(between)?;
-    Some(format!("grpc: received message larger than max ({size} vs. {limit})"))
+    Some(too_large_message(size, limit))
+}
+
+/// Returns grpc-go's message for a request of `size` bytes.
+pub fn too_large_message(size: impl Display, limit: impl Display) -> String {
+    format!("grpc: received message larger than max ({size} vs. {limit})")
 }
 
 /// Decodes the percent escapes that occur in tonic's message.

@@ -147,16 +147,13 @@ impl Audit {
                 frame
             }))
         }));
-        let tap = ResponseTap {
-            call,
-            is_streaming,
-            messages: MessageAssembler::new(RESPONSE_BYTES_MAX, &self.backlog),
-            revision: 0,
-            is_complete: false,
-            has_entry: false,
-            is_finished: false,
-        };
+        let tap = ResponseTap::new(call, is_streaming);
         Box::pin(async move { tap.wrap(response.await) })
+    }
+
+    /// Starts to audit a direct call. It has no bodies, so the caller reports its messages.
+    pub fn observe_direct(self: &Arc<Self>, call: &Request<()>) -> Option<ResponseTap> {
+        self.filter.admits_method(call.uri().path()).then(|| ResponseTap::new(Arc::new(self.begin(call, None)), true))
     }
 
     /// Audits a call that was rejected before it reached a service.
@@ -271,7 +268,7 @@ fn creates_watch(message: &[u8], bytes_max: usize) -> bool {
 
 /// Observes a call's response. A response that is dropped before it is complete is audited as
 /// cancelled.
-struct ResponseTap {
+pub struct ResponseTap {
     call: Arc<Call>,
     is_streaming: bool,
     messages: MessageAssembler,
@@ -285,6 +282,26 @@ struct ResponseTap {
 }
 
 impl ResponseTap {
+    fn new(call: Arc<Call>, is_streaming: bool) -> Self {
+        let messages = MessageAssembler::new(RESPONSE_BYTES_MAX, &call.audit.backlog);
+        Self { call, is_streaming, messages, revision: 0, is_complete: false, has_entry: false, is_finished: false }
+    }
+
+    /// Notes the request of a direct call.
+    pub fn on_request(&self, request: &impl Message) {
+        let mut captured = CapturedMessage::new(&self.call.audit.backlog);
+        let encoded = request.encode_to_vec();
+        for part in [&[0][..], &(encoded.len() as u32).to_be_bytes(), &encoded] {
+            captured.push(part, PREFIX_BYTES + self.call.audit.message_bytes_max);
+        }
+        self.call.on_request(captured);
+    }
+
+    /// Notes the revision of a direct call's response.
+    pub fn set_revision(&mut self, revision: i64) {
+        self.revision = revision;
+    }
+
     fn wrap(mut self, response: Response<Body>) -> Response<Body> {
         if response.headers().contains_key(GRPC_STATUS) {
             self.on_trailers(response.headers());
@@ -309,7 +326,8 @@ impl ResponseTap {
         }
     }
 
-    fn on_message(&mut self, response: &[u8]) {
+    /// Notes an encoded response.
+    pub fn on_message(&mut self, response: &[u8]) {
         self.revision = header_revision(response).unwrap_or(self.revision);
         let (result, error) = match &*self.call.method {
             KEEP_ALIVE => (code_name(Code::Ok).into(), String::new()),
@@ -336,7 +354,7 @@ impl ResponseTap {
     }
 
     /// Emits entries with the call's final status for all requests that are still pending.
-    fn finish(&mut self, code: Code, error: &str) {
+    pub fn finish(&mut self, code: Code, error: &str) {
         self.is_finished = true;
         let pending = std::mem::take(&mut *self.call.pending.lock());
         if pending.is_empty() && !self.has_entry {
