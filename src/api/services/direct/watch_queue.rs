@@ -28,6 +28,7 @@ pub struct WatchReceiver(mpsc::UnboundedReceiver<(Item, OwnedSemaphorePermit)>);
 
 /// Creates an empty queue.
 pub fn new() -> (WatchSender, WatchReceiver) {
+    #[expect(clippy::disallowed_methods, reason = "the semaphore bounds the queue")]
     let (queue, receiver) = mpsc::unbounded_channel();
     (WatchSender { queue, free_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)) }, WatchReceiver(receiver))
 }
