@@ -182,8 +182,13 @@ class Cluster:
                 self.until(f"a write at {member.name}", lambda: self.put(member, f"/led/{os.urandom(8).hex()}", b"v"))
         acknowledged, revisions = self.acknowledged.copy(), []
         for member in self.members:
-            answer = self.until(f"a range at {member.name}", lambda: member.call("kv/range", key="AA==", range_end="AA=="))
-            found = {kv["key"]: kv["value"] for kv in answer["kvs"]}
+            found, start, answer = {}, b"", {"more": True}
+            # In pages, because the gateway limits the size of a response.
+            while answer.get("more"):
+                page = {"key": encoded(start + b"\0"), "range_end": "AA==", "limit": 200}
+                answer = self.until(f"a range at {member.name}", lambda: member.call("kv/range", **page))
+                found |= {kv["key"]: kv["value"] for kv in answer["kvs"]}
+                start = base64.b64decode(answer["kvs"][-1]["key"])
             if lost := [base64.b64decode(key) for key, value in acknowledged.items() if found.get(key) != value]:
                 raise Failure(f"{member.name} ({member.build}) lacks {len(lost)} acknowledged writes, such as {lost[0]}")
             revisions.append(int(answer["header"]["revision"]))
