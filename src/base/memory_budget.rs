@@ -47,7 +47,7 @@ pub const INDEX_BACKEND: MemoryBudget = MemoryBudget::new(16, 4 * MIB, 32 * MIB)
 #[cfg(any(feature = "full", test))]
 pub const LARGE_INDEX_BACKEND: MemoryBudget = MemoryBudget::new(32, 0, 1024 * MIB);
 /// The cache of blocks read from data files, unless [`hot_bytes`] is set.
-pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 48 * MIB);
+pub const BLOCK_CACHE: MemoryBudget = MemoryBudget::new(16, MIB, 32 * MIB);
 /// The history that one flush writes.
 pub const FLUSH: MemoryBudget = MemoryBudget::new(32, MIB, 16 * MIB);
 /// The index of changed keys that resuming watchers share.
