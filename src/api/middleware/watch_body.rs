@@ -102,9 +102,10 @@ fn has_same_encoding(left: &pb::WatchResponse, right: &pb::WatchResponse) -> boo
         (left, right) => left.is_none() && right.is_none(),
     };
     let is_same_event = left_event.zip(right_event).is_none_or(|(left, right)| {
-        left.r#type == right.r#type && same_address(&left.kv, &right.kv) 
-// Each stream loads its own copy of a flushed record.
-&& (same_address(&left.prev_kv, &right.prev_kv) || left.prev_kv == right.prev_kv)
+        // Each stream loads its own copy of a flushed record.
+        left.r#type == right.r#type
+            && same_address(&left.kv, &right.kv)
+            && (same_address(&left.prev_kv, &right.prev_kv) || left.prev_kv == right.prev_kv)
     });
     left == right && is_same_event
 }

@@ -47,7 +47,7 @@ impl<T: Send + 'static> Reclaimable<T> {
     /// Wraps `resource` and starts its watchdog. `is_contended` returns true if other clients are
     /// waiting for such a resource, or would have to.
     pub fn new(resource: T, timeout: Duration, is_contended: impl Fn() -> bool + Send + 'static) -> Self {
-        Self::with_periods(resource, timeout, move || if is_contended() { 1 } else { UNCONTENDED_PERIODS_MAX })
+        Self::with_periods(resource, timeout, move || periods_allowed(is_contended()))
     }
 
     fn with_periods(resource: T, timeout: Duration, periods_max: impl Fn() -> u32 + Send + 'static) -> Self {
@@ -98,6 +98,10 @@ impl http_body::Body for Reclaimable<Body> {
     }
 }
 
+fn periods_allowed(is_contended: bool) -> u32 {
+    if is_contended { 1 } else { UNCONTENDED_PERIODS_MAX }
+}
+
 async fn reclaim_when_stalled<T: Send + 'static>(
     slot: Arc<Mutex<Slot<T>>>,
     timeout: Duration,
@@ -136,7 +140,7 @@ mod tests {
             let mut periods = periods.lock();
             slot.lock().progress_bytes += reads.get(*periods).unwrap_or(&0);
             *periods += 1;
-            if is_contended { 1 } else { UNCONTENDED_PERIODS_MAX }
+            periods_allowed(is_contended)
         };
         reclaim_when_stalled(slot.clone(), Duration::ZERO, end_period).await;
         assert!(slot.lock().resource.is_none());
