@@ -59,9 +59,7 @@ pub async fn resync_state(
     }
     let fetcher = Arc::new(ResyncClient::new(member_id, cluster_id, stored_lineage(&RealDisk, dir), dial.clone()));
     let snapshots = Snapshots::for_replacement(&data_dir, config.compresses_encrypted())?;
-    if let Some(stored) = stored.filter(|_| state.index() >= index) {
-        snapshots.release_unnamed(&stored)?;
-    }
+    snapshots.release_interrupted_repair(stored.as_ref())?;
     let fetching = async {
         let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
         let (from, ()) = fetched

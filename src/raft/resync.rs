@@ -209,14 +209,19 @@ impl ResyncClient {
             .streaming("Fetch", requests)
             .await
             .map_err(to_io_error)?;
-        let mut file = snapshots.receive();
+        // The directory stays unchanged unless the peer sends something.
+        let (mut file, mut unmarked) = (snapshots.receive(), Some(snapshots.clone()));
         loop {
             let message = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await;
             let message: Option<Result<peer::SnapshotRequest, _>> =
                 message.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             let Some(message) = message else { break };
             let message = message.map_err(io::Error::other)?;
-            let write = move || file.write_all(&message.chunk).map(|()| file);
+            let unmarked = unmarked.take();
+            let write = move || {
+                unmarked.as_ref().map_or(Ok(()), Snapshots::begin_repair)?;
+                file.write_all(&message.chunk).map(|()| file)
+            };
             file = crate::base::blocking::spawn(write).await.map_err(io::Error::other)??;
         }
         let snapshots = snapshots.clone();

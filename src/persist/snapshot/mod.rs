@@ -9,6 +9,7 @@
 pub mod bbolt;
 mod build;
 pub mod convert;
+mod repair;
 mod throttle;
 pub mod transfer;
 
@@ -24,7 +25,7 @@ pub use self::bbolt::{ClientSnapshot, SnapshotProducer, StateView, load};
 use self::throttle::Throttle;
 use super::applied_state::{AppliedState, LoadedState};
 use super::flush::flush;
-use super::manifest::{Committer, Copies, Manifest, NAMES, StoredManifest};
+use super::manifest::{Committer, Copies, Manifest, NAMES};
 use super::raft_types::{SnapshotMeta, TypeConfig};
 use crate::base::clock::Clock;
 use crate::state::{Meta, Store};
@@ -153,18 +154,9 @@ impl Snapshots {
         self.remove_where(|name| {
             data_file::number_of(name).is_some() && !named.contains(name)
                 || name.starts_with(TEMPORARY_PREFIX)
+                || name.starts_with(repair::MARKER_PREFIX)
                 || name.strip_suffix(".new").is_some_and(|name| NAMES.contains(&name))
         })
-    }
-
-    /// Lets the next transfer delete the files that `stored` does not name, such as those of an
-    /// interrupted transfer. The WAL must continue `stored`, which makes them redundant.
-    pub fn release_unnamed(&self, stored: &StoredManifest) -> io::Result<()> {
-        let named: BTreeSet<u64> = stored.files.iter().map(|file| file.meta.number).collect();
-        let names = self.dir().list()?;
-        let numbers = names.iter().filter_map(|name| data_file::number_of(name));
-        numbers.filter(|number| !named.contains(number)).for_each(|number| self.dir().mark_unused(number));
-        Ok(())
     }
 
     fn remove_where(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {

@@ -102,19 +102,57 @@ fn corrupt_record_is_neither_sent_nor_rewritten() {
     assert!(stream_of(&manifest, ETCD_FORMAT, &[]).is_err());
 }
 
+/// Starts a repair whose process is killed before the last byte, and returns the directory's names.
+fn interrupt_repair(disk: &SimDisk) -> BTreeSet<String> {
+    let stream = stream_of(&sent(&SimDisk::new(), &Options::default()), FORMAT, &[]).unwrap();
+    let (receiver, copies) =
+        Snapshots::scan(DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap()).unwrap();
+    receiver.release_interrupted_repair(copies.newest.as_ref()).unwrap();
+    receiver.begin_repair().unwrap();
+    assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
+    receiver.dir().list().unwrap()
+}
+
 #[test]
-fn transfer_deletes_what_a_killed_receiver_has_left() {
-    let (disk, stream) = (SimDisk::new(), stream_of(&sent(&SimDisk::new(), &Options::default()), FORMAT, &[]).unwrap());
+fn repair_deletes_what_a_killed_receiver_has_left() {
+    let disk = SimDisk::new();
+    assert!(open(&disk).manifest().is_none());
+    assert_eq!(interrupt_repair(&disk).len(), interrupt_repair(&disk).len());
     open(&disk).save(&model(1), applied_state(1)).unwrap();
-    let interrupted = || {
-        let (receiver, copies) =
-            Snapshots::scan(DataFiles::open(Arc::new(disk.clone()), DIR.into(), Options::default()).unwrap()).unwrap();
-        receiver.release_unnamed(&copies.newest.unwrap()).unwrap();
-        assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
-        receiver.dir().list().unwrap().len()
-    };
-    assert_eq!(interrupted(), interrupted());
+    assert_eq!(interrupt_repair(&disk).len(), interrupt_repair(&disk).len());
     assert_recovers(&disk, &Options::default(), 1);
+}
+
+#[test]
+fn interrupted_repair_keeps_the_files_that_an_older_manifest_omits() {
+    use crate::storage::fs::{read, replace};
+
+    let disk = SimDisk::new();
+    let paths = NAMES.map(|name| std::path::PathBuf::from(DIR).join(name));
+    let [older, newer] = [1, 2].map(|index| {
+        open(&disk).save(&model(index), applied_state(index)).unwrap();
+        paths.each_ref().map(|path| (path, read(&disk, path).unwrap()))
+    });
+    older.iter().for_each(|(path, bytes)| replace(&disk, path, bytes).unwrap());
+    assert_eq!(interrupt_repair(&disk).len(), interrupt_repair(&disk).len());
+    newer.iter().for_each(|(path, bytes)| replace(&disk, path, bytes).unwrap());
+    assert_recovers(&disk, &Options::default(), 2);
+}
+
+#[test]
+fn conversion_of_a_received_snapshot_keeps_the_disk_reserve() {
+    let (sender, store, disk) = (Snapshots::memory_only(), Store::new(), SimDisk::new());
+    for _ in 0..2 {
+        let value = vec![b'v'; 1 << 20].into();
+        apply(&store, &Command::Put(pb::PutRequest { key: "k".into(), value, ..Default::default() }));
+    }
+    sender.save(&store, applied_state(1)).unwrap();
+    let (stream, receiver) = (stream_of(&sender.manifest().unwrap(), ETCD_FORMAT, &[]).unwrap(), open(&disk));
+    let mut incoming = receiver.receive();
+    incoming.write_all(&stream).unwrap();
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes() + 100_000), ..Faults::default() });
+    let error = incoming.finish().map(drop).unwrap_err();
+    assert!(error.to_string().contains("no space to convert"), "{error}");
 }
 
 #[test]

@@ -1,0 +1,48 @@
+//! Identifies the files of an interrupted repair from a peer, so that a crash loop does not fill the
+//! disk. Called by `bootstrap::resync` and `raft::resync`.
+//!
+//! A file is not redundant merely because the manifest omits it: if an older manifest was put back,
+//! it may hold the only copy of its records. A repair therefore creates an empty marker, named after
+//! its first file number. The next successful start deletes the marker.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use super::Snapshots;
+use crate::persist::manifest::StoredManifest;
+use crate::storage::data_file::{number_of, with_path};
+use crate::storage::fs::OpenMode;
+
+pub(super) const MARKER_PREFIX: &str = "repair-from-";
+
+fn first_received_number(names: &BTreeSet<String>) -> Option<u64> {
+    names.iter().filter_map(|name| name.strip_prefix(MARKER_PREFIX)?.parse().ok()).max()
+}
+
+impl Snapshots {
+    /// Records that all further files are copies of a peer's, until [`Snapshots::adopt`].
+    pub fn begin_repair(&self) -> io::Result<()> {
+        let (_guard, dir) = (self.dir().enter()?, self.dir());
+        if let Some(first) = first_received_number(&dir.list()?) {
+            dir.reserve_number(first);
+            return Ok(());
+        }
+        let path = dir.path().join(format!("{MARKER_PREFIX}{}", dir.next_number()));
+        dir.disk().open(&path, OpenMode::Create).map_err(|error| with_path(&path, error))?;
+        dir.disk().sync_dir(dir.path())
+    }
+
+    /// Lets the next transfer delete the files of an earlier repair, unless `stored` names them.
+    pub fn release_interrupted_repair(&self, stored: Option<&StoredManifest>) -> io::Result<()> {
+        let names = self.dir().list()?;
+        let Some(first) = first_received_number(&names) else { return Ok(()) };
+        let named: BTreeSet<u64> =
+            stored.iter().flat_map(|stored| &stored.files).map(|file| file.meta.number).collect();
+        for number in names.iter().filter_map(|name| number_of(name)) {
+            if number >= first && !named.contains(&number) {
+                self.dir().mark_unused(number);
+            }
+        }
+        Ok(())
+    }
+}
