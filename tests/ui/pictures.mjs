@@ -1,16 +1,16 @@
-// Takes the manual's screenshots of the status page: each view on a desktop and a phone, in light
+// Takes screenshots of the status page: each view on a desktop and a phone, in light
 // and dark. They show three real members under a synthetic workload, and `kelson dev --ui` with one
 // member killed. Fails if a view stays empty, overflows the screen or throws.
 //
 //   node tests/ui/pictures.mjs target/release/kelson [--write] [--seconds 150]
 //
-// The pictures go to target/ui, or with --write to docs/src/pictures. --seconds sets how long the
-// workload runs first, to fill the plots.
+// The pictures go to target/ui. --write replaces those that docs/src/pictures already has instead.
+// --seconds sets how long the workload runs first, to fill the plots.
 
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { parseArgs } from 'node:util';
@@ -97,7 +97,8 @@ async function capture(view, scroll = 'scrollTo(0, 0)') {
     if (width > extent[0]) failures.push(`${view} is wider than the ${size}`);
     for (const scheme of ['light', 'dark']) {
       await browser.colour(scheme);
-      writeFileSync(new URL(`${view}-${size}-${scheme}.png`, OUTPUT), await browser.picture());
+      const file = new URL(`${view}-${size}-${scheme}.png`, OUTPUT);
+      if (!options.write || existsSync(file)) writeFileSync(file, await browser.picture());
     }
   }
 }
