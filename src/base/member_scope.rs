@@ -1,5 +1,5 @@
-//! The member on whose behalf the current thread runs: its memory settings, its first failure
-//! and its [`Host`].
+//! The member on whose behalf the current thread runs: its memory settings, its queued reads, its
+//! first failure and its [`Host`].
 //!
 //! `embed` starts each member in a new scope with [`isolate`]. Threads and blocking jobs inherit
 //! the scope of their creator, so members in one process neither share limits nor fail together.
@@ -20,6 +20,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 use tracing::Dispatch;
 
+use super::blocking::{ReadKind, ReadQueue};
+
 /// The state of code outside any scope.
 static PROCESS: State = State::new(false, None);
 /// See [`claim_process`].
@@ -38,6 +40,8 @@ struct State {
     is_embedded: bool,
     host: Option<Arc<Host>>,
     memory: Memory,
+    /// Indexed by [`ReadKind`].
+    read_queues: [ReadQueue; 2],
     failure: OnceLock<String>,
     failed: Notify,
 }
@@ -61,7 +65,8 @@ pub(super) struct Memory {
 impl State {
     const fn new(is_embedded: bool, host: Option<Arc<Host>>) -> Self {
         let memory = Memory { limit_bytes: AtomicU64::new(u64::MAX), hot_bytes: AtomicU64::new(u64::MAX) };
-        Self { is_embedded, host, memory, failure: OnceLock::new(), failed: Notify::const_new() }
+        let read_queues = [ReadQueue::new(), ReadQueue::new()];
+        Self { is_embedded, host, memory, read_queues, failure: OnceLock::new(), failed: Notify::const_new() }
     }
 }
 
@@ -123,6 +128,10 @@ impl MemberScope {
     #[inline]
     pub(super) fn memory(&self) -> &Memory {
         &self.state().memory
+    }
+
+    pub(super) fn read_queue(&self, kind: ReadKind) -> &ReadQueue {
+        &self.state().read_queues[kind as usize]
     }
 
     #[inline]

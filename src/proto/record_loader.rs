@@ -6,12 +6,12 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::etcdserverpb::response_op::Response as Op;
 use super::{Record, etcdserverpb as pb};
-use crate::base::blocking;
-use crate::base::task::Task;
+use crate::base::blocking::{self, ReadKind};
 
 /// The record bytes that one poll loads from the caches, which takes up to a millisecond.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -21,7 +21,7 @@ const RECORD_COST_BYTES: usize = 384;
 /// Replaces stored records with their content: inline if they are cached, and otherwise on the
 /// blocking pool.
 #[derive(Default)]
-pub struct Loader(Option<Box<Task<io::Result<Vec<Record>>>>>);
+pub struct Loader(Option<oneshot::Receiver<io::Result<Vec<Record>>>>);
 
 impl Loader {
     /// Loads all `records`. After `Pending`, the caller must pass the same records again.
@@ -34,8 +34,8 @@ impl Loader {
         records: impl Iterator<Item = &'a mut Record>,
     ) -> Poll<Result<(), Status>> {
         let stored = records.filter(|record| record.is_stored());
-        if let Some(task) = &mut self.0 {
-            let loaded = ready!(Pin::new(&mut **task).poll(cx));
+        if let Some(read) = &mut self.0 {
+            let loaded = ready!(Pin::new(read).poll(cx));
             self.0 = None;
             let Ok(Ok(loaded)) = loaded else { return Poll::Ready(Err(unreadable_status())) };
             stored.zip(loaded).for_each(|(record, loaded)| *record = loaded);
@@ -53,7 +53,7 @@ impl Loader {
         if missing.is_empty() {
             return Poll::Ready(Ok(()));
         }
-        self.0 = Some(Box::new(blocking::spawn(move || missing.iter().map(Record::load).collect())));
+        self.0 = Some(blocking::read(ReadKind::Records, move || missing.iter().map(Record::load).collect()));
         cx.waker().wake_by_ref();
         Poll::Pending
     }

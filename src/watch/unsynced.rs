@@ -9,13 +9,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use tokio::sync::oneshot;
+
 use super::CompactedAt;
 use super::group::CursorStatus;
 use super::hub::Hub;
 use super::slice::{self, Query, Slice};
 use super::watch_set::WatchSet;
-use crate::base::blocking;
-use crate::base::task::Task;
+use crate::base::blocking::{self, ReadKind};
 use crate::proto::mvccpb::Event;
 use crate::proto::unreadable_status;
 
@@ -30,7 +31,7 @@ pub(super) struct UnsyncedQueue {
     queue: VecDeque<(i64, u32)>,
     slice: Option<Slice>,
     /// The read of the first watcher's slice, if it needs the data files.
-    reading: Option<Box<Task<Option<Slice>>>>,
+    reading: Option<oneshot::Receiver<Option<Slice>>>,
 }
 
 /// Outcome of [`UnsyncedQueue::step`].
@@ -78,7 +79,7 @@ impl UnsyncedQueue {
     /// Fails if a data file is unreadable, which stops the member.
     pub fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), tonic::Status>> {
         if let Some(reading) = &mut self.reading {
-            let result = ready!(Pin::new(&mut **reading).poll(cx));
+            let result = ready!(Pin::new(reading).poll(cx));
             self.reading = None;
             self.slice = result.map_err(|_| unreadable_status())?;
         }
@@ -108,7 +109,8 @@ impl UnsyncedQueue {
         if shared.is_none() && from >= compacted && !hub.history.is_in_memory(from - 1) {
             let hub = hub.clone();
             // After a concurrent compaction, the next step reports the error.
-            self.reading = Some(Box::new(blocking::spawn(move || slice::read(&hub, query, &mut 0).ok().flatten())));
+            let read = move || slice::read(&hub, query, &mut 0).ok().flatten();
+            self.reading = Some(blocking::read(ReadKind::History, read));
             self.queue.push_front((id, serial));
             return Step::Advanced(changes);
         }
