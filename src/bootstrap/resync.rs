@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use super::cluster_guards::stored_lineage;
 use super::{identity, resync_responder};
+use crate::base::blocking;
 use crate::base::clock::Clock;
 use crate::bootstrap::Error;
 use crate::config::Config;
 use crate::persist::applied_state::AppliedState;
+use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::raft::guards::member_files::{MemberFiles, ORIGIN_FILE, ROLLED_BACK_FILE};
 use crate::raft::log_store;
@@ -62,8 +64,9 @@ pub async fn resync_state(
     snapshots.release_interrupted_repair(stored.as_ref())?;
     let fetching = async {
         let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
-        let (from, ()) = fetched
+        let (from, manifest) = fetched
             .map_err(|cause| Error::Recovery(format!("{reason}; no other member has sent its state ({cause})")))?;
+        commit(&snapshots, manifest).await?;
         tracing::warn!(from, reason, "replaced the corrupt state with a snapshot from a peer");
         Ok(())
     };
@@ -100,6 +103,12 @@ pub async fn resync_all(
     .await
 }
 
+/// A failure is final. The files may be named by then, so each new download would add a copy.
+async fn commit(snapshots: &Snapshots, manifest: Arc<Manifest>) -> io::Result<()> {
+    let snapshots = snapshots.clone();
+    blocking::spawn(move || snapshots.commit(manifest)).await.map_err(io::Error::other)?
+}
+
 fn configured_peers(config: &Config) -> Vec<Vec<String>> {
     identity::other_peer_urls(config).map(identity::url_strings).collect()
 }
@@ -123,7 +132,8 @@ async fn replace_all(
     let quarantine_name = data_dir.begin_resync()?;
     let snapshots = Snapshots::for_replacement(data_dir, config.compresses_encrypted())?;
     let fetched = try_peers(&peers, &reason, |urls| fetcher.fetch(urls, index, &snapshots)).await;
-    let (from, ()) = fetched.map_err(to_error)?;
+    let (from, manifest) = fetched.map_err(to_error)?;
+    commit(&snapshots, manifest).await?;
     let fetched = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     let last = fetched.ok_or_else(|| Error::Recovery("the received snapshot has no applied entry".to_owned()))?;
     let cipher = data_dir.cipher().cloned();

@@ -39,6 +39,7 @@ use super::network::{CHUNK_TIMEOUT, stream_snapshot};
 use super::peer_handler::confirm_secret;
 use super::transport::lineage::Lineage;
 use super::transport::{self, Dial, GROUP};
+use crate::persist::manifest::Manifest;
 use crate::persist::snapshot::Snapshots;
 use crate::persist::snapshot::transfer::{self, Outgoing};
 use crate::proto::peer::{self, Envelope};
@@ -190,13 +191,13 @@ impl ResyncClient {
         Ok(Envelope { cluster_id, from, to: remote.member_id, group: GROUP, secret })
     }
 
-    /// Downloads a snapshot that includes entry `index` from the peer at `urls`, and installs it as
-    /// this member's latest snapshot.
+    /// Downloads a snapshot that includes entry `index` from the peer at `urls`, and verifies it.
+    /// The caller commits it.
     ///
     /// # Errors
     /// Fails if no member of this cluster responds at `urls`, if the peer has no such snapshot yet,
     /// or on I/O errors.
-    pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<()> {
+    pub async fn fetch(&self, urls: Vec<String>, index: u64, snapshots: &Snapshots) -> io::Result<Arc<Manifest>> {
         let envelope = Some(self.envelope_to(urls.clone()).await?);
         let request = peer::FetchRequest {
             envelope,
@@ -224,16 +225,15 @@ impl ResyncClient {
             };
             file = crate::base::blocking::spawn(write).await.map_err(io::Error::other)??;
         }
-        let snapshots = snapshots.clone();
-        let install = move || {
+        let verify = move || {
             let manifest = file.finish()?;
             let last = manifest.load()?.applied_state.index();
             if last < index {
                 return Err(io::Error::other(format!("the snapshot ends at entry {last}, before entry {index}")));
             }
-            snapshots.commit(manifest)
+            Ok(manifest)
         };
-        crate::base::blocking::spawn(install).await.map_err(io::Error::other)?
+        crate::base::blocking::spawn(verify).await.map_err(io::Error::other)?
     }
 }
 

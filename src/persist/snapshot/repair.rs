@@ -22,6 +22,10 @@ fn first_received_number(names: &BTreeSet<String>) -> Option<u64> {
 impl Snapshots {
     /// Records that all further files are copies of a peer's, until [`Snapshots::adopt`].
     pub fn begin_repair(&self) -> io::Result<()> {
+        // Without a manifest, the member's own files may be absent and return with any number.
+        if self.0.committer.lock().sequence == 0 {
+            return Ok(());
+        }
         let (_guard, dir) = (self.dir().enter()?, self.dir());
         if let Some(first) = first_received_number(&dir.list()?) {
             dir.reserve_number(first);

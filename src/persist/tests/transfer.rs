@@ -116,11 +116,17 @@ fn interrupt_repair(disk: &SimDisk) -> BTreeSet<String> {
 #[test]
 fn repair_deletes_what_a_killed_receiver_has_left() {
     let disk = SimDisk::new();
-    assert!(open(&disk).manifest().is_none());
-    assert_eq!(interrupt_repair(&disk).len(), interrupt_repair(&disk).len());
     open(&disk).save(&model(1), applied_state(1)).unwrap();
     assert_eq!(interrupt_repair(&disk).len(), interrupt_repair(&disk).len());
     assert_recovers(&disk, &Options::default(), 1);
+}
+
+#[test]
+fn repair_without_a_manifest_deletes_nothing() {
+    let disk = SimDisk::new();
+    assert!(open(&disk).manifest().is_none());
+    let before = interrupt_repair(&disk);
+    assert!(!before.is_empty() && before.is_subset(&interrupt_repair(&disk)));
 }
 
 #[test]
