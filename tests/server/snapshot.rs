@@ -166,7 +166,9 @@ async fn users_and_roles_round_trip_through_snapshots() {
     let (file, old, ours, back) =
         (scratch.path("s.db"), scratch.path("old"), scratch.path("ours"), scratch.path("back"));
     let etcdctl = |member: &Member, args: &[&str]| {
-        let output = run(peers.join("etcdctl"), &[&["--endpoints", &member.url], args].concat());
+        // On a busy machine, bcrypt outlasts the default timeouts.
+        let flags = ["--endpoints", &member.url, "--dial-timeout=60s", "--command-timeout=60s"];
+        let output = run(peers.join("etcdctl"), &[&flags, args].concat());
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let (root, u) = (["--user", "root:secret"], ["--user", "u:u's"]);
