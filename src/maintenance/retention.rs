@@ -138,13 +138,17 @@ impl Retention {
         self.node.adopt_snapshot().await
     }
 
-    /// Returns an amount of WAL: `size` of the manifest, subject to a minimum, unless
-    /// `--snapshot-log-bytes` overrides it.
-    fn log_bytes(&self, size: impl Fn(&Manifest) -> u64) -> u64 {
+    /// Returns an amount of WAL: `size` of the manifest, subject to a minimum.
+    fn default_log_bytes(&self, size: impl Fn(&Manifest) -> u64) -> u64 {
         let min_bytes = SNAPSHOT_LOG_BYTES_MIN
             .min(self.storage.disk_space.total_bytes().map_or(u64::MAX, |total| total / DISK_CAPACITY_DIVISOR));
+        min_bytes.max(self.storage.snapshots.manifest().map_or(0, |manifest| size(&manifest)))
+    }
+
+    /// Returns `--snapshot-log-bytes` if it is set, and otherwise the default.
+    fn log_bytes(&self, size: impl Fn(&Manifest) -> u64) -> u64 {
         match self.node.options().snapshot_log_bytes {
-            0 => min_bytes.max(self.storage.snapshots.manifest().map_or(0, |manifest| size(&manifest))),
+            0 => self.default_log_bytes(size),
             bytes => bytes,
         }
     }
@@ -202,14 +206,17 @@ impl Retention {
 
     /// Returns the index up to which the WAL is no longer useful, at most `snapshot`.
     ///
-    /// Entries are kept for
-    /// `--snapshot-catchup-entries` and for known readers, unless sending them would
-    /// cost more than sending the snapshot. When space is low, none are kept.
-    fn purge_target(&self, first: u64, snapshot: u64) -> u64 {
+    /// Entries are kept for `--snapshot-catchup-entries` and for known readers, unless sending them
+    /// would cost more than sending the snapshot. When space is low, none are kept.
+    pub(crate) fn purge_target(&self, first: u64, snapshot: u64) -> u64 {
         if self.storage.disk_space.is_low() {
             return snapshot;
         }
-        let threshold = self.log_bytes(Manifest::file_bytes);
+        let mut threshold = self.log_bytes(Manifest::file_bytes);
+        if self.node.peers().is_sending_snapshot() {
+            // Without the entries after it, the receiver would need one snapshot after another.
+            threshold = threshold.max(self.default_log_bytes(Manifest::file_bytes));
+        }
         let by_entries = snapshot.saturating_sub(self.node.options().snapshot_catchup_entries).min(self.reader_index());
         // A purge costs a write, so allow some slack.
         let is_over_threshold = self.storage.wal.bytes_after(first.saturating_sub(1)) > threshold + threshold / 8;

@@ -63,6 +63,26 @@ async fn wal_is_retained_for_backups_and_other_members() {
 }
 
 #[tokio::test]
+async fn wal_is_retained_during_a_transfer_despite_a_small_limit() {
+    let configure = |options: &mut Options| options.snapshot_log_bytes = 1;
+    let member = node_with(Arc::new(SimDisk::new()), 1, Snapshots::memory_only(), configure).await;
+    let both = BTreeMap::from([3, 7].map(|id| (id, MemberInfo::default())));
+    let with_learner = raft_types::Membership::new(vec![[7].into()], both).unwrap();
+    member.raft.append_membership(with_learner, openraft::EntryPayload::Blank, []).await.unwrap();
+    let peer = member.peers().get_or_add(3, &MemberInfo::default());
+    let transfer = peer.metrics.snapshots_sent.begin();
+    fill(&member, 3, || b'v').await;
+    let (retention, wal) = (Retention::new(member.clone(), false), &member.storage().wal);
+    let purge_target = || retention.purge_target(wal.first_index(), member.storage().state.applied_index());
+    assert_eq!(purge_target(), 0);
+    // The member's own retention task may purge as soon as the transfer ends.
+    let first = wal.first_index();
+    drop(transfer);
+    assert!(purge_target().max(wal.first_index()) > first);
+    member.shutdown().await;
+}
+
+#[tokio::test]
 async fn wal_without_readers_is_purged_after_a_snapshot() {
     let member = node(Arc::new(SimDisk::new()), 1).await;
     fill(&member, 5, || b'v').await;
