@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 use tracing::Dispatch;
 
-use super::blocking::{ReadKind, ReadQueue};
+use super::read_queue::{ReadKind, ReadQueue};
 
 /// The state of code outside any scope.
 static PROCESS: State = State::new(false, None);

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::etcdserverpb::response_op::Response as Op;
 use super::{Record, etcdserverpb as pb};
-use crate::base::blocking::{self, ReadKind};
+use crate::base::file_reads::{self, ReadKind};
 
 /// The record bytes that one poll loads from the caches, which takes up to a millisecond.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -53,7 +53,7 @@ impl Loader {
         if missing.is_empty() {
             return Poll::Ready(Ok(()));
         }
-        self.0 = Some(blocking::read(ReadKind::Records, move || missing.iter().map(Record::load).collect()));
+        self.0 = Some(file_reads::read(ReadKind::Records, move || missing.iter().map(Record::load).collect()));
         cx.waker().wake_by_ref();
         Poll::Pending
     }

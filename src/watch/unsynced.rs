@@ -16,7 +16,7 @@ use super::group::CursorStatus;
 use super::hub::Hub;
 use super::slice::{self, Query, Slice};
 use super::watch_set::WatchSet;
-use crate::base::blocking::{self, ReadKind};
+use crate::base::file_reads::{self, ReadKind};
 use crate::proto::mvccpb::Event;
 use crate::proto::unreadable_status;
 
@@ -110,7 +110,7 @@ impl UnsyncedQueue {
             let hub = hub.clone();
             // After a concurrent compaction, the next step reports the error.
             let read = move || slice::read(&hub, query, &mut 0).ok().flatten();
-            self.reading = Some(blocking::read(ReadKind::History, read));
+            self.reading = Some(file_reads::read(ReadKind::History, read));
             self.queue.push_front((id, serial));
             return Step::Advanced(changes);
         }

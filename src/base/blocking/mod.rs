@@ -8,7 +8,6 @@
 //! schedule and never blocks.
 
 mod deferred_drop;
-mod read_queue;
 mod single_flight;
 #[cfg(feature = "simulation")]
 mod tasks;
@@ -27,8 +26,6 @@ use super::member_scope;
 use crate::base::task::{self, Task};
 
 pub use deferred_drop::DropQueue;
-pub(super) use read_queue::ReadQueue;
-pub use read_queue::{ReadKind, read};
 pub use single_flight::{SingleFlight, StartGuard};
 #[cfg(feature = "simulation")]
 pub use tasks::{Notifier, WorkerLoop};

@@ -5,90 +5,18 @@
 //! for each. A semaphore would not prevent that, because the task that a result wakes preempts the
 //! low-priority thread before it becomes idle. A few jobs therefore drain a queue instead.
 
-use std::collections::VecDeque;
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::base::member_scope::{self, MemberScope};
-use crate::base::memory_budget;
+use super::member_scope::{self, MemberScope};
+use super::read_queue::Read;
+pub use super::read_queue::ReadKind;
+use super::{blocking, memory_budget};
 
 /// A queue gets one thread for this much of the memory limit.
 const LIMIT_BYTES_PER_THREAD: u64 = 64 << 20;
 const THREADS_MAX: u64 = 16;
-
-/// Each kind has its own queue, so that a get does not wait for thousands of resuming watchers.
-#[derive(Clone, Copy)]
-pub enum ReadKind {
-    /// The records of a response.
-    Records,
-    /// A slice of history.
-    History,
-}
-
-/// A member's reads of one kind. Each stream waits for at most one, which bounds their number.
-pub(in crate::base) struct ReadQueue(Mutex<State>);
-
-struct State {
-    reads: VecDeque<Box<dyn Read>>,
-    /// Invariant: positive while `reads` is not empty.
-    workers: u64,
-}
-
-impl ReadQueue {
-    pub const fn new() -> Self {
-        Self(Mutex::new(State { reads: VecDeque::new(), workers: 0 }))
-    }
-
-    /// Returns true if the caller must start a worker.
-    fn push(&self, read: Box<dyn Read>, workers_max: u64) -> bool {
-        let State { reads, workers } = &mut *self.0.lock();
-        if reads.len() == reads.capacity() {
-            // Cancelled requests would otherwise accumulate while the disk hangs.
-            reads.retain(|read| !read.is_cancelled());
-            reads.reserve(reads.len());
-        }
-        reads.push_back(read);
-        let needs_worker = *workers < workers_max;
-        *workers += u64::from(needs_worker);
-        needs_worker
-    }
-
-    /// The calling worker must exit after `None`.
-    fn pop(&self) -> Option<Box<dyn Read>> {
-        let mut state = self.0.lock();
-        let read = state.reads.pop_front();
-        state.workers -= u64::from(read.is_none());
-        read
-    }
-}
-
-impl fmt::Debug for ReadQueue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadQueue").finish_non_exhaustive()
-    }
-}
-
-trait Read: Send {
-    fn is_cancelled(&self) -> bool;
-    fn run(self: Box<Self>);
-}
-
-impl<T: Send, F: FnOnce() -> T + Send> Read for (F, oneshot::Sender<T>) {
-    fn is_cancelled(&self) -> bool {
-        self.1.is_closed()
-    }
-
-    fn run(self: Box<Self>) {
-        let (work, sender) = *self;
-        if !sender.is_closed() {
-            // The caller may stop waiting meanwhile.
-            drop(sender.send(work()));
-        }
-    }
-}
 
 /// Drains a queue when dropped. A runtime that shuts down drops its jobs without running them, and
 /// the reads of other runtimes must still complete.
@@ -111,10 +39,10 @@ pub fn read<T: Send + 'static>(kind: ReadKind, work: impl FnOnce() -> T + Send +
     let workers_max = (memory_budget::limit_bytes() / LIMIT_BYTES_PER_THREAD).clamp(1, THREADS_MAX);
     if cfg!(feature = "simulation") {
         // Simulated members have no scope, so they would share a queue.
-        drop(super::spawn(move || read.run()));
+        drop(blocking::spawn(move || read.run()));
     } else if scope.read_queue(kind).push(read, workers_max) {
         let worker = Worker(scope, kind);
-        drop(super::spawn(move || drop(worker)));
+        drop(blocking::spawn(move || drop(worker)));
     }
     receiver
 }
