@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn manual_lists_the_budgets() {
-        let page = include_str!("../../docs/src/run/sizes.md");
+        let page = include_str!("../../docs/src/internals/memory.md");
         for (name, budget) in DOCUMENTED {
             let [small, large] = [128, 2048].map(|limit| budget.for_limit(limit * MIB) / MIB);
             let max =
