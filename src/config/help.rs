@@ -28,8 +28,13 @@ pub const USAGE: &str = "Usage:
   kelson inspect DIRECTORY   Summarize a kelson or etcd data directory.
   kelson explain             Diagnose cluster problems and suggest fixes.
   kelson top                 Show live cluster status.
+  kelson history KEY         List the versions of a key.
+  kelson diff --prefix P     Compare a prefix at two revisions.
+  kelson undo --prefix P     Write back an earlier state of a prefix.
   kelson ctl COMMAND         Manage keys, watches, leases, members and users, like etcdctl.
   kelson utl COMMAND         Work on snapshot files and data directories, like etcdutl.
+  kelson completion SHELL    Print a shell completion script.
+  kelson man                 Print the man page.
   kelson version             Print the version and commit.
   etcd [flags]               Invoked as etcd, etcdctl or etcdutl, the binary acts as that tool.
 
@@ -99,7 +104,12 @@ pub fn build() -> String {
 
 /// Returns kelson's version and commit, also for a development build. For display only.
 pub fn display_version() -> String {
-    with_commit(RELEASE_COMMIT.or(CHECKOUT_COMMIT.get().copied().flatten()))
+    with_commit(commit())
+}
+
+/// Returns the abbreviated commit hash, if the build recorded one.
+pub fn commit() -> Option<&'static str> {
+    RELEASE_COMMIT.or(CHECKOUT_COMMIT.get().copied().flatten())
 }
 
 fn with_commit(commit: Option<&str>) -> String {

@@ -32,8 +32,8 @@ use kelson::internal::metrics;
 use args::native::{self, ROOT};
 use cmd::revisions::{diff, history, undo};
 use cmd::{
-    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, proxy, recover, server, tcp_proxy,
-    top, verify,
+    CLIENT_ROOT, backup, check_config, dev, explain, grpc_proxy, inspect, migrate, proxy, recover, reference, server,
+    tcp_proxy, top, verify,
 };
 use process::startup::is_invoked_as;
 use process::{allocator, build_info, memory_tuning, seccomp_probe};
@@ -41,7 +41,8 @@ use process::{allocator, build_info, memory_tuning, seccomp_probe};
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
-/// A subcommand's name, its summary for `kelson -h`, and its entry point.
+/// A subcommand's name, its summary for `kelson -h`, and its entry point. Those without a summary
+/// share one line.
 type Subcommand = (&'static str, &'static str, fn(Vec<OsString>) -> ExitCode);
 
 const COMMANDS: &[Subcommand] = &[
@@ -65,7 +66,9 @@ const COMMANDS: &[Subcommand] = &[
     ("recover", "Salvage a corrupt data directory", |args| native::run(&[&ROOT, &recover::COMMAND], args)),
     ("gateway", "Run a TCP proxy", |args| proxy::start(&tcp_proxy::COMMAND, tcp_proxy::run, args)),
     ("grpc-proxy", "Run a gRPC proxy", |args| proxy::start(&grpc_proxy::COMMAND, grpc_proxy::run, args)),
-    ("version", "Print the version and commit", |_| {
+    ("completion", "", |args| native::run(&[&ROOT, &reference::completion::COMMAND], args)),
+    ("man", "", |args| native::run(&[&ROOT, &reference::man::COMMAND], args)),
+    ("version", "", |_| {
         console::print(&format!("kelson {}, compatible with etcd {ETCD_VERSION}\n", help::display_version()))
     }),
 ];
@@ -90,6 +93,11 @@ fn main() -> ExitCode {
         return etcdutl::run(args);
     }
     let is_etcd = is_invoked_as("etcd");
+    if args.first().is_some_and(|word| word == args::complete::COMPLETE_COMMAND) {
+        let commands = COMMANDS.iter().map(|(name, summary, _)| (*name, *summary));
+        let commands = commands.filter(|(name, _)| !is_etcd || ETCD_COMMANDS.contains(name));
+        return console::print(&reference::completion::candidates(commands, &args[1..]));
+    }
     let Some(word) = take_command(is_etcd, &mut args) else {
         let is_brief = !is_etcd && args.iter().any(|arg| arg == "-h");
         return server::run(args, if is_brief { overview } else { help::text });
@@ -133,7 +141,9 @@ fn unknown_command_message(word: &str) -> String {
 /// Renders `kelson -h`, which must fit in 24 lines of 80 columns.
 fn overview() -> String {
     let mut text = "Usage: kelson [COMMAND] [flags]\n\n".to_owned();
-    text.extend(COMMANDS.iter().map(|(name, summary, _)| format!("  {name:<14}{summary}\n")));
+    let (minor, major): (Vec<Subcommand>, _) = COMMANDS.iter().partition(|(_, summary, _)| summary.is_empty());
+    text.extend(major.iter().map(|(name, summary, _)| format!("  {name:<14}{summary}\n")));
+    text += &format!("  {}\n", minor.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", "));
     text + "Run kelson --help for all server flags, or kelson COMMAND --help for a command.\n"
 }
 
@@ -144,6 +154,15 @@ mod tests {
     fn take(is_etcd: bool, args: &[&str]) -> (Option<String>, Vec<OsString>) {
         let mut args: Vec<_> = args.iter().map(OsString::from).collect();
         (take_command(is_etcd, &mut args), args)
+    }
+
+    #[test]
+    fn every_command_is_in_the_help_and_has_completions() {
+        for (name, ..) in COMMANDS {
+            assert!(*name == "server" || help::text().contains(&format!("\n  kelson {name} ")), "{name}");
+            let flags = reference::completion::candidates([].into_iter(), &[name.into(), "--".into()]);
+            assert!(*name == "version" || flags.contains("--help\t"), "{name}");
+        }
     }
 
     #[test]

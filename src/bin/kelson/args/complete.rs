@@ -58,17 +58,29 @@ pub fn completions(root: &'static Command, mut words: Vec<OsString>) -> String {
     let Ok((path, _)) = resolve::find(root, words) else { return String::new() };
     let (command, flags) = (path[path.len() - 1], resolve::flags(&path));
     let takes_value = |name: &str| flags.iter().any(|flag| flag.name == name && flag.kind != Kind::Switch);
-    let mut candidates: Vec<(String, &str)> = match last.starts_with('-') {
+    let candidates: Vec<(String, &str)> = match last.starts_with('-') {
         _ if previous.strip_prefix("--").is_some_and(takes_value) => Vec::new(),
         true => flags.iter().map(|flag| (format!("--{}", flag.name), flag.help)).collect(),
-        false => {
-            let child = command.commands.iter().map(|child| (child.name.to_owned(), child.short));
-            child.chain(command.choices.iter().map(|choice| (choice.to_string(), ""))).collect()
-        }
+        false => arguments(command),
     };
-    candidates.retain(|(name, _)| name.starts_with(&last));
+    render(candidates, &last)
+}
+
+/// Returns a command's subcommands and fixed arguments, with their descriptions.
+pub fn arguments(command: &Command) -> Vec<(String, &'static str)> {
+    let children = command.commands.iter().map(|child| (child.name.to_owned(), child.short));
+    children.chain(command.choices.iter().map(|choice| (choice.to_string(), ""))).collect()
+}
+
+/// Lists the candidates that start with `prefix`, in the format that the scripts read.
+pub fn render(mut candidates: Vec<(String, &str)>, prefix: &str) -> String {
+    candidates.retain(|(name, _)| name.starts_with(prefix));
     candidates.sort();
-    candidates.iter().map(|(name, description)| format!("{name}\t{description}\n")).collect()
+    candidates.dedup_by(|next, first| next.0 == first.0);
+    candidates
+        .iter()
+        .map(|(name, description)| format!("{name}\t{}\n", description.lines().next().unwrap_or_default()))
+        .collect()
 }
 
 /// Runs `help [command]`.

@@ -10,6 +10,7 @@ pub mod inspect;
 pub mod migrate;
 pub mod proxy;
 pub mod recover;
+pub mod reference;
 pub mod revisions;
 pub mod server;
 pub mod tcp_proxy;

@@ -41,7 +41,8 @@ const GROUP_UTILITY: &str = "Utility commands";
 /// The etcd release whose tools are emulated.
 const VERSION: &str = "3.7.3";
 
-const ROOT: Command = Command {
+/// The command tree.
+pub const ROOT: Command = Command {
     name: "etcdctl",
     short: "A simple command line client for etcd3.",
     footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",

@@ -23,7 +23,8 @@ use crate::etcdctl;
 use crate::snapshot::output::{self, Item};
 use crate::snapshot::{hashkv, restore, status};
 
-const ROOT: Command = Command {
+/// The command tree.
+pub const ROOT: Command = Command {
     name: "etcdutl",
     short: "An administrative command line tool for etcd3.",
     persistent_flags: FLAGS,

@@ -1,7 +1,7 @@
 //! `kelson inspect`: summarizes the data directory of a stopped member. The `running` submodule
 //! handles running members.
 
-mod running;
+pub mod running;
 
 use std::ffi::OsString;
 use std::fmt::Write;
