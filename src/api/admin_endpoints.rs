@@ -22,7 +22,7 @@ use crate::api::router::format_remote_addr;
 use crate::api::{gateway, http, member_health};
 use crate::base::blocking::Pool;
 use crate::base::escape;
-use crate::config::Config;
+use crate::config::{Config, help};
 use crate::maintenance::prefix_stats::{PrefixUsage, prefix_usage};
 use crate::metrics::code_name;
 use crate::proto::etcdserverpb as pb;
@@ -140,6 +140,7 @@ impl AdminEndpoints {
         });
         let report = json!({
             "version": env!("CARGO_PKG_VERSION"),
+            "commit": help::commit(),
             "settings": self.config.settings,
             "disks": disks.collect::<Vec<_>>(),
             "encryption_leftovers": leftovers,

@@ -20,7 +20,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a peer's response. The page waits four seconds.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Prefixes of the series that the page shows.
-const SERIES: [&str; 5] = [
+const SERIES: [&str; 6] = [
+    "kelson_build_info",
     "kelson_backup_",
     "kelson_encryption_",
     "etcd_debugging_mvcc_compact_revision",

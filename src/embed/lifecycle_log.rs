@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::config::go_parse::{byte_size, go_duration};
-use crate::config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Url, minor_of};
+use crate::config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Url, help, minor_of};
 use crate::logging::field_list;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::Identity;
@@ -39,6 +39,7 @@ pub fn log_starting(config: &Config, is_initialized: bool) {
     let fields = [
         ("etcd-version", json!(ETCD_VERSION)),
         ("kelson-version", json!(env!("CARGO_PKG_VERSION"))),
+        ("kelson-commit", json!(help::commit().unwrap_or_default())),
         ("max-cpu-available", json!(cores)),
         ("member-initialized", json!(is_initialized)),
         ("name", json!(config.name)),

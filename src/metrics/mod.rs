@@ -27,7 +27,7 @@ use prometheus::{
     TextEncoder,
 };
 
-use crate::config::{Config, ETCD_VERSION, MetricsLevel, minor_of};
+use crate::config::{Config, ETCD_VERSION, MetricsLevel, help, minor_of};
 use crate::proto::etcdserverpb as pb;
 use memory::Memory;
 use process::Process;
@@ -342,8 +342,12 @@ impl Metrics {
             &["server_version"],
         );
         version.with_label_values(&[ETCD_VERSION]).set(1);
-        let build_info = registrar.gauge_vec("kelson_build_info", "The kelson version of this member.", &["version"]);
-        build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
+        let build_info = registrar.gauge_vec(
+            "kelson_build_info",
+            "The kelson version and commit of this member.",
+            &["version", "commit"],
+        );
+        build_info.with_label_values(&[env!("CARGO_PKG_VERSION"), help::commit().unwrap_or_default()]).set(1);
         let gates = registrar.gauge_vec(
             "etcd_server_feature_enabled",
             "1 if the feature gate is enabled, otherwise 0.",

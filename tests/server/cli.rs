@@ -51,6 +51,22 @@ fn short_help_fits_a_screen_except_as_etcd() {
     assert_eq!(String::from_utf8(as_etcd.stdout).unwrap(), stdout("--help"));
 }
 
+#[tokio::test]
+async fn top_shows_the_version_and_commit() {
+    let root = tempfile::tempdir().unwrap();
+    let member = start(root.path(), "a", "key", &[]).await;
+    let version = stdout("version");
+    let top = json(&format!("top --endpoints {}", member.client_url), 0).to_string();
+    assert!(top.contains(&format!("\"{}\"", version.split_once(',').unwrap().0)), "{version}{top}");
+}
+
+#[test]
+fn bash_completes_with_the_printed_script() {
+    let request = r#"COMP_WORDS=("$0" backup li) COMP_CWORD=2; _kelson; echo "${COMPREPLY[@]}""#;
+    let output = Command::new("bash").args(["-c", &(stdout("completion bash") + request), KELSON]).output().unwrap();
+    assert_eq!(output.stdout, b"list\n", "{output:?}");
+}
+
 #[test]
 fn commands_share_help_layout_and_error_form() {
     for (expected_code, commands) in [

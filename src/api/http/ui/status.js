@@ -157,6 +157,12 @@ function metricOf(member, name) {
   return found && Number(found[1]);
 }
 
+/** A member's version and commit, or nothing if its metrics are unknown. */
+function versionOf(member) {
+  const [, commit, version] = /^kelson_build_info\{(?:commit="(.*)",)?version="(.*)"\}/m.exec(member.metrics ?? '') ?? [];
+  return version ? `kelson ${version}${commit ? `+${commit}` : ''}` : '';
+}
+
 /** A member's encryption state, followed by its warnings. */
 function encryptionOf(member) {
   if (!member.status) return [''];
@@ -252,10 +258,11 @@ function cardOf(member) {
   const card = {
     name: make('button', { type: 'button', className: 'name', title: 'Show metrics for this member', onclick: () => select(card.member) }),
     role: make('span'), where: make('p', { className: 'quiet' }), facts: make('p'), reason: make('p', { className: 'reason' }),
+    version: make('p', { className: 'quiet version' }),
     encryption: make('p', { className: 'quiet encryption' }), buttons: make('div', { className: 'buttons' }), offered: '',
   };
   const line = make('div', { className: 'line' }, make('span', { className: 'dot', 'aria-hidden': 'true' }), card.name, card.role);
-  card.place = make('article', {}, line, card.where, card.facts, card.encryption, card.reason, card.buttons);
+  card.place = make('article', {}, line, card.where, card.facts, card.version, card.encryption, card.reason, card.buttons);
   cards.set(member.ID, card);
   return card;
 }
@@ -277,6 +284,7 @@ function showMembers() {
     const [encryption, ...uncovered] = encryptionOf(member);
     const warnings = [...expiryWarnings(member), ...uncovered];
     card.encryption.textContent = encryption;
+    card.version.textContent = versionOf(member);
     card.member = member;
     card.place.className = `panel member ${trouble === NO_LEADER ? 'slow' : trouble ? 'bad' : lag > 1000 || status?.errors?.length || warnings.length ? 'slow' : ''} ${isHere && sorted.length > 1 ? 'shown' : ''}`;
     card.name.textContent = member.name || 'not started';

@@ -178,10 +178,13 @@ impl Sample {
     /// Returns the server version. kelson's comes from its metrics, because Status reports only the
     /// etcd version that it is compatible with.
     pub fn version(&self) -> String {
-        let build_info =
-            self.metrics.iter().flat_map(|metrics| metrics.by_label("kelson_build_info", "version")).next();
-        let version =
-            build_info.map_or_else(|| self.status.version.clone(), |(version, _)| format!("kelson {version}"));
+        let mut build_info =
+            self.metrics.iter().flat_map(|metrics| metrics.by_labels("kelson_build_info", ["version", "commit"]));
+        let version = match build_info.next() {
+            Some(([version, commit], _)) if !commit.is_empty() => format!("kelson {version}+{commit}"),
+            Some(([version, _], _)) if !version.is_empty() => format!("kelson {version}"),
+            _ => self.status.version.clone(),
+        };
         printable(&version, NAME_CHARS_MAX)
     }
 

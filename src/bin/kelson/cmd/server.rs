@@ -29,7 +29,12 @@ pub fn run(args: Vec<OsString>, help: fn() -> String) -> ExitCode {
     if let Err(error) = init_log(&config.log) {
         return print_error(&error.to_string());
     }
-    tracing::info!(args = redacted.join(" "), version = env!("CARGO_PKG_VERSION"), "starting");
+    tracing::info!(
+        args = redacted.join(" "),
+        version = env!("CARGO_PKG_VERSION"),
+        commit = config::help::commit(),
+        "starting"
+    );
     for warning in warnings {
         tracing::warn!("{warning}");
     }

@@ -233,6 +233,7 @@ fn write_bundle(
     let bundle = json!({
         "unix_seconds": Clock::system().unix_millis() / 1000,
         "version": env!("CARGO_PKG_VERSION"),
+        "commit": kelson::config::help::commit(),
         "autopilot": clusters.iter().filter_map(|cluster| cluster.autopilot.as_ref()).collect::<Vec<_>>(),
         "findings": findings.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "members": members.collect::<Vec<_>>(),
