@@ -92,7 +92,10 @@ impl Config {
             characters::check_path("--config-file", path).map_err(Error::Invalid)?;
             let ignored = std::mem::replace(&mut builder, file::read(Path::new(&path)).map_err(Error::Invalid)?);
             protections::check_ignored_flags(&mut builder, &ignored);
-            builder.warn(format!("flags and environment are ignored, because the file {path} is given"));
+            let has_variables = env.iter().any(|(name, value)| name != CONFIG_FILE_VARIABLE && !value.is_empty());
+            if has_variables || !ignored.given().is_empty() || !deferred.is_empty() {
+                builder.warn(format!("flags and environment are ignored, because the file {path} is given"));
+            }
         } else {
             for (name, value) in deferred {
                 set_from_args(&mut builder, &name, value)?;

@@ -378,15 +378,17 @@ fn config_file_replaces_flags_and_environment() {
     let path = directory.path().join("etcd.yml");
     std::fs::write(&path, "name: from-file\nlog-format: console\ngrpc-keepalive-timeout: 1000000000\n").unwrap();
     let path = path.to_str().unwrap();
-    for (args, env) in [
-        (vec!["--name=flag", "--config-file", path], vec![("ETCD_NAME", "env"), ("ETCD_MAX_TXN_OPS", "1")]),
-        (vec![], vec![("ETCD_CONFIG_FILE", path)]),
+    for (args, env, expected_warnings) in [
+        (vec!["--name=flag", "--config-file", path], vec![], 1),
+        (vec!["--config-file", path], vec![("ETCD_NAME", "env"), ("ETCD_MAX_TXN_OPS", "1")], 1),
+        (vec!["--config-file", path], vec![], 0),
+        (vec![], vec![("ETCD_CONFIG_FILE", path)], 0),
     ] {
         let (config, warnings) = read(&args, &env);
         assert_eq!((config.name.as_str(), config.max_txn_ops), ("from-file", 128));
         assert_eq!(config.log.format, Some(LogFormat::Console));
         assert_eq!(config.grpc_keepalive_timeout, Duration::from_secs(1));
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert_eq!(warnings.len(), expected_warnings, "{warnings:?}");
     }
     let Error::Invalid(text) = refuse(&["--config-file=/nonexistent/etcd.yml"]) else { panic!("read") };
     assert!(text.starts_with("cannot read /nonexistent/etcd.yml: "), "{text}");
