@@ -25,7 +25,7 @@ use crate::persist::applied_state::LoadedState;
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{Framing, frame_len};
 use crate::storage::data_file::{BlockWriter, DataFile, invalid, is_data_loss};
-use crate::storage::disk_space::reserve_size_bytes;
+use crate::storage::disk_space::{require_free_space, reserve_size_bytes};
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{self, File};
 
@@ -185,7 +185,7 @@ impl Incoming {
     /// Takes the next chunk. Blocks.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the stream is corrupt.
+    /// Fails on an I/O error, if the stream is corrupt, or if its files do not fit on the disk.
     pub fn write_all(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.buffer.extend_from_slice(chunk);
         loop {
@@ -244,7 +244,8 @@ impl Incoming {
         Ok(())
     }
 
-    /// Takes over the files that the sender omits, and deletes the rest of an earlier transfer.
+    /// Takes over the files that the sender omits, and deletes the rest of an earlier transfer. Fails
+    /// if the other files cannot fit, because a repair learns their size only here.
     fn select(&mut self, is_sent: &[u8]) -> io::Result<()> {
         let mut received = std::mem::take(&mut *self.snapshots.0.received.lock());
         for (pos, file) in self.stored.files.iter().enumerate() {
@@ -258,7 +259,10 @@ impl Incoming {
             }
         }
         drop(received);
-        self.snapshots.dir().remove_unused();
+        let dir = self.snapshots.dir();
+        dir.remove_unused();
+        let bytes = self.missing.iter().map(|pos| self.stored.files[*pos].meta.frame_bytes()).sum();
+        require_free_space(&**dir.disk(), dir.path(), bytes)?;
         self.stage = Stage::Files;
         Ok(())
     }

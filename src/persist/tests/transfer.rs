@@ -162,6 +162,16 @@ fn conversion_of_a_received_snapshot_keeps_the_disk_reserve() {
 }
 
 #[test]
+fn transfer_that_cannot_fit_writes_no_file() {
+    let (manifest, disk) = (sent(&SimDisk::new(), &Options::default()), SimDisk::new());
+    let (stream, receiver) = (stream_of(&manifest, FORMAT, &[]).unwrap(), open(&disk));
+    let capacity_bytes = Some(disk.used_bytes() + manifest.file_bytes() / 2);
+    disk.set_faults(Faults { capacity_bytes, ..Faults::default() });
+    assert_eq!(receive(&receiver, &stream).map(drop).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(receiver.dir().list().unwrap(), BTreeSet::new());
+}
+
+#[test]
 fn encrypted_receiver_keeps_compressed_files_for_a_retry_and_on_a_full_disk() {
     let (sender, store) = (Snapshots::memory_only(), Store::new());
     for index in 1..=2 {
