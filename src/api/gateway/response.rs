@@ -18,6 +18,9 @@ const PART_BYTES: usize = 8 << 10;
 /// Maximum size of a top-level field. A field is decoded in one step and takes many times its size
 /// in memory. Only a range result inside a transaction can be larger.
 const FIELD_BYTES_MAX: usize = 16 << 20;
+/// A longer line of a stream is sent in parts. Some clients expect each HTTP chunk to be a whole line,
+/// so this exceeds an event with two values of the default maximum size.
+const LINE_PART_BYTES: usize = 5 << 20;
 /// Size of the gRPC message prefix: a compression flag, never set for the gateway's calls, and the
 /// length.
 const PREFIX_BYTES: usize = 5;
@@ -36,8 +39,8 @@ pub async fn from_grpc(grpc_response: Response<Body>, method: &Method) -> Result
     let messages = MessageReader { body, bytes: BytesMut::new() };
     let mut response = if method.server_streams {
         // As in etcd, the headers are not sent until the first message arrives.
-        match next_line(messages, method.output.clone()).await {
-            Ok(Some((first, messages))) => streaming_response(Some(Ok(first)), lines(messages, method.output.clone())),
+        match next_part(Position::BetweenLines(messages), method.output.clone()).await {
+            Ok(Some((first, position))) => streaming_response(Some(Ok(first)), lines(position, method.output.clone())),
             Ok(None) => streaming_response(None, stream::empty()),
             Err(status) => return Ok(stream_error_response(&status)),
         }
@@ -219,31 +222,85 @@ fn unary_parts(messages: MessageReader, output: MessageDescriptor) -> impl Strea
     })
 }
 
-/// Streams one line per message, and a final line if the call fails.
-fn lines(messages: MessageReader, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
-    stream::unfold(Some(messages), move |messages| {
+/// The progress of a streaming call.
+enum Position {
+    BetweenLines(MessageReader),
+    WithinLine(Conversion),
+}
+
+/// Streams one line per message, and a final line if the call fails. A failure within a line aborts
+/// the response instead.
+fn lines(position: Position, output: MessageDescriptor) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+    stream::unfold(Some(position), move |position| {
         let output = output.clone();
         async move {
-            match next_line(messages?, output).await {
-                Ok(Some((line, messages))) => Some((Ok(line), Some(messages))),
+            let is_within_line = matches!(position, Some(Position::WithinLine(_)));
+            match next_part(position?, output).await {
+                Ok(Some((part, position))) => Some((Ok(part), Some(position))),
                 Ok(None) => None,
+                Err(status) if is_within_line => Some((Err(status), None)),
                 Err(status) => Some((Ok(error_line(&status)), None)),
             }
         }
     })
 }
 
-async fn next_line(
-    mut messages: MessageReader,
-    output: MessageDescriptor,
-) -> Result<Option<(Bytes, MessageReader)>, Status> {
-    let Some(remaining) = messages.next_len().await? else { return Ok(None) };
-    let mut json = br#"{"result":"#.to_vec();
-    let mut conversion = Conversion { messages, writer: ObjectWriter::new(output), remaining };
+/// Returns the next line, or its next [`LINE_PART_BYTES`].
+async fn next_part(position: Position, output: MessageDescriptor) -> Result<Option<(Bytes, Position)>, Status> {
+    let (mut json, mut conversion) = match position {
+        Position::WithinLine(conversion) => (Vec::new(), conversion),
+        Position::BetweenLines(mut messages) => {
+            let Some(remaining) = messages.next_len().await? else { return Ok(None) };
+            (br#"{"result":"#.to_vec(), Conversion { messages, writer: ObjectWriter::new(output), remaining })
+        }
+    };
     while conversion.write(&mut json).await? {
+        if json.len() >= LINE_PART_BYTES {
+            return Ok(Some((json.into(), Position::WithinLine(conversion))));
+        }
         tokio::task::yield_now().await;
     }
     conversion.writer.finish(&mut json);
     json.extend_from_slice(b"}\n");
-    Ok(Some((json.into(), conversion.messages)))
+    Ok(Some((json.into(), Position::BetweenLines(conversion.messages))))
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::super::json;
+    use super::*;
+    use crate::proto::mvccpb::Event;
+    use crate::proto::{Put, Record, etcdserverpb as pb};
+
+    /// Returns the gRPC frame of a watch response with `count` values of 1 MiB.
+    fn frame(count: usize) -> Vec<u8> {
+        let put =
+            Put { key: b"k", value: &vec![0; 1 << 20], create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
+        let events = vec![Event { kv: Some(Record::put(put)), ..Default::default() }; count];
+        let message = pb::WatchResponse { events, ..Default::default() }.encode_to_vec();
+        [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat()
+    }
+
+    async fn parts(frames: Vec<u8>) -> Vec<Result<Bytes, Status>> {
+        let watch = json::methods().into_values().find(|method| method.path.ends_with("/Watch")).unwrap();
+        let response = from_grpc(Response::new(Body::new(Full::new(Bytes::from(frames)))), &watch).await.unwrap();
+        response.into_body().into_data_stream().collect().await
+    }
+
+    #[tokio::test]
+    async fn only_long_lines_are_sent_in_parts() {
+        let parts: Vec<_> = parts([frame(3), frame(6)].concat()).await.into_iter().map(Result::unwrap).collect();
+        assert_eq!(parts.iter().map(|part| part.ends_with(b"\n")).collect::<Vec<_>>(), [true, false, true]);
+        let line: serde_json::Value = serde_json::from_slice(&parts[1..].concat()).unwrap();
+        assert_eq!(line["result"]["events"].as_array().unwrap().len(), 6);
+    }
+
+    #[tokio::test]
+    async fn failure_within_a_line_aborts_the_response() {
+        let mut truncated = frame(6);
+        truncated.pop();
+        assert_eq!(parts(truncated).await.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false]);
+    }
 }
