@@ -129,7 +129,11 @@ impl UnsyncedQueue {
         }
         watcher.next_revision = slice.to + 1;
         let revision = slice.published_revision;
-        let status = if watcher.next_revision > slice.published_revision {
+        if self.queue.is_empty() {
+            // No other watcher can share the slice, and the client may be slow to take the events.
+            self.slice = None;
+        }
+        let status = if watcher.next_revision > revision {
             subscription.group.sync_cursor(subscription.slot, watcher.next_revision)
         } else {
             CursorStatus::Unsynced
