@@ -78,6 +78,7 @@ mod tests {
         "conversion_matches_loading_and_rewriting",
         "failed_background_write_fails_every_sync",
         "transfer_applies_the_key_of_the_receiver",
+        "tombstones_of_all_keys_fit_in_the_announced_space",
         #[cfg(feature = "full")]
         "snapshot_install_is_atomic_across_crashes",
         #[cfg(feature = "full")]

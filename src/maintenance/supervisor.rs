@@ -94,7 +94,7 @@ fn check_data_files(storage: &Storage, previous: &FileStamps) -> FileStamps {
         has_changed
     };
     if manifest::NAMES.map(|name| has_changed(dir.path().join(name), true)).contains(&true)
-        && let Err(error) = storage.snapshots.verify_manifest().and_then(|_| storage.snapshots.find_missing_files())
+        && let Err(error) = storage.snapshots.verify_manifest().and_then(|_| storage.snapshots.find_missing_files(&[]))
     {
         tracing::warn!(%error, "cannot verify the manifest");
     }

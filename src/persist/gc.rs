@@ -1,5 +1,8 @@
 //! Garbage collection: replaces adjacent data files with their live records. It also merges small
 //! files and carries out key rotation. The old files are deleted after the next manifest.
+//!
+//! A [`rewrite`] never decompresses, so that it frees space on a nearly full disk. [`decompress`] is
+//! a separate step.
 
 use std::io;
 use std::sync::Arc;
@@ -20,9 +23,7 @@ const TOTAL_GARBAGE_DIVISOR: u64 = 5;
 pub enum Effort {
     /// Half of a file, or a fifth of all files.
     Normal,
-    /// A sixteenth of a file, because the disk is nearly full.
-    LowSpace,
-    /// Any, for a defragmentation.
+    /// Any, for a defragmentation or because the disk is nearly full.
     Full,
 }
 
@@ -36,16 +37,12 @@ pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -
     let divisor = match effort {
         Effort::Normal if has_excess => TOTAL_GARBAGE_DIVISOR,
         Effort::Normal => 2,
-        Effort::LowSpace => 16,
         Effort::Full => u64::MAX,
     };
-    // Decompression would use up the disk reserve.
-    let is_due =
-        |file: &Arc<DataFile>| file.is_outdated() && !(effort == Effort::LowSpace && file.needs_decompression());
     let wasteful = (0..files.len()).filter(|pos| garbage[*pos].saturating_mul(divisor) >= files[*pos].bytes());
     let first = wasteful
         .min_by_key(|pos| (live(*pos) << 20).div_ceil(files[*pos].bytes()))
-        .or_else(|| files.iter().position(is_due))
+        .or_else(|| files.iter().position(|file| file.has_old_key()))
         .or_else(|| {
             (0..(files.len() + 1).saturating_sub(SMALL_FILES_MAX))
                 .find(|pos| (*pos..pos + SMALL_FILES_MAX).all(is_small))
@@ -60,9 +57,21 @@ pub fn select<'a>(files: &'a [Arc<DataFile>], dir: &DataFiles, effort: Effort) -
 /// # Errors
 /// Fails on an I/O error, which leaves the store unchanged. A corrupt live record stops the member.
 pub fn rewrite(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>) -> io::Result<()> {
+    replace(store, files, dir, false)
+}
+
+/// Like [`rewrite`], for a file that [needs decompression](DataFile::needs_decompression).
+///
+/// # Errors
+/// See [`rewrite`].
+pub fn decompress(store: &Store, file: &Arc<DataFile>, dir: &Arc<DataFiles>) -> io::Result<()> {
+    replace(store, std::slice::from_ref(file), dir, true)
+}
+
+fn replace(store: &Store, files: &[Arc<DataFile>], dir: &Arc<DataFiles>, decompresses: bool) -> io::Result<()> {
     let mut writer = Writer::new(dir);
     for file in files.iter().filter(|file| file.garbage_bytes() < file.bytes()) {
-        if let Err(error) = writer.copy_live(file) {
+        if let Err(error) = writer.copy_live(file, decompresses) {
             // The error may be from the new file.
             if is_data_loss(&error) {
                 file.require(|| file.verify_live())?;

@@ -80,8 +80,8 @@ pub struct DiskSpace {
     is_tmpfs_low: AtomicBool,
     /// See [`DiskSpace::set_memory_low`].
     is_memory_low: AtomicBool,
-    /// See [`DiskSpace::set_unflushed_bytes`].
-    unflushed_bytes: AtomicU64,
+    /// See [`DiskSpace::set_flush_bytes`].
+    flush_bytes: AtomicU64,
 }
 
 impl DiskSpace {
@@ -94,7 +94,7 @@ impl DiskSpace {
             is_low: false.into(),
             is_tmpfs_low: false.into(),
             is_memory_low: false.into(),
-            unflushed_bytes: 0.into(),
+            flush_bytes: 0.into(),
         }
     }
 
@@ -112,13 +112,24 @@ impl DiskSpace {
             };
             let reserve = reserve_size_bytes(self.reserve, space);
             let is_flush_target = reserve > 0 && self.dirs.first() == Some(dir);
-            let unflushed_bytes = if is_flush_target { self.unflushed_bytes.load(Ordering::Relaxed) } else { 0 };
-            let needed_bytes = unflushed_bytes.saturating_add(if was_low { reserve + reserve / 4 } else { reserve });
+            let flush_bytes = if is_flush_target { self.flush_bytes.load(Ordering::Relaxed) } else { 0 };
+            let needed_bytes = flush_bytes.saturating_add(if was_low { reserve + reserve / 4 } else { reserve });
             let free_bytes = space.free_bytes;
             (free_bytes < needed_bytes).then(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes })
         });
         self.is_low.store(shortage.is_some(), Ordering::Release);
         shortage
+    }
+
+    /// Returns true if the first directory can take `bytes` more and keep twice its reserve. For
+    /// work that can wait.
+    pub fn can_spare(&self, bytes: u64) -> bool {
+        let space = self.dirs.first().and_then(|dir| self.disk.space(dir).ok().flatten());
+        let bytes = bytes.saturating_add(self.flush_bytes.load(Ordering::Relaxed));
+        let fits = |space: Space| {
+            space.free_bytes.saturating_sub(reserve_size_bytes(self.reserve, space).saturating_mul(2)) >= bytes
+        };
+        !self.is_low() && space.is_none_or(fits)
     }
 
     /// Returns each directory with the space on its file system, omitting those for which it is
@@ -138,10 +149,10 @@ impl DiskSpace {
         self.is_tmpfs_low.store(is_low, Ordering::Release);
     }
 
-    /// Records the history that must still be written to the first directory. It needs space beyond
+    /// Records the most that the next flush may write to the first directory. It needs space beyond
     /// the reserve, because neither the WAL nor a data file can be deleted before that flush.
-    pub fn set_unflushed_bytes(&self, bytes: u64) {
-        self.unflushed_bytes.store(bytes, Ordering::Relaxed);
+    pub fn set_flush_bytes(&self, bytes: u64) {
+        self.flush_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Records whether the member is near its memory limit.
@@ -207,7 +218,7 @@ mod tests {
         let space =
             DiskSpace::new(Arc::new(crate::storage::fs::RealDisk), vec![dir.path().into()], DiskReserve::Bytes(1));
         assert_eq!(space.poll(), None);
-        space.set_unflushed_bytes(1 << 60);
+        space.set_flush_bytes(1 << 60);
         assert_eq!(space.poll().unwrap().needed_bytes, (1 << 60) + 1);
     }
 }

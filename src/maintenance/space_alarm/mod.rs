@@ -78,7 +78,7 @@ impl AlarmMarker {
 pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
     let mut owns_alarm = marker.exists();
     loop {
-        node.storage().disk_space.set_unflushed_bytes(node.store().unflushed_bytes() as u64);
+        node.storage().disk_space.set_flush_bytes(node.store().flush_bytes_max());
         let disk = node.storage().disk_space.poll();
         let ram = memory.poll(|| node.meter().metrics.accounted_bytes());
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::mem::take;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::{EXITED, Requests, Shared, Waiter};
@@ -13,6 +13,7 @@ use crate::persist::LiveState;
 use crate::persist::flush::flush;
 use crate::persist::gc::{self, Effort};
 use crate::persist::manifest::Manifest;
+use crate::storage::data_file::DataFile;
 use crate::storage::disk_space::DiskSpace;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,6 +31,9 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_MANIFEST_BYTE: u64 = 16;
 /// A long garbage collection commits after replacing this many files of the target size.
 const REPLACED_FILES_MAX: u64 = 4;
+/// On a nearly full disk, the copies of files that readers still use may take this many times the
+/// target size of a file. That is at most half of the default reserve.
+const PINNED_FILES_MAX: u64 = 2;
 /// The recent history that stays on the heap is 1/N of the target size of a file.
 const RETAINED_DIVISOR: u64 = 4;
 
@@ -40,6 +44,8 @@ pub(super) struct Worker {
     /// The history flushed, and the size of the files replaced, since the last commit.
     flushed_bytes: u64,
     replaced_bytes: u64,
+    /// The replaced files that may still be on the disk, each with the size of its copy.
+    pinned: Vec<(Weak<DataFile>, u64)>,
     /// True if the next commit must not wait for more bytes.
     is_commit_due: bool,
     defragmentations: Vec<Waiter>,
@@ -70,6 +76,7 @@ impl Worker {
             disk_space,
             flushed_bytes: 0,
             replaced_bytes: 0,
+            pinned: Vec::new(),
             is_commit_due: false,
             defragmentations: Vec::new(),
             defragment_before: None,
@@ -207,23 +214,51 @@ impl Worker {
         Some(Duration::ZERO)
     }
 
-    /// Repairs or collects some files. Returns false if none needs it.
+    /// Repairs, collects or decompresses some files. Returns false if none needs it.
     fn collect(&mut self) -> io::Result<bool> {
-        if self.repair()? {
+        let effort = if self.disk_space.is_low() { Effort::Full } else { Effort::Normal };
+        let (files, dir) = (self.live.store.files(), &self.shared.snapshots.dir().clone());
+        let mut selected = gc::select(&files, dir, effort);
+        // Files without live records go first, because a repair may need their space.
+        if selected.is_none_or(|selected| live_bytes(selected) > 0) && self.repair()? {
             return Ok(true);
         }
-        let effort = if self.disk_space.is_low() { Effort::LowSpace } else { Effort::Normal };
-        let (files, dir) = (self.live.store.files(), self.shared.snapshots.dir());
-        let mut selected = gc::select(&files, dir, effort);
         if selected.is_none() && !self.defragmentations.is_empty() && self.compacting_since.is_none() {
             let before = *self.defragment_before.get_or_insert_with(|| dir.next_number());
             let mut older = files.split(|file| file.meta().number >= before);
             selected = older.find_map(|files| gc::select(files, dir, Effort::Full));
         }
-        let Some(selected) = selected else { return Ok(false) };
-        gc::rewrite(&self.live.store, selected, dir)?;
-        self.replaced_bytes += selected.iter().map(|file| file.bytes()).sum::<u64>();
+        self.pinned.retain(|(file, _)| file.strong_count() > 0);
+        if let Some(selected) = selected {
+            self.check_pinned(live_bytes(selected))?;
+            gc::rewrite(&self.live.store, selected, dir)?;
+            self.record_replaced(selected);
+        } else if let Some(file) = files.iter().find(|file| file.needs_decompression())
+            && self.disk_space.can_spare(file.bytes() + file.require(|| file.live_record_bytes())?)
+        {
+            gc::decompress(&self.live.store, file, dir)?;
+            self.record_replaced(std::slice::from_ref(file));
+        } else {
+            return Ok(false);
+        }
         Ok(true)
+    }
+
+    /// Fails if a copy of `bytes` would only use up the disk reserve, because readers keep the
+    /// replaced files from being deleted.
+    fn check_pinned(&self, bytes: u64) -> io::Result<()> {
+        let pinned_bytes: u64 = self.pinned.iter().map(|(_, bytes)| bytes).sum();
+        let bytes_max = PINNED_FILES_MAX * self.shared.snapshots.dir().file_bytes() as u64;
+        if self.disk_space.is_low() && pinned_bytes > 0 && bytes > 0 && pinned_bytes + bytes > bytes_max {
+            let reason = "the disk is nearly full, and unread responses or a snapshot still use old data files";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
+        }
+        Ok(())
+    }
+
+    fn record_replaced(&mut self, files: &[Arc<DataFile>]) {
+        self.replaced_bytes += files.iter().map(|file| file.bytes()).sum::<u64>();
+        self.pinned.extend(files.iter().map(|file| (Arc::downgrade(file), file.bytes() - file.garbage_bytes())));
     }
 
     /// Rewrites a damaged file from its open descriptor. Returns false if there is none.
@@ -240,11 +275,12 @@ impl Worker {
         let (file_bytes, unflushed_bytes) = (snapshots.dir().file_bytes() as u64, store.unflushed_bytes() as u64);
         let manifest = snapshots.manifest();
         let bytes_min = manifest.as_ref().map_or(0, |manifest| manifest.bytes() * BYTES_PER_MANIFEST_BYTE);
+        let is_outdated = |file: &Arc<DataFile>| file.has_old_key() || file.needs_decompression();
         let replaced_bytes_min = match is_collecting {
             _ if self.disk_space.is_low() => 0,
             true => bytes_min.max(file_bytes * REPLACED_FILES_MAX),
             // Key rotation waits for the old files to go.
-            false if manifest.is_some_and(|manifest| manifest.files.iter().any(|file| file.is_outdated())) => 0,
+            false if manifest.is_some_and(|manifest| manifest.files.iter().any(is_outdated)) => 0,
             false => bytes_min,
         };
         let is_flush_due = unflushed_bytes >= file_bytes;
@@ -276,7 +312,7 @@ impl Worker {
             // A failure below is retried, even if the flush has succeeded.
             self.is_commit_due = true;
             live.writes.catch_up(&live.store);
-            snapshots.find_missing_files()?;
+            snapshots.find_missing_files(unflushed.files())?;
             // The events on the heap refer to their previous records, which would pin replaced files.
             let heap_bytes =
                 if self.replaced_bytes > 0 { 0 } else { snapshots.dir().file_bytes() as u64 / RETAINED_DIVISOR };
@@ -295,10 +331,14 @@ impl Worker {
         if self.shared.snapshots.is_in_memory() {
             return Ok(());
         }
-        self.shared.snapshots.find_missing_files()?;
+        self.shared.snapshots.find_missing_files(&self.live.store.files())?;
         while self.repair()? {}
         self.commit()?;
         self.shared.snapshots.dir().remove_unused();
         Ok(())
     }
+}
+
+fn live_bytes(files: &[Arc<DataFile>]) -> u64 {
+    files.iter().map(|file| file.bytes() - file.garbage_bytes()).sum()
 }

@@ -250,8 +250,9 @@ pub(crate) fn read_kelson_bucket(reader: &SnapshotReader) -> io::Result<(Applied
 pub struct ClientSnapshot {
     /// Total size of the stream.
     pub bytes: u64,
-    /// An empty, unlinked spool file for the data that slow clients have not read yet.
-    pub file: Arc<dyn File>,
+    /// An empty, unlinked spool file for the data that slow clients have not read yet. `None` if
+    /// the stream might not fit on the disk.
+    pub file: Option<Arc<dyn File>>,
     /// Produces the stream.
     pub produce: SnapshotProducer,
 }

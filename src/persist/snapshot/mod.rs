@@ -28,9 +28,11 @@ use super::flush::flush;
 use super::manifest::{Committer, Copies, Manifest, NAMES};
 use super::raft_types::{SnapshotMeta, TypeConfig};
 use crate::base::clock::Clock;
+use crate::config::DiskReserve;
 use crate::state::{Meta, Store};
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{self, DataFile, DataFiles, Writer, invalid};
+use crate::storage::disk_space::reserve_size_bytes;
 use crate::storage::etcd_snapshot::WriteOptions;
 use crate::storage::fs::{Disk, File, OpenMode, RealDisk, encrypted, parent_of};
 use crate::storage::temp_dir::ScratchDir;
@@ -246,11 +248,13 @@ impl Snapshots {
         Ok(is_intact)
     }
 
-    /// Makes a rewrite due for the manifest and each of its files that has been deleted.
-    pub fn find_missing_files(&self) -> io::Result<()> {
+    /// Makes a rewrite due for the manifest, and for each of its files and of `newer`, if it has been
+    /// deleted.
+    pub fn find_missing_files(&self, newer: &[Arc<DataFile>]) -> io::Result<()> {
         let Some(manifest) = self.manifest().filter(|_| !self.is_in_memory()) else { return Ok(()) };
         let (_guard, dir, names) = (self.dir().enter()?, self.dir(), self.dir().list()?);
-        manifest.files.iter().filter(|file| !names.contains(&file.meta().name())).for_each(|file| file.mark_damaged());
+        let files = manifest.files.iter().chain(newer);
+        files.filter(|file| !names.contains(&file.meta().name())).for_each(|file| file.mark_damaged());
         if !NAMES.iter().all(|name| names.contains(*name)) {
             self.0.committer.lock().key_id = None;
         }
@@ -304,7 +308,17 @@ impl Snapshots {
     /// Prepares `state` for streaming to clients.
     pub fn prepare_for_client(&self, state: StateView) -> io::Result<ClientSnapshot> {
         let (bytes, produce) = state.stream();
-        Ok(ClientSnapshot { bytes, file: self.create_spool()?, produce })
+        // A simulation has no thread on which the writer could wait.
+        let fits = self.is_in_memory()
+            || cfg!(feature = "simulation")
+            || self.spare_bytes()?.is_none_or(|spare_bytes| bytes <= spare_bytes);
+        Ok(ClientSnapshot { bytes, file: fits.then(|| self.create_spool()).transpose()?, produce })
+    }
+
+    /// Returns the free space beyond the default disk reserve, if it is known.
+    fn spare_bytes(&self) -> io::Result<Option<u64>> {
+        let space = self.dir().disk().space(self.dir().path())?;
+        Ok(space.map(|space| space.free_bytes.saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))))
     }
 
     /// Creates an unlinked file, which is encrypted like the member's other files.

@@ -20,12 +20,11 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::{Snapshots, StateView, bbolt};
 use crate::base::{member_scope, memory_budget};
-use crate::config::DiskReserve;
 use crate::persist::applied_state::LoadedState;
 use crate::persist::manifest::{Manifest, StoredManifest};
 use crate::storage::data_file::format::{Framing, frame_len};
 use crate::storage::data_file::{BlockWriter, DataFile, invalid, is_data_loss};
-use crate::storage::disk_space::{require_free_space, reserve_size_bytes};
+use crate::storage::disk_space::require_free_space;
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::{self, File};
 
@@ -165,11 +164,7 @@ impl Snapshots {
     /// Returns the free space if a stream of `bytes` does not fit. The default disk reserve stays
     /// free, because the WAL may share the file system.
     pub fn lacks_space_for(&self, bytes: u64) -> io::Result<Option<u64>> {
-        let space = self.dir().disk().space(self.dir().path())?;
-        let free_bytes = match self.is_in_memory() {
-            true => Some(memory_budget::limit_bytes()),
-            false => space.map(|space| space.free_bytes.saturating_sub(reserve_size_bytes(DiskReserve::Usual, space))),
-        };
+        let free_bytes = if self.is_in_memory() { Some(memory_budget::limit_bytes()) } else { self.spare_bytes()? };
         // The files of another leader's transfer may be what takes the space.
         Ok(free_bytes.filter(|free_bytes| bytes > *free_bytes).inspect(|_| self.0.received.lock().clear()))
     }

@@ -67,7 +67,7 @@ fn write(live: &LiveState, change: impl FnOnce(&Store)) {
     change(&live.store);
 }
 
-async fn wait_until(condition: impl Fn() -> bool) {
+pub(super) async fn wait_until(condition: impl Fn() -> bool) {
     let poll = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -248,6 +248,19 @@ async fn key_rotation_rewrites_every_file() {
         assert!(!["secret", "log_id"].iter().any(|text| contains(&disk, &snapshots.dir().path().join(&name), text)));
     }
     assert_recovers(&disk, &options, 3);
+}
+
+#[tokio::test]
+async fn deleted_file_that_no_manifest_names_yet_is_saved_at_a_stop() {
+    let disk = SimDisk::new();
+    let (snapshots, store) = (open(&disk), Store::new());
+    snapshots.save(&store, applied_state(1)).unwrap();
+    put(&store, 0, 0);
+    let files = crate::persist::flush::flush(&store, &store.unflushed(), snapshots.dir(), 0).unwrap();
+    disk.remove(&files[0].path()).unwrap();
+    let (flusher, live) = start(&snapshots, store);
+    flusher.close().await;
+    assert_same(&load(&open(&disk)), &live.store);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of flushes, garbage collection and manifests, and fixtures for the layers that use them.
 
 mod flusher;
+mod low_space;
 mod transfer;
 
 use std::collections::BTreeSet;

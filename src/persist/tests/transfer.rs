@@ -172,7 +172,7 @@ fn transfer_that_cannot_fit_writes_no_file() {
 }
 
 #[test]
-fn encrypted_receiver_keeps_compressed_files_for_a_retry_and_on_a_full_disk() {
+fn encrypted_receiver_keeps_compressed_files_for_a_retry() {
     let (sender, store) = (Snapshots::memory_only(), Store::new());
     for index in 1..=2 {
         let put = pb::PutRequest { key: "k".into(), value: vec![b'v'; 10_000].into(), ..Default::default() };
@@ -183,7 +183,5 @@ fn encrypted_receiver_keeps_compressed_files_for_a_retry_and_on_a_full_disk() {
         (stream_of(&sender.manifest().unwrap(), FORMAT, &[]).unwrap(), open_with(&SimDisk::new(), &encrypted("a")));
     assert!(receive(&receiver, &stream[..stream.len() - 1]).is_err());
     assert_eq!((receiver.outdated_bytes(), receiver.received_files().len()), (0, 1));
-    let files = &receive(&receiver, &stream).unwrap().files;
-    assert!(gc::select(files, receiver.dir(), gc::Effort::Normal).is_some());
-    assert!(gc::select(files, receiver.dir(), gc::Effort::LowSpace).is_none());
+    assert!(receive(&receiver, &stream).unwrap().files.iter().all(|file| file.needs_decompression()));
 }

@@ -70,6 +70,8 @@ pub struct ByteDelta {
     pub history: i64,
     /// The bytes written by puts.
     pub put: i64,
+    /// The change in the total length of the live keys.
+    pub keys: i64,
 }
 
 /// The result of a finished [`WriteTxn`].
@@ -245,6 +247,8 @@ impl<'a> WriteTxn<'a> {
         if let Some(previous) = &previous {
             self.bytes.live -= size(previous);
             self.bytes.history += size(previous);
+        } else {
+            self.bytes.keys += request.key.len() as i64;
         }
         let prev_kv = previous.clone().filter(|_| request.prev_kv);
         if self.changes.is_empty() {
@@ -279,6 +283,7 @@ impl<'a> WriteTxn<'a> {
             let old = entry.newest();
             let previous = record_of(old, records, changes, *base_revision);
             bytes.live -= size(&previous);
+            bytes.keys -= record.key().len() as i64;
             bytes.history += size(&previous) + size(&record);
             if old.lease != 0 {
                 moves.push(LeaseMove { record: record.clone(), from: old.lease, to: 0 });

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::Store;
 use crate::proto::{Record, Revision};
 use crate::state::mvcc::records::Records;
-use crate::storage::data_file::DataFile;
+use crate::storage::data_file::{DataFile, tombstone_bytes_max};
 
 /// The point up to which the files hold a store's records.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +51,14 @@ impl Store {
     pub fn unflushed_bytes(&self) -> usize {
         let data = self.data.read();
         (data.records.pushed_bytes() - data.flushed.bytes) as usize
+    }
+
+    /// Returns the most disk space that a flush needs if clients write nothing more, but delete every
+    /// key. No file can be deleted before that flush.
+    pub fn flush_bytes_max(&self) -> u64 {
+        let unflushed_bytes = self.unflushed_bytes() as u64;
+        let data = self.data.read();
+        unflushed_bytes + tombstone_bytes_max(data.index.live_keys(), data.key_bytes)
     }
 
     /// Returns the data files in revision order.

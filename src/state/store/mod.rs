@@ -85,6 +85,8 @@ pub(crate) struct StoreData {
     pub flushed: flush::Flushed,
     /// `sizes.keys` is not maintained here; it comes from the index.
     pub sizes: Sizes,
+    /// The total length of the live keys.
+    pub key_bytes: u64,
     /// The active alarms.
     pub alarms: Alarms,
     /// The published member attributes, by member ID.
@@ -111,6 +113,7 @@ impl Store {
             records: Records::default(),
             flushed: flush::Flushed::default(),
             sizes: Sizes::default(),
+            key_bytes: 0,
             alarms: Alarms::default(),
             members: BTreeMap::new(),
             downgrade: None,
@@ -402,6 +405,7 @@ impl StoreData {
             self.revision = batch.revision;
             self.records.push(batch.clone());
             self.sizes.add(outcome.bytes);
+            self.key_bytes = self.key_bytes.saturating_add_signed(outcome.bytes.keys);
         }
         self.revision
     }

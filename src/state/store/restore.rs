@@ -115,10 +115,13 @@ impl Batch {
 impl super::StoreData {
     /// Adds a version that is newer than all others of its key.
     fn add_version(&mut self, key: &[u8], version: Version, leases: &mut Leases) {
-        let sizes = &mut self.sizes;
+        let Self { sizes, key_bytes, .. } = self;
         *if version.is_tombstone { &mut sizes.history_bytes } else { &mut sizes.live_bytes } += u64::from(version.size);
         self.index.load(key, |entry| {
-            let previous = entry.and_then(|entry| entry.live()).unwrap_or_default();
+            let previous = entry.and_then(|entry| entry.live());
+            *key_bytes += if version.is_tombstone { 0 } else { key.len() as u64 };
+            *key_bytes -= if previous.is_some() { key.len() as u64 } else { 0 };
+            let previous = previous.unwrap_or_default();
             sizes.live_bytes -= u64::from(previous.size);
             sizes.history_bytes += u64::from(previous.size);
             if previous.lease != version.lease {

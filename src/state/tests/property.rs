@@ -496,6 +496,8 @@ impl Harness {
         });
         assert_eq!(self.store.sizes(), expected);
         assert_eq!(expected.keys, self.model.newest().len() as u64);
+        let key_bytes: usize = self.model.newest().keys().map(|key| key.len()).sum();
+        assert_eq!(self.store.data.read().key_bytes, key_bytes as u64);
     }
 
     /// Asserts that the live records of the files and the unflushed ones are exactly those indexed.

@@ -31,7 +31,7 @@ use self::cache::Cache;
 pub use self::format::{FileMeta, invalid};
 pub use self::reader::{DataFile, EntryBlocks};
 pub use self::salvage::Salvaged;
-pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes};
+pub use self::writer::{BlockWriter, Writer, estimate_stored_bytes, tombstone_bytes_max};
 use super::disk_space::require_free_space;
 use super::encryption::{Cipher, DataKey, random_bytes};
 use super::fs::{Disk, File, OpenMode, RealDisk, SimDisk, parent_of};

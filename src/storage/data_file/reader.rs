@@ -187,11 +187,6 @@ impl DataFile {
         self.index.revision(self.index.record_count() - 1)
     }
 
-    /// Returns true if the file must be rewritten for the sake of encryption.
-    pub fn is_outdated(&self) -> bool {
-        self.has_old_key() || self.needs_decompression()
-    }
-
     /// Returns true if the file lacks the current key.
     pub fn has_old_key(&self) -> bool {
         self.frames.key.as_ref().map_or(0, |key| key.id()) != self.frames.dir.key_id()
@@ -200,6 +195,13 @@ impl DataFile {
     /// Returns true if the file is compressed although that is not allowed.
     pub fn needs_decompression(&self) -> bool {
         self.meta().is_compressed && !self.frames.dir.compresses()
+    }
+
+    /// Returns the total size of the live records, without compression.
+    pub fn live_record_bytes(&self) -> io::Result<u64> {
+        let mut bytes = 0;
+        self.for_each_entry(&self.dead(), &mut EntryBlocks::new(), |_, version| bytes += u64::from(version.size))?;
+        Ok(bytes)
     }
 
     /// Records that the file is missing or corrupt. The flusher then rewrites it, which stops the

@@ -242,7 +242,7 @@ fn rewrite_and_salvage_omit_dead_records() {
         for pos in [11, 5, 1, 0] {
             file.mark_dead(live.remove(pos).0.revision());
         }
-        writer.copy_live(&file).unwrap();
+        writer.copy_live(&file, false).unwrap();
         assert_eq!(read(&writer.finish().unwrap()), live);
         // The second pass has no block index.
         for checksum in [file.meta().checksum, 0] {

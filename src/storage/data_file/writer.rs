@@ -37,6 +37,11 @@ pub fn estimate_stored_bytes(dir: &DataFiles, record: &Record) -> u64 {
     (compressed.map_or(record.size(), |bytes| bytes.len()) + record.key().len() + RECORD_OVERHEAD_BYTES) as u64
 }
 
+/// Returns an upper bound on the space for the tombstones of `keys` keys with `key_bytes` in total.
+pub fn tombstone_bytes_max(keys: u64, key_bytes: u64) -> u64 {
+    2 * key_bytes + keys * RECORD_OVERHEAD_BYTES as u64
+}
+
 /// Writes one file from finished blocks. Dropping it leaves the file to [`DataFiles::remove_unused`].
 pub struct BlockWriter {
     dir: Arc<DataFiles>,
@@ -116,12 +121,16 @@ pub struct Writer {
     open: Option<OpenFile>,
     finished: Vec<Arc<DataFile>>,
     last: Revision,
+    /// True while the records come from a compressed block that must not grow.
+    keeps_compression: bool,
 }
 
 struct OpenFile {
     blocks: BlockWriter,
     index: BlockIndex,
-    compressor: Option<zstd::bulk::Compressor<'static>>,
+    compressor: zstd::bulk::Compressor<'static>,
+    /// True if `block` may be compressed.
+    compresses: bool,
     /// The record block being filled, and the number of its records.
     block: Vec<u8>,
     block_records: usize,
@@ -134,7 +143,8 @@ struct OpenFile {
 impl Writer {
     /// Creates a writer. The first record creates the first file.
     pub fn new(dir: &Arc<DataFiles>) -> Self {
-        Self { dir: dir.clone(), open: None, finished: Vec::new(), last: Revision { main: 0, sub: i64::MAX } }
+        let last = Revision { main: 0, sub: i64::MAX };
+        Self { dir: dir.clone(), open: None, finished: Vec::new(), last, keeps_compression: false }
     }
 
     /// Appends a record. Fails with [`io::ErrorKind::InvalidData`] if its revision is out of order
@@ -150,7 +160,12 @@ impl Writer {
         let tombstone = is_tombstone.then(|| Record::tombstone(record.key(), revision.main));
         let record = tombstone.as_ref().unwrap_or(record);
         let version = Version::of(revision, is_tombstone, record);
+        let compresses = self.keeps_compression || self.dir.compresses();
         let file = self.file_for(&version, revision)?;
+        if file.compresses != compresses {
+            file.finish_block()?;
+            file.compresses = compresses;
+        }
         file.push_entry(record.key(), &version);
         Item { revision, is_tombstone, record: record.as_bytes() }.encode(&mut file.block);
         file.block_records += 1;
@@ -158,8 +173,9 @@ impl Writer {
     }
 
     /// Appends the live records of `source`. A compressed block without dead records is copied as
-    /// it is.
-    pub fn copy_live(&mut self, source: &DataFile) -> io::Result<()> {
+    /// it is. Compressed records stay compressed, even where new ones are not, unless `decompresses`
+    /// is set.
+    pub fn copy_live(&mut self, source: &DataFile, decompresses: bool) -> io::Result<()> {
         let (dead, mut entries) = (source.dead(), VecDeque::new());
         source.for_each_entry(&dead, &mut EntryBlocks::new(), |key, version| entries.push_back((key, version)))?;
         for number in 0..source.index.record_blocks {
@@ -168,7 +184,8 @@ impl Writer {
                 entries.drain(..ordinals.clone().filter(|ordinal| !is_dead(&dead, *ordinal)).count()).collect();
             let (Some((_, first)), Some((_, last))) = (live.first(), live.last()) else { continue };
             let block = source.read_block(number)?;
-            if live.len() == ordinals.len() && block.first() == Some(&COMPRESSED_RECORDS) && self.dir.compresses() {
+            self.keeps_compression = block.first() == Some(&COMPRESSED_RECORDS) && !decompresses;
+            if live.len() == ordinals.len() && self.keeps_compression {
                 let file = self.file_for(first, last.revision())?;
                 file.finish_block()?;
                 live.iter().for_each(|(key, version)| file.push_entry(key, version));
@@ -181,6 +198,7 @@ impl Writer {
                 }
             }
         }
+        self.keeps_compression = false;
         Ok(())
     }
 
@@ -200,7 +218,8 @@ impl Writer {
             none => Ok(none.insert(OpenFile {
                 blocks: BlockWriter::create(&self.dir, |number| number << 32 | u64::from(first.checksum))?,
                 index: BlockIndex::new(first.main),
-                compressor: self.dir.compresses().then(|| zstd::bulk::Compressor::new(LEVEL)).transpose()?,
+                compressor: zstd::bulk::Compressor::new(LEVEL)?,
+                compresses: false,
                 block: vec![RECORDS],
                 block_records: 0,
                 entries: Vec::new(),
@@ -238,12 +257,10 @@ impl OpenFile {
             return Ok(());
         }
         let (mut block, mut compressed) = (std::mem::take(&mut self.block), Vec::new());
-        if let Some(compressor) = &mut self.compressor
-            && block.len() / records >= COMPRESSED_RECORD_BYTES_MIN.get()
-        {
+        if self.compresses && block.len() / records >= COMPRESSED_RECORD_BYTES_MIN.get() {
             compressed.push(COMPRESSED_RECORDS);
             encode_varint(block.len() as u64 - 1, &mut compressed);
-            compressed.extend_from_slice(&compressor.compress(&block[1..])?);
+            compressed.extend_from_slice(&self.compressor.compress(&block[1..])?);
         }
         let has_shrunk = (1..block.len() - block.len() / 16).contains(&compressed.len());
         self.push_block(if has_shrunk { &compressed } else { &block }, self.index.record_count())?;

@@ -1,6 +1,6 @@
 //! Reads and writes etcd's snapshot format, as produced by `etcdctl snapshot save` and consumed by
-//! `etcdutl snapshot restore`. kelson uses this format for backups, for lagging followers, and for
-//! migration to and from etcd.
+//! `etcdutl snapshot restore`. kelson uses this format for backups, for peers of earlier releases,
+//! and for migration to and from etcd.
 //!
 //! This module defines the buckets and their content. The submodules `bolt_reader` and
 //! `bolt_writer` handle the underlying bbolt file. Each revision is stored as the encoded

@@ -7,6 +7,7 @@
 //! - At most `SPOOLED_EXPORTS_MAX` have a spill file.
 //! - While those are in use, each client gets a *paced* export, which is written as fast as the
 //!   client reads. Like etcd's, it pins a view of the store until then.
+//! - An export that might not fit on the disk never spills, and waits for its clients instead.
 //! - An export stops when its last client has gone.
 //! - A client that stops reading loses its export ([`Reclaimable`]).
 //!
@@ -63,8 +64,8 @@ pub struct SnapshotExport {
     /// Size of the database.
     pub bytes: u64,
     /// An empty spill file for chunks that clients do not read promptly. Closing it frees its disk
-    /// space.
-    pub file: Arc<dyn File>,
+    /// space. `None` if the database does not fit on the disk, so that the clients set the pace.
+    pub file: Option<Arc<dyn File>>,
     /// Writes the database. Runs on a blocking thread.
     pub fill: FillFn,
 }
@@ -209,7 +210,7 @@ impl SnapshotExporter {
                 flight.mark_started();
             }
             let SnapshotExport { bytes, file, fill } = source().map_err(Error::Snapshot)?;
-            let file = is_spooled.then_some(file);
+            let file = file.filter(|_| is_spooled);
             let spool = spool::create(file.clone());
             Ok::<_, Error>((SharedExport { bytes, written, file, _permit: permit }, fill, spool))
         };
@@ -345,7 +346,7 @@ mod tests {
         let count = export_count.clone();
         let source: SnapshotSource = Arc::new(move || {
             count.fetch_add(1, Ordering::Relaxed);
-            let file = SimDisk::new().open(Path::new("/copy"), OpenMode::Create).unwrap();
+            let file = Some(SimDisk::new().open(Path::new("/copy"), OpenMode::Create).unwrap());
             let content = content.clone();
             let fill: FillFn = Box::new(move |mut to| {
                 content.chunks(50_000).try_for_each(|chunk| to.write_all(chunk)).map_err(|error| error.to_string())
@@ -384,6 +385,22 @@ mod tests {
             chunks.next().await.unwrap().unwrap();
         }
         assert_eq!(export_count.load(Ordering::Relaxed), 1);
+    }
+
+    #[tokio::test]
+    async fn shared_export_without_a_spill_file_outlasts_an_interrupted_client() {
+        let source: SnapshotSource = Arc::new(|| {
+            let fill: FillFn = Box::new(|mut to| to.write_all(&vec![0; 2_000_000]).map_err(|error| error.to_string()));
+            Ok(SnapshotExport { bytes: 2_000_000, file: None, fill })
+        });
+        let exporter = Arc::new(SnapshotExporter::new(source, Timeouts::default()));
+        let download = |messages_max| {
+            let chunks = exporter.send().unwrap().take(messages_max);
+            chunks.fold(0, |bytes, message| bytes + message.unwrap().blob.len())
+        };
+        let downloads = async { tokio::join!(download(usize::MAX), download(1), download(usize::MAX)) };
+        let bytes = tokio::time::timeout(SLOW_CLIENT_TIMEOUT, downloads).await.expect("no download hangs");
+        assert_eq!(bytes, (2_000_032, CHUNK_BYTES, 2_000_032));
     }
 
     #[tokio::test]
