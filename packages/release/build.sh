@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes a whole release in packages/release/dist: programs for Linux (x86-64, arm64) and macOS (arm64) with their manual pages and completions, what is inside of them
-# (SBOM), the packages for Python, Node, Go and Java, the image, and the checksums of all files.
+# (SBOM), the packages for Python, Node, Go and Java, the image, the chart, and the checksums of all files.
 # usage: packages/release/build.sh [--profile PROFILE] [x86_64]
 #        PROFILE: one of Cargo.toml; default dist, which takes long; release takes less
 #        x86_64: leave arm64 and macOS out
@@ -48,7 +48,7 @@ rm -rf "$out"
 mkdir -p "$out"
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
-"$release/manual.py" "${programs[0]}" "$scratch/share"
+"$release/share.sh" "${programs[0]}" "$scratch/share"
 for program in "${programs[@]}"; do
   target=$(basename "$(dirname "$(dirname "$program")")")
   case $target in
@@ -69,5 +69,6 @@ mvn --quiet --batch-mode --file "$root/packages/java" -Dmaven.test.skip package
 cp "$root/packages/java/target/kelson-launcher-$version.jar" "$out"
 "$root/packages/image/build.py" "${linux_programs[@]}"
 tar -C "$root/packages/image/dist" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - . | gzip -9n >"$out/kelson-$version-image.tar.gz"
+tar -C "$root/deploy/helm" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - kelson | gzip -9n >"$out/kelson-$version-chart.tgz"
 (cd "$out" && find . -type f ! -name SHA256SUMS -printf '%P\0' | sort -z | xargs -0 sha256sum >SHA256SUMS)
 ls -lh "$out"

@@ -62,7 +62,7 @@ manual() {
   [ -z "$(groff -Kutf8 -man -Tutf8 -ww share/man/man1/kelson.1 2>&1 >page)" ]
   grep -e --listen-client-urls page
   # As a shell asks for what may follow.
-  for line in "kelson --listen-cl" "etcdctl endpoint he" "etcdutl snapshot sta"; do
+  for line in "kelson --listen-cl" "kelson backup li" "etcd --data-d" "etcdctl endpoint he" "etcdutl snapshot sta"; do
     PATH=$PWD:$PATH bash -c '
       source "share/bash-completion/completions/${1%% *}"
       COMP_WORDS=($1) COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
@@ -77,23 +77,43 @@ wheel() {
   tools/bin/etcdctl version
   tools/bin/etcdutl version
   tools/bin/etcd --version
-  tools/bin/python -c 'from kelson import Cluster
+  tools/bin/python -c 'import subprocess
+from kelson import Cluster
 with Cluster(members=3) as cluster:
-    print(cluster.endpoints)'
+    subprocess.run(["tools/bin/etcdctl", "--endpoints", cluster.endpoints[0], "put", "a", "1"], check=True)'
 }
 
 npm_package() {
   npm install --silent --no-audit --no-fund "$out/kelson-$version-linux-x64.tgz"
   npx etcdctl version
-  node -e 'require("kelson").start({ members: 3 }).then((cluster) => cluster.stop())'
+  node -e 'require("kelson").start({ members: 3 }).then((cluster) => {
+    require("child_process").execFileSync("npx", ["etcdctl", "--endpoints", cluster.endpoints[0], "put", "a", "1"]);
+    return cluster.stop();
+  })'
 }
 
 go_module() {
   export GOPROXY="file://$out/go" GONOSUMDB=kelson.invalid GOMODCACHE=$PWD/cache GOFLAGS=-mod=mod
   go mod init greeting
   go get "kelson.invalid/kelson@v$version"
-  printf 'package greeting\n\nimport (\n\t"testing"\n\n\t"kelson.invalid/kelson"\n)\n
-func TestStarts(t *testing.T) { kelson.Start(t, kelson.Config{Members: 3}) }\n' >greeting_test.go
+  cat >greeting_test.go <<'END'
+package greeting
+
+import (
+	"os"
+	"os/exec"
+	"testing"
+
+	"kelson.invalid/kelson"
+)
+
+func TestPut(t *testing.T) {
+	endpoint := kelson.Start(t, kelson.Config{Members: 3}).Endpoints()[0]
+	if output, err := exec.Command(os.Getenv("KELSON"), "ctl", "--endpoints", endpoint, "put", "a", "1").CombinedOutput(); err != nil {
+		t.Fatal(err, string(output))
+	}
+}
+END
   go test ./...
 }
 
@@ -114,7 +134,9 @@ public class Greeting {
     public static void main(String[] arguments) throws Exception {
         try (var cluster = kelson.Etcd.builder().withNodes(3).build()) {
             cluster.start();
-            System.out.println(cluster.clientEndpoints());
+            var endpoint = cluster.clientEndpoints().get(0).toString();
+            var put = new ProcessBuilder(System.getenv("KELSON"), "ctl", "--endpoints", endpoint, "put", "a", "1");
+            if (put.inheritIO().start().waitFor() != 0) throw new IllegalStateException("the put failed");
         }
     }
 }
@@ -126,6 +148,19 @@ END
 image() {
   for archive in "$out/kelson-$version"-linux-*.tar.gz; do tar -xzf "$archive"; done
   "$here/../image/test.sh" ./*/kelson
+  # That test has rebuilt the image, so check that the archive holds the same one.
+  mkdir shipped
+  tar -C shipped -xzf "$out/kelson-$version-image.tar.gz"
+  diff -r shipped "$here/../image/dist"
+}
+
+chart() {
+  python3 -m venv tools
+  tools/bin/pip install --quiet helm-python-sdk==0.2.2
+  tools/bin/python -c 'import helm_python, sys
+with helm_python.Chart.load(sys.argv[1]) as chart:
+    print(*chart.render({}, name="test", namespace="default").values())' "$out/kelson-$version-chart.tgz" >objects
+  grep "image: .*kelson:$version-bitnami" objects
 }
 
 macos() { # The binary cannot run here. Checks its format, and that both packages contain it.
@@ -137,7 +172,7 @@ macos() { # The binary cannot run here. Checks its format, and that both package
   cmp kelson wheel/kelson/bin/kelson
 }
 
-export -f macos checksums program small manual wheel npm_package go_module jar image
+export -f macos checksums program small manual wheel npm_package go_module jar image chart
 check checksums checksums
 check "program for x86-64" program amd64
 check "size for x86-64" small amd64
@@ -152,6 +187,7 @@ if have groff; then check "manual page and completions" manual; fi
 tar -C "$scratch" -xzf "$out/kelson-$version-linux-amd64.tar.gz"
 export KELSON=
 if have python3; then check "package for Python" wheel; fi
+if have python3; then check "Helm chart" chart; fi
 if have npm; then check "package for Node" npm_package; fi
 export KELSON=$scratch/kelson-$version-linux-amd64/kelson
 if have go; then check "package for Go" go_module; fi

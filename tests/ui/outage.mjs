@@ -34,6 +34,7 @@ function readPage() {
     banner: document.getElementById('state')?.textContent ?? '',
     problems: pairs('.member', '.name', '.reason'),
     encryption: pairs('.member', '.name', '.encryption'),
+    versions: pairs('.member', '.name', '.version'),
     roles: pairs('.member', '.name', '.role'),
     tiles: pairs('#facts > div', 'dt', 'dd'),
   };
@@ -58,6 +59,7 @@ try {
   await browser.resize([1280, 860]);
   await browser.tell('Page.navigate', { url: `${urls[0]}/ui` });
   await until(page, ({ banner }) => banner.startsWith('3 of 3'));
+  await until(page, ({ versions }) => ['a', 'b', 'c'].every((name) => /^kelson \d+\.\d+\.\d+/.test(versions[name])));
   await until(page, ({ encryption }) => ['a', 'b', 'c'].every((name) => /^encrypted with key \w{16}$/.test(encryption[name])));
 
   // The generated certificates last 365 days.
