@@ -13,6 +13,7 @@ OPERATOR = 'jepsen operator --binary "$KELSON" --etcd "$PEERS" --keep'
 SIEGE = (
     'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --no-etcd --directory "$TMPDIR" --results "$OUT"'
 )
+STORAGE = "--storage=small-cache,encrypted,lost-index"
 STORES = "tests/stores/run.sh s3 az"
 DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
 IMAGE = 'PACKAGES="$TOOLS/image-packages" packages/image/test.sh "$KELSON"'
@@ -44,18 +45,19 @@ def upgrade(commit: str, is_quick: bool) -> Suite:
 SUITES = (
     Suite(
         "power-cuts", "faults",
-        "One member keeps every acknowledged write when unsynced pages are lost or torn.",
+        "One member keeps every acknowledged write when unsynced pages are lost or torn. The full form adds small "
+        "caches, encryption and a deleted index.",
         formats.POWER_CUTS, DISK_FAULTS,
-        full=jepsen("power-cut --cuts 200 --seed 1"),
+        full=jepsen(f"power-cut --cuts 500 --seed 1 {STORAGE}"),
         quick=jepsen("power-cut --cuts 25 --seed 1"),
-        timeout_minutes=60,
+        timeout_minutes=90,
     ),
     Suite(
         "endurance", "faults",
         "Three and five members stay consistent under kills, pauses, partitions, power cuts, wipes and membership "
-        "changes.",
+        "changes. The full form adds small caches, encryption and a deleted index.",
         formats.ENDURANCE, CLUSTER_FAULTS,
-        full=jepsen("suite endurance --self-heal --time 60m --members 3,3,5 --seed 1 --rate 200"),
+        full=jepsen(f"suite endurance --self-heal --time 60m --members 3,3,5 --seed 1 --rate 200 {STORAGE}"),
         quick=jepsen("suite endurance --self-heal --time 3m --members 3,5 --seed 1 --rate 200"),
         timeout_minutes=90,
     ),

@@ -114,8 +114,8 @@ RELEASE_PACKAGES = Tool(
 
 
 def harness(program: str) -> Tool:
-    install = f"""cargo build --manifest-path jepsen/Cargo.toml --workspace --target-dir "$TARGET_DIR"
-        install -D "$TARGET_DIR/debug/{program}" "$HARNESS/{program}" """
+    install = f"""cargo build --release --manifest-path jepsen/Cargo.toml -p jepsen -p sim --target-dir "$TARGET_DIR"
+        install -D "$TARGET_DIR/release/{program}" "$HARNESS/{program}" """
     return Tool(program, install=install, needs=(CARGO, CC))
 
 
