@@ -1,7 +1,8 @@
 //! Translates FUSE requests into calls on the [`Disk`](super::disk::Disk) model, which holds all
 //! policy.
 
-use std::ffi::OsStr;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +13,7 @@ use fuser::{
     OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
     ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno as Code;
 
@@ -31,11 +33,16 @@ const GENERATION: Generation = Generation(0);
 pub(super) struct Fuse {
     shared: Arc<Shared>,
     handles: AtomicU64,
+    /// The entries of each open directory when its listing began. Offsets into the live directory
+    /// would skip entries after a deletion.
+    listings: Mutex<BTreeMap<u64, Listing>>,
 }
+
+type Listing = Vec<(OsString, Ino, Kind)>;
 
 impl Fuse {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, handles: AtomicU64::new(1) }
+        Self { shared, handles: AtomicU64::new(1), listings: Mutex::default() }
     }
 
     fn handle(&self) -> FileHandle {
@@ -317,18 +324,30 @@ impl Filesystem for Fuse {
         self.sync(Sync::Fsync(ino.0, reply));
     }
 
-    fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        match self.with(|disk| disk.entries(ino.0)) {
-            Ok(entries) => {
-                for (index, (name, ino, kind)) in entries.into_iter().enumerate().skip(offset as usize) {
-                    if reply.add(INodeNo(ino), index as u64 + 1, file_type(kind), name) {
-                        break;
-                    }
-                }
-                reply.ok();
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.opened(self.handle(), FopenFlags::empty());
+    }
+
+    fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        let mut listings = self.listings.lock();
+        let listing = listings.entry(handle.0).or_default();
+        if offset == 0 {
+            match self.with(|disk| disk.entries(ino.0)) {
+                Ok(entries) => *listing = entries,
+                Err(error) => return reply.error(error),
             }
-            Err(error) => reply.error(error),
         }
+        for (index, (name, ino, kind)) in listing.iter().enumerate().skip(offset as usize) {
+            if reply.add(INodeNo(*ino), index as u64 + 1, file_type(*kind), name) {
+                break;
+            }
+        }
+        reply.ok();
+    }
+
+    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.listings.lock().remove(&handle.0);
+        reply.ok();
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {

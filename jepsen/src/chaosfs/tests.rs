@@ -310,3 +310,17 @@ fn mount_keeps_only_synced_data() {
     let mut file = open(0).unwrap();
     assert!(file.write_all(b"x").is_err());
 }
+
+#[test]
+fn large_directory_can_be_deleted_while_it_is_listed() {
+    if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
+        eprintln!("skipping the mount test: it requires root and /dev/fuse");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _fs = ChaosFs::mount(dir.path(), Directories::Strict).unwrap();
+    let large = dir.path().join("large");
+    std::fs::create_dir(&large).unwrap();
+    (0..3000).for_each(|number| std::fs::write(large.join(format!("{number:010}.data")), "").unwrap());
+    std::fs::remove_dir_all(&large).unwrap();
+}
