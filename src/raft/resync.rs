@@ -48,8 +48,9 @@ use crate::state::Command;
 /// Timeout for a barrier entry.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Minimum interval between snapshots written at a peer's request.
-const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum interval between snapshots written at a peer's request. A restarted peer needs a newer
+/// one, and gives up after a minute.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Minimum interval between barrier entries committed at a peer's request.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(500);
