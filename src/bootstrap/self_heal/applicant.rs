@@ -301,7 +301,7 @@ impl Applicant {
     fn bootstrap_record(&self, previous: &Round, survey: &Survey) -> Option<Vec<u64>> {
         let config = &self.config;
         let responses = survey.running.iter().map(|running| &running.response);
-        let existing = responses.filter(|peer| initial_record::cluster_id(config, &peer.founders) == peer.cluster_id);
+        let existing = responses.filter(|peer| initial_record::has_bootstrapped(config, peer));
         let mut records =
             existing.map(|peer| peer.founders.clone()).chain(initial_record::propose(config, previous, &survey.round));
         records.find(|record| self.is_empty && initial_record::names(config, record, self.token))

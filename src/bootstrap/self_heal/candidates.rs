@@ -36,11 +36,12 @@ impl Running {
             return response.cluster_id == former.cluster;
         }
         // Earlier releases report no tokens, but the initial cluster ID depends on the token.
-        let initial_ids = [config.cluster_id(), initial_record::cluster_id(config, &response.founders)];
+        let has_initial_id =
+            response.cluster_id == config.cluster_id() || initial_record::has_bootstrapped(config, response);
         // DNS discovery knows no names.
         let has_name = self.expected_name.as_ref() == Some(&response.name) || !config.discovery.srv.is_empty();
         self.listed_urls.is_some()
-            || initial_ids.contains(&response.cluster_id)
+            || has_initial_id
             || has_name && response.cluster_tokens.contains(&token_digest(config))
     }
 

@@ -50,6 +50,13 @@ pub(super) fn cluster_id(config: &Config, record: &[u64]) -> u64 {
     ids::cluster_id(&voters(config, record).into_keys().collect::<Vec<_>>())
 }
 
+/// Returns true if the cluster of `response` was bootstrapped by this member's initial members. A
+/// smaller cluster that reuses an address and the token has the ID that a prefix of them would get.
+pub(super) fn has_bootstrapped(config: &Config, response: &ProbeResponse) -> bool {
+    response.founders.len() == initial_members(config).len()
+        && cluster_id(config, &response.founders) == response.cluster_id
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,6 +93,16 @@ mod tests {
                 assert_eq!(propose(&config, previous, current), None, "{bad:?}");
             }
         }
+    }
+
+    #[test]
+    fn smaller_cluster_at_an_initial_address_is_another_cluster() {
+        let (config, ..) = agreed();
+        let is_own = |founders: &[u64]| {
+            let (cluster_id, founders) = (cluster_id(&config, founders), founders.to_vec());
+            has_bootstrapped(&config, &ProbeResponse { cluster_id, founders, ..ProbeResponse::default() })
+        };
+        assert_eq!([&[7, 8, 9][..], &[7, 8, 0], &[7], &[7, 8]].map(is_own), [true, true, false, false]);
     }
 
     #[test]
