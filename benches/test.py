@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from runner import host, page, relay
+from runner import host, page, relay, tables
 from runner.results import P50, RATE, Result
 from runner.sections import REPORT
 from runner.slow_disk import SlowDisk
@@ -85,11 +85,14 @@ class Page(unittest.TestCase):
 
     def test_etcd_is_ahead_with_lower_latency_or_higher_throughput(self) -> None:
         table = {"Lower": {"etcd": [1.0], "kelson": [2.0]}, "Higher": {"etcd": [2.0], "kelson": [1.0]}}
+        table |= {"Close": {"etcd": [1.0], "kelson": [1.09]}, "Overlapping": {"etcd": [1.0, 1.0, 2.0], "kelson": [2.0]}}
         self.result.tables = {P50: table, RATE: table}
         self.assertEqual(
-            page.etcd_ahead({"cpu": self.result}).splitlines()[2:],
-            ["| Lower: median latency, ms | 1 | 2 | 2.00 |", "| Higher: operations per second | 2 | 1 | 0.50 |"],
+            page.etcd_ahead({"cpu": self.result}).splitlines(),
+            ["- Lower: median latency, ms", "- Higher: operations per second"],
         )
+        ratios = [tables.ratio(row, "etcd") for row in table.values()]
+        self.assertEqual(ratios, ["2.00", "0.50", "1.09 (noise)", "2.00 (noise)"])
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import median
 
 from . import plots, tables
-from .results import CPU, MEMORY, P50, RATE, TIME, Result, Row, Table
+from .results import CPU, MEMORY, P50, RATE, TIME, Result, Row
 from .sections import REPORT, kubernetes
 
 SERVERS = ("etcd", "kelson")
@@ -44,10 +44,10 @@ def read(directory: Path) -> dict[str, Result]:
 
 
 def is_etcd_ahead(metric: str, row: Row) -> bool:
-    if "etcd" not in row:
+    if "etcd" not in row or tables.is_noise(row["etcd"], row["kelson"]):
         return False
     etcd, kelson = (median(row[server]) for server in SERVERS)
-    return tables.number(etcd) != tables.number(kelson) and (etcd > kelson if metric == RATE else etcd < kelson)
+    return etcd > kelson if metric == RATE else etcd < kelson
 
 
 def label(metric: str, name: str) -> str:
@@ -55,20 +55,20 @@ def label(metric: str, name: str) -> str:
 
 
 def etcd_ahead(results: dict[str, Result]) -> str:
-    ahead: Table = {}
+    ahead = []
     for result in results.values():
         for metric, table in result.tables.items():
-            ahead |= {label(metric, name): row for name, row in table.items() if is_etcd_ahead(metric, row)}
-    return tables.render("Measurement", ahead, SERVERS) if ahead else "etcd is ahead in no row of this run."
+            ahead += [f"- {label(metric, name)}" for name, row in table.items() if is_etcd_ahead(metric, row)]
+    return "\n".join(ahead) or "etcd is ahead in no row of this run."
 
 
 def headlines(results: dict[str, Result]) -> str:
     rows = []
     for section, metric, pattern in HEADLINES:
         ((name, row),) = (item for item in results[section].tables[metric].items() if re.match(pattern, item[0]))
-        note = " (etcd is ahead)" if is_etcd_ahead(metric, row) else ""
-        rows.append([label(metric, name) + note, *(tables.number(median(row[server])) for server in SERVERS)])
-    return tables.markdown(["Measurement", *SERVERS], rows)
+        medians = (tables.number(median(row[server])) for server in SERVERS)
+        rows.append([label(metric, name), *medians, tables.ratio(row, "etcd")])
+    return tables.markdown(["Measurement", *SERVERS, "kelson ÷ etcd"], rows)
 
 
 def describe(results: dict[str, Result]) -> str:

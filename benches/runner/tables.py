@@ -5,6 +5,8 @@ from statistics import median
 from .results import Row, Table
 
 SERVERS = ("etcd", "before", "kelson")
+# Medians that differ by a smaller factor are within the noise.
+NOISE_FACTOR = 1.1
 
 
 def number(value: float) -> str:
@@ -23,10 +25,17 @@ def cell(values: list[float] | None) -> str:
     return number(median(values)) + (f" ({low} to {high})" if low != high else "")
 
 
+def is_noise(first: list[float], second: list[float]) -> bool:
+    """Returns true if the medians are close, or if the ranges of the rounds overlap."""
+    low, high = sorted((first, second), key=median)
+    return median(high) < NOISE_FACTOR * median(low) or min(high) <= max(low)
+
+
 def ratio(row: Row, baseline: str) -> str:
     if "kelson" not in row or baseline not in row or not median(row[baseline]):
         return "–"
-    return f"{median(row['kelson']) / median(row[baseline]):.2f}"
+    note = " (noise)" if is_noise(row["kelson"], row[baseline]) else ""
+    return f"{median(row['kelson']) / median(row[baseline]):.2f}{note}"
 
 
 def render(metric: str, table: Table, servers: tuple[str, ...] = SERVERS) -> str:
