@@ -114,7 +114,8 @@ POWER_CUTS = Format(
 ENDURANCE = Format(
     endurance,
     failure=r"== .* is invalid;",
-    skipped=r"jepsen: skipping (nemesis [\w-]+): (?!the server is statically linked)",
+    # Only faults that the host lacks. A workload may exclude others, which the remaining runs inject.
+    skipped=r"jepsen: skipping (nemesis [\w-]+): (?!the server is statically linked).*`jepsen doctor`",
     inconclusive_exit_code=2,
 )
 SCENARIOS = Format(
