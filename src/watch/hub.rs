@@ -18,6 +18,7 @@ use tonic::Status;
 use super::change_index::ChangeIndex;
 use super::group::{Counters, Entry, Group, Inbox};
 use super::range_index::{KeyRange, RangeIndex};
+use super::unclaimed::UnclaimedSlices;
 use super::{History, Options, WatchStream};
 use crate::proto::etcdserverpb as pb;
 use crate::state::EventBatch;
@@ -60,6 +61,7 @@ pub struct Hub {
     pub(super) header: Box<HeaderFn>,
     pub(super) options: Options,
     pub(super) change_index: ChangeIndex,
+    pub(super) unclaimed: UnclaimedSlices,
     pub(super) counters: Arc<Counters>,
     /// Every batch up to this revision has been pushed to the groups. It is written under the
     /// registry lock, after the groups and inboxes. A stream that reads it and then finds its inbox
@@ -154,6 +156,7 @@ impl Hub {
             header: Box::new(header),
             options,
             change_index,
+            unclaimed: UnclaimedSlices::default(),
             counters,
             published,
             registry: Mutex::default(),

@@ -26,6 +26,7 @@ mod stream;
 mod synced;
 #[cfg(test)]
 mod tests;
+mod unclaimed;
 mod unsynced;
 mod watch_set;
 mod watcher;

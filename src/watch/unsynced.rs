@@ -15,6 +15,7 @@ use super::CompactedAt;
 use super::group::CursorStatus;
 use super::hub::Hub;
 use super::slice::{self, Query, Slice};
+use super::unclaimed::Slot;
 use super::watch_set::WatchSet;
 use crate::base::file_reads::{self, ReadKind};
 use crate::proto::mvccpb::Event;
@@ -31,7 +32,7 @@ pub(super) struct UnsyncedQueue {
     queue: VecDeque<(i64, u32)>,
     slice: Option<Slice>,
     /// The read of the first watcher's slice, if it needs the data files.
-    reading: Option<oneshot::Receiver<Option<Slice>>>,
+    reading: Option<oneshot::Receiver<Arc<Slot>>>,
 }
 
 /// Outcome of [`UnsyncedQueue::step`].
@@ -81,7 +82,7 @@ impl UnsyncedQueue {
         if let Some(reading) = &mut self.reading {
             let result = ready!(Pin::new(reading).poll(cx));
             self.reading = None;
-            self.slice = result.map_err(|_| unreadable_status())?;
+            self.slice = result.map_err(|_| unreadable_status())?.lock().take();
         }
         Poll::Ready(Ok(()))
     }
@@ -109,7 +110,7 @@ impl UnsyncedQueue {
         if shared.is_none() && from >= compacted && !hub.history.is_in_memory(from - 1) {
             let hub = hub.clone();
             // After a concurrent compaction, the next step reports the error.
-            let read = move || slice::read(&hub, query, &mut 0).ok().flatten();
+            let read = move || hub.unclaimed.insert(slice::read(&hub, query, &mut 0).ok().flatten());
             self.reading = Some(file_reads::read(ReadKind::History, read));
             self.queue.push_front((id, serial));
             return Step::Advanced(changes);
