@@ -20,6 +20,7 @@
 mod change_index;
 mod group;
 mod hub;
+mod query;
 pub mod range_index;
 mod slice;
 mod stream;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::change_index::{Lookup, Segment};
 use super::hub::Hub;
-use super::range_index::KeyRange;
+use super::query::{Query, Slice};
 use super::{CompactedAt, SLICE_REVISIONS_MAX};
 use crate::state::SharedBatch;
 
@@ -21,28 +21,6 @@ const SEGMENTS_MAX: usize = 64;
 const SCAN_RATIO: usize = 4;
 /// Cost of reading a change or of searching a segment, in the units of a stream's work budget.
 const READ_COST: usize = 20;
-
-/// The history that a watcher needs next.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Query {
-    pub range: KeyRange,
-    /// The first revision.
-    pub from: i64,
-    pub prev_kv: bool,
-    /// The compacted revision before the read.
-    pub compacted: i64,
-}
-
-/// The result of a [`Query`], bounded in revisions and bytes.
-#[derive(Debug)]
-pub(super) struct Slice {
-    pub query: Query,
-    /// `batches` has every change in the query's range up to this revision, and possibly others.
-    pub to: i64,
-    /// The hub's published revision when the slice was read.
-    pub published_revision: i64,
-    pub batches: Vec<SharedBatch>,
-}
 
 /// Reads a slice, and adds the work to `cost`. Returns `None` if it has only extended the change
 /// index, in which case the caller tries again.

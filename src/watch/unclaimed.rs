@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::slice::Slice;
+use super::query::Slice;
 use crate::base::memory_budget;
 
 /// One slice may wait for each this much of the memory limit.
@@ -43,8 +43,8 @@ impl UnclaimedSlices {
 
 #[cfg(test)]
 mod tests {
+    use super::super::query::Query;
     use super::super::range_index::KeyRange;
-    use super::super::slice::Query;
     use super::*;
 
     #[test]
