@@ -53,7 +53,7 @@ pub struct PrefixUsage {
 /// The message names the affected file.
 pub fn inspect(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Inspection, String> {
     if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
-        etcd_import::expect_etcd(dir)?;
+        etcd_import::expect_etcd(dir, wal_dir)?;
         let etcd = etcd_import::inspect_etcd(dir, wal_dir)?;
         let positions = vec![("database", etcd.consistent_index), ("applied", etcd.applied), ("log", etcd.last)];
         let members = members(&etcd.applied_state, &etcd.store);

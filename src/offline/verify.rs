@@ -30,7 +30,7 @@ pub struct Finding {
 /// Fails if `dir` is not a data directory or is in use.
 pub fn verify(dir: &Path, wal_dir: Option<&Path>, encryption: &Encryption) -> Result<Vec<Finding>, String> {
     if !DataDir::has_member(&RealDisk, dir).map_err(|error| error.to_string())? {
-        etcd_import::expect_etcd(dir)?;
+        etcd_import::expect_etcd(dir, wal_dir)?;
         let result = etcd_import::inspect_etcd(dir, wal_dir).map(|etcd| {
             let hash = etcd.store.hash_kv(0).map_or(0, |hash| hash.hash);
             format!("entries up to {}, revision {}, hash {hash}", etcd.last, etcd.store.revision())
@@ -85,6 +85,17 @@ fn verify_wal(member: &StoppedMember) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn separate_wal_of_etcd_is_read_even_without_a_database() {
+        let directory = tempfile::tempdir().unwrap();
+        let [data, wal] = ["data", "wal"].map(|name| directory.path().join(name));
+        std::fs::create_dir_all(data.join("member/snap")).unwrap();
+        std::fs::create_dir(&wal).unwrap();
+        std::fs::write(wal.join("0000000000000000-0000000000000000.wal"), [1; 100]).unwrap();
+        assert!(verify(&data, None, &Encryption::default()).unwrap_err().contains("not a member's"));
+        assert_eq!(verify(&data, Some(&wal), &Encryption::default()).unwrap().len(), 1);
+    }
 
     /// A typo in the path must not look like corruption.
     #[test]

@@ -143,12 +143,14 @@ pub fn migrate(config: &Config) -> Result<(), Error> {
 ///
 /// # Errors
 /// Returns a message that describes what was found instead.
-pub(crate) fn expect_etcd(data_dir: &Path) -> Result<(), String> {
+pub(crate) fn expect_etcd(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
     let path = data_dir.display();
     if !data_dir.exists() {
         return Err(format!("directory {path} does not exist"));
     }
     match data_dir::classify(&RealDisk, data_dir, None) {
+        // An etcd that was killed before its first commit has only a WAL.
+        Ok(Contents::Empty) if matches!(data_dir::classify(&RealDisk, data_dir, wal_dir), Ok(Contents::Etcd)) => Ok(()),
         Ok(Contents::Empty) => Err(format!("{path} is not a member's data directory")),
         // Its WAL may be in a --wal-dir.
         Ok(Contents::Etcd | Contents::Member) | Err(data_dir::Error::BareDatabase(_)) => Ok(()),
