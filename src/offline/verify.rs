@@ -94,7 +94,8 @@ mod tests {
         std::fs::create_dir(&wal).unwrap();
         std::fs::write(wal.join("0000000000000000-0000000000000000.wal"), [1; 100]).unwrap();
         assert!(verify(&data, None, &Encryption::default()).unwrap_err().contains("not a member's"));
-        assert_eq!(verify(&data, Some(&wal), &Encryption::default()).unwrap().len(), 1);
+        let findings = verify(&data, Some(&wal), &Encryption::default()).unwrap();
+        assert!(matches!(&findings[..], [finding] if finding.result.is_err()), "the WAL is corrupt");
     }
 
     /// A typo in the path must not look like corruption.
