@@ -101,14 +101,9 @@ impl Retention {
             .saturating_sub(wal.bytes_after(self.storage.snapshot_index()));
         let has_manifest = covered_bytes >= ADOPTED_LOG_BYTES_MIN && self.node.options().snapshot_log_bytes == 0
             || covered_bytes > 0 && self.storage.disk_space.is_low();
-        let result = if has_manifest && !is_forced {
-            self.adopt_manifest().await
-        } else if is_forced || now >= self.progress.retry_at && self.is_snapshot_due() {
-            self.write_snapshot(is_forced).await
-        } else {
-            Ok(())
-        };
-        if let Err(error) = result {
+        if (is_forced || has_manifest || now >= self.progress.retry_at && self.is_snapshot_due())
+            && let Err(error) = self.take_snapshot(is_forced, has_manifest).await
+        {
             // The flusher has reported the failure.
             tracing::debug!(%error, "no snapshot was taken");
             self.progress.retry_at = now + RETRY_INTERVAL;
@@ -116,7 +111,8 @@ impl Retention {
         self.purge().await;
     }
 
-    async fn write_snapshot(&mut self, is_forced: bool) -> io::Result<()> {
+    /// Hands a manifest to Raft: the flusher's last one if `has_manifest`, unless a new one is forced.
+    async fn take_snapshot(&mut self, is_forced: bool, has_manifest: bool) -> io::Result<()> {
         tracing::info!(
             "local-member-id" = format!("{:x}", self.node.status().member_id),
             "local-member-applied-index" = self.storage.state.applied_index(),
@@ -125,17 +121,14 @@ impl Retention {
             "snapshot-forced" = is_forced,
             "triggering snapshot"
         );
-        self.storage.flusher.commit().await?;
-        self.adopt_manifest().await?;
-        tracing::info!("snapshot-index" = self.progress.snapshot_index, "saved snapshot to disk");
-        Ok(())
-    }
-
-    /// Hands the current manifest to Raft.
-    async fn adopt_manifest(&mut self) -> io::Result<()> {
+        if is_forced || !has_manifest {
+            self.storage.flusher.commit().await?;
+        }
         self.progress.snapshot_index = self.storage.snapshot_index();
         self.progress.standalone_purge_index = self.standalone_purge_index();
-        self.node.adopt_snapshot().await
+        self.node.adopt_snapshot().await?;
+        tracing::info!("snapshot-index" = self.progress.snapshot_index, "saved snapshot to disk");
+        Ok(())
     }
 
     /// Returns an amount of WAL: `size` of the manifest, subject to a minimum.
