@@ -12,7 +12,7 @@ pub struct Group {
     pub flags: &'static [Flag],
 }
 
-const EXTENSIONS_TITLE: &str = "Kelson";
+const EXTENSIONS_TITLE: &str = "Extensions";
 const NO_PEER_TIMEOUTS: &str = "peer connections are pinged every two seconds, and each request has its own deadline";
 const NO_V2_DISCOVERY: &str = "v2 discovery was removed; use --discovery-endpoints";
 const NO_SELF_CALLS: &str = "the member never connects to its own client port";

@@ -192,7 +192,7 @@ const REFERENCE_INTRO: &str = "# Metrics\n\nThis page is generated from the outp
 /// Section titles of the reference page, with the name prefixes that they cover. The first match
 /// wins.
 const REFERENCE_GROUPS: [(&str, &[&str]); 9] = [
-    ("Kelson extensions", &["kelson_"]),
+    ("Extensions", &["kelson_"]),
     (
         "Raft, requests and the member",
         &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"],
