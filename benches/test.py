@@ -16,7 +16,7 @@ from pathlib import Path
 
 from runner import host, page, relay, tables
 from runner.results import P50, RATE, Result
-from runner.sections import REPORT
+from runner.sections import REPORT, soak, threads
 from runner.slow_disk import SlowDisk
 
 DELAY_MS = 20
@@ -93,6 +93,25 @@ class Page(unittest.TestCase):
         )
         ratios = [tables.ratio(row, "etcd") for row in table.values()]
         self.assertEqual(ratios, ["2.00", "0.50", "1.09 (noise)", "2.00 (noise)"])
+
+
+class Soak(unittest.TestCase):
+    def test_only_sustained_growth_in_the_second_half_fails(self) -> None:
+        cases = {
+            "flat": ([100.0] * 24, False),
+            "warm-up": ([10.0 * min(cycle, 12) for cycle in range(24)], False),
+            "one spike": ([100.0] * 23 + [900.0], False),
+            "leak": ([100.0 + 3 * cycle for cycle in range(24)], True),
+        }
+        for name, (values, expected) in cases.items():
+            self.assertEqual(soak.Limit(1.1, 0).is_exceeded(values), expected, name)
+
+
+class Threads(unittest.TestCase):
+    def test_ceiling_is_set_by_the_busiest_thread_or_by_all_cores(self) -> None:
+        self.assertEqual(threads.ceiling({"io": 8, "raft": 0.5}), 1e6)
+        self.assertEqual(threads.ceiling({"io": 8, "raft": 2}), 5e5)
+        self.assertEqual(threads.ceiling({"io": 8} | {str(name): 1 for name in range(24)}), 5e5)
 
 
 if __name__ == "__main__":

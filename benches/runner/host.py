@@ -69,6 +69,20 @@ def cpu_seconds(*pids: int) -> float:
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
+def thread_cpu_seconds(pid: int) -> dict[tuple[str, str], float]:
+    """Returns the CPU time of each thread of a process, by the thread's ID and name."""
+    seconds = {}
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            name, nanoseconds = (task / "comm").read_text().strip(), (task / "schedstat").read_text().split()[0]
+            seconds[task.name, name] = int(nanoseconds) / 1e9
+    return seconds
+
+
+def descriptors(pid: int) -> int:
+    return len(os.listdir(f"/proc/{pid}/fd"))
+
+
 def memory_mb(pid: int, field: str = "VmRSS") -> float:
     """Reads a field of /proc/PID/status. A zombie has none, which counts as 0."""
     found = re.search(rf"{field}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())

@@ -16,7 +16,9 @@ from . import (
     pods,
     scaling,
     siege,
+    soak,
     storage,
+    threads,
 )
 
 Section = Callable[[Trial], Samples]
@@ -39,6 +41,7 @@ COMMANDS: dict[str, dict[str, Section]] = {
         "small-values": scaling.small_values,
         "watchers": scaling.watchers,
         "nodes": scaling.nodes,
+        "threads": threads.ceilings,
     },
     "background": {"maintenance": background.maintenance, "backup": background.backup},
     "large": {"store": large.store, "new-member": large.new_member},
@@ -48,5 +51,6 @@ COMMANDS: dict[str, dict[str, Section]] = {
     "recovery": {"snapshots": storage.large_snapshots, "live-migration": migration.live},
     "embedded": {"calls": embedded.calls},
     "siege": {"each": siege.each, "together": siege.together, "one-core": siege.one_core},
+    "soak": {"soak": soak.run},
     "profile": {"cpu": operations.basic, "operations": operations.extended, "kubernetes": kubernetes.fixed_rate},
 }

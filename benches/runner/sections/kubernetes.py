@@ -6,19 +6,23 @@ Watched objects are written by puts where Kubernetes uses transactions, and only
 """
 
 import contextlib
+import itertools
 import json
+import subprocess
 import time
+from collections.abc import Iterator
 from statistics import median
 
 from .. import host
-from ..cluster import form
+from ..cluster import Member, form
 from ..results import MEMORY, Samples
-from ..trial import Trial
+from ..trial import Report, Trial
 
 CPU_SHARE, EVENT_DELAY = "CPU, % of one core", "Event delay, ms"
 API_SERVERS = 3
+NODES = 5000
 WARM_UP_SECONDS = 1
-PERIODS = 6
+PERIODS = 12
 # Every client of the guarded updates needs a key of its own.
 KEYS_MIN = 8
 WATCHED = f"watch-fan-out --watchers {API_SERVERS} --streams {API_SERVERS} --prev-kv"
@@ -41,18 +45,19 @@ def objects(resource: str, nodes: int, api_server: int) -> str:
     return f"--prefix /registry/{resource}/{api_server}/ --keys {keys} --value-bytes {value_bytes}"
 
 
-def fixed_rate(trial: Trial, nodes: int = 5000) -> Samples:
-    nodes, seconds = trial.scaled(nodes), PERIODS * trial.options.seconds
-    if not trial.wants(row := f"Kubernetes load of {nodes:,} nodes"):
-        return
-    with trial.members(API_SERVERS) as members, contextlib.ExitStack() as cleanup:
-        leader, _, _ = form(members)
-        # Distinct seeds keep the generators from writing the same values.
-        seeds = iter(range(API_SERVERS * (len(RESOURCES) + len(STREAMS))))
-        for resource in RESOURCES:
-            for index in range(API_SERVERS):
-                trial.load(leader, f"fill --clients 2 {objects(resource, nodes, index)} --seed {next(seeds)}")
-        trial.settle(2)
+def fill(trial: Trial, member: Member, nodes: int, seeds: Iterator[int]) -> None:
+    """Creates the objects. Distinct `seeds` keep the generators from writing the same values."""
+    for resource in RESOURCES:
+        for index in range(API_SERVERS):
+            trial.load(member, f"fill --clients 2 {objects(resource, nodes, index)} --seed {next(seeds)}")
+
+
+@contextlib.contextmanager
+def running(
+    trial: Trial, members: list[Member], nodes: int, seconds: float, seeds: Iterator[int]
+) -> Iterator[list[tuple[str, subprocess.Popen[bytes]]]]:
+    """Starts the load. After the warm-up, yields each generator with the name of its stream."""
+    with contextlib.ExitStack() as cleanup:
         generators = []
         for stream, (workload, resource, interval) in STREAMS.items():
             for index, member in enumerate(members):
@@ -62,15 +67,32 @@ def fixed_rate(trial: Trial, nodes: int = 5000) -> Samples:
                 )
                 generators.append((stream, cleanup.enter_context(trial.generator(member, arguments))))
         time.sleep(WARM_UP_SECONDS)
+        yield generators
+
+
+def event_delays_ms(reports: list[tuple[str, Report]], name: str) -> tuple[float, float]:
+    """Returns the median of the API servers' medians for one stream, and their largest p99."""
+    delays = [report["deliveries"]["latency"] for stream, report in reports if stream == name]
+    return median(delay["p50"] for delay in delays) / 1000, max(delay["p99"] for delay in delays) / 1000
+
+
+def fixed_rate(trial: Trial, nodes: int = NODES) -> Samples:
+    nodes, seconds, seeds = trial.scaled(nodes), PERIODS * trial.options.seconds, itertools.count()
+    if not trial.wants(row := f"Kubernetes load of {nodes:,} nodes"):
+        return
+    with trial.members(API_SERVERS) as members:
+        leader, _, _ = form(members)
+        fill(trial, leader, nodes, seeds)
+        trial.settle(2)
         pids = [member.pid for member in members]
-        with trial.profiled(row, members):
+        with running(trial, members, nodes, seconds, seeds) as generators, trial.profiled(row, members):
             before = host.cpu_seconds(*pids)
             reports = [(stream, json.loads(host.output(process))) for stream, process in generators]
             # Dividing by the scheduled time charges a server that falls behind for all of the work.
             share = (host.cpu_seconds(*pids) - before) / seconds
         yield CPU_SHARE, row, 100 * share
         for name in ("Node leases", "Pod changes"):
-            delays = [report["deliveries"]["latency"] for stream, report in reports if stream == name]
-            yield EVENT_DELAY, f"{name} of {nodes:,} nodes, median", median(delay["p50"] for delay in delays) / 1000
-            yield EVENT_DELAY, f"{name} of {nodes:,} nodes, p99", max(delay["p99"] for delay in delays) / 1000
+            p50, p99 = event_delays_ms(reports, name)
+            yield EVENT_DELAY, f"{name} of {nodes:,} nodes, median", p50
+            yield EVENT_DELAY, f"{name} of {nodes:,} nodes, p99", p99
         yield MEMORY, f"{row}, largest member", max(map(host.memory_mb, pids))
