@@ -13,6 +13,8 @@ OPERATOR = 'jepsen operator --binary "$KELSON" --etcd "$PEERS" --keep'
 SIEGE = (
     'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --no-etcd --directory "$TMPDIR" --results "$OUT"'
 )
+ROBUSTNESS = 'tests/robustness/run.sh "$KELSON"'
+SOAK = 'benches/run soak --kelson "$KELSON" --no-etcd --rounds 1 --directory "$TMPDIR" --results "$OUT"'
 STORAGE = "--storage=small-cache,encrypted,lost-index"
 STORES = "tests/stores/run.sh s3 az"
 DEPLOY = "GUIDES_PYTHON=/usr/bin/python3 deploy/test"
@@ -95,6 +97,15 @@ SUITES = (
         full='tests/etcd-e2e/run.sh --keep "$OUT"',
         quick='tests/etcd-e2e/run.sh --keep "$OUT" TestCtlV3 TestCurlV3 TestKV TestTxn TestUser TestRole',
         timeout_minutes=90,
+    ),
+    Suite(
+        "etcd-robustness", "compatibility",
+        "[etcd's robustness validators](../../tests/robustness/README.md) accept the histories of three members with "
+        "delayed peers.",
+        formats.ROBUSTNESS, (tools.NETWORK, tools.NAMESPACES, tools.GO),
+        full=f"{ROBUSTNESS} -test.count 3",
+        quick=f"{ROBUSTNESS} -test.run /kill",
+        timeout_minutes=60,
     ),
     Suite(
         "self-healing", "faults",
@@ -227,6 +238,14 @@ SUITES = (
         formats.KUBERNETES_SOAK, CONTROL_PLANE,
         full=kubernetes("soak"),
         timeout_minutes=90,
+    ),
+    Suite(
+        "soak", "faults",
+        "Memory, disk, descriptors and latency are flat in the second of [two hours](../../benches/README.md#soak) of "
+        "Kubernetes load, compaction, backups and faults.",
+        formats.SOAK, (tools.CARGO, tools.CC),
+        full=SOAK,
+        timeout_minutes=180,
     ),
     Suite(
         "envtest", "compatibility",

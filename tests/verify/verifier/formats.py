@@ -155,6 +155,12 @@ KUBERNETES_HEAL = Format(figures(r"ok all (\d+) acknowledged objects", "all {} a
 KUBERNETES_SOAK = Format(
     figures(r"ok kelson all (\d+) objects are as (\d+) changes", "all {} objects correct after {} updates")
 )
+ROBUSTNESS = Format(
+    tally(" +--- PASS: TestHistoriesAreValid/", " +--- FAIL: TestHistoriesAreValid/", "histories valid"),
+    failure=" *--- FAIL",
+    started="=== RUN",
+)
+SOAK = Format(tally("flat: ", "GROWS: ", "measurements flat"), failure="GROWS: ")
 ENVTEST = Format(tally(" +--- PASS: TestEnvtest/kelson", " +--- FAIL: TestEnvtest/kelson", "rounds passed"))
 STATUS_PAGE = Format(status_page)
 TESTCONTAINERS = Format(testcontainers, failure="failed: ", started="== docker$")
