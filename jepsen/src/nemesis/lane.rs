@@ -17,7 +17,7 @@ use crate::rng::Rng;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of retries of a fault that had no effect.
 const REPEATS_MAX: usize = 2;
-/// Maximum overtime for fault kinds that have had no effect by the planned end of the workload.
+/// Maximum overtime for fault kinds whose last fault had no effect, or that were not reached.
 const OVERTIME_MAX: Duration = Duration::from_secs(90);
 /// Maximum duration of a fault during overtime, in milliseconds.
 const LATE_HOLD_MS_MAX: u64 = 2500;
@@ -224,8 +224,11 @@ impl Nemesis for Lane {
                 if !wait(Duration::from_millis(step.wait_ms), &mut stop).await {
                     break;
                 }
-                if self.perform_with_retries(step, &windows, &stop).await {
-                    missing.retain(|kind| *kind != step.kind);
+                missing.retain(|kind| *kind != step.kind);
+                // The checker needs an effective fault after an ineffective one, even if an earlier
+                // one of the kind had an effect.
+                if !self.perform_with_retries(step, &windows, &stop).await {
+                    missing.push(step.kind);
                 }
             }
             // A lane that finishes early waits for the end of the workload, because it may need
