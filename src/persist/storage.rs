@@ -40,7 +40,7 @@ impl Storage {
     /// # Errors
     /// Fails on I/O errors.
     pub fn snapshot_file(&self) -> io::Result<ClientSnapshot> {
-        self.snapshots.prepare_for_client(StateView::capture(&self.state))
+        self.snapshots.prepare_for_client(StateView::capture(&self.state), &self.disk_space)
     }
 
     /// Returns the current disk problems that do not stop this member from serving.

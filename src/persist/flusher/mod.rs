@@ -64,7 +64,7 @@ impl Flusher {
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn start(&self, live: Arc<LiveState>, disk_space: Arc<DiskSpace>) -> io::Result<()> {
-        self.0.index.start(self.0.snapshots.clone())?;
+        self.0.index.start(self.0.snapshots.clone(), disk_space.clone())?;
         let worker = worker::Worker::new(self.0.clone(), live, disk_space);
         *self.0.thread.lock() = Some(WorkerLoop::start("flusher", worker.run())?);
         Ok(())

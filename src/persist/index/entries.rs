@@ -20,6 +20,8 @@ use crate::storage::backend::{self, Backend, Error, RevisionKey, WriteBatch};
 use crate::storage::data_file::{EntryBlocks, is_data_loss};
 
 const BATCH_BYTES: usize = 1 << 20;
+/// The space that the backend may take for an entry block: twice its usual size.
+const STORED_BLOCK_BYTES: u64 = 8 << 10;
 
 /// An open backend, and the checksum of each block in it.
 pub struct OpenIndex {
@@ -47,6 +49,12 @@ impl OpenIndex {
     /// Wraps a backend that holds `blocks`.
     pub fn new(backend: Box<dyn Backend>, blocks: &EntryBlocks) -> Self {
         Self { backend, checksums: blocks.iter().map(|(first, block)| (*first, crc32fast::hash(block))).collect() }
+    }
+
+    /// Estimates the space that [`OpenIndex::update`] needs. It deletes obsolete blocks last.
+    pub(super) fn growth_bytes_max(&self, manifest: &Manifest) -> u64 {
+        let blocks = manifest.files.iter().flat_map(|file| file.entry_blocks());
+        blocks.filter(|(_, first, crc)| self.checksums.get(first) != Some(crc)).count() as u64 * STORED_BLOCK_BYTES
     }
 
     /// Makes the backend match `manifest`. After an error, it must be opened again.

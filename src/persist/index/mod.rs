@@ -16,6 +16,7 @@ use super::manifest::Manifest;
 use super::snapshot::Snapshots;
 use crate::base::blocking::{BACKGROUND_NICE, Notifier, WorkerLoop, lower_priority, trim_allocator};
 use crate::storage::backend::{Backend, Error};
+use crate::storage::disk_space::DiskSpace;
 
 /// The time between updates. It doubles after each failure, up to `INTERVAL_MAX`.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -67,9 +68,9 @@ impl Index {
         Self(Arc::new(Shared { updater, status: Mutex::new(status), ..Shared::default() }))
     }
 
-    pub(super) fn start(&self, snapshots: Snapshots) -> io::Result<()> {
+    pub(super) fn start(&self, snapshots: Snapshots, disk_space: Arc<DiskSpace>) -> io::Result<()> {
         let Some(updater) = self.0.updater.lock().take() else { return Ok(()) };
-        *self.0.thread.lock() = Some(WorkerLoop::start("index", updater.run(self.0.clone(), snapshots))?);
+        *self.0.thread.lock() = Some(WorkerLoop::start("index", updater.run(self.0.clone(), snapshots, disk_space))?);
         Ok(())
     }
 
@@ -116,7 +117,7 @@ impl Index {
 }
 
 impl Updater {
-    async fn run(mut self, shared: Arc<Shared>, snapshots: Snapshots) {
+    async fn run(mut self, shared: Arc<Shared>, snapshots: Snapshots, disk_space: Arc<DiskSpace>) {
         lower_priority(BACKGROUND_NICE);
         let mut interval = INTERVAL;
         loop {
@@ -131,7 +132,8 @@ impl Updater {
             if close == Some(false) {
                 return;
             }
-            let error = self.update(&shared, &snapshots).err().filter(|error| !matches!(error, Error::Ending));
+            let error =
+                self.update(&shared, &snapshots, &disk_space).err().filter(|error| !matches!(error, Error::Ending));
             if let Some(error) = &error {
                 tracing::warn!(%error, "cannot update the index; a start reads what it lacks from the data files");
             }
@@ -147,7 +149,7 @@ impl Updater {
         }
     }
 
-    fn update(&mut self, shared: &Shared, snapshots: &Snapshots) -> Result<(), Error> {
+    fn update(&mut self, shared: &Shared, snapshots: &Snapshots, disk_space: &DiskSpace) -> Result<(), Error> {
         // Opening can be slow, so no manifest pins its files during it.
         if !shared.status.lock().exists && snapshots.manifest().is_none_or(|manifest| manifest.files.is_empty()) {
             return Ok(());
@@ -163,7 +165,10 @@ impl Updater {
                 OpenIndex::new(backend, &blocks)
             }
         };
-        if let Some(manifest) = snapshots.manifest().filter(|manifest| Arc::as_ptr(manifest) != self.matched.as_ptr()) {
+        if let Some(manifest) = snapshots.manifest().filter(|manifest| Arc::as_ptr(manifest) != self.matched.as_ptr())
+            // A stale index only slows a start, but a flush without space can never free any.
+            && disk_space.can_spare(open.growth_bytes_max(&manifest))
+        {
             open.update(&manifest, || *shared.close.lock() == Some(false))?;
             self.matched = Arc::downgrade(&manifest);
             open.backend.trim_cache(IDLE_CACHE_BYTES)?;

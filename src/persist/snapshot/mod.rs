@@ -16,8 +16,8 @@ pub mod transfer;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
@@ -32,7 +32,7 @@ use crate::config::DiskReserve;
 use crate::state::{Meta, Store};
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{self, DataFile, DataFiles, Writer, invalid};
-use crate::storage::disk_space::reserve_size_bytes;
+use crate::storage::disk_space::{DiskSpace, reserve_size_bytes};
 use crate::storage::etcd_snapshot::WriteOptions;
 use crate::storage::fs::{Disk, File, OpenMode, RealDisk, encrypted, parent_of};
 use crate::storage::temp_dir::ScratchDir;
@@ -93,6 +93,8 @@ struct Inner {
     current: Mutex<Option<Arc<Manifest>>>,
     /// The complete files of an interrupted transfer.
     received: Mutex<Vec<Arc<DataFile>>>,
+    /// The spill files of client snapshots, with the size that each may reach.
+    spools: Mutex<Vec<(Weak<dyn File>, u64)>>,
     /// True once exports must be cancelled.
     has_stopped: AtomicBool,
 }
@@ -104,8 +106,9 @@ impl Snapshots {
     }
 
     fn new(dir: Arc<DataFiles>, is_in_memory: bool, committer: Committer) -> Self {
-        let (current, received, has_stopped) = Default::default();
-        Self(Arc::new(Inner { dir, is_in_memory, committer: Mutex::new(committer), current, received, has_stopped }))
+        let committer = Mutex::new(committer);
+        let (current, received, spools, has_stopped) = Default::default();
+        Self(Arc::new(Inner { dir, is_in_memory, committer, current, received, spools, has_stopped }))
     }
 
     /// Reads the manifest in `dir`, and changes nothing. There is no current snapshot until
@@ -305,14 +308,18 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Prepares `state` for streaming to clients.
-    pub fn prepare_for_client(&self, state: StateView) -> io::Result<ClientSnapshot> {
+    /// Prepares `state` for streaming to clients. It gets a spill file only if `disk_space` can spare
+    /// its size, and that of all open ones.
+    pub fn prepare_for_client(&self, state: StateView, disk_space: &DiskSpace) -> io::Result<ClientSnapshot> {
         let (bytes, produce) = state.stream();
+        let mut spools = self.0.spools.lock();
+        spools.retain(|(file, _)| file.strong_count() > 0);
+        let promised_bytes: u64 = spools.iter().map(|(_, bytes)| bytes).sum();
         // A simulation has no thread on which the writer could wait.
-        let fits = self.is_in_memory()
-            || cfg!(feature = "simulation")
-            || self.spare_bytes()?.is_none_or(|spare_bytes| bytes <= spare_bytes);
-        Ok(ClientSnapshot { bytes, file: fits.then(|| self.create_spool()).transpose()?, produce })
+        let fits = self.is_in_memory() || cfg!(feature = "simulation") || disk_space.can_spare(promised_bytes + bytes);
+        let file = fits.then(|| self.create_spool()).transpose()?;
+        spools.extend(file.as_ref().map(|file| (Arc::downgrade(file), bytes)));
+        Ok(ClientSnapshot { bytes, file, produce })
     }
 
     /// Returns the free space beyond the default disk reserve, if it is known.

@@ -18,7 +18,7 @@ use crate::storage::disk_space::DiskSpace;
 
 /// A backend that outlives its member.
 #[derive(Clone, Default)]
-struct SharedBackend(Arc<Mutex<MemoryBackend>>);
+pub(super) struct SharedBackend(Arc<Mutex<MemoryBackend>>);
 
 impl Backend for SharedBackend {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
