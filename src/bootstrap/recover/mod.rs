@@ -155,14 +155,14 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     let index = backend_options(&data_dir, data_dir.index_dir());
     // sled runs another program and can leak threads, which a host program must be spared.
     let opened = if member_scope::is_embedded() || !cfg!(feature = "full") {
-        let opened = commit(survey, &mut data_dir, EntryBlocks::new())?;
+        let opened = commit(survey, &mut data_dir, EntryBlocks::new(), config.disk_reserve)?;
         // An unused index would keep deleted keys and old encryption keys on the disk.
         open::discard(&index)?;
         opened
     } else {
         let exists = index.dir.exists();
         let (open, blocks) = exists.then(|| open_index(&index)).flatten().unzip();
-        let opened = commit(survey, &mut data_dir, blocks.unwrap_or_default())?;
+        let opened = commit(survey, &mut data_dir, blocks.unwrap_or_default(), config.disk_reserve)?;
         MemberStorage { index: Index::new(Box::new(move || open::reopen(&index, true)), open, exists), ..opened }
     };
     let dirs = vec![data_dir.state_dir(), data_dir.wal_dir().to_owned()];
@@ -179,7 +179,12 @@ fn log_encryption(data_dir: &DataDir) {
 }
 
 /// Runs the second phase of recovery, with the entries of the index. Works with any disk.
-fn commit(survey: Survey, data_dir: &mut DataDir, entries: EntryBlocks) -> Result<MemberStorage, Error> {
+fn commit(
+    survey: Survey,
+    data_dir: &mut DataDir,
+    entries: EntryBlocks,
+    reserve: DiskReserve,
+) -> Result<MemberStorage, Error> {
     let Survey { wal, recovered, base, repair, snapshots, problems } = survey;
     let (mut converted, mut from_index) = (None, false);
     // Leftovers go before the WAL's repair, which may need the space.
@@ -193,7 +198,11 @@ fn commit(survey: Survey, data_dir: &mut DataDir, entries: EntryBlocks) -> Resul
             snapshots.adopt(Some(manifest))?;
             loaded
         }
-        Base::Old(old) => converted.insert(convert(&old, &snapshots)?).load()?,
+        Base::Old(old) => {
+            let (manifest, loaded) = convert(&old, &snapshots, data_dir, reserve)?;
+            converted = Some(manifest);
+            loaded
+        }
         Base::Empty => snapshots.adopt(None).map(|()| LoadedState::default())?,
     };
     repair.run()?;
@@ -215,15 +224,27 @@ fn commit(survey: Survey, data_dir: &mut DataDir, entries: EntryBlocks) -> Resul
         from_index,
         "loaded state; replaying the WAL"
     );
-    let disk_space = Arc::new(DiskSpace::new(data_dir.disk().clone(), vec![data_dir.state_dir()], DiskReserve::Usual));
+    let disk_space = Arc::new(DiskSpace::new(data_dir.disk().clone(), vec![data_dir.state_dir()], reserve));
     let (store, index) = (Arc::new(store), Index::default());
     Ok(MemberStorage { data_dir: None, wal, recovered, store, applied_state, index, snapshots, disk_space })
 }
 
 /// Converts the state of an earlier release, after deleting what an interrupted attempt has left.
-fn convert(old: &OldState, snapshots: &Snapshots) -> io::Result<Manifest> {
+fn convert(
+    old: &OldState,
+    snapshots: &Snapshots,
+    data_dir: &DataDir,
+    reserve: DiskReserve,
+) -> io::Result<(Manifest, LoadedState)> {
     let dir = snapshots.dir();
-    snapshots.adopt(None).and_then(|()| old.convert(dir)).map_err(|error| {
+    let attempt = || {
+        snapshots.adopt(None)?;
+        let manifest = old.convert(dir)?;
+        let loaded = manifest.load()?;
+        upgrade::check_writable_afterwards(data_dir, &loaded.store, reserve)?;
+        Ok((manifest, loaded))
+    };
+    attempt().map_err(|error: io::Error| {
         dir.remove_unused();
         if let Err(error) = dir.disk().remove_dir(dir.path()) {
             tracing::debug!(%error, "cannot remove the directory of a failed conversion");
@@ -243,7 +264,12 @@ pub fn open_for_tool(config: &Config, data_dir: &mut DataDir) -> Result<MemberSt
         temp_dir: &data_dir.state_dir(),
         compresses_encrypted: config.compresses_encrypted(),
     };
-    commit(survey(data_dir, WalOptions::new(Clock::system()), options)?, data_dir, EntryBlocks::new())
+    commit(
+        survey(data_dir, WalOptions::new(Clock::system()), options)?,
+        data_dir,
+        EntryBlocks::new(),
+        config.disk_reserve,
+    )
 }
 
 /// Like [`open()`], for a simulated member. The WAL and the data files are on `disk`, and `backend`
@@ -265,7 +291,7 @@ pub fn open_simulated(
         options,
         SurveyOptions { purpose: Purpose::Rejoin, temp_dir: dir, compresses_encrypted: false },
     )?;
-    let opened = commit(survey, &mut data_dir, index::read(&*backend())?)?;
+    let opened = commit(survey, &mut data_dir, index::read(&*backend())?, DiskReserve::Usual)?;
     let index = Index::new(Box::new(move || Ok(backend())), None, true);
     Ok(MemberStorage { data_dir: Some(data_dir), index, ..opened })
 }

@@ -24,11 +24,12 @@ use super::applied_state::AppliedState;
 use super::manifest::Manifest;
 use super::snapshot::bbolt;
 use crate::base::member_scope::check_cancelled;
+use crate::config::DiskReserve;
 use crate::proto::{Record, Revision};
-use crate::state::Meta;
+use crate::state::{Meta, Store};
 use crate::storage::data_dir::{DataDir, remove_all};
 use crate::storage::data_file::{DataFiles, Writer, estimate_stored_bytes, with_path};
-use crate::storage::disk_space::require_free_space;
+use crate::storage::disk_space::{Shortage, require_free_space, reserve_size_bytes};
 use crate::storage::etcd_snapshot::SnapshotReader;
 use crate::storage::fs::encrypted;
 
@@ -65,16 +66,43 @@ pub fn snapshot_paths(dir: &DataDir) -> io::Result<Vec<PathBuf>> {
     Ok(names.iter().filter(|name| name.ends_with(".db")).map(|name| path.join(name)).collect())
 }
 
+fn old_paths(dir: &DataDir) -> io::Result<Vec<PathBuf>> {
+    let mut names = dir.disk().read_dir(&dir.state_dir())?;
+    names.retain(|name| OLD_NAMES.contains(&name.as_str()) || name.starts_with("checkpoint."));
+    Ok(names.iter().map(|name| dir.state_dir().join(name)).collect())
+}
+
 /// Deletes the files of earlier releases. The caller must have shown that they are redundant.
 pub fn remove_old_files(dir: &DataDir) -> io::Result<()> {
-    for name in dir.disk().read_dir(&dir.state_dir())? {
-        if OLD_NAMES.contains(&name.as_str()) || name.starts_with("checkpoint.") {
-            let path = dir.state_dir().join(name);
-            remove_all(&**dir.disk(), &path).map_err(|error| with_path(&path, error))?;
-            dir.disk().sync_dir(&dir.state_dir())?;
-        }
+    for path in old_paths(dir)? {
+        remove_all(&**dir.disk(), &path).map_err(|error| with_path(&path, error))?;
+        dir.disk().sync_dir(&dir.state_dir())?;
     }
     Ok(())
+}
+
+/// Fails if the converted `store` would raise NOSPACE even without the old files. That alarm would
+/// stop the whole cluster's writes, and the earlier release could no longer take over.
+pub fn check_writable_afterwards(dir: &DataDir, store: &Store, reserve: DiskReserve) -> io::Result<()> {
+    let Some(space) = dir.disk().space(&dir.state_dir())? else { return Ok(()) };
+    let (mut free_bytes, mut pending) = (space.free_bytes, old_paths(dir)?);
+    while let Some(path) = pending.pop() {
+        match dir.disk().read_dir(&path) {
+            Ok(names) => pending.extend(names.iter().map(|name| path.join(name))),
+            Err(_) => free_bytes += dir.disk().stat(&path)?.map_or(0, |file| file.allocated_bytes),
+        }
+    }
+    let reserve_bytes = reserve_size_bytes(reserve, space);
+    let needed_bytes = reserve_bytes.saturating_add(store.flush_bytes_max());
+    if reserve_bytes == 0 || free_bytes >= needed_bytes {
+        return Ok(());
+    }
+    let shortage = Shortage { dir: dir.state_dir(), free_bytes, needed_bytes };
+    let advice = "Enlarge the file system, delete keys with the old binary, or set --disk-reserve-bytes to 0";
+    Err(io::Error::new(
+        io::ErrorKind::StorageFull,
+        format!("NOSPACE would be raised afterwards ({shortage}). {advice}"),
+    ))
 }
 
 impl OldState {
@@ -101,7 +129,8 @@ impl OldState {
     /// Writes the records to new files in `dir`, and returns their uncommitted manifest.
     pub fn convert(&self, dir: &Arc<DataFiles>) -> io::Result<Manifest> {
         let sink = |pass| Sink { last_revision: self.meta.revision, hash: 0, records: 0, bytes: 0, pass };
-        let source = self.read(sink(Pass::Measure { dir: dir.clone(), sampled: 1, stored: 1 }))?;
+        let source =
+            self.read(sink(Pass::Measure { dir: dir.clone(), sampled: 1, stored: 1, previous_key: Vec::new() }))?;
         let Pass::Measure { sampled, stored, .. } = source.pass else { unreachable!("a sink keeps its pass") };
         let needed_bytes = (source.bytes as f64 * stored as f64 / sampled as f64) as u64 + HEADROOM_BYTES;
         require_free_space(&**dir.disk(), dir.path(), needed_bytes)?;
@@ -158,6 +187,7 @@ enum Pass {
         dir: Arc<DataFiles>,
         sampled: u64,
         stored: u64,
+        previous_key: Vec<u8>,
     },
     Write {
         writer: Box<Writer>,
@@ -176,8 +206,11 @@ impl Sink {
         let parts = [&revision.main.to_le_bytes()[..], &revision.sub.to_le_bytes(), &[is_tombstone.into()], content];
         self.hash = parts.into_iter().fold(self.hash, crc32c::crc32c_append);
         match &mut self.pass {
-            Pass::Measure { dir, sampled, stored } if self.records.is_multiple_of(SAMPLE_INTERVAL) => {
-                (*sampled, *stored) = (*sampled + size, *stored + estimate_stored_bytes(dir, record));
+            Pass::Measure { dir, sampled, stored, previous_key } => {
+                if self.records.is_multiple_of(SAMPLE_INTERVAL) {
+                    (*sampled, *stored) = (*sampled + size, *stored + estimate_stored_bytes(dir, record, previous_key));
+                }
+                record.key().clone_into(previous_key);
             }
             Pass::Write { writer, total_bytes } => {
                 writer.push(revision, is_tombstone, record)?;
@@ -186,7 +219,7 @@ impl Sink {
                     tracing::info!(percent = (self.bytes + size) * 100 / (*total_bytes).max(1), "converting the state");
                 }
             }
-            Pass::Measure { .. } | Pass::Verify => {}
+            Pass::Verify => {}
         }
         (self.records, self.bytes) = (self.records + 1, self.bytes + size);
         Ok(())

@@ -30,11 +30,12 @@ const WRITE_BYTES: usize = 256 << 10;
 /// An upper bound on the bytes that a file adds to a record, besides a second copy of the key.
 const RECORD_OVERHEAD_BYTES: usize = 48;
 
-/// Estimates the space that `record` takes in a file of `dir`.
-pub fn estimate_stored_bytes(dir: &DataFiles, record: &Record) -> u64 {
+/// Estimates the space that `record` takes in a file of `dir`, after a record with `previous_key`.
+pub fn estimate_stored_bytes(dir: &DataFiles, record: &Record, previous_key: &[u8]) -> u64 {
+    let shared = previous_key.iter().zip(record.key()).take_while(|(a, b)| a == b).count();
     let is_compressed = dir.compresses() && record.size() >= COMPRESSED_RECORD_BYTES_MIN.get();
     let compressed = is_compressed.then(|| zstd::bulk::compress(record.as_bytes(), LEVEL).ok()).flatten();
-    (compressed.map_or(record.size(), |bytes| bytes.len()) + record.key().len() + RECORD_OVERHEAD_BYTES) as u64
+    (compressed.map_or(record.size(), |bytes| bytes.len()) + record.key().len() - shared + RECORD_OVERHEAD_BYTES) as u64
 }
 
 /// Returns an upper bound on the space for the tombstones of `keys` keys with `key_bytes` in total.

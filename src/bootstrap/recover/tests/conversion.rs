@@ -106,6 +106,21 @@ fn conversion_without_free_space_changes_nothing() {
 }
 
 #[test]
+fn conversion_that_would_end_in_nospace_changes_nothing() {
+    let (disk, snapshot) = simulated_old_member();
+    let before = disk.read_dir("/data/member/state".as_ref()).unwrap();
+    // Enough for the new files, but less than the reserve of an eighth of the disk.
+    disk.open("/other".as_ref(), OpenMode::Create).unwrap().set_len(32 << 20).unwrap();
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes() + (3 << 20)), ..Faults::default() });
+    let error = open_on(&disk).map(drop).unwrap_err();
+    assert!(!error.is_corruption() && error.to_string().contains("NOSPACE would be raised"), "{error}");
+    assert_eq!(disk.read_dir("/data/member/state".as_ref()).unwrap(), before);
+    assert!(disk.exists(&snapshot).unwrap() && fs::read(&disk, VERSION.as_ref()).unwrap() == b"1\n");
+    disk.set_faults(Faults::default());
+    assert_state(&open_on(&disk).unwrap(), NEW);
+}
+
+#[test]
 fn sole_voter_rejects_any_old_state_ahead_of_wal() {
     for source in ["index image", "newest snapshot", "checkpoint"] {
         let error = open_error(&old_member(VOTER_ID, false, |dir| match source {
