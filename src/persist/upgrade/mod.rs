@@ -98,7 +98,7 @@ pub fn check_writable_afterwards(dir: &DataDir, store: &Store, reserve: DiskRese
         return Ok(());
     }
     let shortage = Shortage { dir: dir.state_dir(), free_bytes, needed_bytes };
-    let advice = "Enlarge the file system, delete keys with the old binary, or set --disk-reserve-bytes to 0";
+    let advice = "Enlarge the file system, delete keys with the old binary, or pass --disk-reserve-bytes=-1";
     Err(io::Error::new(
         io::ErrorKind::StorageFull,
         format!("NOSPACE would be raised afterwards ({shortage}). {advice}"),
