@@ -147,7 +147,7 @@ def main():
     options = parser.parse_intermixed_args()
     if options.keep:
         options.keep.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="etcd-e2e-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="e2e-") as scratch:
         return judge(Runner(options, scratch), tuple(options.chosen), options.jobs)
 
 
