@@ -70,7 +70,7 @@ def wipe(members: list[Member], seconds: float) -> None:
 
 
 def await_agreement(members: list[Member]) -> None:
-    """Waits until all members vote and serve, and fails if their hashes differ."""
+    """Waits until all members serve, and fails if their hashes differ."""
     for member in members:
         member.await_put()
     revision = members[0].revision()
