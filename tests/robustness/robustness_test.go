@@ -40,7 +40,7 @@ var workloads = map[string]traffic.Traffic{
 var faults = map[string]failpoint.Failpoint{
 	"kill":      failpoint.KillFailpoint,
 	"blackhole": failpoint.BlackholePeerNetwork,
-	"snapshot":  failpoint.BlackholeUntilSnapshot,
+	"snapshot":  followerSnapshot{failpoint.BlackholeUntilSnapshot},
 	"delay":     failpoint.DelayPeerNetwork,
 	"drop":      failpoint.DropPeerNetwork,
 	"replace":   failpoint.MemberReplace,
