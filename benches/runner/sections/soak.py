@@ -69,10 +69,16 @@ def wipe(members: list[Member], seconds: float) -> None:
     members[2].launch()
 
 
+def voters(member: Member) -> int:
+    listed = member.call("cluster/member/list", linearizable=True)["members"]
+    return sum(not other.get("isLearner") for other in listed)
+
+
 def await_agreement(members: list[Member]) -> None:
-    """Waits until all members serve, and fails if their hashes differ."""
+    """Waits until all members serve and vote, and fails if their hashes differ."""
     for member in members:
         member.await_put()
+    members[0].wait(lambda: voters(members[0]) == len(members))
     revision = members[0].revision()
     for member in members:
         # A linearizable read waits until the member has applied the revision.
