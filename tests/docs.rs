@@ -238,11 +238,14 @@ fn texts() -> Vec<(String, Literal)> {
     paths.flat_map(read).collect()
 }
 
-/// Returns the messages in the error reference, each with its gRPC code if one is listed.
+/// Returns the messages in the error reference, each with its gRPC code if one is listed, and those
+/// that it omits on purpose.
 fn documented_errors() -> Vec<(String, Option<String>)> {
     let page = Page::read(root().join("docs/src/reference/errors.md"));
     let rows = page.rows().into_iter().filter(|row| row[0].starts_with('`'));
-    rows.map(|row| (row[0].trim_matches('`').to_owned(), (row.len() == 3).then(|| row[1].clone()))).collect()
+    let listed = rows.map(|row| (row[0].trim_matches('`').to_owned(), (row.len() == 3).then(|| row[1].clone())));
+    let omitted = include_str!("docs/self_explanatory.txt").lines().filter(|line| !line.starts_with('#'));
+    listed.chain(omitted.map(|line| (line.to_owned(), None))).collect()
 }
 
 #[test]
@@ -322,7 +325,8 @@ fn pages_use_standard_vocabulary() {
 #[test]
 fn source_paths_in_design_documents_exist() {
     let mut documents = files(&root().join("docs/src/internals"), "md");
-    documents.extend(["ARCHITECTURE.md", "CONTRIBUTING.md"].map(|name| root().join(name)));
+    documents
+        .extend(["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/upgrading-openraft.md"].map(|name| root().join(name)));
     let mut findings = Vec::new();
     let mut checked = 0;
     for page in documents.into_iter().map(Page::read) {

@@ -271,7 +271,7 @@ SUITES = (
     ),
     Suite(
         "fuzzing", "faults",
-        "The parsers withstand an hour of [fuzzing](#fuzzing), shared by all targets.",
+        "The parsers withstand an hour of [fuzzing](../../CONTRIBUTING.md#fuzzing), shared by all targets.",
         formats.FUZZING, (tools.cargo_test("fuzz"),),
         # member_directory runs only when it is named.
         full="export KELSON_FUZZ_SEED=7; KELSON_FUZZ_SECONDS=3600 cargo test --test fuzz -- --show-output; "
