@@ -13,8 +13,9 @@ import unittest
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
-from runner import host, page, relay, tables
+from runner import host, options, page, relay, tables
 from runner.results import P50, RATE, Result
 from runner.sections import REPORT, soak, threads
 from runner.slow_disk import SlowDisk
@@ -82,6 +83,11 @@ class Page(unittest.TestCase):
             for message, result in cases.items():
                 result.save(directory / "cpu.json")
                 self.assertRaisesRegex(SystemExit, message, page.read, directory)
+
+    def test_short_runs_do_not_count_for_the_page(self) -> None:
+        for arguments, expected in {"": True, "--rounds 5": True, "--rounds 2": False, "--seconds 9": False}.items():
+            with mock.patch("sys.argv", ["run", *arguments.split()]):
+                self.assertEqual(options.parse({"report": []}).is_standard(), expected, arguments)
 
     def test_etcd_is_ahead_with_lower_latency_or_higher_throughput(self) -> None:
         table = {"Lower": {"etcd": [1.0], "kelson": [2.0]}, "Higher": {"etcd": [2.0], "kelson": [1.0]}}

@@ -7,6 +7,10 @@ from pathlib import Path
 
 from .binaries import REPOSITORY
 
+# The least that the Performance page accepts, and the defaults of `report`.
+PAGE_ROUNDS, PAGE_SECONDS = 3, 10
+DEFAULT_ROUNDS, DEFAULT_SECONDS = 2, 2
+
 
 @dataclass
 class Options:
@@ -32,7 +36,8 @@ class Options:
     def is_standard(self) -> bool:
         """Returns true if the workloads are those that the Performance page describes."""
         changed = self.match or self.no_etcd or self.scale != 1 or (self.link_delay, self.fsync_delay) != (None, None)
-        return self.command == "report" and not changed
+        is_long_enough = self.rounds >= PAGE_ROUNDS and self.seconds >= PAGE_SECONDS
+        return self.command == "report" and is_long_enough and not changed
 
 
 def file(text: str) -> Path:
@@ -59,8 +64,10 @@ def parse(commands: dict[str, list[str]]) -> Options:
     add("command", nargs="?", default="report", choices=[*commands, "page"])
     add("--only", type=lambda text: text.split(","), action="extend", default=[], metavar="A,B", help="sections to run")
     add("--match", default="", metavar="TEXT", help="skip independent rows whose name lacks TEXT")
-    add("--rounds", type=int, default=2, metavar="N", help="repetitions on new servers (2)")
-    add("--seconds", type=amount, default=2, metavar="S", help="length of a load; some sections use a multiple (2)")
+    add("--rounds", type=int, default=DEFAULT_ROUNDS, metavar="N",
+        help=f"repetitions on new servers ({DEFAULT_ROUNDS}; report: {PAGE_ROUNDS})")
+    add("--seconds", type=amount, default=DEFAULT_SECONDS, metavar="S",
+        help=f"length of a load; some sections use a multiple ({DEFAULT_SECONDS}; report: {PAGE_SECONDS})")
     add("--scale", type=amount, default=1, metavar="X", help="factor for the numbers of keys, nodes and watchers (1)")
     add("--link-delay", type=amount, metavar="MS", help="peer link delay in each direction (set by the section)")
     add("--fsync-delay", type=amount, metavar="MS", help="delay of every fsync (set by the section)")
@@ -75,6 +82,8 @@ def parse(commands: dict[str, list[str]]) -> Options:
     add("--directory", type=Path, default=REPOSITORY / "target", metavar="DIR", help="for the servers' data (target)")
     add("--results", type=Path, default=REPOSITORY / "target/bench-results", metavar="DIR",
         help="for the results (target/bench-results)")
+    if parser.parse_args().command == "report":
+        parser.set_defaults(rounds=PAGE_ROUNDS, seconds=PAGE_SECONDS)
     options = Options(**vars(parser.parse_args()))
     if min(options.rounds, options.seconds, options.scale) <= 0:
         parser.error("--rounds, --seconds and --scale must be positive")

@@ -22,7 +22,7 @@ def cell(values: list[float] | None) -> str:
     if not values:
         return "–"
     low, high = number(min(values)), number(max(values))
-    return number(median(values)) + (f" ({low} to {high})" if low != high else "")
+    return number(median(values)) + (f" ({low}–{high})" if low != high else "")
 
 
 def is_noise(first: list[float], second: list[float]) -> bool:
