@@ -171,6 +171,25 @@ fn missing_or_wrong_credentials_are_not_reported_as_an_outage() {
 }
 
 #[tokio::test]
+async fn survivor_that_cannot_check_a_login_is_not_reported_as_absent() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_three(directory.path()).await;
+    let endpoint = members[0].client_url.clone();
+    for args in [&["user", "add", "root:secret"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]] {
+        let (text, code) = ask("ctl", &endpoint, args);
+        assert_eq!(code, Some(0), "{text}");
+    }
+    members[1..].iter_mut().for_each(Member::kill);
+    for login in [&[][..], &["--user=root:secret"]] {
+        let is_diagnosed = async || {
+            let (text, code) = ask("explain", &endpoint, &[&["--command-timeout=1s"], login].concat());
+            text.contains("the member has no leader") && !text.contains("absent") && code == Some(1)
+        };
+        common::until("the diagnosis", is_diagnosed).await;
+    }
+}
+
+#[tokio::test]
 async fn a_missing_client_certificate_is_not_reported_as_an_outage() {
     let (directory, authority) = (tempfile::tempdir().unwrap(), Authority::new("ca"));
     let (cert, key) = authority.issue("m", &["127.0.0.1"]).write(directory.path(), "m");

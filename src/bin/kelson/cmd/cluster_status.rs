@@ -26,13 +26,22 @@ pub const WRONG_MEMBER: &str = "another member responds at";
 
 /// The name that rustls gives this TLS alert.
 const CERTIFICATE_REQUIRED: &str = "CertificateRequired";
+/// The reason for a member that runs, but cannot check a login before the request times out.
+const NO_LEADER: &str = "the member has no leader";
+/// The limit for a second request that explains why a member did not return its status.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Parts of the errors with which a running member rejects a client, each with the next step.
-const AUTHENTICATION_ERRORS: [(&str, &str); 5] = [
+const AUTHENTICATION_ERRORS: [(&str, &str); 6] = [
     ("etcdserver: user name is empty", "Pass --user NAME:PASSWORD"),
     ("etcdserver: authentication failed", "Check the name and password given with --user"),
     ("etcdserver: invalid auth token", "Pass --user NAME:PASSWORD, or a valid token"),
     ("etcdserver: permission denied", "Pass --user with a user that has the root role"),
     (CERTIFICATE_REQUIRED, "Pass a client certificate with --cert and --key"),
+    (
+        NO_LEADER,
+        "A login needs a quorum, so start the other members. If they are permanently lost, restart one survivor with \
+         --force-new-cluster",
+    ),
 ];
 
 /// Fails if no member returned its status. The exit code distinguishes rejected credentials from
@@ -417,6 +426,7 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
     };
     let status = match status {
         Ok(status) => status,
+        Err(error) if is_timeout(&error) && lacks_leader(client).await => return Err(NO_LEADER.to_owned()),
         Err(error) => {
             return Err(certificate_alert(client.remote()).await.or_else(|| client.last_error()).unwrap_or(error));
         }
@@ -433,10 +443,21 @@ async fn fetch_sample(client: &Client, clock: &Clock) -> Result<Sample, String> 
     Ok(Sample { status, taken_at, metrics, clock_offset_seconds })
 }
 
+fn is_timeout(error: &str) -> bool {
+    ["deadline exceeded", "etcdserver: request timed out", "etcdserver: no leader"]
+        .iter()
+        .any(|text| error.contains(text))
+}
+
+/// Returns true if the member's metrics, which need no login, show that it has no leader.
+async fn lacks_leader(client: &Client) -> bool {
+    let Ok(Ok(response)) = tokio::time::timeout(PROBE_TIMEOUT, client.http_get("/metrics")).await else { return false };
+    Scrape::parse(&String::from_utf8_lossy(response.body())).sum("etcd_server_has_leader") == Some(0.0)
+}
+
 /// The alert of a member that demands a client certificate. TLS 1.3 sends it after the handshake,
 /// so a request often sees only a broken pipe. A connection that writes nothing receives it.
 async fn certificate_alert(remote: &Remote) -> Option<String> {
-    const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
     if !remote.is_tls() {
         return None;
     }
