@@ -96,6 +96,12 @@ impl Config {
             if has_variables || !ignored.given().is_empty() || !deferred.is_empty() {
                 builder.warn(format!("flags and environment are ignored, because the file {path} is given"));
             }
+            // Unlike a protection, this is etcd's flag, and etcd starts in this case too.
+            let is_forced =
+                |(name, value): &(String, String)| name == "ETCD_FORCE_NEW_CLUSTER" && protections::is_enabling(value);
+            if (ignored.config.force_new_cluster || env.iter().any(is_forced)) && !builder.config.force_new_cluster {
+                builder.warn(format!("--force-new-cluster has no effect: set force-new-cluster: true in {path}"));
+            }
         } else {
             for (name, value) in deferred {
                 set_from_args(&mut builder, &name, value)?;

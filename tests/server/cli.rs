@@ -68,6 +68,26 @@ fn bash_completes_with_the_printed_script() {
 }
 
 #[test]
+fn configuration_file_does_not_hide_that_it_overrides_a_forced_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("kelson.yaml");
+    for (content, flag, variable, is_lost) in [
+        ("name: a", "true", "", true),
+        ("name: a", "false", "true", true),
+        ("name: a", "false", "false", false),
+        ("force-new-cluster: true", "true", "true", false),
+    ] {
+        fs::write(&file, content).unwrap();
+        let mut command = Command::new(KELSON);
+        command.args(["check-config", "-w", "json", &format!("--force-new-cluster={flag}"), "--config-file"]);
+        command.arg(&file).current_dir(directory.path()).env_clear().env("ETCD_FORCE_NEW_CLUSTER", variable);
+        let report: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+        assert_eq!(report["valid"], true, "{report}");
+        assert_eq!(report["warnings"].to_string().contains("set force-new-cluster: true"), is_lost, "{report}");
+    }
+}
+
+#[test]
 fn commands_share_help_layout_and_error_form() {
     for (expected_code, commands) in [
         (1, &["top", "explain", "inspect", "verify", "recover", "migrate", "history", "diff", "undo"][..]),
