@@ -57,6 +57,9 @@ fn bash_completes_commands_and_flags() {
     for (words, expected) in [
         (&["etcdctl", "le"][..], "lease"),
         (&["etcdctl", "--hex", "lease", "re"], "revoke"),
+        (&["etcdctl", "--endpoints", "http", ":", "//a", ":", "1", "mem"], "member"),
+        (&["etcdctl", "--endpoints", "=", "a", ":", "1", "member", "li"], "list"),
+        (&["etcdctl", "get", "--endpoints", "=", "--k"], ""),
         (&["etcdctl", "get", "--keys"], "--keys-only"),
         (&["etcdctl", "completion", ""], "bash fish powershell zsh"),
         (&["etcdutl", "snapshot", "s"], "status"),

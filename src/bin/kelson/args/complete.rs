@@ -11,10 +11,18 @@ pub const COMPLETE_COMMAND: &str = "__complete";
 /// The supported shells.
 pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 
+/// Bash also splits words at `:` and `=`, so the script first joins the parts of each argument.
 const BASH: &str = r#"_TOOL() {
-    local IFS=$'\n'
-    COMPREPLY=($(compgen -W "$("${COMP_WORDS[0]}" __complete "${COMP_WORDS[@]:1:COMP_CWORD}" 2>/dev/null | cut -f1)" \
-        -- "${COMP_WORDS[COMP_CWORD]}"))
+    local IFS=$'\n' words=() word previous=
+    for word in "${COMP_WORDS[@]:1:COMP_CWORD}"; do
+        if [[ ${#words[@]} -gt 0 && ($word =~ ^[:=]+$ || $previous =~ ^[:=]+$) ]]; then
+            words[${#words[@]}-1]+=$word
+        else
+            words+=("$word")
+        fi
+        previous=$word
+    done
+    COMPREPLY=($("${COMP_WORDS[0]/#\~\//$HOME/}" __complete "${words[@]}" 2>/dev/null | cut -f1))
 }
 complete -o default -F _TOOL TOOL
 "#;

@@ -48,7 +48,15 @@ fn to_roff(help: &str) -> String {
 
 /// The leading `\&` keeps a line that starts with a dot from being read as a request.
 fn escape(line: &str) -> String {
-    format!("\\&{}", line.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq"))
+    let escaped = line.chars().map(|character| match character {
+        '\\' => "\\e".to_owned(),
+        '-' => "\\-".to_owned(),
+        '\'' => "\\(aq".to_owned(),
+        // groff does not read UTF-8 by default.
+        _ if !character.is_ascii() => format!("\\[u{:04X}]", u32::from(character)),
+        _ => character.to_string(),
+    });
+    format!("\\&{}", escaped.collect::<String>())
 }
 
 #[cfg(test)]
@@ -57,8 +65,8 @@ mod tests {
 
     #[test]
     fn flags_become_tagged_paragraphs_and_text_is_escaped() {
-        let roff = to_roff(".a\n  b \\\n\nFlags:\n  --c 'd'\n    E.\n");
-        let expected = r".PP|\&.a|.nf|\&  b \e|.fi|.SS \&Flags|.TP|\fB\&\-\-c \(aqd\(aq\fR|\&E.|";
+        let roff = to_roff(".a\n  b \\\n\nFlags:\n  --c 'd'\n    E…\n");
+        let expected = r".PP|\&.a|.nf|\&  b \e|.fi|.SS \&Flags|.TP|\fB\&\-\-c \(aqd\(aq\fR|\&E\[u2026]|";
         assert_eq!(roff.replace('\n', "|"), expected);
     }
 }
