@@ -165,14 +165,18 @@ impl Updater {
                 OpenIndex::new(backend, &blocks)
             }
         };
-        if let Some(manifest) = snapshots.manifest().filter(|manifest| Arc::as_ptr(manifest) != self.matched.as_ptr())
+        match snapshots.manifest().filter(|manifest| Arc::as_ptr(manifest) != self.matched.as_ptr()) {
+            None => {}
             // A stale index only slows a start, but a flush without space can never free any.
-            && disk_space.can_spare(open.growth_bytes_max(&manifest))
-        {
-            open.update(&manifest, || *shared.close.lock() == Some(false))?;
-            self.matched = Arc::downgrade(&manifest);
-            open.backend.trim_cache(IDLE_CACHE_BYTES)?;
-            trim_allocator();
+            Some(manifest) if !disk_space.can_spare(open.growth_bytes_max(&manifest)) => {
+                tracing::info!("too little free space to update the index; a start reads the data files instead");
+            }
+            Some(manifest) => {
+                open.update(&manifest, || *shared.close.lock() == Some(false))?;
+                self.matched = Arc::downgrade(&manifest);
+                open.backend.trim_cache(IDLE_CACHE_BYTES)?;
+                trim_allocator();
+            }
         }
         self.open = Some(open);
         Ok(())
