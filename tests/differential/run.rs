@@ -7,6 +7,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kelson::internal::base::clock::Clock;
 use serde_json::{Value, json};
 
 use crate::client::Client;
@@ -36,6 +37,8 @@ struct Run<'a> {
     kinds: BTreeMap<String, u64>,
     errors: BTreeMap<String, u64>,
     settled: BTreeMap<&'static str, u64>,
+    /// The duration of the step that last granted or renewed each lease.
+    lease_skews: BTreeMap<String, Duration>,
     differences: usize,
     /// Set once the stores' revisions differ, after which every response would differ.
     diverged: bool,
@@ -63,6 +66,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         kinds: BTreeMap::new(),
         errors: BTreeMap::new(),
         settled: BTreeMap::new(),
+        lease_skews: BTreeMap::new(),
         differences: 0,
         diverged: false,
         planting: Random::new(!options.seed),
@@ -106,7 +110,10 @@ impl Run<'_> {
             self.recent.pop_front();
         }
         let [one, two] = &mut self.sessions;
+        let clock = Clock::system();
+        let began = clock.now();
         let (mut etcd, mut kelson) = tokio::join!(one.take(step), two.take(step));
+        self.remove_lease_skew(step, clock.now() - began, &etcd, &mut kelson);
         self.check_alive([&etcd, &kelson]).await?;
         self.count(step, &etcd);
         if let Some(broken) =
@@ -150,6 +157,19 @@ impl Run<'_> {
             std::io::stdout().flush().map_err(|error| error.to_string())?;
         }
         Ok(answer)
+    }
+
+    /// Moves kelson's remaining TTL towards etcd's, by at most the time that can lie between the
+    /// servers' executions of the grant or renewal, and of this query. A stalled disk makes it seconds.
+    fn remove_lease_skew(&mut self, step: &Step, took: Duration, etcd: &Value, kelson: &mut Value) {
+        let (id, expected) = (etcd["ok"]["ID"].to_string(), etcd["ok"]["TTL"].as_i64());
+        let (Some(expected @ 0..), Some(ttl @ 0..)) = (expected, kelson["ok"]["TTL"].as_i64()) else { return };
+        if step.method() == "Lease/LeaseTimeToLive" {
+            let skew = (took + self.lease_skews.get(&id).copied().unwrap_or_default()).as_secs() as i64;
+            kelson["ok"]["TTL"] = json!(expected.clamp(ttl - skew, ttl + skew));
+        } else {
+            self.lease_skews.insert(id, took);
+        }
     }
 
     /// Aborts the run if a server has exited, instead of reporting a difference.
