@@ -84,6 +84,10 @@ def packages(architecture, scratch):
         if not files:
             sys.exit(f"there is no package {name} for {architecture} in {given or 'what apt-get has'}")
         subprocess.run(["dpkg-deb", "-x", max(files), target], check=True)
+        source = "Unmodified files of Debian's package ${Package} ${Version}. Its source code: "
+        source += "https://snapshot.debian.org/package/${source:Package}/${source:Version}/\\n"
+        with (target / f"usr/share/doc/{name}/SOURCE").open("w") as file:
+            subprocess.run(["dpkg-deb", "--show", f"--showformat={source}", max(files)], stdout=file, check=True)
     return target
 
 
@@ -98,6 +102,11 @@ def system(architecture):
         layer.add("bin/busybox", content=busybox.read_bytes())
         authorities = sorted((root / "usr/share/ca-certificates/mozilla").glob("*.crt"))
         layer.add("etc/ssl/certs/ca-certificates.crt", 0o644, content=b"".join(file.read_bytes() for file in authorities))
+        for path in (f"usr/share/doc/{name}/{file}" for name in PACKAGES for file in ("copyright", "SOURCE")):
+            layer.add(path, 0o644, content=(root / path).read_bytes())
+    # Those copyright files refer to these.
+    for path in ("usr/share/common-licenses/GPL-2", "usr/share/common-licenses/MPL-2.0"):
+        layer.add(path, 0o644, content=Path("/", path).read_bytes())
     for applet in APPLETS:
         layer.add(f"bin/{applet}", link="busybox")
     layer.add("etc/passwd", 0o644, content=f"root:x:0:0::/:/bin/sh\netcd:x:{USER}:0::/var/lib/etcd:/bin/sh\n".encode())
@@ -120,6 +129,9 @@ def server(program):
         layer.add("usr/local/bin/kelson", content=Path(stripped.name).read_bytes())
     for name in NAMES:
         layer.add(f"usr/local/bin/{name}", link="kelson")
+    for file in (ROOT / "LICENSE", program.with_name("THIRD-PARTY-LICENSES")):
+        if file.exists():
+            layer.add(f"usr/share/doc/kelson/{file.name}", 0o644, content=file.read_bytes())
     linked = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
     for library in re.findall(r"(/\S+) \(0x", linked):
         layer.add(library.lstrip("/"), content=Path(library).resolve().read_bytes())

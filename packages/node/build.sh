@@ -12,6 +12,9 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 
 cp -r "$here"/{package.json,README.md,index.js,index.d.ts,lib} "$scratch"
+cp "$here/../../LICENSE" "$scratch"
+notices=$(dirname "$program")/THIRD-PARTY-LICENSES
+[ ! -e "$notices" ] || cp "$notices" "$scratch"
 install -D -m 755 "$program" "$scratch/bin/kelson"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/../../Cargo.toml" | head -1)
 # The Mach-O magic number and the CPU type of arm64.

@@ -12,9 +12,13 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 
 cp -r "$here"/{pyproject.toml,README.md,src} "$scratch"
+cp "$here/../../LICENSE" "$scratch"
+notices=$(dirname "$program")/THIRD-PARTY-LICENSES
+[ ! -e "$notices" ] || cp "$notices" "$scratch"
 install -D -m 755 "$program" "$scratch/src/kelson/bin/kelson"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/../../Cargo.toml" | head -1)
 sed -i "s/^version = .*/version = \"$version\"/" "$scratch/pyproject.toml"
+sed -i 's/^license = .*/&\nlicense-files = ["*LICENSE*"]/' "$scratch/pyproject.toml"
 
 # The Mach-O magic number and the CPU type of arm64.
 if [ "$(od -An -N8 -tx1 "$program" | tr -d ' \n')" = cffaedfe0c000001 ]; then

@@ -31,17 +31,16 @@ export KELSON_COMMIT
 export RUSTFLAGS="--remap-path-prefix=$root=kelson --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo"
 # Compile the locked AWS-LC sources. By default, aws-lc-sys links an installed copy if it finds one.
 export AWS_LC_SYS_USE_SYSTEM=0
-programs=()
+programs=() targets=()
 for architecture in $architectures; do
   target=$architecture-unknown-linux-musl
   rustup target add "$target"
   (cd "$root" && cargo zigbuild --locked --bin kelson --target "$target" --profile "$profile" --config "profile.$profile.strip='symbols'")
-  programs+=("$root/target/$target/$profile/kelson")
+  programs+=("$root/target/$target/$profile/kelson") targets+=("$target")
 done
-linux_programs=("${programs[@]}")
 if [ "$architectures" != x86_64 ]; then
   "$release/macos.sh" "$profile"
-  programs+=("$root/target/aarch64-apple-darwin/$profile/kelson")
+  programs+=("$root/target/aarch64-apple-darwin/$profile/kelson") targets+=(aarch64-apple-darwin)
 fi
 
 rm -rf "$out"
@@ -49,6 +48,8 @@ mkdir -p "$out"
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 "$release/share.sh" "${programs[0]}" "$scratch/share"
+# The builders of the packages and the image take this file from the program's directory.
+"$release/notices.py" "$tools"/lib/python*/site-packages/ziglang "${targets[@]}" >"$scratch/THIRD-PARTY-LICENSES"
 for program in "${programs[@]}"; do
   target=$(basename "$(dirname "$(dirname "$program")")")
   case $target in
@@ -57,18 +58,22 @@ for program in "${programs[@]}"; do
   aarch64-*) name=kelson-$version-linux-arm64 ;;
   esac
   mkdir "$scratch/$name"
-  cp -r "$program" "$scratch/share" "$root"/{LICENSE,CHANGELOG.md} "$scratch/$name"
+  cp -r "$program" "$scratch"/{share,THIRD-PARTY-LICENSES} "$root"/{LICENSE,CHANGELOG.md} "$scratch/$name"
+  [[ $target = *-darwin ]] || cp "$root/deploy/kelson.service" "$scratch/$name"
   for link in etcd etcdctl etcdutl; do ln -s kelson "$scratch/$name/$link"; done
-  tar -C "$scratch" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - "$name" | gzip -9n >"$out/$name.tar.gz"
+  tar -C "$scratch" --sort=name --owner=0 --group=0 --numeric-owner --mode=go=u-w --mtime=@0 -cf - "$name" | gzip -9n >"$out/$name.tar.gz"
   "$release/sbom.py" "$target" >"$out/$name.cdx.json"
-  "$root/packages/python/build.sh" "$program" "$out"
-  "$root/packages/node/build.sh" "$program" "$out"
+  "$root/packages/python/build.sh" "$scratch/$name/kelson" "$out"
+  "$root/packages/node/build.sh" "$scratch/$name/kelson" "$out"
 done
 "$release/go.py" "$version" "$out/go"
 mvn --quiet --batch-mode --file "$root/packages/java" -Dmaven.test.skip package
 cp "$root/packages/java/target/kelson-launcher-$version.jar" "$out"
-"$root/packages/image/build.py" "${linux_programs[@]}"
+"$root/packages/image/build.py" "$scratch"/*-linux-*/kelson
 tar -C "$root/packages/image/dist" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - . | gzip -9n >"$out/kelson-$version-image.tar.gz"
-tar -C "$root/deploy/helm" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - kelson | gzip -9n >"$out/kelson-$version-chart.tgz"
+mkdir "$scratch/chart"
+cp -r "$root/deploy/helm/kelson" "$scratch/chart"
+cp "$root/LICENSE" "$scratch/chart/kelson"
+tar -C "$scratch/chart" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -cf - kelson | gzip -9n >"$out/kelson-$version-chart.tgz"
 (cd "$out" && find . -type f ! -name SHA256SUMS -printf '%P\0' | sort -z | xargs -0 sha256sum >SHA256SUMS)
 ls -lh "$out"

@@ -57,9 +57,34 @@ small() { # small ARCHITECTURE
   [ "$bytes" -le "${megabytes}000000" ]
 }
 
+licenses() { # Every artifact has kelson's licence, and those with a binary have the notices of all its crates.
+  for file in "$out"/*.{tar.gz,tgz,whl,jar}; do
+    name=$(basename "$file")
+    mkdir "$name"
+    case $name in
+    *.whl | *.jar) python3 -m zipfile --extract "$file" "$name" ;;
+    *) tar -C "$name" -xzf "$file" ;;
+    esac
+    if [[ $name = *-image.tar.gz ]]; then
+      for blob in "$name"/blobs/sha256/*; do [ "$(head -c1 "$blob")" = '{' ] || tar -C "$name" -xf "$blob"; done
+      grep 'snapshot.debian.org/package/busybox/[0-9]' "$name/usr/share/doc/busybox-static/SOURCE"
+      grep -q 'GNU GENERAL PUBLIC LICENSE' "$name/usr/share/common-licenses/GPL-2"
+    fi
+    cmp "$(find "$name" -name LICENSE)" "$here/../../LICENSE"
+    case $name in *.jar | *-chart.tgz) continue ;; esac
+    notices=$(find "$name" -name THIRD-PARTY-LICENSES)
+    grep -q 'SIL OPEN FONT LICENSE' "$notices"
+    python3 -c 'import json, sys
+notices = open(sys.argv[1]).read()
+crates = [crate for file in sys.argv[2:] for crate in json.load(open(file))["components"] if "hashes" in crate]
+missing = [crate["purl"] for crate in crates if "\n{name} {version} (".format(**crate) not in notices]
+assert crates and not missing, missing' "$notices" "$out"/*.cdx.json
+  done
+}
+
 manual() {
   tar -xzf "$out/kelson-$version-linux-amd64.tar.gz" --strip-components=1
-  [ -z "$(groff -Kutf8 -man -Tutf8 -ww share/man/man1/kelson.1 2>&1 >page)" ]
+  [ -z "$(groff -man -Tutf8 -ww share/man/man1/kelson.1 2>&1 >page)" ]
   grep -e --listen-client-urls page
   # As a shell asks for what may follow.
   for line in "kelson --listen-cl" "kelson backup li" "etcd --data-d" "etcdctl endpoint he" "etcdutl snapshot sta"; do
@@ -172,8 +197,9 @@ macos() { # The binary cannot run here. Checks its format, and that both package
   cmp kelson wheel/kelson/bin/kelson
 }
 
-export -f macos checksums program small manual wheel npm_package go_module jar image chart
+export -f macos licenses checksums program small manual wheel npm_package go_module jar image chart
 check checksums checksums
+check licences licenses
 check "program for x86-64" program amd64
 check "size for x86-64" small amd64
 if ! [ -e "$out/kelson-$version-linux-arm64.tar.gz" ]; then
