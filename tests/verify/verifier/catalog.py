@@ -69,7 +69,8 @@ SUITES = (
         "kelson and etcd give the same responses to random requests, except for "
         "[known etcd bugs](../../tests/differential/allowed.rs).",
         formats.DIFFERENTIAL, (tools.ETCD, tools.cargo_test("differential")),
-        full=f'for seed in $(seq 100); do {DIFFERENTIAL} --requests 20000 --seed "$seed"; done',
+        # A run mostly waits for fsyncs.
+        full=f"seq 100 | xargs -P 4 -I SEED env {DIFFERENTIAL} --requests 20000 --seed SEED",
         quick=f"{DIFFERENTIAL} --requests 10000 --seed 1",
         timeout_minutes=480,
     ),
