@@ -33,7 +33,8 @@ def crates(targets: list[str]) -> Iterator[tuple[str, str]]:
         # A crate without a source is part of this repository.
         if (crate["name"], crate["version"]) not in shipped or not crate["source"]:
             continue
-        name, directory = f"{crate['name']} {crate['version']} ({crate['license']})", Path(crate["manifest_path"]).parent
+        name = f"{crate['name']} {crate['version']} ({crate['license']})"
+        directory = Path(crate["manifest_path"]).parent
         files = sorted(path for path in directory.rglob("*") if path.is_file() and LICENSE_FILE.match(path.name))
         for path in files:
             yield name, path.read_text(errors="replace")
