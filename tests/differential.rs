@@ -7,7 +7,8 @@
 //! KELSON_DIFFERENTIAL=1 cargo test --test differential -- --requests 20000 --seed 7
 //! ```
 //!
-//! Permitted differences are listed in `differential/allowed.rs`. The seed reproduces a run.
+//! Permitted differences are listed in `differential/allowed.rs`, and those that depend on timing
+//! in `differential/leases.rs`. The seed reproduces a run.
 //! `--control` compares etcd with itself. `--plant 1000` corrupts one response in a thousand and
 //! fails unless every corruption is detected. `--record FILE` saves the steps and responses for
 //! `recorded.rs`.
@@ -28,6 +29,8 @@ mod generator;
 mod http;
 #[path = "differential/leaders.rs"]
 mod leaders;
+#[path = "differential/leases.rs"]
+mod leases;
 #[path = "differential/options.rs"]
 mod options;
 #[path = "../src/api/gateway/paths.rs"]

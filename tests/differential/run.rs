@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::generator::Generator;
+use crate::leases::Leases;
 use crate::options::Options;
 use crate::process::Process;
 use crate::random::Random;
@@ -37,8 +38,7 @@ struct Run<'a> {
     kinds: BTreeMap<String, u64>,
     errors: BTreeMap<String, u64>,
     settled: BTreeMap<&'static str, u64>,
-    /// The duration of the step that last granted or renewed each lease.
-    lease_skews: BTreeMap<String, Duration>,
+    leases: Leases,
     differences: usize,
     /// Set once the stores' revisions differ, after which every response would differ.
     diverged: bool,
@@ -66,7 +66,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         kinds: BTreeMap::new(),
         errors: BTreeMap::new(),
         settled: BTreeMap::new(),
-        lease_skews: BTreeMap::new(),
+        leases: Leases::default(),
         differences: 0,
         diverged: false,
         planting: Random::new(!options.seed),
@@ -113,7 +113,9 @@ impl Run<'_> {
         let clock = Clock::system();
         let began = clock.now();
         let (mut etcd, mut kelson) = tokio::join!(one.take(step), two.take(step));
-        self.remove_lease_skew(step, clock.now() - began, &etcd, &mut kelson);
+        if let Some(reason) = self.leases.settle(step, clock.now() - began, &etcd, &mut kelson) {
+            *self.settled.entry(reason).or_default() += 1;
+        }
         self.check_alive([&etcd, &kelson]).await?;
         self.count(step, &etcd);
         if let Some(broken) =
@@ -157,19 +159,6 @@ impl Run<'_> {
             std::io::stdout().flush().map_err(|error| error.to_string())?;
         }
         Ok(answer)
-    }
-
-    /// Moves kelson's remaining TTL towards etcd's, by at most the time that can lie between the
-    /// servers' executions of the grant or renewal, and of this query. A stalled disk makes it seconds.
-    fn remove_lease_skew(&mut self, step: &Step, took: Duration, etcd: &Value, kelson: &mut Value) {
-        let (id, expected) = (etcd["ok"]["ID"].to_string(), etcd["ok"]["TTL"].as_i64());
-        let (Some(expected @ 0..), Some(ttl @ 0..)) = (expected, kelson["ok"]["TTL"].as_i64()) else { return };
-        if step.method() == "Lease/LeaseTimeToLive" {
-            let skew = (took + self.lease_skews.get(&id).copied().unwrap_or_default()).as_secs() as i64;
-            kelson["ok"]["TTL"] = json!(expected.clamp(ttl - skew, ttl + skew));
-        } else {
-            self.lease_skews.insert(id, took);
-        }
     }
 
     /// Aborts the run if a server has exited, instead of reporting a difference.
