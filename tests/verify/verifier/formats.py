@@ -140,10 +140,13 @@ KNOWN_BUGS = Format(
 UPGRADE = Format(upgrade)
 # An inconclusive siege also fails, because that verdict includes a server that never recovers.
 SIEGE = Format(siege, failure=r".*returned non-zero exit status 1\.")
-CARGO_TEST = Format(figures(r"test result: \w+\. (\d+) passed; (\d+) failed", "{} passed, {} failed"))
+FAILED_TEST = r"test \S+ \.\.\. FAILED"
+CARGO_TEST = Format(
+    figures(r"test result: \w+\. (\d+) passed; (\d+) failed", "{} passed, {} failed"), failure=FAILED_TEST
+)
 FUZZING = Format(
     figures(r"\w+: (\d+) inputs, (\d+) accepted, .* in \d+ ms", "{} inputs, of which the parsers accepted {}"),
-    failure=r"test \S+ \.\.\. FAILED",
+    failure=FAILED_TEST,
 )
 DIFFERENTIAL = Format(differential, failure=r"difference \d+ at step")
 ETCD_TESTS = Format(etcd_tests)
