@@ -8,7 +8,7 @@ CLUSTER_FAULTS = (*DISK_FAULTS, tools.NETWORK, tools.FAKETIME, tools.CC)
 CONTROL_PLANE = (tools.OPENSSL, tools.KUBERNETES)
 IMAGE_TOOLS = (tools.ROOT, tools.NETWORK, tools.NAMESPACES, tools.CC, tools.IMAGE_PACKAGES)
 
-DIFFERENTIAL = 'KELSON_DIFFERENTIAL=1 KELSON_BIN="$KELSON" cargo test --test differential --'
+DIFFERENTIAL = 'KELSON_DIFFERENTIAL=1 KELSON_BIN="$KELSON" cargo test --test differential'
 OPERATOR = 'jepsen operator --binary "$KELSON" --etcd "$PEERS" --keep'
 SIEGE = (
     'benches/run siege --kelson "$KELSON" --jepsen "$HARNESS/jepsen" --no-etcd --directory "$TMPDIR" --results "$OUT"'
@@ -69,9 +69,9 @@ SUITES = (
         "kelson and etcd give the same responses to random requests, except for "
         "[known etcd bugs](../../tests/differential/allowed.rs).",
         formats.DIFFERENTIAL, (tools.ETCD, tools.cargo_test("differential")),
-        # A run mostly waits for fsyncs.
-        full=f"seq 100 | xargs -P 4 -I SEED env {DIFFERENTIAL} --requests 20000 --seed SEED",
-        quick=f"{DIFFERENTIAL} --requests 10000 --seed 1",
+        # A run mostly waits for fsyncs. Unoptimised, the test itself would use half of the CPU time.
+        full=f"seq 100 | xargs -P 4 -I SEED env {DIFFERENTIAL} --release -- --requests 20000 --seed SEED",
+        quick=f"{DIFFERENTIAL} -- --requests 10000 --seed 1",
         timeout_minutes=480,
     ),
     Suite(
