@@ -60,6 +60,7 @@ fn bash_completes_commands_and_flags() {
         (&["etcdctl", "--endpoints", "http", ":", "//a", ":", "1", "mem"], "member"),
         (&["etcdctl", "--endpoints", "=", "a", ":", "1", "member", "li"], "list"),
         (&["etcdctl", "get", "--endpoints", "=", "--k"], ""),
+        (&["etcdctl", "--user", "a", ":", "b", "@", "c", "mem"], "member"),
         (&["etcdctl", "get", "--keys"], "--keys-only"),
         (&["etcdctl", "completion", ""], "bash fish powershell zsh"),
         (&["etcdutl", "snapshot", "s"], "status"),

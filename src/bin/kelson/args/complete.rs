@@ -11,11 +11,11 @@ pub const COMPLETE_COMMAND: &str = "__complete";
 /// The supported shells.
 pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 
-/// Bash also splits words at `:` and `=`, so the script first joins the parts of each argument.
+/// Bash also splits words at `:`, `=` and `@`, so the script first joins the parts of each argument.
 const BASH: &str = r#"_TOOL() {
     local IFS=$'\n' words=() word previous=
     for word in "${COMP_WORDS[@]:1:COMP_CWORD}"; do
-        if [[ ${#words[@]} -gt 0 && ($word =~ ^[:=]+$ || $previous =~ ^[:=]+$) ]]; then
+        if [[ ${#words[@]} -gt 0 && ($word =~ ^[:=@]+$ || $previous =~ ^[:=@]+$) ]]; then
             words[${#words[@]}-1]+=$word
         else
             words+=("$word")
