@@ -8,6 +8,7 @@ use kelson::proto::etcdserverpb::alarm_request::AlarmAction;
 use kelson::proto::etcdserverpb::kv_client::KvClient;
 use kelson::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kelson::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::authority::Authority;
@@ -183,7 +184,39 @@ async fn survivor_that_cannot_check_a_login_is_not_reported_as_absent() {
     for login in [&[][..], &["--user=root:secret"]] {
         let is_diagnosed = async || {
             let (text, code) = ask("explain", &endpoint, &[&["--command-timeout=1s"], login].concat());
-            text.contains("the member has no leader") && !text.contains("absent") && code == Some(1)
+            // The other members may have a quorum, so a forced recovery could split the cluster.
+            let is_misleading =
+                ["absent", "authentication required", "--force-new-cluster"].map(|word| text.contains(word));
+            text.contains("the member has no leader") && is_misleading == [false; 3] && code == Some(1)
+        };
+        common::until("the diagnosis", is_diagnosed).await;
+    }
+}
+
+#[tokio::test]
+async fn old_members_that_return_after_a_forced_recovery_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut members = start_three(directory.path()).await;
+    members.iter_mut().for_each(Member::kill);
+    let mut survivor = members.remove(0).with(&["--force-new-cluster".to_owned()]);
+    survivor.restart();
+    survivor.ready().await;
+
+    members[0].restart();
+    let (_, log) = members[0].ended().await;
+    assert!(log.contains("This member's data is unchanged") && !log.contains("must be removed"), "{log}");
+
+    survivor.signal(Signal::STOP);
+    members.iter_mut().for_each(Member::restart);
+    for member in &mut members {
+        member.ready().await;
+    }
+    survivor.signal(Signal::CONT);
+    let [new, old] = [&survivor.client_url, &members[0].client_url];
+    for endpoints in [old.clone(), format!("{new},{old}")] {
+        let is_diagnosed = async || {
+            let (text, code) = ask("explain", &endpoints, &["--time=10ms"]);
+            text.contains(" is split: ") && code == Some(1)
         };
         common::until("the diagnosis", is_diagnosed).await;
     }

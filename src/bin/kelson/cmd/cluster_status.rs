@@ -28,20 +28,18 @@ pub const WRONG_MEMBER: &str = "another member responds at";
 const CERTIFICATE_REQUIRED: &str = "CertificateRequired";
 /// The reason for a member that runs, but cannot check a login before the request times out.
 const NO_LEADER: &str = "the member has no leader";
+/// The next step for such a member. The others may have a quorum, so it does not advise a recovery.
+pub const NO_LEADER_ADVICE: &str = "A login needs a quorum. Check that a majority of the members are running and can \
+    reach each other's --initial-advertise-peer-urls";
 /// The limit for a second request that explains why a member did not return its status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Parts of the errors with which a running member rejects a client, each with the next step.
-const AUTHENTICATION_ERRORS: [(&str, &str); 6] = [
+const AUTHENTICATION_ERRORS: [(&str, &str); 5] = [
     ("etcdserver: user name is empty", "Pass --user NAME:PASSWORD"),
     ("etcdserver: authentication failed", "Check the name and password given with --user"),
     ("etcdserver: invalid auth token", "Pass --user NAME:PASSWORD, or a valid token"),
     ("etcdserver: permission denied", "Pass --user with a user that has the root role"),
     (CERTIFICATE_REQUIRED, "Pass a client certificate with --cert and --key"),
-    (
-        NO_LEADER,
-        "A login needs a quorum, so start the other members. If they are permanently lost, restart one survivor with \
-         --force-new-cluster",
-    ),
 ];
 
 /// Fails if no member returned its status. The exit code distinguishes rejected credentials from
@@ -51,8 +49,7 @@ pub fn require_status(clusters: &[Cluster]) -> Result<(), ExitError> {
     if members().any(|entry| entry.sample.is_ok()) {
         return Ok(());
     }
-    let is_rejected = members().any(|entry| entry.authentication_advice().is_some());
-    Err(ExitError::silent(if is_rejected { exit::ERROR } else { exit::CONNECTION }))
+    Err(ExitError::silent(if members().any(MemberStatus::is_running) { exit::ERROR } else { exit::CONNECTION }))
 }
 
 /// Discovers members and polls them.
@@ -113,13 +110,8 @@ impl Cluster {
 
     /// Returns the leader ID reported with the highest term, or `None` if no member knows a leader.
     pub fn leader(&self) -> Option<u64> {
-        // An etcd learner keeps reporting a leader that is gone.
-        let knows_leader =
-            |sample: &&Sample| sample.status.leader != 0 && (sample.is_kelson() || !sample.status.is_learner);
-        self.samples()
-            .filter(knows_leader)
-            .max_by_key(|sample| sample.status.raft_term)
-            .map(|sample| sample.status.leader)
+        let informed = self.samples().filter(|sample| sample.leader().is_some());
+        informed.max_by_key(|sample| sample.status.raft_term)?.leader()
     }
 
     /// Returns `spare` or `joining` for a learner whose promotion is up to the leader.
@@ -165,6 +157,16 @@ impl MemberStatus {
         self.sample.as_ref().is_err_and(|reason| reason.contains(WAITING))
     }
 
+    /// Returns true if the member responded, with its status or with a failed login.
+    pub fn is_running(&self) -> bool {
+        self.sample.is_ok() || self.cannot_check_login() || self.authentication_advice().is_some()
+    }
+
+    /// Returns true if the login timed out because the member has no leader.
+    pub fn cannot_check_login(&self) -> bool {
+        self.sample.as_ref().is_err_and(|reason| reason == NO_LEADER)
+    }
+
     /// The next step, if the member is running but rejected this client's credentials.
     pub fn authentication_advice(&self) -> Option<&'static str> {
         let reason = self.sample.as_ref().err()?;
@@ -205,6 +207,17 @@ impl Sample {
     /// Returns the ID of the member that responded.
     pub fn member_id(&self) -> u64 {
         self.status.header.unwrap_or_default().member_id
+    }
+
+    /// Returns the ID of the cluster that the member belongs to.
+    pub fn cluster_id(&self) -> u64 {
+        self.status.header.unwrap_or_default().cluster_id
+    }
+
+    /// Returns the ID of the leader that the member follows, which may be its own.
+    pub fn leader(&self) -> Option<u64> {
+        // An etcd learner keeps reporting a leader that is gone.
+        (self.status.leader != 0 && (self.is_kelson() || !self.status.is_learner)).then_some(self.status.leader)
     }
 
     /// Returns true if the member reports itself as the leader.
@@ -332,7 +345,7 @@ impl Poller {
         let mut lists = BTreeMap::new();
         for (endpoint, sample) in responses {
             let Ok(sample) = sample else { continue };
-            let cluster = sample.status.header.unwrap_or_default().cluster_id;
+            let cluster = sample.cluster_id();
             // A learner rejects MemberList, in which case the next member is tried.
             if !lists.contains_key(&cluster)
                 && let Ok(list) = self.clients[endpoint].client.real_members().await

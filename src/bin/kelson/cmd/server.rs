@@ -9,6 +9,7 @@ use std::process::{Command, ExitCode};
 use kelson::Config;
 use kelson::config::{self, Parsed};
 use kelson::internal::base::log_backlog;
+use kelson::internal::raft::transport::REMOVED;
 
 use crate::console::{print, print_error};
 use crate::process::notify::notify_service_manager;
@@ -110,7 +111,11 @@ fn restart_process() -> io::Error {
 /// successfully, so that a supervisor that restarts on failure leaves it stopped.
 pub fn log_removal(reason: &str) {
     tracing::warn!(error = reason, "server error");
-    tracing::warn!("data-dir used by this member must be removed");
+    // After a forced recovery, the directory may hold the only copy of a write. The reason then
+    // continues with its own advice.
+    if !reason.starts_with(&format!("{REMOVED}: ")) {
+        tracing::warn!("data-dir used by this member must be removed");
+    }
 }
 
 /// Warns about builds and settings that are unsuitable for production.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::args::{Command, ExitError, Matches, duration, print, switch};
-use crate::cmd::cluster_status::{Cluster, MemberStatus, Poller, Sample, require_status};
+use crate::cmd::cluster_status::{Cluster, MemberStatus, NO_LEADER_ADVICE, Poller, Sample, require_status};
 use crate::common::json_line;
 use crate::printable::{MESSAGE_CHARS_MAX, NAME_CHARS_MAX, printable, shorten};
 use crate::table::{compact_table, table};
@@ -150,10 +150,8 @@ pub fn render_frame(current: &[Cluster], previous: &[Cluster], width: usize) -> 
 /// Finds the same member's sample in the `previous` poll.
 pub fn previous_sample<'a>(previous: &'a [Cluster], sample: &Sample) -> Option<&'a Sample> {
     let all = previous.iter().flat_map(|cluster| &cluster.members).filter_map(|observed| observed.sample.as_ref().ok());
-    all.into_iter().find(|earlier| {
-        let id = |sample: &Sample| sample.status.header.unwrap_or_default().cluster_id;
-        earlier.member_id() == sample.member_id() && id(earlier) == id(sample)
-    })
+    all.into_iter()
+        .find(|earlier| earlier.member_id() == sample.member_id() && earlier.cluster_id() == sample.cluster_id())
 }
 
 /// Renders a cluster's summary line and member table in `width` columns.
@@ -176,10 +174,10 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> 
                 rows.push([vec![observed.name(), role], figures].concat());
             }
             Err(reason) => {
-                let state = match observed.authentication_advice() {
-                    Some(_) => "running",
-                    None if observed.is_waiting() => "waiting",
-                    None => "absent",
+                let state = match observed.is_running() {
+                    true => "running",
+                    false if observed.is_waiting() => "waiting",
+                    false => "absent",
                 };
                 rows.push([vec![observed.name(), state.to_owned()], vec!["-".to_owned(); COLUMNS.len() - 2]].concat());
                 let error = format!("{}: {}", observed.name(), printable(reason, MESSAGE_CHARS_MAX));
@@ -193,6 +191,9 @@ pub fn render_cluster(cluster: &Cluster, previous: &[Cluster], width: usize) -> 
         0 if cluster.samples().next().is_some() => "cluster membership is unknown".to_owned(),
         0 => match cluster.members.iter().find_map(MemberStatus::authentication_advice) {
             Some(advice) => format!("authentication required. {advice}"),
+            None if cluster.members.iter().any(MemberStatus::cannot_check_login) => {
+                format!("no leader. {NO_LEADER_ADVICE}")
+            }
             None if cluster.members.iter().any(MemberStatus::is_waiting) => "no member is serving".to_owned(),
             None => "no member responds".to_owned(),
         },

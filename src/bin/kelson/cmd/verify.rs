@@ -87,7 +87,11 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
         members.push(json!({ "endpoint": endpoint, "hash": hash, "compact_revision": compact_revision }));
     }
     let is_ok = hashes.iter().all(|response| response.hash == hashes[0].hash);
-    text += if is_ok { "all hashes match\n" } else { "DIFFERENT: at least one member has corrupt data\n" };
+    text += if is_ok {
+        "all hashes match\n"
+    } else {
+        "DIFFERENT: at least one member has corrupt data, or the cluster is split\n"
+    };
     Ok(Report { is_ok, text, json: json!({ "ok": is_ok, "revision": revision, "members": members }) })
 }
 

@@ -11,7 +11,7 @@ use kelson::internal::tls::expiry::Expiry;
 use serde_json::{Value, json};
 
 use super::encryption;
-use crate::cmd::cluster_status::{Cluster, MemberStatus, Sample, WRONG_MEMBER};
+use crate::cmd::cluster_status::{Cluster, MemberStatus, NO_LEADER_ADVICE, Sample, WRONG_MEMBER};
 use crate::cmd::top::{format_millis, previous_sample};
 use crate::common::plural;
 use crate::printable::{MESSAGE_CHARS_MAX, printable, shell_quote};
@@ -89,8 +89,46 @@ impl Findings {
     }
 }
 
-/// Runs all rules on a cluster. `previous` is an earlier poll, and `reports` is keyed by endpoint.
-pub fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
+/// Runs all rules on each of the `current` clusters. `previous` is an earlier poll, and `reports` is
+/// keyed by endpoint.
+pub fn diagnose_all(
+    current: &[Cluster],
+    previous: &[Cluster],
+    reports: &BTreeMap<String, MemberReport>,
+) -> Vec<Vec<Finding>> {
+    let findings =
+        |cluster| find_split(cluster, current, previous).into_iter().chain(diagnose(cluster, previous, reports));
+    current.iter().map(|cluster| findings(cluster).collect()).collect()
+}
+
+/// Reports members with one cluster ID that follow different leaders. The parts of a split cluster
+/// have different member lists, so they can be in different groups of `current`.
+fn find_split(cluster: &Cluster, current: &[Cluster], previous: &[Cluster]) -> Option<Finding> {
+    // Members disagree briefly during an election, so only a leader in both polls counts.
+    let steady = |group: &Cluster| {
+        let followed = group.members.iter().filter_map(|entry| {
+            let sample = entry.sample.as_ref().ok()?;
+            let leader =
+                sample.leader().filter(|id| previous_sample(previous, sample).and_then(Sample::leader) == Some(*id))?;
+            Some((entry.name(), sample.cluster_id(), leader))
+        });
+        followed.collect::<Vec<_>>()
+    };
+    let all: Vec<_> = current.iter().flat_map(steady).collect();
+    steady(cluster).into_iter().find_map(|(name, id, leader)| {
+        let (other, _, rival) = all.iter().find(|(_, other_id, rival)| *other_id == id && *rival != leader)?;
+        Some(Finding {
+            is_problem: true,
+            summary: format!("cluster {id:x} is split: the leader is {leader:x} for {name}, but {rival:x} for {other}"),
+            advice: "Both parts may accept writes. This happens if old members start after --force-new-cluster or a \
+                     restore. Stop one part, and keep its files"
+                .to_owned(),
+        })
+    })
+}
+
+/// Runs the rules that need only one cluster.
+fn diagnose(cluster: &Cluster, previous: &[Cluster], reports: &BTreeMap<String, MemberReport>) -> Vec<Finding> {
     let mut findings = Findings::default();
     let is_quorum_lost = check_availability(cluster, &mut findings);
     check_repairs(cluster, is_quorum_lost, &mut findings);
@@ -122,8 +160,7 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
     let first_finding = findings.0.len();
     let voters: Vec<_> =
         cluster.members.iter().filter(|entry| !entry.member.is_learner && entry.member.id != 0).collect();
-    let reachable =
-        voters.iter().filter(|entry| entry.sample.is_ok() || entry.authentication_advice().is_some()).count();
+    let reachable = voters.iter().filter(|entry| entry.is_running()).count();
     let quorum = voters.len() / 2 + 1;
     // A leader steps down without a quorum, so a leader implies one even if this client cannot
     // reach it.
@@ -141,6 +178,9 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
         let self_heals =
             cluster.autopilot.as_ref().and_then(|report| report.member(id)).is_some_and(|member| member.self_heal);
         match member {
+            _ if entry.cannot_check_login() => {
+                findings.problem(format!("{}: {reason}", entry.name()), NO_LEADER_ADVICE)
+            }
             _ if entry.is_waiting() => findings.problem(
                 format!("{} is {reason}", entry.name()),
                 "Leave it running. It retries until it is admitted or its files are back",
@@ -154,7 +194,7 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
             _ if id == 0 && reason.contains("Connection refused") => findings.problem(
                 reason,
                 "Nothing is listening at this address. Start a member, or pass its client address: kelson explain \
-                 HOST:PORT",
+                 HOST:PORT. A member that has restarted listens only once it has a quorum",
             ),
             _ if id == 0 => findings.problem(
                 format!("{endpoint}: {reason}"),
@@ -232,7 +272,8 @@ fn check_availability(cluster: &Cluster, findings: &mut Findings) -> bool {
 /// Returns the way back to a quorum. Starting members does not help once too many are wiped.
 fn quorum_advice(voters: &[&MemberStatus], quorum: usize) -> &'static str {
     if voters.iter().filter(|entry| !entry.is_waiting()).count() >= quorum {
-        return "Start the other members. If they are lost, restore a snapshot or use --force-new-cluster";
+        return "Start the other members. If they are lost, restore a snapshot or use --force-new-cluster; both can \
+                lose recent writes";
     }
     "Too many voters have lost their data for an automatic repair. Reattach their disks if they still exist. \
      Otherwise restore a snapshot, or restart a member that has data once with --force-new-cluster; both can lose \
@@ -701,6 +742,23 @@ mod tests {
     }
 
     #[test]
+    fn different_leaders_are_a_split_only_within_one_cluster_and_in_both_polls() {
+        let poll = |leader: u64, cluster_id: u64| {
+            let mut other = member(2, "");
+            status(&mut other).leader = leader;
+            status(&mut other).header = Some(ResponseHeader { cluster_id, member_id: 2, ..Default::default() });
+            [(9, member(1, "")), (0, other)].map(|(id, entry)| Cluster { id, members: vec![entry], autopilot: None })
+        };
+        let is_split = |previous: [Cluster; 2], current: [Cluster; 2]| {
+            current.iter().map(|cluster| find_split(cluster, &current, &previous).is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!(is_split(poll(3, 9), poll(3, 9)), [true; 2]);
+        assert_eq!(is_split(poll(1, 9), poll(3, 9)), [false; 2]);
+        assert_eq!(is_split(poll(3, 8), poll(3, 8)), [false; 2]);
+        assert_eq!(is_split(poll(0, 9), poll(0, 9)), [false; 2]);
+    }
+
+    #[test]
     fn member_replacement_is_suggested_only_with_quorum() {
         let lose = |count: usize, leader: u64, is_learner: bool| {
             let lost = |members: &mut Vec<MemberStatus>| {
@@ -780,6 +838,7 @@ mod tests {
         assert!(diagnosis(waiting)[0].summary.starts_with("m2 is waiting to join the cluster"));
         assert!(diagnosis(waiting)[2].advice.starts_with("Too many voters have lost their data"));
         assert!(diagnosis("refused")[2].advice.starts_with("Start the other members"));
+        assert!(diagnosis("refused")[2].advice.ends_with("can lose recent writes"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::cmd::top;
 use crate::etcdctl::json::message;
 use crate::printable::{MESSAGE_CHARS_MAX, printable};
 use crate::terminal;
-use diagnosis::{Finding, MemberReport, diagnose, may_have_backups};
+use diagnosis::{Finding, MemberReport, diagnose_all, may_have_backups};
 
 /// The definition of the `explain` command.
 pub const EXPLAIN: Command = Command {
@@ -76,7 +76,7 @@ async fn explain(matches: Matches) -> Result<(), ExitError> {
     let reports =
         endpoints.map(|entry| async move { (entry.endpoint.clone(), fetch_report(poller, &entry.endpoint).await) });
     let reports: BTreeMap<_, _> = join_all(reports).await.into_iter().collect();
-    let findings: Vec<_> = current.iter().map(|cluster| diagnose(cluster, &previous, &reports)).collect();
+    let findings = diagnose_all(&current, &previous, &reports);
     let diagnoses = current.iter().zip(&findings);
     let is_json = matches.text("write-out") == "json";
     if is_json {
