@@ -12,6 +12,7 @@ use openraft::{EntryPayload, OptionalSend};
 
 use super::applier::Applier;
 use crate::base::memory_budget;
+use crate::persist::applied_state::LoadedState;
 use crate::persist::flusher::Flusher;
 use crate::persist::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::persist::snapshot::{Snapshot, SnapshotData, Snapshots};
@@ -27,6 +28,8 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum polls per entry. The entry is then applied regardless, because it may be the compaction
 /// that frees memory.
 const STALL_POLLS_MAX: u32 = 20;
+/// Interval between attempts to commit a received snapshot on a full disk.
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state machine that openraft drives.
 pub struct StateMachine {
@@ -74,12 +77,27 @@ impl StateMachine {
         }
     }
 
+    /// Commits a received snapshot. The disk may have filled up since the transfer, and openraft
+    /// treats an error as fatal, so this waits for space as the WAL does.
+    async fn commit_received(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<LoadedState> {
+        let mut has_logged = false;
+        loop {
+            let (snapshots, meta, snapshot) = (self.snapshots.clone(), meta.clone(), snapshot.clone());
+            let install = crate::base::blocking::spawn(move || snapshots.install(&meta, &snapshot));
+            match install.await.map_err(io::Error::other)? {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.snapshots.has_stopped() => {
+                    if !std::mem::replace(&mut has_logged, true) {
+                        tracing::error!(%error, "the disk is full; the received snapshot is installed once space is freed");
+                    }
+                    tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
     async fn install(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
-        let install = {
-            let (snapshots, meta) = (self.snapshots.clone(), meta.clone());
-            move || snapshots.install(&meta, &snapshot)
-        };
-        let loaded = crate::base::blocking::spawn(install).await.map_err(io::Error::other)??;
+        let loaded = self.commit_received(meta, snapshot).await?;
         let (revision, index) = (loaded.store.revision(), meta.last_log_id.map_or(0, |id| id.index));
         let replaced = self.applier.replace(loaded)?;
         #[cfg(feature = "simulation")]

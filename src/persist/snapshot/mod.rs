@@ -95,7 +95,7 @@ struct Inner {
     received: Mutex<Vec<Arc<DataFile>>>,
     /// The spill files of client snapshots, with the size that each may reach.
     spools: Mutex<Vec<(Weak<dyn File>, u64)>>,
-    /// True once exports must be cancelled.
+    /// True once the member is stopping.
     has_stopped: AtomicBool,
 }
 
@@ -223,14 +223,17 @@ impl Snapshots {
     }
 
     /// Commits a snapshot that this member has received, which must match `meta`. The caller then
-    /// replaces the member's state with the result.
+    /// replaces the member's state with the result. A failed call may be repeated.
     pub fn install(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<LoadedState> {
         let found = snapshot_of(data.manifest.clone()).meta;
         if found != *meta {
             return Err(invalid(format!("received snapshot {found}, expected {meta}")));
         }
         let loaded = data.loaded.lock().take().map_or_else(|| data.manifest.load(), Ok)?;
-        self.commit(data.manifest.clone())?;
+        if let Err(error) = self.commit(data.manifest.clone()) {
+            *data.loaded.lock() = Some(loaded);
+            return Err(error);
+        }
         Ok(loaded)
     }
 
@@ -276,9 +279,14 @@ impl Snapshots {
             + self.manifest().filter(|_| self.needs_rewrite()).map_or(0, |manifest| manifest.bytes())
     }
 
-    /// Cancels in-flight exports.
+    /// Cancels in-flight exports, and an install that waits for disk space.
     pub fn stop(&self) {
         self.0.has_stopped.store(true, Ordering::Release);
+    }
+
+    /// Returns true after [`Snapshots::stop`].
+    pub fn has_stopped(&self) -> bool {
+        self.0.has_stopped.load(Ordering::Acquire)
     }
 
     /// Returns the member's write gate, for blocking tasks that change its other files.

@@ -236,6 +236,33 @@ async fn read_error_rejects_snapshot_and_retry_succeeds() {
 }
 
 #[tokio::test]
+async fn install_waits_for_disk_space_unless_the_member_stops() {
+    let built = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
+    // The disk fills up after the transfer, at the first or the second copy of the manifest.
+    let copy_bytes = built.snapshot.manifest.bytes();
+    for (free_bytes, is_stopped) in [(0, false), (copy_bytes * 3 / 2, false), (0, true)] {
+        let disk = SimDisk::new();
+        let mut follower = Member::new(2, open(&disk));
+        let Snapshot { meta, snapshot } = send(&built, &follower.snapshots).unwrap();
+        disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes() + free_bytes), ..Faults::default() });
+        let mut install = std::pin::pin!(follower.machine.install_snapshot(&meta, snapshot));
+        let early = tokio::time::timeout(Duration::from_millis(500), &mut install).await;
+        assert!(early.is_err(), "the install ended on a full disk: {early:?}");
+
+        if is_stopped {
+            follower.snapshots.stop();
+            assert_eq!(install.await.unwrap_err().kind(), io::ErrorKind::StorageFull);
+        } else {
+            disk.set_faults(Faults::default());
+            install.await.unwrap();
+            assert_eq!(follower.applier.state.store.revision(), 4);
+            assert_no_leftovers(&follower.snapshots);
+            assert_eq!(open(&disk).current().unwrap().meta, meta);
+        }
+    }
+}
+
+#[tokio::test]
 async fn late_build_does_not_replace_installed_snapshot() {
     let mut follower = Member::new(2, open(&SimDisk::new()));
     follower.apply_command(1, &put("a", "1")).await;
