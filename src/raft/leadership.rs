@@ -222,7 +222,9 @@ impl Node {
         });
         let cluster_members = self.applier.cluster_members();
         let is_removed = cluster_members.removed.contains(&me);
-        if !is_raft_leader && (is_removed || self.peers.is_removal_confirmed()) {
+        // A leader stays to replicate its own removal. One that the others removed has no quorum,
+        // and openraft never deposes it, because their rejections carry no term.
+        if (is_removed && !is_raft_leader) || (self.peers.is_removal_confirmed() && leader != Some(me)) {
             self.fail_with(REMOVED.to_owned());
         }
         self.peers.update(cluster_members.membership.membership(), |id| self.is_removed(id));

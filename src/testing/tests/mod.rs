@@ -218,6 +218,28 @@ async fn joint_removal_completes_without_retry() {
     cluster.shutdown().await;
 }
 
+/// The others reject its messages without telling it their term, so openraft never deposes it.
+#[tokio::test]
+async fn leader_that_was_removed_during_a_partition_exits() {
+    let mut cluster = Cluster::start(3).await.unwrap();
+    cluster.await_connections().await;
+    let old = cluster.leader().await;
+    let others = [(old + 1) % 3, (old + 2) % 3];
+    cluster.partition(&[&others]);
+    let new = cluster.leader_among(&others).await;
+    let node = cluster.member(new).server().node().clone();
+    node.begin_removal(cluster.member(old).id()).await;
+    while others.iter().any(|other| cluster.member(*other).server().node().members().len() != 2) {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    cluster.heal();
+    let failed = tokio::time::timeout(Duration::from_secs(60), cluster.first_failed()).await;
+    let (index, reason) = failed.expect("the removed leader keeps running");
+    assert!(index == old && reason.contains("permanently removed"), "{index}: {reason}");
+    cluster.kill(old).await;
+    cluster.shutdown().await;
+}
+
 /// openraft still accepts changes from a removed leader, and then fails a debug assertion.
 #[tokio::test]
 async fn removed_leader_makes_no_further_membership_changes() {
