@@ -131,7 +131,7 @@ func record(
 	})
 	group.Go(func() {
 		defer close(lastRevision)
-		reports := traffic.SimulateTraffic(ctx, t, logger, cluster, profile, workload, injected, clients)
+		reports := traffic.SimulateTraffic(ctx, t, logger, cluster, profile, untilRecovered{workload, t, cluster}, injected, clients)
 		lastRevision <- report.OperationsMaxRevision(reports)
 	})
 	assert.NoError(t, client.CollectClusterWatchEvents(ctx, client.CollectClusterWatchEventsParam{
