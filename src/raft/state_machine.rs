@@ -18,6 +18,7 @@ use crate::persist::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConf
 use crate::persist::snapshot::{Snapshot, SnapshotData, Snapshots};
 use crate::persist::write_stall;
 use crate::state::Command;
+use crate::storage::fs;
 
 /// An entry with more work than this (see `Store::estimate_cost`) takes several milliseconds, and
 /// is applied off the thread that sends heartbeats.
@@ -28,8 +29,8 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum polls per entry. The entry is then applied regardless, because it may be the compaction
 /// that frees memory.
 const STALL_POLLS_MAX: u32 = 20;
-/// Interval between attempts to commit a received snapshot on a full disk.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between attempts to commit a received snapshot.
+const INSTALL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The state machine that openraft drives.
 pub struct StateMachine {
@@ -78,18 +79,21 @@ impl StateMachine {
     }
 
     /// Commits a received snapshot. The disk may have filled up since the transfer, and openraft
-    /// treats an error as fatal, so this waits for space as the WAL does.
+    /// treats an error as fatal, so this waits for resources as the WAL does. Raft stores no entry
+    /// or vote meanwhile, which the hang monitor reports.
     async fn commit_received(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<LoadedState> {
-        let mut has_logged = false;
+        let is_shortage = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull || fs::is_transient(error);
+        let mut blocked = None;
         loop {
             let (snapshots, meta, snapshot) = (self.snapshots.clone(), meta.clone(), snapshot.clone());
             let install = crate::base::blocking::spawn(move || snapshots.install(&meta, &snapshot));
             match install.await.map_err(io::Error::other)? {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull && !self.snapshots.has_stopped() => {
-                    if !std::mem::replace(&mut has_logged, true) {
-                        tracing::error!(%error, "the disk is full; the received snapshot is installed once space is freed");
-                    }
-                    tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
+                Err(error) if is_shortage(&error) && !self.snapshots.has_stopped() => {
+                    blocked.get_or_insert_with(|| {
+                        tracing::error!(%error, "cannot install a received snapshot yet; retrying");
+                        self.snapshots.blocked_install().begin()
+                    });
+                    tokio::time::sleep(INSTALL_RETRY_INTERVAL).await;
                 }
                 result => return result,
             }

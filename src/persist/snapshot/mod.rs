@@ -28,6 +28,7 @@ use super::flush::flush;
 use super::manifest::{Committer, Copies, Manifest, NAMES};
 use super::raft_types::{SnapshotMeta, TypeConfig};
 use crate::base::clock::Clock;
+use crate::base::pending_io::PendingIo;
 use crate::config::DiskReserve;
 use crate::state::{Meta, Store};
 use crate::storage::data_dir::{DataDir, remove_all};
@@ -97,6 +98,7 @@ struct Inner {
     spools: Mutex<Vec<(Weak<dyn File>, u64)>>,
     /// True once the member is stopping.
     has_stopped: AtomicBool,
+    blocked_install: PendingIo,
 }
 
 impl Snapshots {
@@ -107,8 +109,8 @@ impl Snapshots {
 
     fn new(dir: Arc<DataFiles>, is_in_memory: bool, committer: Committer) -> Self {
         let committer = Mutex::new(committer);
-        let (current, received, spools, has_stopped) = Default::default();
-        Self(Arc::new(Inner { dir, is_in_memory, committer, current, received, spools, has_stopped }))
+        let (current, received, spools, has_stopped, blocked_install) = Default::default();
+        Self(Arc::new(Inner { dir, is_in_memory, committer, current, received, spools, has_stopped, blocked_install }))
     }
 
     /// Reads the manifest in `dir`, and changes nothing. There is no current snapshot until
@@ -282,6 +284,11 @@ impl Snapshots {
     /// Cancels in-flight exports, and an install that waits for disk space.
     pub fn stop(&self) {
         self.0.has_stopped.store(true, Ordering::Release);
+    }
+
+    /// Returns the tracker of an install that waits for disk space or another resource.
+    pub fn blocked_install(&self) -> &PendingIo {
+        &self.0.blocked_install
     }
 
     /// Returns true after [`Snapshots::stop`].

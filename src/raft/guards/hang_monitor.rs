@@ -25,6 +25,9 @@ pub enum Hang {
     /// A write or sync of the WAL.
     #[error("the disk is hung or full: a WAL write has been in progress for more than {0:?}")]
     Wal(Duration),
+    /// The install of a received snapshot, which blocks the WAL.
+    #[error("the disk is hung or full: a received snapshot has been waiting to be installed for more than {0:?}")]
+    Install(Duration),
     /// A write or sync of the state, which may be on another disk.
     #[error("the disk is hung: a data file write has been in progress for more than {0:?}")]
     Flush(Duration),
@@ -62,7 +65,7 @@ impl Node {
     /// Returns true if member `id`, which may be this one, last reported a hung disk.
     pub fn is_disk_hung(&self, id: u64) -> bool {
         if id == self.identity.member_id {
-            return matches!(self.hang(), Some(Hang::Wal(_) | Hang::Flush(_) | Hang::CatchUp(_)));
+            return matches!(self.hang(), Some(Hang::Wal(_) | Hang::Install(_) | Hang::Flush(_) | Hang::CatchUp(_)));
         }
         self.peers.get(id).is_some_and(|peer| peer.is_disk_hung())
     }
@@ -71,17 +74,19 @@ impl Node {
     pub(crate) async fn run_hang_monitor(self: Arc<Self>) {
         let wal_timeout = (self.election_timeout() * WAL_ELECTION_TIMEOUTS).max(WAL_TIMEOUT_MIN);
         let (flush_timeout, apply_timeout) = (wal_timeout * FLUSH_FACTOR, self.request_timeout());
-        let [mut wal, mut flush, mut catch_up, mut apply, mut calm] = <[StallTimer; 5]>::default();
+        let [mut wal, mut install, mut flush, mut catch_up, mut apply, mut calm] = <[StallTimer; 6]>::default();
         loop {
             tokio::time::sleep(self.meter().clock.until_next(SAMPLE_INTERVAL)).await;
             let applied = self.applier.applied_index();
             let has_backlog = self.log_store.last_index() > applied && self.leadership().leader.is_some();
             let wal = wal.sample(self.storage.wal.pending_io().position());
+            let install = install.sample(self.storage.snapshots.blocked_install().position());
             let flush = flush.sample(self.storage.flusher.pending_io().position());
             let catch_up = catch_up.sample(self.log_store.catch_up_io.position());
             let apply = apply.sample(has_backlog.then_some(applied));
             let hang = (wal >= wal_timeout)
                 .then_some(Hang::Wal(wal_timeout))
+                .or((install >= wal_timeout).then_some(Hang::Install(wal_timeout)))
                 .or((flush >= flush_timeout).then_some(Hang::Flush(flush_timeout)))
                 .or((catch_up >= flush_timeout).then_some(Hang::CatchUp(flush_timeout)))
                 .or((apply >= apply_timeout).then_some(Hang::Apply(apply_timeout)));

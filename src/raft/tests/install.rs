@@ -262,6 +262,27 @@ async fn install_waits_for_disk_space_unless_the_member_stops() {
     }
 }
 
+/// Otherwise the others would count on a member that can neither store entries nor vote.
+#[tokio::test]
+async fn member_reports_a_hung_disk_while_an_install_waits() {
+    let built = populated_member(Snapshots::memory_only()).await.build_snapshot().await;
+    let disk = SimDisk::new();
+    let snapshots = open(&disk);
+    let add_voter = |options: &mut Options| drop(options.initial_members.insert(1, MemberInfo::default()));
+    let node = start_node(Arc::new(SimDisk::new()), 1, snapshots.clone(), add_voter).await;
+    let received = send(&built, &snapshots).unwrap();
+    disk.set_faults(Faults { capacity_bytes: Some(disk.used_bytes()), ..Faults::default() });
+    let vote = codec::decode_vote(Some(peer::Ballot { term: 3, member_id: 1, committed: true })).unwrap();
+    let free_space = async {
+        wait_until("the member reports its disk", || node.is_disk_hung(7)).await;
+        disk.set_faults(Faults::default());
+    };
+    tokio::join!(node.raft.install_full_snapshot(vote, received), free_space).0.unwrap();
+    assert_eq!(node.store().revision(), 4);
+    wait_until("the report ends", || !node.is_disk_hung(7)).await;
+    node.shutdown().await;
+}
+
 #[tokio::test]
 async fn late_build_does_not_replace_installed_snapshot() {
     let mut follower = Member::new(2, open(&SimDisk::new()));
