@@ -6,6 +6,8 @@
 //! low-priority thread before it becomes idle. A few jobs therefore drain a queue instead.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::LazyLock;
+use std::thread::available_parallelism;
 
 use tokio::sync::oneshot;
 
@@ -17,6 +19,17 @@ use super::{blocking, memory_budget};
 /// A queue gets one thread for this much of the memory limit.
 const LIMIT_BYTES_PER_THREAD: u64 = 64 << 20;
 const THREADS_MAX: u64 = 16;
+
+/// Returns the number of threads that may drain a queue.
+fn workers_max(kind: ReadKind) -> u64 {
+    static CORES: LazyLock<u64> = LazyLock::new(|| available_parallelism().map_or(1, |cores| cores.get() as u64));
+    let useful = match kind {
+        ReadKind::Records => THREADS_MAX,
+        // Decoding history keeps a thread busy, so more of them would only take time from Raft.
+        ReadKind::History => THREADS_MAX.min(*CORES),
+    };
+    (memory_budget::limit_bytes() / LIMIT_BYTES_PER_THREAD).clamp(1, useful)
+}
 
 /// Drains a queue when dropped. A runtime that shuts down drops its jobs without running them, and
 /// the reads of other runtimes must still complete.
@@ -36,11 +49,10 @@ impl Drop for Worker {
 pub fn read<T: Send + 'static>(kind: ReadKind, work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
     let (sender, receiver) = oneshot::channel();
     let (scope, read): (_, Box<dyn Read>) = (MemberScope::current(), Box::new((work, sender)));
-    let workers_max = (memory_budget::limit_bytes() / LIMIT_BYTES_PER_THREAD).clamp(1, THREADS_MAX);
     if cfg!(feature = "simulation") {
         // Simulated members have no scope, so they would share a queue.
         drop(blocking::spawn(move || read.run()));
-    } else if scope.read_queue(kind).push(read, workers_max) {
+    } else if scope.read_queue(kind).push(read, workers_max(kind)) {
         let worker = Worker(scope, kind);
         drop(blocking::spawn(move || drop(worker)));
     }
@@ -73,6 +85,17 @@ mod tests {
             unblock.send(()).unwrap();
             first.await.unwrap().unwrap();
             assert_eq!(try_join_all(later).await.unwrap().into_iter().collect::<HashSet<_>>().len(), 1);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn history_takes_at_most_one_thread_per_core() {
+        member_scope::standalone(async {
+            memory_budget::set_limit(LIMIT_BYTES_PER_THREAD * THREADS_MAX);
+            let cores = available_parallelism().unwrap().get() as u64;
+            assert_eq!(workers_max(ReadKind::History), cores.min(THREADS_MAX));
+            assert_eq!(workers_max(ReadKind::Records), THREADS_MAX);
         })
         .await;
     }
