@@ -1,11 +1,12 @@
 //! Last-resort recovery: creates a member of a new cluster from the readable data of a corrupt
 //! member that has no peers left. Called by `kelson recover`.
 //!
-//! It loads the newest intact state  and replays the WAL up to
+//! It loads the newest intact state and replays the WAL up to
 //! the first gap. Entries after a gap are discarded, because a put would get a different revision
 //! and a transaction could have a different outcome.
 //! If that ends before the manifest, it starts from what is left of the data files instead.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,6 +38,9 @@ pub struct SalvageReport {
     pub index: u64,
     /// First and last index of the entries that are known to be lost.
     pub lost: Option<(u64, u64)>,
+    /// True if the WAL reaches its watermark. Neither proves the end alone: a WAL can be an older
+    /// copy, and a watermark is only a lower bound after a power failure.
+    pub is_wal_end_known: bool,
     /// A description of each unreadable file or region.
     pub corruptions: Vec<String>,
     /// A description of each key or range of revisions that the data files have lost.
@@ -59,6 +63,14 @@ pub fn recover(config: &Config, source_dir: &Path, source_wal_dir: Option<&Path>
     let dir = dir.and_then(|dir| dir.unlock_read_only(&config.encryption)).map_err(to_message)?;
 
     etcd_lineage::check(&dir).map_err(to_message)?;
+    // A forgotten flag or an unmounted volume must not pass for a lost WAL.
+    if dir.disk().read_dir(dir.wal_dir()).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        return Err(format!(
+            "the WAL directory {} does not exist: check --from-wal-dir, and that its file system is mounted. If the \
+             WAL is lost, pass an empty directory as --from-wal-dir",
+            dir.wal_dir().display()
+        ));
+    }
     let data_dir = config.data_dir.clone().unwrap_or_default();
     let was_created = data_dir::begin_restore(&*disk, &data_dir).map_err(to_message)?;
     let (state, report) = match read_intact(config, dir, &data_dir) {
@@ -86,7 +98,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
     let next_index = |applied_state: &AppliedState| applied_state.log_id.map_or(0, |id| id.index + 1);
     // Without a stored state, the WAL must start at the first entry.
     let (mut state, mut lost_records) = (loaded.unwrap_or_default(), Vec::new());
-    let SalvageResult { mut entries, undecryptable, corruption: wal_corruptions } =
+    let SalvageResult { mut entries, undecryptable, last_index, corruption: mut wal_corruptions } =
         salvage(&**dir.disk(), dir.wal_dir(), next_index(&state.applied_state), dir.cipher())
             .map_err(|error| to_message(&error))?;
     let mut replay = |state: &mut LoadedState, mut losses: Option<&mut damaged_files::Losses>| {
@@ -108,11 +120,11 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         (state.store, lost_records) = losses.remove_from(state.store, &member).map_err(|error| to_message(&error))?;
     }
     let LoadedState { store, applied_state } = state;
-    corruptions.extend(if wal_corruptions.is_empty() {
-        wal_scan_error(&member).into_iter().collect()
-    } else {
-        wal_corruptions
-    });
+    if wal_corruptions.is_empty() {
+        wal_corruptions.extend(wal_scan_error(&member));
+    }
+    let is_wal_intact = wal_corruptions.is_empty();
+    corruptions.extend(wal_corruptions);
     let Some(applied) = applied_state.log_id else {
         corruptions.push(format!("{} has no usable manifest", dir.data_files_dir().display()));
         return Err(format!("no intact data to recover from: {}", corruptions.join("; ")));
@@ -132,6 +144,7 @@ fn read_intact(config: &Config, dir: DataDir, data_dir: &Path) -> Result<(StateV
         keys,
         index: applied.index,
         lost,
+        is_wal_end_known: synced.is_some() && (is_wal_intact || last_index >= synced),
         corruptions,
         lost_records,
     };

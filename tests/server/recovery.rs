@@ -123,6 +123,34 @@ async fn an_older_copy_of_the_wal_is_refused_after_a_kill_and_recover_reports_th
 }
 
 #[tokio::test]
+async fn recover_without_a_wal_needs_an_empty_directory_and_never_rules_out_a_loss() {
+    let root = tempfile::tempdir().unwrap();
+    let mut member = started(root.path()).await;
+    member.client().put("key", "old").await;
+    member.stop().await;
+    let (wal, empty) = (member.data.join("member/log"), root.path().join("empty"));
+    let recover = |target: &str, wal: &Path| {
+        let target = root.path().join(target);
+        tool(&member, &["recover"], &["--data-dir".as_ref(), target.as_ref(), "--from-wal-dir".as_ref(), wal.as_ref()])
+    };
+    let (is_done, report) = recover("intact", &wal);
+    assert!(is_done && report.contains("no data was lost"), "{report}");
+
+    fs::remove_file(member.data.join(WATERMARK)).unwrap();
+    let (is_done, report) = recover("without-watermark", &wal);
+    assert!(is_done && report.contains("UNKNOWN: any writes after revision 2 "), "{report}");
+
+    fs::remove_dir_all(&wal).unwrap();
+    for missing in [&wal, &empty] {
+        let (is_done, report) = recover("without-wal", missing);
+        assert!(!is_done && report.contains("pass an empty directory as --from-wal-dir"), "{report}");
+    }
+    fs::create_dir(&empty).unwrap();
+    let (is_done, report) = recover("without-wal", &empty);
+    assert!(is_done && report.contains("UNKNOWN: any writes after") && !report.contains("No data loss"), "{report}");
+}
+
+#[tokio::test]
 async fn verify_fails_for_a_member_that_is_marked_as_rolled_back() {
     let root = tempfile::tempdir().unwrap();
     let mut member = started(root.path()).await;

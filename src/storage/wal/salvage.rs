@@ -25,6 +25,8 @@ pub struct SalvageResult {
     pub entries: BTreeMap<u64, LogEntry>,
     /// Indexes of the entries that are present but cannot be decrypted.
     pub undecryptable: BTreeSet<u64>,
+    /// Index of the last entry with a valid checksum, even if it precedes the requested range.
+    pub last_index: Option<u64>,
     /// Descriptions of the unreadable regions within the WAL.
     pub corruption: Vec<String>,
 }
@@ -108,6 +110,7 @@ impl SalvageResult {
                 if self.entries.get(&record.index).is_some_and(|existing| existing.term != record.term) {
                     self.truncate(record.index);
                 }
+                self.last_index = Some(record.index);
                 if record.index >= from {
                     let decrypted = segment.decrypt(record).inspect_err(|_| {
                         self.undecryptable.insert(record.index);

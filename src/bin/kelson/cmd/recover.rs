@@ -51,7 +51,8 @@ fn run(matches: &Matches) -> Result<String, CommandError> {
 }
 
 fn format_summary(recovered: &SalvageReport) -> String {
-    let SalvageReport { data_dir, revision, keys, index, lost, corruptions, lost_records } = recovered;
+    let SalvageReport { data_dir, revision, keys, index, lost, is_wal_end_known, corruptions, lost_records } =
+        recovered;
     let mut out = String::new();
     for location in corruptions {
         out.push_str(&format!("corrupt: {location}\n"));
@@ -60,6 +61,9 @@ fn format_summary(recovered: &SalvageReport) -> String {
         out.push_str(&format!("LOST: {records}\n"));
     }
     match lost {
+        None if !is_wal_end_known => out.push_str(&format!(
+            "UNKNOWN: any writes after revision {revision} are lost; the WAL or its watermark is missing or corrupt\n"
+        )),
         None if !lost_records.is_empty() => {}
         None if corruptions.is_empty() => out.push_str("No corruption found; no data was lost\n"),
         None => out.push_str("No data loss detected\n"),
