@@ -319,6 +319,10 @@ const NOSPACE_ADVICE: &str = "Writes are rejected. Delete keys and compact. If t
 /// Returns the advice for a NOSPACE alarm. etcd raises it only for the quota; kelson also raises it
 /// for low disk space or memory.
 fn nospace_advice(alarmed: &MemberStatus, reports: &BTreeMap<String, MemberReport>) -> &'static str {
+    if !alarmed.is_running() {
+        return "Writes are rejected. The member is not responding, so deleting keys may not help, and it cannot \
+                clear its alarm. Run: kelson ctl alarm disarm. The alarm returns if space is still short";
+    }
     let Ok(sample) = &alarmed.sample else { return NOSPACE_ADVICE };
     let (used, quota) = quota_usage(sample);
     let is_quota_used = !sample.is_kelson() || (quota > 0.0 && used >= quota * USAGE_RATIO_MAX);
@@ -793,6 +797,17 @@ mod tests {
         };
         assert!(advice(10, 1 << 20).ends_with("the alarm then clears automatically"));
         assert!(advice(990, 1 << 39).ends_with("Then: kelson ctl alarm disarm"));
+    }
+
+    #[test]
+    fn nospace_alarm_of_a_stopped_member_is_to_be_disarmed() {
+        let stopped = |members: &mut Vec<MemberStatus>| {
+            status(&mut members[0]).errors = vec!["memberID:3 alarm:NOSPACE ".into()];
+            members[2].sample = Err("Connection refused".into());
+        };
+        let alarm = findings(stopped, &BTreeMap::new()).into_iter().find(|found| found.summary.starts_with("alarm"));
+        let advice = alarm.unwrap().advice;
+        assert!(advice.contains("Run: kelson ctl alarm disarm") && !advice.contains("Delete keys"), "{advice}");
     }
 
     #[test]
