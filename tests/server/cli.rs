@@ -186,7 +186,9 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     let members = [start(root.path(), "a", "a", &[]).await, start(root.path(), "b", "b", &[]).await];
     let (first, second) = (&members[0].client_url, &members[1].client_url);
     assert_eq!(json(&format!("verify --endpoints {first},{first}"), 0)["ok"], true);
+    assert!(run(&format!("verify --endpoints {first},{first}")).2.contains("compared with itself"));
     let verify = format!("verify --endpoints {first},{second}");
+    assert!(!run(&verify).2.contains("warning"));
     let report = json(&verify, 1);
     assert_eq!(report["ok"], false);
     assert_ne!(report["members"][0]["hash"], report["members"][1]["hash"]);

@@ -1,6 +1,7 @@
 //! `kelson verify`: checks the integrity of a stopped member's data directory, or compares the
 //! hashes of running members.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -85,6 +86,11 @@ fn verify_members(matches: &Matches, endpoints: &str) -> Result<Report, CommandE
     for (Source { endpoint, .. }, pb::HashKvResponse { hash, compact_revision, .. }) in sources.iter().zip(&hashes) {
         text += &format!("{endpoint}: hash {hash} at revision {revision}, compacted at {compact_revision}\n");
         members.push(json!({ "endpoint": endpoint, "hash": hash, "compact_revision": compact_revision }));
+    }
+    // Only a warning, because a restored copy can have the IDs of its original.
+    let ids = |response: &pb::HashKvResponse| response.header.map(|header| (header.cluster_id, header.member_id));
+    if hashes.iter().map(ids).collect::<BTreeSet<_>>().len() < hashes.len() {
+        eprintln!("warning: some endpoints have the same member ID, so a member may have been compared with itself");
     }
     let is_ok = hashes.iter().all(|response| response.hash == hashes[0].hash);
     text += if is_ok {
