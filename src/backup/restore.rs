@@ -19,7 +19,8 @@ pub struct RestoredState {
     pub timeline: String,
     /// The base backup from which replay started.
     pub base: BaseBackup,
-    /// Time at which the cluster is known to have had this state.
+    /// Time of the last time mark or base backup that was replayed. A state between two marks was
+    /// reached after it.
     pub unix_millis: u64,
     /// Corrupt objects that the restore worked around, each with its error.
     pub corruptions: Vec<String>,

@@ -3,7 +3,8 @@
 //! The reserve is kept for operations that free space: deletes, compactions, and the snapshot that
 //! allows the WAL to be purged. Client writes are rejected once free space drops below the reserve
 //! (`maintenance::space_alarm` raises NOSPACE). If the disk fills up completely, the WAL and the
-//! install of a received snapshot wait for space instead of failing. A failed fsync is still fatal.
+//! install of a received snapshot wait for space instead of failing. A failed fsync of the WAL is
+//! still fatal.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
