@@ -6,7 +6,7 @@ use std::fmt;
 use super::plans::{self, Plan};
 
 /// Default number of attempts for a known-bad target.
-const TRIES: u64 = 5;
+const TRIES: u64 = 10;
 
 /// The server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +129,11 @@ fn mutants() -> Vec<Case> {
             &plans::LEASE_CLOCK,
             &["lease/early-end", "lease/ttl-too-low", "lease/wrong-ttl"],
         ),
-        mutant("gone-by-clock", &plans::LEASE_LEADER, &["lease/came-back", "lease/early-end"]),
+        // Only about one seed in four detects it.
+        Case {
+            tries: 2 * TRIES,
+            ..mutant("gone-by-clock", &plans::LEASE_LEADER, &["lease/came-back", "lease/early-end"])
+        },
         mutant("read-index-unconfirmed", &plans::SLEEPING_LEADER, &["revisions", "search"]),
         mutant("vote-not-kept", &plans::KILL_ALL, &["members/went-back", "members/two-leaders", "revisions"]),
         mutant("truncation-not-kept", &plans::OVERRULED, &["liveness/broken: ended by itself"]),

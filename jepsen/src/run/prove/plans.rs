@@ -363,11 +363,20 @@ pub static STRANGERS: Plan = Plan {
         Shape::Load(Load { seconds: 25, faults: &[(1500, Nemesis::Stranger, FaultTarget::All, 2000)], ..LOAD }),
     )
 };
-/// An unrelated service at the address of a dead leader.
-pub static IMPOSTOR: Plan = on_kelson_and_etcd(
-    "impostor",
-    Shape::Load(Load { seconds: 35, faults: &[(2000, Nemesis::Impostor, FaultTarget::Leader, 8000)], ..LOAD }),
-);
+/// An unrelated service at the address of a dead leader. A member asks whether it was removed only
+/// while it has no leader, so the survivor must lack a quorum. etcd exits in this situation.
+pub static IMPOSTOR: Plan = Plan {
+    for_etcd: false,
+    ..on_kelson_and_etcd(
+        "impostor",
+        Shape::Load(Load {
+            members: 2,
+            seconds: 35,
+            faults: &[(5000, Nemesis::Impostor, FaultTarget::Leader, 6000)],
+            ..LOAD
+        }),
+    )
+};
 /// All kinds of hostile clients, with no other fault that could explain an election or added
 /// latency.
 pub static HOSTILE: Plan = Plan {
