@@ -257,6 +257,11 @@ impl Generator {
         };
         let physical = self.requests.random.percent(50);
         self.push("KV/Compact", &pb::CompactionRequest { revision, physical });
+        if !physical {
+            // Until etcd has finished in the background, HashKV gives another result at this revision,
+            // and a further compaction stores no hash. A repeat fails, but only after waiting for that.
+            self.push("KV/Compact", &pb::CompactionRequest { revision, physical: true });
+        }
     }
 
     fn lease(&mut self) {
