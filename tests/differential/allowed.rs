@@ -17,6 +17,10 @@
 //! - kelson defers a manual progress request in cases where etcd drops it. The watch steps repeat
 //!   the request until they get a response.
 //! - `Defragment` never blocks the member. gRPC reflection is enabled.
+//!
+//! On an overloaded host, etcd can send a new watcher's past events before it has recorded the
+//! `prev_kv` option. No rule permits this, because it would also hide an unrequested `prev_kv` from
+//! kelson. Repeat the seed on an idle host.
 
 use serde_json::{Value, json};
 
