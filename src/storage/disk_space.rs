@@ -12,11 +12,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use super::fs::{Disk, Space};
+use super::write_budget::WriteBudget;
 use crate::config::DiskReserve;
 
 /// Default reserve. On a small file system it is capped at `1 / RESERVE_DIVISOR` of the capacity.
 const RESERVE_BYTES: u64 = 64 << 20;
 const RESERVE_DIVISOR: u64 = 8;
+/// Writes between two polls may use 1/N of the reserve, so that they rarely wait. The rest holds a
+/// WAL segment and the two data files of a garbage collection.
+const WRITABLE_RESERVE_DIVISOR: u64 = 4;
 
 /// Returns the size of the configured reserve on a file system.
 pub fn reserve_size_bytes(reserve: DiskReserve, space: Space) -> u64 {
@@ -83,6 +87,10 @@ pub struct DiskSpace {
     is_memory_low: AtomicBool,
     /// See [`DiskSpace::set_flush_bytes`].
     flush_bytes: AtomicU64,
+    /// See [`DiskSpace::writable_bytes`].
+    writable_bytes: AtomicU64,
+    /// The client writes that this member may admit until the next poll.
+    pub write_budget: WriteBudget,
 }
 
 impl DiskSpace {
@@ -96,6 +104,8 @@ impl DiskSpace {
             is_tmpfs_low: false.into(),
             is_memory_low: false.into(),
             flush_bytes: 0.into(),
+            writable_bytes: u64::MAX.into(),
+            write_budget: WriteBudget::default(),
         }
     }
 
@@ -103,6 +113,7 @@ impl DiskSpace {
     /// shortage clears only at 125% of the reserve.
     pub fn poll(&self) -> Option<Shortage> {
         let was_low = self.is_low.load(Ordering::Acquire);
+        let mut writable_bytes = u64::MAX;
         let shortage = self.dirs.iter().find_map(|dir| {
             let space = match self.disk.space(dir) {
                 Ok(space) => space?,
@@ -116,10 +127,20 @@ impl DiskSpace {
             let flush_bytes = if is_flush_target { self.flush_bytes.load(Ordering::Relaxed) } else { 0 };
             let needed_bytes = flush_bytes.saturating_add(if was_low { reserve + reserve / 4 } else { reserve });
             let free_bytes = space.free_bytes;
+            if reserve > 0 {
+                let kept_bytes = flush_bytes.saturating_add(reserve - reserve / WRITABLE_RESERVE_DIVISOR);
+                writable_bytes = writable_bytes.min(free_bytes.saturating_sub(kept_bytes));
+            }
             (free_bytes < needed_bytes).then(|| Shortage { dir: dir.clone(), free_bytes, needed_bytes })
         });
         self.is_low.store(shortage.is_some(), Ordering::Release);
+        self.writable_bytes.store(writable_bytes, Ordering::Relaxed);
         shortage
+    }
+
+    /// Returns the space that client writes may take after the last poll.
+    pub fn writable_bytes(&self) -> u64 {
+        self.writable_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns true if the first directory can take `bytes` more and keep twice its reserve. For

@@ -16,6 +16,7 @@ pub mod etcd_wal;
 pub mod fs;
 pub mod temp_dir;
 pub mod wal;
+pub mod write_budget;
 pub mod write_gate;
 
 // Former names, under which programs reach the error types that `kelson::Error` wraps.

@@ -8,7 +8,7 @@ use kelson::config::DiskReserve;
 use kelson::proto::etcdserverpb as pb;
 use tonic::Code;
 
-use crate::common::{Member, delete, members, put, put_op, range, refusal, refused, then, until};
+use crate::common::{Member, PATIENCE, delete, members, put, put_op, range, refusal, refused, then, until};
 use crate::data_files::{INDEX, data_files};
 use crate::namespaces::can_mount;
 use crate::processes;
@@ -16,6 +16,15 @@ use crate::progress::until_stalled;
 
 fn on_disk(dir: &Path, disk_reserve: DiskReserve) -> Config {
     Config { data_dir: Some(dir.join("data")), disk_reserve, ..Config::for_test() }
+}
+
+/// Returns a member whose data is on a file system of 128 MiB.
+fn on_small_disk(dir: &Path, name: &str) -> processes::Member {
+    let (mut member, mount_point) = (processes::Member::new(dir, name), dir.join(format!("small-{name}")));
+    std::fs::create_dir(&mount_point).unwrap();
+    member.data = mount_point.join("data");
+    member.mounts = Some(format!("mount -t tmpfs -o size=128m none '{}'", mount_point.display()));
+    member
 }
 
 async fn alarms(member: &Member) -> Vec<pb::AlarmMember> {
@@ -86,9 +95,7 @@ async fn compaction_frees_space_on_a_nearly_full_disk() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let mut member = processes::Member::new(dir.path(), "m");
-    member.data = dir.path().join("small/data");
-    member.mounts = Some(format!("cd '{}'; mkdir small; mount -t tmpfs -o size=128m none small", dir.path().display()));
+    let mut member = on_small_disk(dir.path(), "m");
     member.start("", "new");
     member.ready().await;
     let (client, mut value) = (member.client(), vec![0; VALUE_BYTES]);
@@ -120,6 +127,53 @@ async fn compaction_frees_space_on_a_nearly_full_disk() {
     }
     for number in (0..written).step_by(2) {
         assert!(client.kv(0).range(range(&key(number), "")).await.unwrap().into_inner().kvs[0].value() == value);
+    }
+}
+
+/// The writes in flight exceed the reserve several times, so the alarm alone would come too late.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_writes_leaves_the_space_for_a_flush() {
+    const WRITERS: usize = 96;
+    if !can_mount() {
+        return;
+    }
+    for size in [1, 3] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut members: Vec<_> = (0..size).map(|number| on_small_disk(dir.path(), &format!("m{number}"))).collect();
+        processes::start_all(&mut members).await;
+        let mut value = vec![0; 1 << 20];
+        getrandom::fill(&mut value).unwrap();
+        let request = pb::PutRequest { value: value.into(), ..put("after", "") };
+        let mut writers = tokio::task::JoinSet::new();
+        for writer in 0..WRITERS {
+            let (mut kv, request) = (members[writer % size].client().kv(0), request.clone());
+            writers.spawn(async move {
+                for number in 0.. {
+                    let key = format!("burst/{writer}/{number}").into();
+                    let result = kv.put(pb::PutRequest { key, ..request.clone() }).await;
+                    if result.is_err_and(|status| status.message().contains("database space exceeded")) {
+                        return;
+                    }
+                }
+            });
+        }
+        tokio::time::timeout(5 * PATIENCE, writers.join_all()).await.expect("the disk fills up");
+
+        let client = members[0].client();
+        let free_space_and_write = async || {
+            let Ok(deleted) = client.kv(0).delete_range(delete("burst/", "burst0")).await else { return false };
+            let revision = deleted.into_inner().header.unwrap().revision;
+            // A repeated compaction is rejected.
+            drop(client.kv(0).compact(pb::CompactionRequest { revision, physical: true }).await);
+            client.kv(0).put(request.clone()).await.is_ok()
+        };
+        // More than the reserve, so that a brief end of the shortage does not pass.
+        for _ in 0..24 {
+            until("a write succeeds", free_space_and_write).await;
+        }
+        for member in &members {
+            assert!(!member.log().contains("No space left on device"), "{}", member.log());
+        }
     }
 }
 

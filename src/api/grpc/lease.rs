@@ -75,7 +75,7 @@ impl Lease {
         credentials: &Credentials,
         mut request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Error> {
-        self.quota.admit(quota::lease_cost()).await?;
+        let _permit = self.quota.admit(quota::lease_cost()).await?;
         self.access.require_user(credentials).await?;
         validate::lease_ttl(request.ttl).map_err(|error| self.alarm_error().map_or(error.into(), Error::from))?;
         request.ttl = self.lessor.effective_ttl(request.ttl);

@@ -147,7 +147,8 @@ fn open_dir(config: &Config, dir: &Path, metrics: &Arc<Metrics>, clock: &Clock) 
     let mut data_dir = data_dir.unlock(&config.encryption)?;
     etcd_lineage::check(&data_dir)?;
     log_encryption(&data_dir);
-    let wal_options = WalOptions { watermark: Some(watermark_path(&data_dir)), ..wal_options(config, metrics, clock) };
+    let wal_options = wal_options(config, metrics, clock).sized_for(&RealDisk, data_dir.wal_dir());
+    let wal_options = WalOptions { watermark: Some(watermark_path(&data_dir)), ..wal_options };
     let purpose = if config.force_new_cluster { Purpose::LastCopy } else { Purpose::Rejoin };
     let options =
         SurveyOptions { purpose, temp_dir: &data_dir.state_dir(), compresses_encrypted: config.compresses_encrypted() };

@@ -22,13 +22,17 @@ use self::memory::MemoryGuard;
 use crate::proto::etcdserverpb as pb;
 use crate::raft::{Error, Node};
 use crate::state::Command;
+use crate::storage::disk_space::Shortage;
 use crate::storage::fs::{Disk, OpenMode, parent_of};
 use crate::storage::write_gate::WriteGate;
 
-/// Poll interval. Short enough for a disk that is being filled at full speed.
+/// Poll interval.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after a failed proposal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A write takes space in a data file and in the WAL, where a large entry can leave as much of its
+/// segment unused.
+const COPIES_PER_WRITE: u64 = 3;
 
 /// A file whose presence records that this task raised the alarm.
 #[derive(Clone)]
@@ -78,8 +82,7 @@ impl AlarmMarker {
 pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) -> Infallible {
     let mut owns_alarm = marker.exists();
     loop {
-        node.storage().disk_space.set_flush_bytes(node.store().flush_bytes_max());
-        let disk = node.storage().disk_space.poll();
+        let disk = poll_disk(&node);
         let ram = memory.poll(|| node.meter().metrics.accounted_bytes());
         node.storage().disk_space.set_tmpfs_low(ram.as_ref().is_some_and(memory::Shortage::includes_tmpfs));
         node.storage().disk_space.set_memory_low(ram.is_some());
@@ -122,6 +125,18 @@ pub async fn run(node: Arc<Node>, marker: AlarmMarker, mut memory: MemoryGuard) 
             owns_alarm = false;
         }
     }
+}
+
+/// Measures the free space and refills the write budget. Every voter admits writes that all of them
+/// store, so each takes an equal share.
+fn poll_disk(node: &Node) -> Option<Shortage> {
+    let (space, mut shortage) = (&node.storage().disk_space, None);
+    space.write_budget.refill(|| {
+        space.set_flush_bytes(node.store().flush_bytes_max());
+        shortage = space.poll();
+        space.writable_bytes() / (COPIES_PER_WRITE * node.voters().len().max(1) as u64)
+    });
+    shortage
 }
 
 /// On the leader, finds a NOSPACE alarm of a removed member. Operators often remove a member with a

@@ -64,6 +64,9 @@ use format::{Kind, Record};
 
 /// Default size of a segment file.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
+/// A segment takes at most 1/N of its file system. It is allocated at once, so it must not
+/// exceed a quarter of the default disk reserve.
+const DISK_CAPACITY_DIVISOR: u64 = 32;
 /// WAL size from which startup loads segment indexes instead of scanning every segment. Below it, a
 /// full scan is too fast to be worth skipping.
 pub const INDEXED_SCAN_MIN_BYTES: u64 = 128 << 20;
@@ -171,6 +174,15 @@ impl WalOptions {
     /// and no recycling, so that purging frees memory.
     pub fn in_memory(clock: Clock) -> Self {
         Self { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, spares_max: 0, preallocate: false, ..Self::new(clock) }
+    }
+
+    /// Lowers the segment size if `dir` is on a small file system.
+    #[must_use]
+    pub fn sized_for(self, disk: &dyn Disk, dir: &Path) -> Self {
+        // An unknown capacity only leaves the size uncapped.
+        let space = dir.ancestors().find_map(|dir| disk.space(dir).ok().flatten());
+        let bytes_max = space.map_or(u64::MAX, |space| space.total_bytes / DISK_CAPACITY_DIVISOR);
+        Self { segment_bytes: self.segment_bytes.min(bytes_max.max(preallocate::SMALL_SEGMENT_BYTES)), ..self }
     }
 
     fn segment_bytes(&self) -> u64 {

@@ -20,7 +20,7 @@ use crate::storage::fs::{Disk, PAGE_BYTES};
 use crate::storage::wal::format::SegmentHeader;
 
 /// Fallback segment size for when a full-size segment does not fit on the disk.
-const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+pub(super) const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A purged file is recycled only if the disk has free space for this many segments.
 const RECYCLE_MIN_FREE_SEGMENTS: u64 = 8;

@@ -159,7 +159,7 @@ impl Kv {
     /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
     /// not committed in time.
     pub async fn put(&self, credentials: &Credentials, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
-        self.quota.admit(quota::put_cost(&request)).await?;
+        let _permit = self.quota.admit(quota::put_cost(&request)).await?;
         validate::put(&request)?;
         validate::size(&request, &self.limits)?;
         let ApplyResult { revision, response } = self.access.propose(credentials, Command::Put(request)).await?;
@@ -198,7 +198,7 @@ impl Kv {
     /// Fails if the request is invalid, exceeds the quota, is rejected by the state machine or is
     /// not committed in time.
     pub async fn txn(&self, credentials: &Credentials, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.quota.admit(quota::txn_cost(&request)).await?;
+        let _permit = self.quota.admit(quota::txn_cost(&request)).await?;
         validate::txn(&request, &self.limits)?;
         let (revision, mut response) = if let Some(serializable) = read_only_mode(&request) {
             let view = self.view(serializable).await?;

@@ -3,7 +3,7 @@
 //! writes too.
 //!
 //! A member whose free disk space is below the reserve (see `maintenance::space_alarm`) rejects
-//! writes without waiting for the alarm.
+//! writes without waiting for the alarm. Shortly before that, it paces them (`storage::write_budget`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +14,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::raft::Node;
 use crate::raft::quota::used_bytes;
 use crate::state::{self, Command};
+use crate::storage::write_budget::WritePermit;
 
 pub use crate::raft::quota::{lease_cost, put_cost, txn_cost};
 
@@ -40,25 +41,36 @@ impl Quota {
     }
 
     /// Admits a request that adds `cost` bytes, as estimated by functions such as [`put_cost`]. A
-    /// cost of 0 always passes.
+    /// cost of 0 always passes. The caller keeps the permit until the request has been applied.
     ///
     /// # Errors
     /// Returns [`state::Error::NoSpace`] if the disk is nearly full, or, after raising the alarm,
     /// if the quota is exceeded.
-    pub async fn admit(&self, cost: u64) -> Result<(), Error> {
+    pub async fn admit(&self, cost: u64) -> Result<Option<WritePermit<'_>>, Error> {
         // A spare only forwards the write, and the voters check their own space.
-        if self.node.is_learner() {
-            return Ok(());
+        if cost == 0 || self.node.is_learner() {
+            return Ok(None);
         }
-        if cost > 0 && self.node.storage().disk_space.is_low() {
+        let space = &self.node.storage().disk_space;
+        if space.is_low() {
             return Err(state::Error::NoSpace.into());
         }
-        if cost == 0 || self.fits(cost) {
-            return Ok(());
+        // The rare paths are boxed, so that they do not enlarge every put's future.
+        if !self.fits(cost) {
+            Box::pin(self.raise_alarm()).await;
+            return Err(state::Error::NoSpace.into());
         }
-        // Boxed so that this rare path does not enlarge every put's future.
-        Box::pin(self.raise_alarm()).await;
-        Err(state::Error::NoSpace.into())
+        let permit = match space.write_budget.try_acquire(cost) {
+            Some(permit) => permit,
+            None => Box::pin(self.wait_for_budget(cost)).await.ok_or(state::Error::NoSpace)?,
+        };
+        Ok(Some(permit))
+    }
+
+    async fn wait_for_budget(&self, cost: u64) -> Option<WritePermit<'_>> {
+        let space = &self.node.storage().disk_space;
+        let permit = space.write_budget.acquire(cost, || space.is_low());
+        tokio::time::timeout(self.node.request_timeout(), permit).await.ok().flatten()
     }
 
     fn fits(&self, cost: u64) -> bool {
