@@ -177,6 +177,26 @@ async fn burst_of_writes_leaves_the_space_for_a_flush() {
     }
 }
 
+/// Writes that cannot commit use up the write budget, although the disk has space.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_quorum_is_not_reported_as_a_full_disk() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = ["m0", "m1", "m2"].map(|name| on_small_disk(dir.path(), name));
+    processes::start_all(&mut members).await;
+    members[1..].iter_mut().for_each(processes::Member::kill);
+    let (request, mut writers) = (put("k", &"v".repeat(1 << 20)), tokio::task::JoinSet::new());
+    for _ in 0..64 {
+        let (mut kv, request) = (members[0].client().kv(0), request.clone());
+        writers.spawn(async move { refusal(kv.put(request).await) });
+    }
+    for (_, message) in writers.join_all().await {
+        assert!(!message.contains("space exceeded"), "{message}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_member_with_full_disk_clears_its_alarm() {
     let dir = tempfile::tempdir().unwrap();

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::api::faults::Faults;
 use crate::api::grpc::Error;
 use crate::proto::etcdserverpb as pb;
-use crate::raft::Node;
 use crate::raft::quota::used_bytes;
+use crate::raft::{self, Node};
 use crate::state::{self, Command};
 use crate::storage::write_budget::WritePermit;
 
@@ -45,7 +45,7 @@ impl Quota {
     ///
     /// # Errors
     /// Returns [`state::Error::NoSpace`] if the disk is nearly full, or, after raising the alarm,
-    /// if the quota is exceeded.
+    /// if the quota is exceeded. Times out if earlier writes hold the budget for too long.
     pub async fn admit(&self, cost: u64) -> Result<Option<WritePermit<'_>>, Error> {
         // A spare only forwards the write, and the voters check their own space.
         if cost == 0 || self.node.is_learner() {
@@ -62,15 +62,17 @@ impl Quota {
         }
         let permit = match space.write_budget.try_acquire(cost) {
             Some(permit) => permit,
-            None => Box::pin(self.wait_for_budget(cost)).await.ok_or(state::Error::NoSpace)?,
+            None => Box::pin(self.wait_for_budget(cost)).await?,
         };
         Ok(Some(permit))
     }
 
-    async fn wait_for_budget(&self, cost: u64) -> Option<WritePermit<'_>> {
+    /// Without a quorum, the writes in flight use up the budget, so a timeout is not a full disk.
+    async fn wait_for_budget(&self, cost: u64) -> Result<WritePermit<'_>, Error> {
         let space = &self.node.storage().disk_space;
         let permit = space.write_budget.acquire(cost, || space.is_low());
-        tokio::time::timeout(self.node.request_timeout(), permit).await.ok().flatten()
+        let permit = tokio::time::timeout(self.node.request_timeout(), permit).await;
+        Ok(permit.map_err(|_| raft::Error::Timeout)?.ok_or(state::Error::NoSpace)?)
     }
 
     fn fits(&self, cost: u64) -> bool {
