@@ -27,7 +27,7 @@ type change struct {
 
 // reconstructLog returns requests that produce every revision in etcd's model.
 //
-// Acknowledged writes are ordered by the revisions of their responses, independently of any watch.
+// Acknowledged transactions are ordered by the revisions of their responses, independently of any watch.
 // A remaining revision belongs to an indeterminate write, which its events identify.
 func reconstructLog(reports []report.ClientReport) ([]model.EtcdRequest, error) {
 	var operations []porcupine.Operation
@@ -60,7 +60,7 @@ func reconstructLog(reports []report.ClientReport) ([]model.EtcdRequest, error) 
 	for last := report.OperationsMaxRevision(reports); state.Revision < last; {
 		revision := state.Revision + 1
 		var request model.EtcdRequest
-		if i := find(state, acknowledged[revision], matchesResponse); i >= 0 {
+		if i := find(state, acknowledged[revision], changes[revision].matchesAcknowledged); i >= 0 {
 			request = acknowledged[revision][i].request
 		} else if i := find(state, indeterminate, changes[revision].matches); i >= 0 {
 			request = indeterminate[i].request
@@ -91,7 +91,12 @@ func find(state model.EtcdState, writes []write, matches matcher) int {
 	return -1
 }
 
-func matchesResponse(w write, _, _ model.EtcdState, response model.MaybeEtcdResponse) bool {
+// A revocation also has to match the events. If an indeterminate write has just detached the last
+// key of its lease, it responds with the revision of that write.
+func (c change) matchesAcknowledged(w write, before, after model.EtcdState, response model.MaybeEtcdResponse) bool {
+	if w.request.Type == model.LeaseRevoke && len(c.events) > 0 && !c.matches(w, before, after, response) {
+		return false
+	}
 	return model.Match(w.response, response)
 }
 
