@@ -28,7 +28,7 @@ type change struct {
 // reconstructLog returns requests that produce every revision in etcd's model.
 //
 // Acknowledged transactions are ordered by the revisions of their responses, independently of any watch.
-// A remaining revision belongs to an indeterminate write, which its events identify.
+// A remaining revision belongs to a lease revocation or an indeterminate write, which its events identify.
 func reconstructLog(reports []report.ClientReport) ([]model.EtcdRequest, error) {
 	var operations []porcupine.Operation
 	for _, client := range reports {
