@@ -27,7 +27,10 @@ export PATH=$tools/bin:$PATH
 
 KELSON_COMMIT=$(git -C "$root" rev-parse --short=10 HEAD)
 export KELSON_COMMIT
-# The same bytes wherever it is built: no paths of this machine.
+# A commit and a toolchain give the same bytes everywhere: no local paths, and a fixed time for mimalloc's __DATE__ and __TIME__.
+export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0}
+# Zig's cache ignores that variable, so it must not hold objects that were compiled at another time.
+export ZIG_GLOBAL_CACHE_DIR=$tools/zig-cache-$SOURCE_DATE_EPOCH
 export RUSTFLAGS="--remap-path-prefix=$root=kelson --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo"
 # Compile the locked AWS-LC sources. By default, aws-lc-sys links an installed copy if it finds one.
 export AWS_LC_SYS_USE_SYSTEM=0
