@@ -27,7 +27,7 @@ export PATH=$tools/bin:$PATH
 
 KELSON_COMMIT=$(git -C "$root" rev-parse --short=10 HEAD)
 export KELSON_COMMIT
-# A commit and a toolchain give the same bytes everywhere: no local paths, and a fixed time for mimalloc's __DATE__ and __TIME__.
+# Keep local paths and the build time out of the binary. mimalloc embeds __DATE__ and __TIME__.
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-0}
 # Zig's cache ignores that variable, so it must not hold objects that were compiled at another time.
 export ZIG_GLOBAL_CACHE_DIR=$tools/zig-cache-$SOURCE_DATE_EPOCH

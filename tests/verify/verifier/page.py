@@ -30,7 +30,6 @@ def render(build: Build, suites: Sequence[Suite]) -> str:
     lines = [f"- Binary: kelson {build.version}, SHA-256 `{build.sha256}`"]
     if everything:
         lines.append(f"- Host: {'; '.join(sorted({attempt.host for attempt in everything}))}")
-        lines.append(f"- Last run: {max(attempt.date for attempt in everything)}")
     lines.append(f"- Suites: {', '.join(f'{count} {label}' for label, count in counts.most_common())}")
     for group, title in GROUPS.items():
         lines += ["", f"### {title}", "", "| Suite | What it checks | Result |", "|---|---|---|", *rows[group]]
