@@ -77,7 +77,8 @@ def describe(results: dict[str, Result]) -> str:
     seconds = " or ".join(sorted({f"{result.seconds:g}" for result in results.values()}))
     return (
         f"Hardware: {setup['hardware']}.\n"
-        f"Compared with etcd {setup['etcd version']}. Rounds: {rounds}. Measurement period: {seconds} s."
+        f"Compared: etcd {setup['etcd version']}, and the kelson binary with SHA-256 `{setup['kelson build'][:16]}…`.\n"
+        f"Rounds: {rounds}. Measurement period: {seconds} s."
     )
 
 
