@@ -157,6 +157,15 @@ impl Member {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         self.child.wait().unwrap();
     }
+
+    /// Stops an etcd that has just started on a restored directory, after its first database commit.
+    ///
+    /// etcd serves requests before it handles SIGTERM, so an early signal kills it. kelson then
+    /// cannot tell whether the WAL predates the restore. The Hash RPC forces a commit.
+    pub async fn commit_and_stop(self) {
+        self.client().await.maintenance().hash(pb::HashRequest {}).await.unwrap();
+        self.stop();
+    }
 }
 
 /// The client-visible state that a restore or migration must preserve.

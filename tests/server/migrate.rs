@@ -169,8 +169,9 @@ async fn directory_restored_by_etcdutl_imports_without_flag() {
     drop(member);
     // Once etcd has run on a restored directory, the flag is required again.
     let again = scratch.path("again");
-    restored_etcd(&peers, &file, &again, &[]).await.stop();
-    assert!(no_start(KELSON, &again, &[]).contains("--migrate-from-etcd"));
+    restored_etcd(&peers, &file, &again, &[]).await.commit_and_stop().await;
+    let refused = no_start(KELSON, &again, &[]);
+    assert!(refused.contains("--migrate-from-etcd"), "{refused}");
 }
 
 /// etcdutl stores the names of all three members, so the first two report the third as already
@@ -194,8 +195,8 @@ async fn member_restored_by_etcdutl_can_start_after_its_peers() {
     let [first, second] = etcds;
     let (first, second) = (first.answering().await, second.answering().await);
     first.client().await.put("/with", b"two", 0).await;
-    first.stop();
-    second.stop();
+    first.commit_and_stop().await;
+    second.commit_and_stop().await;
     let ours = |which: usize, more: &[&str]| start(which, Path::new(KELSON), &scratch, &peer_urls, more);
     let (first, second) = (ours(0, MIGRATE), ours(1, MIGRATE));
     let (first, _second) = (first.answering().await, second.answering().await);

@@ -11,6 +11,8 @@ use super::report::{Failure, Kind, Result};
 use super::tree::{self, Tree};
 
 const MIGRATE: &str = "--migrate-from-etcd";
+/// etcd serves requests before it handles SIGTERM, so an early graceful stop can act as a kill.
+const ETCD_RESTARTS_MAX: usize = 3;
 
 /// Returns whether a path is one that etcd uses. Kelson's guard file is among these.
 fn is_etcd_path(path: &Path) -> bool {
@@ -66,7 +68,10 @@ impl Cluster<'_> {
     /// Starts kelson on etcd's files.
     pub fn import_all(&mut self) -> Result {
         self.set_migrate_flag();
-        if self.options.etcd.is_some() && self.has_ambiguous_wal()? {
+        for _ in 0..ETCD_RESTARTS_MAX {
+            if self.options.etcd.is_none() || !self.has_ambiguous_wal()? {
+                break;
+            }
             self.note("etcd was killed before its first database commit: start it and stop it gracefully");
             let program = std::mem::replace(&mut self.program, Program::Etcd);
             self.start_all(Expect::Serve)?;
