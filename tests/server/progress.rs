@@ -1,5 +1,5 @@
-//! Waiting for a member's background work. Data files and the index are written by threads with a
-//! low priority, which a busy machine may slow down by any factor, so no fixed timeout fits.
+//! Waiting for a member's background work. Data files, the index and backups are written by threads
+//! with a low priority, which a busy machine may slow down by any factor, so no fixed timeout fits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -29,18 +29,27 @@ fn files(directory: &Path, is_top: bool) -> BTreeMap<PathBuf, (u64, SystemTime)>
 
 /// Polls until `holds` returns true, for as long as the data directories in `root` keep changing.
 /// Panics if no file changes for a full timeout period.
-pub async fn until_stalled<F: Future<Output = bool>>(root: &Path, what: &str, mut holds: impl FnMut() -> F) {
+pub async fn until_stalled<F: Future<Output = bool>>(root: &Path, what: &str, holds: impl FnMut() -> F) {
+    until_unchanged(|| files(root, true), what, holds).await;
+}
+
+/// Like [`until_stalled`], for the files that `list` returns, such as those in an object store.
+pub async fn until_unchanged<L: PartialEq, F: Future<Output = bool>>(
+    list: impl Fn() -> L,
+    what: &str,
+    mut holds: impl FnMut() -> F,
+) {
     let mut waiting = pin!(async {
         while !holds().await {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    let mut before = files(root, true);
+    let mut before = list();
     for _ in 0..PERIODS_MAX {
         if tokio::time::timeout(PATIENCE, &mut waiting).await.is_ok() {
             return;
         }
-        let now = files(root, true);
+        let now = list();
         assert!(now != before, "no file changed for {PATIENCE:?} while waiting until {what}");
         before = now;
     }

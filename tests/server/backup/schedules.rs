@@ -21,6 +21,7 @@ use crate::encryption::serve_plugin;
 use crate::members::metric;
 use crate::operator::random::Random;
 use crate::processes::{leader, start_all};
+use crate::progress::until_unchanged;
 
 /// A KMS whose keys are numbers. It does not really encrypt.
 #[derive(Default)]
@@ -73,7 +74,7 @@ impl KeyManagementService for Kms {
 /// Returns the revision that a member reports as restorable.
 async fn good_revision(member: &Member) -> Option<i64> {
     let revision = metric(member, "kelson_backup_kept_revision").await? as i64;
-    (metric(member, "kelson_backup_healthy").await == Some(1.0) && revision > 0).then_some(revision)
+    (revision > 0 && metric(member, "kelson_backup_healthy").await == Some(1.0)).then_some(revision)
 }
 
 async fn best_revision(members: &[Member]) -> Option<i64> {
@@ -136,7 +137,8 @@ async fn run_schedule(seed: u64) {
     // A restart ends the backoffs and the wait for the next poll of the KMS.
     members.iter_mut().for_each(Member::kill);
     members.iter_mut().for_each(Member::restart);
-    until("healthy backups", async || best_revision(&members).await >= Some(last)).await;
+    until_unchanged(|| store.paths(), "backups are healthy", async || best_revision(&members).await >= Some(last))
+        .await;
     store.download(scratch.path());
     good.retain(|revision| {
         *revision == last || written.get(revision).is_some_and(|time| (clock.now() - *time).as_secs() < retention)
