@@ -18,7 +18,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOW: Duration = Duration::from_millis(300);
 
 pub async fn full_disk(template: &Template, log: PathBuf) -> anyhow::Result<Finding> {
-    let mut fixture = Fixture::new(template, log, true)?;
+    // kelson's reserve can stop the puts before any write gets ENOSPC. `space_freed` covers that.
+    let mut template = template.clone();
+    template.environment.push(("KELSON_DISK_RESERVE_BYTES".into(), "-1".into()));
+    let mut fixture = Fixture::new(&template, log, true)?;
     let client = fixture.start_healthy().await?;
     fixture.put_acknowledged(&client, 50, 200).await?;
     let used = fixture.fs()?.bytes_used();
