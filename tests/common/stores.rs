@@ -42,7 +42,13 @@ pub fn peers() -> Option<PathBuf> {
 }
 
 pub fn run(program: impl AsRef<Path>, args: &[&str]) -> Output {
-    Command::new(program.as_ref()).args(args).stdin(Stdio::null()).output().expect("the program starts")
+    let mut command = Command::new(program.as_ref());
+    let has = |flag| args.iter().any(|arg| arg.starts_with(flag));
+    // On a busy machine, the bcrypt hash of a login outlasts the default timeouts.
+    if has("--user") && !has("--dial-timeout") && !has("--command-timeout") {
+        command.envs([("ETCDCTL_DIAL_TIMEOUT", "1m"), ("ETCDCTL_COMMAND_TIMEOUT", "1m")]);
+    }
+    command.args(args).stdin(Stdio::null()).output().expect("the program starts")
 }
 
 /// Runs a command that must succeed and returns its stdout.

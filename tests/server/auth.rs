@@ -456,7 +456,7 @@ async fn etcdctl_auth_output_matches_etcd() {
     for line in ETCDCTL.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let [ours, theirs] = [&members[0], &members[1]].map(|member| {
             let mut command = std::process::Command::new(peers.join("etcdctl"));
-            command.args(["--endpoints", &member.endpoint, "--command-timeout=1m"]);
+            command.args(["--endpoints", &member.endpoint, "--dial-timeout=1m", "--command-timeout=1m"]);
             let output = command.args(line.split(' ')).output().unwrap();
             (output.status.code(), plain(&output.stdout), plain(&output.stderr))
         });

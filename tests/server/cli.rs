@@ -196,6 +196,6 @@ async fn verify_reports_different_hashes_and_rejected_requests() {
     for command in ["user add root:p", "user add guest:p", "user grant-role root root", "auth enable"] {
         stdout(&format!("ctl --endpoints {first} {command}"));
     }
-    let (code, _, error) = run(&format!("{verify} --user guest:p"));
+    let (code, _, error) = run(&format!("{verify} --user guest:p --dial-timeout=1m --command-timeout=1m"));
     assert!(code == 1 && error.contains("permission denied"), "{error}");
 }
