@@ -200,7 +200,7 @@ SUITES = (
     Suite(
         "deploy", "deployment",
         "The chart, units, alerts and dashboard are valid, and the [deployment guides](../../deploy/guides/README.md) "
-        "work.",
+        "work, including Patroni's.",
         formats.CHECKS,
         (tools.ETCD, tools.VENV, tools.OPENSSL, tools.SYSTEMD, tools.PROMTOOL, tools.KUSTOMIZE, tools.PATRONI),
         full=DEPLOY,
