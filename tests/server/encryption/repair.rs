@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::{KEYS, KeyFile, NAMES, damage_log, in_clear, run, write};
 use crate::common::until;
+use crate::data_files::INDEX;
 use crate::processes::{KELSON, Member, initial_cluster, leader, start_all};
 use crate::stores::{self, Client, Seen};
 
@@ -127,7 +128,11 @@ async fn recover_replays_a_separate_wal_with_two_keys_and_changes_nothing() {
     write(&member, 60..65).await;
     let expected = client(&member).see().await;
     member.kill();
-    corrupt_files(&member.data.join("member/state/index"));
+    // The rotation replaces the index, so the kill can leave it missing or empty.
+    let index = member.data.join(INDEX);
+    fs::create_dir_all(&index).unwrap();
+    fs::write(index.join("MANIFEST"), "corrupt").unwrap();
+    corrupt_files(&index);
     fs::write(member.data.join("member/state/data/MANIFEST.copy"), "corrupt").unwrap();
 
     let before = files(&old);
