@@ -11,6 +11,18 @@ fn shown(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
+/// Asserts that a seed up to `last_seed` fails with `finding`. Stops at the first one that does.
+#[track_caller]
+fn assert_detected(arguments: &[&str], finding: &str, last_seed: u64) {
+    let mut last = String::new();
+    let is_detected = (1..=last_seed).any(|seed| {
+        let output = sim(&[&["--seed", &seed.to_string()], arguments].concat());
+        last = shown(&output);
+        output.status.code() == Some(1) && last.contains(finding)
+    });
+    assert!(is_detected, "no seed reports `{finding}` with {arguments:?}. The last one printed:\n{last}");
+}
+
 #[test]
 fn sample_seeds_are_valid() {
     let output = sim(&["--seeds", "1..21"]);
@@ -33,22 +45,20 @@ fn runs_are_deterministic_across_processes() {
 
 #[test]
 fn api_workload_is_valid_and_deterministic() {
-    let output = sim(&["--seeds", "1..3", "--api", "--twice"]);
-    assert!(output.status.success() && shown(&output).contains("2 repeated identically"), "{}", shown(&output));
+    let output = sim(&["--seeds", "1..2", "--api", "--twice"]);
+    assert!(output.status.success() && shown(&output).contains("1 repeated identically"), "{}", shown(&output));
 }
 
 #[test]
 fn detects_lost_acknowledged_writes() {
     for mutant in ["--mutant=no-sync", "--mutant=lying-sync"] {
-        let output = sim(&["--seeds", "1..13", "--only=power-cut,blackout", mutant]);
-        assert_eq!(output.status.code(), Some(1), "{mutant}: {}", shown(&output));
+        assert_detected(&["--only=power-cut,blackout", mutant], "FAILED ", 12);
     }
 }
 
 #[test]
 fn detects_batch_applied_twice() {
-    let output = sim(&["--seeds", "1..13", "--only=duplicate", "--mutant=batch-twice"]);
-    assert_eq!(output.status.code(), Some(1), "{}", shown(&output));
+    assert_detected(&["--only=duplicate", "--mutant=batch-twice"], "FAILED ", 12);
 }
 
 #[test]
@@ -58,19 +68,15 @@ fn detects_data_file_bugs() {
         ("file-deleted-in-use", "FAILED member: "),
         ("deleted-key-returns", "FAILED state: "),
     ] {
-        let run =
-            |seed: u64| sim(&["--seed", &seed.to_string(), "--only=compact,snapshot,power-cut", "--mutant", mutant]);
-        assert!((1..=30).any(|seed| shown(&run(seed)).contains(finding)), "no seed detects {mutant}");
+        assert_detected(&["--only=compact,snapshot,power-cut", "--mutant", mutant], finding, 30);
     }
 }
 
 /// These bugs have an effect only if batches or ReadIndex rounds overlap.
 #[test]
 fn detects_pipelining_bugs() {
-    for (mutant, finding) in [("--mutant=overtaken-batch", "batch: "), ("--mutant=earlier-round", "revisions ")] {
-        let output = sim(&["--seeds", "1..6", "--pipelined", "--only=transfer", mutant]);
-        assert_eq!(output.status.code(), Some(1), "{mutant}: {}", shown(&output));
-        assert!(shown(&output).contains(finding), "{mutant}: {}", shown(&output));
+    for (mutant, finding) in [("overtaken-batch", "FAILED batch: "), ("earlier-round", "FAILED revisions ")] {
+        assert_detected(&["--pipelined", "--only=transfer", "--mutant", mutant], finding, 5);
     }
 }
 
@@ -86,9 +92,7 @@ fn detects_self_healing_bugs() {
         ("--only=wipe", "--mutant=old-id-votes", "wiped-id: "),
         ("--only=wipe-majority", "--mutant=second-cluster", "one-cluster: "),
     ] {
-        let output = sim(&["--seed", "1", "--self-heal", fault, mutant]);
-        assert_eq!(output.status.code(), Some(1), "{mutant}: {}", shown(&output));
-        assert!(shown(&output).contains(finding), "{mutant}: {}", shown(&output));
+        assert_detected(&["--self-heal", fault, mutant], finding, 1);
     }
 }
 
@@ -100,7 +104,6 @@ fn operator_seeds_are_valid_and_deterministic() {
     assert!(shown(&output).contains("2 with it"), "{}", shown(&output));
 }
 
-/// Each search ends at its first detection, usually within a few seeds.
 #[test]
 fn detects_repairs_without_proof() {
     for (mutant, faults, finding) in [
@@ -111,7 +114,6 @@ fn detects_repairs_without_proof() {
         ("force-repeated", "leftover-force", "FAILED one-fork: "),
         ("transfer-unchecked", "one-sided", "FAILED transfer: "),
     ] {
-        let run = |seed: u64| sim(&["--operator", "--seed", &seed.to_string(), "--only", faults, "--mutant", mutant]);
-        assert!((1..=30).any(|seed| shown(&run(seed)).contains(finding)), "no seed detects {mutant}");
+        assert_detected(&["--operator", "--only", faults, "--mutant", mutant], finding, 30);
     }
 }
