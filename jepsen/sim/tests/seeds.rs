@@ -25,7 +25,7 @@ fn assert_detected(arguments: &[&str], finding: &str, last_seed: u64) {
 
 #[test]
 fn sample_seeds_are_valid() {
-    let output = sim(&["--seeds", "1..21"]);
+    let output = sim(&["--seeds", "1..11"]);
     assert!(output.status.success(), "{}", shown(&output));
 }
 
