@@ -6,9 +6,12 @@
 //! `tests/fixtures/README.md`.
 
 mod data;
+mod fixture;
 mod interface;
 mod rust_api;
+mod rust_api_59016ed;
 mod rust_api_a1a0f98;
+mod unfinished;
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -29,7 +32,9 @@ use crate::common::{put_op, refusal, refused, then, txn_op, until};
 use crate::gateway::{Http, result};
 
 /// The releases that have a directory in `tests/fixtures`, oldest first.
-const RELEASES: [&str; 2] = ["816d222", "a1a0f98"];
+const RELEASES: [&str; 3] = ["816d222", "a1a0f98", "59016ed"];
+/// The releases with data files and `kelson undo`.
+const SINCE_59016ED: &[&str] = RELEASES.split_at(2).1;
 /// Fields that differ between runs.
 const OWN: [&str; 4] = ["TTL", "clientURLs", "raft_term", "token"];
 /// The tar format's block size.

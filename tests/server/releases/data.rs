@@ -2,8 +2,7 @@
 //! release served it. `tests/fixtures/record_data.py` recorded the fixtures.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -12,135 +11,20 @@ use kelson::internal::storage::data_dir::DataDir;
 use kelson::internal::storage::fs::RealDisk;
 use serde_json::Value;
 
-use super::{RELEASES, assert_converted, assert_embeds, compare, recorded_file, unpack};
+use super::fixture::{Fixture, RESPONSES, archive, ctl, last_revision, quarantined, without_member_list};
+use super::{RELEASES, SINCE_59016ED, assert_converted, assert_embeds, compare, recorded_file};
 use crate::common::until;
-use crate::data_files::{FROM_INDEX, INDEX};
+use crate::data_files::{DATA_FILES, FROM_INDEX, INDEX};
 use crate::encryption::repair::corrupt_files;
 use crate::gateway::Http;
-use crate::port::free_url;
-use crate::stores::{KELSON, Member, spawn, text};
+use crate::stores::Member;
 
 const RECORDS: &str = "a/member/state/records";
 const CHECKPOINT: &str = "a/member/state/checkpoint";
-const LOG: &str = "a.log";
-const RESPONSES: &str = "responses.jsonl";
 /// The releases with embedded members, self-healing and a WAL watermark.
 const SINCE_A1A0F98: &[&str] = RELEASES.split_at(1).1;
-
-/// An unpacked fixture. It is the members' working directory, because their peer URLs are Unix
-/// sockets with relative paths.
-struct Fixture(tempfile::TempDir);
-
-impl Fixture {
-    fn unpack(release: &str, name: &str) -> Self {
-        println!("{name} of {release}");
-        let directory = tempfile::tempdir().unwrap();
-        unpack(&archive(release, name), directory.path());
-        Self(directory)
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap()
-    }
-
-    fn command(&self) -> Command {
-        let mut command = Command::new(KELSON);
-        command.env_clear().current_dir(self.0.path());
-        command
-    }
-
-    /// Runs an offline command, which must succeed.
-    fn run(&self, args: &[&str]) {
-        let output = self.command().args(args).output().unwrap();
-        assert!(output.status.success(), "{args:?}: {output:?}");
-    }
-
-    /// Spawns a member with the flags that the release was given.
-    fn spawn(&self, name: &str, initial: &[&str], flags: &[&str], stderr: Stdio) -> Member {
-        let cluster = initial.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
-        let (url, peer_url) = (free_url(), peer_url(name));
-        let mut command = self.command();
-        command.args(["--name", name, "--data-dir", name, "--initial-cluster", &cluster]);
-        command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
-        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
-        command.args(["--log-level=error", "--disk-reserve-bytes=-1"]).args(flags).stderr(stderr);
-        Member { child: spawn(&mut command), url, peer_url }
-    }
-
-    /// Spawns the single member `a`, which logs to the file [`LOG`].
-    fn spawn_logging(&self, flags: &[&str]) -> Member {
-        self.spawn(
-            "a",
-            &["a"],
-            &[&["--log-level=info"], flags].concat(),
-            fs::File::create(self.path(LOG)).unwrap().into(),
-        )
-    }
-
-    /// Runs the single member `a` until it has loaded its state, and returns its log.
-    async fn start_and_kill(&self, flags: &[&str]) -> String {
-        let mut member = self.spawn_logging(flags);
-        let mut is_over = || member.child.try_wait().unwrap().is_some() || self.read(LOG).contains("from_index");
-        until("the state is loaded", || std::future::ready(is_over())).await;
-        self.read(LOG)
-    }
-
-    /// Starts a cluster's initial members and waits until they serve requests.
-    async fn start(&self, names: &[&str], flags: &[&str]) -> Vec<Member> {
-        join_all(names.iter().map(|name| self.spawn(name, names, flags, Stdio::inherit()).answering())).await
-    }
-
-    /// Compares the responses at the first start and after a kill, then checks that a new write
-    /// survives a restart and that nothing was quarantined.
-    async fn assert_served(&self, names: &[&str], flags: &[&str]) {
-        let recorded = self.read(RESPONSES);
-        let compared = async || {
-            let members = self.start(names, flags).await;
-            compare(&members[0].url, &recorded, &[]).await;
-            for member in &members[1..] {
-                compare(&member.url, &recorded, &["member_id"]).await;
-            }
-            members
-        };
-        drop(compared().await);
-        let members = compared().await;
-        ctl(&members[0], &["put", "/upgraded", "yes"]);
-        members.into_iter().for_each(Member::stop);
-        for member in &self.start(names, flags).await {
-            let found: Value = serde_json::from_str(&ctl(member, &["get", "/upgraded", "-w=json"])).unwrap();
-            assert_eq!(found["kvs"][0]["mod_revision"], last_revision(&recorded) + 1, "{found}");
-        }
-        assert_eq!(quarantined(self.0.path()), Vec::<PathBuf>::new());
-        for name in names {
-            assert_converted(&self.path(name));
-        }
-    }
-
-    /// Checks that the fixture has the files that it was recorded for.
-    fn assert_has_image_and_blob_files(&self, image: &str) {
-        assert!(self.path(RECORDS).join(image).exists());
-        assert!(self.path(RECORDS).read_dir().unwrap().count() > 2);
-    }
-
-    /// Restores member `a` with a command that ends in its source, and compares the responses.
-    async fn assert_restores(&self, command: &[&str], responses: &str) {
-        fs::remove_dir_all(self.path("a")).unwrap();
-        let (url, cluster) = (peer_url("a"), format!("a={}", peer_url("a")));
-        let member = ["--name=a", "--data-dir=a", "--initial-advertise-peer-urls", &url, "--initial-cluster", &cluster];
-        self.run(&[command, &member].concat());
-        let members = self.start(&["a"], &[]).await;
-        // A restore creates a new cluster, with new ids.
-        compare(&members[0].url, &without_member_list(&self.read(responses)), &["cluster_id", "member_id"]).await;
-    }
-}
-
-fn archive(release: &str, name: &str) -> PathBuf {
-    recorded_file(release, &format!("{name}.tar.zst"))
-}
+/// The releases with a checkpoint, blob files and an index image.
+const BEFORE_59016ED: &[&str] = RELEASES.split_at(2).0;
 
 /// Returns the name of a fixture's index image, if it was recorded to have one.
 fn image_name(release: &str, name: &str) -> Option<&'static str> {
@@ -152,39 +36,6 @@ fn image_name(release: &str, name: &str) -> Option<&'static str> {
     }
 }
 
-fn peer_url(name: &str) -> String {
-    format!("unix://{name}:2380")
-}
-
-fn ctl(member: &Member, args: &[&str]) -> String {
-    let flags = ["ctl", "--endpoints", &member.url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
-    text(KELSON, &[&flags, args].concat())
-}
-
-fn without_member_list(recorded: &str) -> String {
-    recorded.lines().filter(|line| !line.contains("cluster/member/list")).collect::<Vec<_>>().join("\n")
-}
-
-/// The revision of the last event in the watch that ends a recording.
-fn last_revision(recorded: &str) -> i64 {
-    let watch: Value = serde_json::from_str(recorded.lines().last().unwrap()).unwrap();
-    let event = watch["answer"].as_array().unwrap().last().unwrap();
-    event["kv"]["mod_revision"].as_str().unwrap().parse().unwrap()
-}
-
-fn quarantined(directory: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for path in directory.read_dir().unwrap().map(|entry| entry.unwrap().path()) {
-        let name = path.file_name().unwrap().to_str().unwrap();
-        if name.contains(".bad") || name.starts_with("damaged") {
-            found.push(path);
-        } else if path.is_dir() {
-            found.extend(quarantined(&path));
-        }
-    }
-    found
-}
-
 /// Opens a fixture intact, without the index image and blob files, and without the checkpoint.
 async fn assert_each_source_is_served(release: &str, name: &str, flags: &[&str]) {
     let image = image_name(release, name);
@@ -192,7 +43,8 @@ async fn assert_each_source_is_served(release: &str, name: &str, flags: &[&str])
         println!("{name}, without {lost:?}");
         let fixture = Fixture::unpack(release, name);
         if let Some(image) = image {
-            fixture.assert_has_image_and_blob_files(image);
+            assert!(fixture.path(RECORDS).join(image).exists());
+            assert!(fixture.path(RECORDS).read_dir().unwrap().count() > 2);
         }
         match lost {
             Some(lost) => fs::remove_dir_all(fixture.path(lost)).unwrap(),
@@ -202,25 +54,40 @@ async fn assert_each_source_is_served(release: &str, name: &str, flags: &[&str])
     }
 }
 
+/// Opens an intact fixture with data files. A member rebuilds from the WAL what it cannot read, so
+/// the log must show that it has used the files.
+async fn assert_data_files_are_served(release: &str, name: &str, flags: &[&str]) {
+    let fixture = Fixture::unpack(release, name);
+    fixture.run(&[&["verify", "a"], flags].concat());
+    let log = fixture.start_and_kill(flags).await;
+    assert!(!log.contains("unusable files"), "{log}");
+    // Only a graceful stop is sure to complete the index.
+    assert!(name != "stopped" || log.contains(FROM_INDEX), "{log}");
+    fixture.assert_served(&["a"], flags).await;
+}
+
+async fn assert_each_release_is_served(name: &str, flags: &[&str]) {
+    for release in BEFORE_59016ED {
+        assert_each_source_is_served(release, name, flags).await;
+    }
+    for release in SINCE_59016ED {
+        assert_data_files_are_served(release, name, flags).await;
+    }
+}
+
 #[tokio::test]
 async fn a_stopped_member_opens_with_all_its_data() {
-    for release in RELEASES {
-        assert_each_source_is_served(release, "stopped", &[]).await;
-    }
+    assert_each_release_is_served("stopped", &[]).await;
 }
 
 #[tokio::test]
 async fn a_killed_member_opens_with_all_its_data() {
-    for release in RELEASES {
-        assert_each_source_is_served(release, "killed", &[]).await;
-    }
+    assert_each_release_is_served("killed", &[]).await;
 }
 
 #[tokio::test]
 async fn an_encrypted_member_opens_with_all_its_data() {
-    for release in RELEASES {
-        assert_each_source_is_served(release, "encrypted", &["--encryption-key-file=keys"]).await;
-    }
+    assert_each_release_is_served("encrypted", &["--encryption-key-file=keys"]).await;
 }
 
 #[tokio::test]
@@ -318,7 +185,7 @@ async fn the_position_of_every_index_image_is_read() {
         let dir = DataDir::open_read_only(Arc::new(RealDisk), &fixture.path("a"), None).unwrap();
         image_state(&dir).map(|state| state.index())
     };
-    for release in RELEASES {
+    for release in BEFORE_59016ED {
         for name in ["stopped", "killed"] {
             assert!(position(&Fixture::unpack(release, name)) > Some(0));
         }
@@ -374,14 +241,34 @@ async fn recorded_data_files_open_with_and_without_their_index() {
     }
 }
 
+#[tokio::test]
+async fn a_member_with_a_purged_wal_is_served_from_its_data_files() {
+    let encryption = &["--encryption-key-file=keys"][..];
+    for release in SINCE_59016ED {
+        for (name, flags) in [("purged", &[][..]), ("purged-encrypted", encryption)] {
+            assert_data_files_are_served(release, name, flags).await;
+            // The library reads no index.
+            assert_embeds(&archive(release, name), "a", RESPONSES, !flags.is_empty()).await;
+
+            // The WAL cannot replace a data file, so the responses above came from those files.
+            let fixture = Fixture::unpack(release, name);
+            let entries = fixture.path("a").join(DATA_FILES).read_dir().unwrap();
+            let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+            files.retain(|path| path.extension().is_some_and(|extension| extension == "data"));
+            files.sort();
+            assert!(files.len() > 2, "{files:?}");
+            fs::remove_file(&files[0]).unwrap();
+            fixture.assert_refused(flags, files[0].file_name().unwrap().to_str().unwrap()).await;
+        }
+    }
+}
+
 /// A member ignores a watermark that it cannot read, so only a failed start shows that it can.
 #[tokio::test]
 async fn the_watermark_exposes_an_older_copy_of_the_wal() {
     for release in SINCE_A1A0F98 {
         let fixture = Fixture::unpack(release, "stale-wal");
-        let mut member = fixture.spawn_logging(&[]);
-        until("the member exits", || std::future::ready(member.child.try_wait().unwrap().is_some())).await;
-        assert!(fixture.read(LOG).contains("an older copy"), "{}", fixture.read(LOG));
+        fixture.assert_refused(&[], "an older copy").await;
         // No other file shows the loss.
         fs::remove_file(fixture.path("a/member/state/wal-watermark")).unwrap();
         fixture.start(&["a"], &[]).await;

@@ -1,0 +1,166 @@
+//! Unpacks an archive of `tests/fixtures/record_data.py`, and runs members and commands on it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use futures_util::future::join_all;
+use serde_json::Value;
+
+use super::{assert_converted, compare, recorded_file, unpack};
+use crate::common::until;
+use crate::port::free_url;
+use crate::stores::{KELSON, Member, spawn, text};
+
+const LOG: &str = "a.log";
+pub const RESPONSES: &str = "responses.jsonl";
+
+/// An unpacked fixture. It is the members' working directory, because their peer URLs are Unix
+/// sockets with relative paths.
+pub struct Fixture(pub tempfile::TempDir);
+
+impl Fixture {
+    pub fn unpack(release: &str, name: &str) -> Self {
+        println!("{name} of {release}");
+        let directory = tempfile::tempdir().unwrap();
+        unpack(&archive(release, name), directory.path());
+        Self(directory)
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    pub fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(KELSON);
+        command.env_clear().current_dir(self.0.path());
+        command
+    }
+
+    /// Runs an offline command, which must succeed.
+    pub fn run(&self, args: &[&str]) {
+        let output = self.command().args(args).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+    }
+
+    /// Spawns a member with the flags that the release was given.
+    pub fn spawn(&self, name: &str, initial: &[&str], flags: &[&str], stderr: Stdio) -> Member {
+        let cluster = initial.iter().map(|name| format!("{name}={}", peer_url(name))).collect::<Vec<_>>().join(",");
+        let (url, peer_url) = (free_url(), peer_url(name));
+        let mut command = self.command();
+        command.args(["--name", name, "--data-dir", name, "--initial-cluster", &cluster]);
+        command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
+        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        command.args(["--log-level=error", "--disk-reserve-bytes=-1"]).args(flags).stderr(stderr);
+        Member { child: spawn(&mut command), url, peer_url }
+    }
+
+    /// Spawns the single member `a`, which logs to the file [`LOG`].
+    fn spawn_logging(&self, flags: &[&str]) -> Member {
+        self.spawn(
+            "a",
+            &["a"],
+            &[&["--log-level=info"], flags].concat(),
+            fs::File::create(self.path(LOG)).unwrap().into(),
+        )
+    }
+
+    /// Runs the single member `a` until it has loaded its state, and returns its log.
+    pub async fn start_and_kill(&self, flags: &[&str]) -> String {
+        let mut member = self.spawn_logging(flags);
+        let mut is_over = || member.child.try_wait().unwrap().is_some() || self.read(LOG).contains("from_index");
+        until("the state is loaded", || std::future::ready(is_over())).await;
+        self.read(LOG)
+    }
+
+    /// Checks that the single member `a` fails to start, and logs `reason`.
+    pub async fn assert_refused(&self, flags: &[&str], reason: &str) {
+        let mut member = self.spawn_logging(flags);
+        until("the member exits", || std::future::ready(member.child.try_wait().unwrap().is_some())).await;
+        assert!(!member.child.wait().unwrap().success());
+        assert!(self.read(LOG).contains(reason), "{}", self.read(LOG));
+    }
+
+    /// Starts a cluster's initial members and waits until they serve requests.
+    pub async fn start(&self, names: &[&str], flags: &[&str]) -> Vec<Member> {
+        join_all(names.iter().map(|name| self.spawn(name, names, flags, Stdio::inherit()).answering())).await
+    }
+
+    /// Compares the responses at the first start and after a kill, then checks that a new write
+    /// survives a restart and that nothing was quarantined.
+    pub async fn assert_served(&self, names: &[&str], flags: &[&str]) {
+        let recorded = self.read(RESPONSES);
+        let compared = async || {
+            let members = self.start(names, flags).await;
+            compare(&members[0].url, &recorded, &[]).await;
+            for member in &members[1..] {
+                compare(&member.url, &recorded, &["member_id"]).await;
+            }
+            members
+        };
+        drop(compared().await);
+        let members = compared().await;
+        ctl(&members[0], &["put", "/upgraded", "yes"]);
+        members.into_iter().for_each(Member::stop);
+        for member in &self.start(names, flags).await {
+            let found: Value = serde_json::from_str(&ctl(member, &["get", "/upgraded", "-w=json"])).unwrap();
+            assert_eq!(found["kvs"][0]["mod_revision"], last_revision(&recorded) + 1, "{found}");
+        }
+        assert_eq!(quarantined(self.0.path()), Vec::<PathBuf>::new());
+        for name in names {
+            assert_converted(&self.path(name));
+        }
+    }
+
+    /// Restores member `a` with a command that ends in its source, and compares the responses.
+    pub async fn assert_restores(&self, command: &[&str], responses: &str) {
+        fs::remove_dir_all(self.path("a")).unwrap();
+        let (url, cluster) = (peer_url("a"), format!("a={}", peer_url("a")));
+        let member = ["--name=a", "--data-dir=a", "--initial-advertise-peer-urls", &url, "--initial-cluster", &cluster];
+        self.run(&[command, &member].concat());
+        let members = self.start(&["a"], &[]).await;
+        // A restore creates a new cluster, with new ids.
+        compare(&members[0].url, &without_member_list(&self.read(responses)), &["cluster_id", "member_id"]).await;
+    }
+}
+
+pub fn archive(release: &str, name: &str) -> PathBuf {
+    recorded_file(release, &format!("{name}.tar.zst"))
+}
+
+fn peer_url(name: &str) -> String {
+    format!("unix://{name}:2380")
+}
+
+pub fn ctl(member: &Member, args: &[&str]) -> String {
+    let flags = ["ctl", "--endpoints", &member.url, "--user=root:secret", "--dial-timeout=1m", "--command-timeout=1m"];
+    text(KELSON, &[&flags, args].concat())
+}
+
+pub fn without_member_list(recorded: &str) -> String {
+    recorded.lines().filter(|line| !line.contains("cluster/member/list")).collect::<Vec<_>>().join("\n")
+}
+
+/// The revision of the last event in the watch that ends a recording.
+pub fn last_revision(recorded: &str) -> i64 {
+    let watch: Value = serde_json::from_str(recorded.lines().last().unwrap()).unwrap();
+    let event = watch["answer"].as_array().unwrap().last().unwrap();
+    event["kv"]["mod_revision"].as_str().unwrap().parse().unwrap()
+}
+
+pub fn quarantined(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in directory.read_dir().unwrap().map(|entry| entry.unwrap().path()) {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if name.contains(".bad") || name.starts_with("damaged") {
+            found.push(path);
+        } else if path.is_dir() {
+            found.extend(quarantined(&path));
+        }
+    }
+    found
+}
