@@ -12,7 +12,7 @@ use super::builder::ConfigBuilder;
 use super::flag::Flag;
 use super::mistakes::{characters, protections, variables};
 use super::text::{excerpt, stray_character};
-use super::{Config, file, flags, gates, help, suggest};
+use super::{Config, file, flags, gates, help, legacy, suggest};
 
 /// The action that the command line requests.
 #[derive(Debug)]
@@ -108,6 +108,7 @@ impl Config {
             }
             set_from_env(&mut builder, &env)?;
         }
+        legacy::apply(&mut builder).map_err(Error::Invalid)?;
         variables::check(&mut builder, &raw_env, config_file.is_some());
         protections::check_dependents(&mut builder);
         let given = builder.given().clone();
@@ -145,9 +146,10 @@ struct RawFlag {
 /// dashes. A boolean flag takes a value only after `=`.
 fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, Error> {
     let mut raw_flags = Vec::new();
-    let mut args = args.into_iter().map(|arg| {
+    let args = args.into_iter().map(|arg| {
         arg.into_string().map_err(|arg| Error::Usage(format!("argument {} is not valid UTF-8", arg.display())))
     });
+    let mut args = args.peekable();
     while let Some(arg) = args.next() {
         let arg = arg?;
         let Some(name) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|name| !name.is_empty())
@@ -170,7 +172,10 @@ fn split_args(args: impl IntoIterator<Item = OsString>) -> Result<Vec<RawFlag>, 
             Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
             None => (name.to_owned(), None),
         };
-        if value.is_none() && needs_value(&name)? {
+        if value.is_none() && legacy::takes_value(&name) {
+            // Released versions of kelson accept these flags without a value.
+            value = args.next_if(|next| next.as_ref().is_ok_and(|next| !next.starts_with('-'))).transpose()?;
+        } else if value.is_none() && needs_value(&name)? {
             value =
                 Some(args.next().transpose()?.ok_or_else(|| Error::Usage(format!("flag needs an argument: -{name}")))?);
         }
@@ -198,7 +203,6 @@ fn needs_value(name: &str) -> Result<bool, Error> {
 fn find_flag(name: &str) -> Result<&'static Flag, Error> {
     flags::find(name).ok_or_else(|| {
         let known = flags::GROUPS.iter().flat_map(|group| group.flags).map(|flag| flag.name);
-        let known = known.filter(|name| flags::find(name).is_some());
         let hint = suggest::did_you_mean(name, known) + &stray_note(name);
         Error::Usage(format!("flag provided but not defined: -{}{hint}", excerpt(name)))
     })
@@ -256,8 +260,13 @@ fn filter_variable(name: &OsString, value: &OsString) -> Option<(String, String)
 /// Setting both a flag and its variable is an error even if the values agree, because the operator
 /// is probably unaware of one of them.
 fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result<(), Error> {
+    let mut old = Vec::new();
     for (name, value) in env.iter().filter(|(name, _)| !NON_FLAG_VARIABLES.contains(&name.as_str())) {
-        let Some(flag) = flags::all().find(|flag| flag.env_var() == *name && flags::find(flag.name).is_some()) else {
+        if let Some(flag) = legacy::flag_for_variable(name).and_then(flags::find) {
+            old.push((flag, name, value));
+            continue;
+        }
+        let Some(flag) = flags::all().find(|flag| flag.env_var() == *name) else {
             // Never log the value: container images pass passwords in such variables.
             if !variables::is_service_link(name, value) {
                 builder.warn(format!("unrecognized environment variable {}{}", excerpt(name), prefix_hint(name)));
@@ -279,7 +288,26 @@ fn set_from_env(builder: &mut ConfigBuilder, env: &[(String, String)]) -> Result
             .map_err(|error| Error::Invalid(format!("invalid value \"{shown}\" for {name}: {error}")))?;
         builder.record_origin(flag.name, format!("{name} is \"{shown}\""));
     }
+    for (flag, name, value) in old.into_iter().filter(|(.., value)| !value.is_empty()) {
+        set_from_old_variable(builder, flag, name, value);
+    }
     Ok(())
+}
+
+/// Applies a variable of an older release. A conflict or an unreadable value only warns, because
+/// etcd 3.7 starts with either.
+fn set_from_old_variable(builder: &mut ConfigBuilder, flag: &Flag, name: &str, value: &str) {
+    if builder.is_given(flag.name) {
+        builder.warn(format!("ignoring {name}, because --{} is also set", flag.name));
+    } else if let Err(error) = flag.set(builder, value) {
+        builder.warn(format!("ignoring {name}: {error}"));
+    } else {
+        builder.mark_given(flag.name);
+        builder.record_origin(flag.name, format!("{name} is \"{}\"", excerpt(value)));
+        if flag.env_var() != name {
+            builder.warn(format!("{name} is deprecated; use {}", flag.env_var()));
+        }
+    }
 }
 
 /// Suggests the variable that differs from `name` only in its prefix.

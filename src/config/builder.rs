@@ -40,8 +40,8 @@ const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Further warnings are dropped.
 const WARNINGS_MAX: usize = 1000;
 
-/// The values of `--v2-deprecation` that etcd still accepts.
-const V2_DEPRECATIONS: [&str; 4] = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
+/// The values of `--v2-deprecation` in etcd 3.5 and later.
+const V2_DEPRECATIONS: [&str; 5] = ["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
 
 /// A partial [`Config`], plus the raw values that can be interpreted only after all flags are set.
 pub struct ConfigBuilder {
@@ -209,7 +209,6 @@ impl ConfigBuilder {
     pub fn set_v2_deprecation(&mut self, text: &str) -> Result<(), String> {
         // etcd does not validate the value in a file.
         if !self.is_from_file && !text.split(',').all(|stage| V2_DEPRECATIONS.contains(&stage)) {
-            // etcd's end-to-end tests match the first part.
             return Err(format!("invalid value {text:?}; expected one of {}", V2_DEPRECATIONS.join(", ")));
         }
         self.warn(
@@ -223,12 +222,8 @@ impl ConfigBuilder {
     /// Validates `--discovery-fallback`, a remnant of v2 discovery.
     pub fn set_discovery_fallback(&mut self, text: &str) -> Result<(), String> {
         match text {
-            "exit" => Ok(()),
-            "proxy" => {
-                self.reject("v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into());
-                Ok(())
-            }
-            _ => Err("expected exit".into()),
+            "exit" | "proxy" => Ok(()),
+            _ => Err("expected exit or proxy".into()),
         }
     }
 
@@ -364,6 +359,12 @@ impl ConfigBuilder {
         Ok(())
     }
 
+    /// Sets a feature gate, unless `--feature-gates` names it.
+    pub fn set_gate_unless_named(&mut self, name: &str, on: bool) -> Result<(), String> {
+        let named = std::mem::replace(&mut self.gates, format!("{name}={on}"));
+        self.set_feature_gates(&named)
+    }
+
     /// Sets `--initial-cluster`. A parse error is deferred to `initial_refusal`, because a member
     /// that already has data can start without this flag.
     pub fn set_initial_cluster(&mut self, text: &str) -> Result<(), String> {
@@ -402,7 +403,7 @@ impl ConfigBuilder {
     pub fn set_logger(&mut self, text: &str) -> Result<(), String> {
         match text {
             "zap" => {}
-            "capnslog" => self.reject("--logger=capnslog is removed in v3.5; expected zap".into()),
+            "capnslog" => self.warn("--logger=capnslog has no effect: the log has zap's format".into()),
             _ => self.reject(format!("unknown logger option \"{text}\"; expected zap for --logger")),
         }
         Ok(())
@@ -482,7 +483,9 @@ impl ConfigBuilder {
         self.check_urls()?;
         self.check_tls()?;
         self.check_discovery()?;
-        if self.config.initial_refusal.is_none() && !self.config.discovery.is_enabled() {
+        if let Some(refusal) = cluster::v2_refusal(&self.settings) {
+            self.config.initial_refusal = Some(refusal);
+        } else if self.config.initial_refusal.is_none() && !self.config.discovery.is_enabled() {
             self.config.initial_refusal = cluster::check(&self.config).err();
         }
         self.check_timing()?;
@@ -538,6 +541,9 @@ impl ConfigBuilder {
                  --auto-compaction-mode=periodic",
                 self.compaction_retention
             ));
+        }
+        if self.compaction_mode.is_empty() {
+            self.warn("--auto-compaction-mode is empty, so auto-compaction is off".into());
         }
         self.config.settings = self.settings;
         Ok((self.config, self.warnings))
@@ -595,8 +601,9 @@ impl ConfigBuilder {
     }
 
     fn check_urls(&self) -> Result<(), String> {
-        // As in etcd, a configuration file may rely on the default advertised URL.
-        if !self.is_from_file && self.is_given("listen-client-urls") && !self.is_given("advertise-client-urls") {
+        // As in etcd, a configuration file or a possible v2 proxy may rely on the default URL.
+        let may_omit_url = self.is_from_file || cluster::v2_refusal(&self.settings).is_some();
+        if !may_omit_url && self.is_given("listen-client-urls") && !self.is_given("advertise-client-urls") {
             return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
         }
         let config = &self.config;
@@ -779,6 +786,8 @@ fn parse_retention(mode: &str, retention: &str) -> Result<AutoCompaction, String
             };
             Ok(if period.is_zero() { AutoCompaction::Off } else { AutoCompaction::Periodic(period) })
         }
+        // etcd 3.4 and 3.5 start with a number that has no unit, and never compact.
+        "" if retention.parse::<u64>().is_ok() => Ok(AutoCompaction::Off),
         "" => Err(format!("undefined auto-compaction-mode; {EXPECTED_MODE}")),
         _ => Err(format!("unknown auto-compaction-mode \"{mode}\"; {EXPECTED_MODE}")),
     }

@@ -47,6 +47,23 @@ pub fn check(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the reason why a member without data must not start. etcd reads the v2 settings only
+/// then, and ignoring them would bootstrap a separate, empty cluster that clients could write to.
+pub fn v2_refusal(settings: &BTreeMap<&'static str, String>) -> Option<String> {
+    if let Some(mode) = settings.get("proxy").filter(|mode| matches!(mode.as_str(), "on" | "readonly")) {
+        return Some(format!(
+            "--proxy={mode} is not supported: kelson has no v2 proxy; use kelson grpc-proxy or kelson gateway"
+        ));
+    }
+    let is_set = |name: &str| settings.get(name).is_some_and(|value| !value.is_empty());
+    let has_other_method = ["initial-cluster", "discovery-srv", "discovery-endpoints"].into_iter().any(is_set);
+    (is_set("discovery") && !has_other_method).then(|| {
+        "--discovery is not supported for a new member: use --initial-cluster, --discovery-srv or \
+         --discovery-endpoints"
+            .to_owned()
+    })
+}
+
 fn check_spare(config: &Config) -> Result<(), String> {
     if config.autopilot().spare && config.initial_cluster.keys().all(|name| *name == config.name) {
         return Err("--spare needs the other members in --initial-cluster".to_owned());
@@ -63,7 +80,7 @@ impl Config {
         let advertised = &self.initial_advertise_peer_urls;
         let covers = |all: &[Url], by: &[Url]| all.iter().all(|url| by.iter().any(|other| share_address(url, other)));
         if self.initial_refusal.is_some() && covers(listed, advertised) && covers(advertised, listed) {
-            self.initial_refusal = check_spare(self).err();
+            self.initial_refusal = v2_refusal(&self.settings).or_else(|| check_spare(self).err());
         }
     }
 }

@@ -12,7 +12,7 @@ use super::go_parse::parse_duration;
 use super::mistakes::protections;
 use super::text::{decode, excerpt, fold_case, stray_character};
 use super::yaml::{self, Node, Scalar, Value};
-use super::{flags, is_secret};
+use super::{flags, is_secret, legacy};
 
 /// Limit on the file, and on a list after aliases are expanded.
 const FILE_BYTES_MAX: usize = 16 << 20;
@@ -72,8 +72,8 @@ struct Entry<'a> {
 #[derive(Default)]
 struct Entries<'a> {
     standard: BTreeMap<&'static str, Entry<'a>>,
-    /// Keys that etcd ignores. They never override a standard key, and an unreadable value only
-    /// warns.
+    /// Keys that etcd 3.7 does not document. They never override a standard key, and an unreadable
+    /// value only warns.
     legacy: BTreeMap<&'static str, Entry<'a>>,
     /// Keys that set nothing, with their values.
     unknown: Vec<(&'a str, &'a Node<'a>)>,
@@ -110,7 +110,9 @@ fn parse(text: &str) -> Result<ConfigBuilder, String> {
             builder.warn(format!("ignoring a key of the configuration file, as etcd does: {error}"));
             check_ignored_key(&mut builder, path, entry.node);
         } else if path != name && builder.is_given(name) {
-            builder.warn(format!("{path} in the configuration file sets --{name}; etcd ignores this key"));
+            builder.warn(format!(
+                "{path} in the configuration file sets --{name}; this is not a standard key of etcd 3.7"
+            ));
         }
     }
     for (key, node) in entries.unknown.into_iter().take(UNKNOWN_KEYS_MAX) {
@@ -197,6 +199,7 @@ fn find(name: &str) -> Option<&'static Flag> {
 fn standard_flag(block: &str, key: &str) -> Option<&'static Flag> {
     let tls = TLS_KEYS.iter().find(|(name, ..)| *name == key);
     match block {
+        _ if legacy::flag_for_key(block, key).is_some() => None,
         "" => flags::find(key).filter(|flag| flag.name == key && !is_in_block(flag) && !flags::is_old(flag)),
         CLIENT_TLS => find(tls?.1),
         PEER_TLS => find(tls?.2),
@@ -204,8 +207,12 @@ fn standard_flag(block: &str, key: &str) -> Option<&'static Flag> {
     }
 }
 
-/// The flag of a key that etcd ignores, but on which existing kelson configurations may rely.
+/// The flag of a key of an older etcd release, or of a key that etcd ignores, but on which existing
+/// kelson configurations may rely.
 fn legacy_flag(block: &str, key: &str) -> Option<&'static Flag> {
+    if let Some(name) = legacy::flag_for_key(block, key) {
+        return find(name);
+    }
     match (block, key) {
         ("", _) => flags::find(key).filter(|flag| !is_in_block(flag)),
         // Ignoring one of these would start an empty member in another directory.
@@ -382,7 +389,7 @@ mod tests {
         assert!(config.socket_reuse_port && !config.socket_reuse_address && config.client_tls.cert_file.is_none());
         assert_eq!((config.discovery.token.as_str(), config.discovery.endpoints.len()), ("t", 2));
         assert_eq!((config.discovery.dial_timeout, config.discovery.user.as_str()), (Duration::from_secs(3), "u"));
-        assert_eq!(warnings.len(), 4, "{warnings:?}");
+        assert_eq!(warnings.len(), 3, "{warnings:?}");
     }
 
     #[test]

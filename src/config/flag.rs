@@ -69,8 +69,6 @@ pub enum Support {
     Full,
     /// Accepted but ignored. A non-default value causes a warning with this reason.
     Ignored(&'static str),
-    /// Listed in `--help` with this reason, but rejected. etcd also lists and rejects these flags.
-    Removed(&'static str),
 }
 
 impl Flag {
@@ -87,12 +85,6 @@ impl Flag {
     /// Marks the flag as accepted but ignored.
     pub const fn ignored(mut self, reason: &'static str) -> Self {
         self.honour = Support::Ignored(reason);
-        self
-    }
-
-    /// Marks the flag as listed in `--help` but no longer accepted.
-    pub const fn removed(mut self, reason: &'static str) -> Self {
-        self.honour = Support::Removed(reason);
         self
     }
 
@@ -164,7 +156,7 @@ impl Flag {
             Support::Ignored(reason) if !self.is_default(text) => {
                 builder.warn(format!("--{} has no effect: {reason}", self.name));
             }
-            Support::Ignored(_) | Support::Full | Support::Removed(_) => {}
+            Support::Ignored(_) | Support::Full => {}
         }
     }
 

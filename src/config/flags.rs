@@ -1,8 +1,9 @@
-//! The table of server flags: all of etcd 3.7's, obsolete flags of earlier releases, and kelson's
-//! extensions. `args` and `file` look flags up here, and `help` prints them by group.
+//! The table of server flags: all of etcd 3.7's, and kelson's extensions. `args` and `file` look
+//! flags up here, and `help` prints them by group.
 
 use super::builder::ConfigBuilder;
-use super::flag::{Flag, Kind, Support, Syntax};
+use super::flag::{Flag, Kind, Syntax};
+use super::legacy;
 
 /// A section of `--help`.
 pub struct Group {
@@ -17,7 +18,6 @@ const NO_PEER_TIMEOUTS: &str = "peer connections are pinged every two seconds, a
 const NO_V2_DISCOVERY: &str = "v2 discovery was removed; use --discovery-endpoints";
 const NO_SELF_CALLS: &str = "the member never connects to its own client port";
 const NO_BBOLT: &str = "kelson does not use bbolt";
-const OBSOLETE: &str = "the flag is also obsolete in etcd";
 
 /// All groups, in the order of `--help`.
 pub static GROUPS: &[Group] = &[
@@ -209,7 +209,13 @@ const CLUSTERING: &[Flag] = &[
         Kind::Urls(|b| &mut b.config.advertise_client_urls),
         "URLs to advertise to clients. Required if --listen-client-urls is set.",
     ),
-    Flag::new("discovery", "", Kind::Unused(Syntax::Text), "URL for v2 discovery.").removed(NO_V2_DISCOVERY),
+    Flag::new(
+        "discovery",
+        "",
+        Kind::Unused(Syntax::Text),
+        "URL for v2 discovery. A member without data refuses to start.",
+    )
+    .ignored(NO_V2_DISCOVERY),
     Flag::new(
         "discovery-token",
         "",
@@ -297,7 +303,7 @@ const CLUSTERING: &[Flag] = &[
     )
     .ignored(NO_V2_DISCOVERY),
     Flag::new("discovery-proxy", "", Kind::Unused(Syntax::Text), "HTTP proxy for v2 discovery.")
-        .removed(NO_V2_DISCOVERY),
+        .ignored(NO_V2_DISCOVERY),
     Flag::new(
         "discovery-srv",
         "",
@@ -924,35 +930,9 @@ pub static FILE_ONLY: &[Flag] = &[
         .ignored("as in etcd, a client's address is never checked against its certificate"),
 ];
 
-/// Flags of older etcd releases. They are accepted, ignored and omitted from `--help`.
-static LEGACY: &[Flag] = &[
-    legacy("cluster-active-size"),
-    legacy("cluster-remove-delay"),
-    legacy("cluster-sync-interval"),
-    legacy("config"),
-    legacy("force"),
-    legacy("max-result-buffer"),
-    legacy("max-retry-attempts"),
-    legacy("peer-heartbeat-interval"),
-    legacy("peer-election-timeout"),
-    legacy("retry-interval"),
-    legacy("snapshot"),
-    legacy("v"),
-    legacy("vv"),
-    legacy("enable-v2"),
-    legacy("proxy"),
-    legacy("proxy-failure-wait"),
-    legacy("proxy-refresh-interval"),
-    legacy("proxy-dial-timeout"),
-    legacy("proxy-write-timeout"),
-    legacy("proxy-read-timeout"),
-    legacy("experimental-enable-v2v3"),
-    legacy("test.coverprofile"),
-    legacy("test.outputdir"),
-];
-
-const fn legacy(name: &'static str) -> Flag {
-    Flag::new(name, "", Kind::Custom(|_, _| Ok(())), "").ignored(OBSOLETE)
+/// Returns the flags of older etcd releases, which `--help` omits.
+fn old() -> impl Iterator<Item = &'static Flag> {
+    legacy::OBSOLETE.iter().chain(legacy::REMOVED)
 }
 
 /// Returns all flags that `--help` lists.
@@ -963,8 +943,7 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
 /// Looks up an accepted flag by name. An `experimental-` name from etcd 3.5 resolves to the flag
 /// that replaced it.
 pub fn find(name: &str) -> Option<&'static Flag> {
-    let is_removed = |flag: &Flag| matches!(flag.honour, Support::Removed(_));
-    let by_name = |name: &str| all().chain(LEGACY).find(|flag| flag.name == name && !is_removed(flag));
+    let by_name = |name: &str| all().chain(old()).find(|flag| flag.name == name);
     by_name(name).or_else(|| name.strip_prefix("experimental-").and_then(by_name))
 }
 
@@ -973,10 +952,9 @@ pub fn is_security(flag: &Flag) -> bool {
     SECURITY.iter().any(|other| other.name == flag.name)
 }
 
-/// Returns true for a flag of an older etcd release. Such a flag needs no value, whatever its
-/// original type.
+/// Returns true for a flag of an older etcd release.
 pub fn is_old(flag: &Flag) -> bool {
-    LEGACY.iter().any(|other| std::ptr::eq(other, flag))
+    old().any(|other| std::ptr::eq(other, flag))
 }
 
 #[cfg(test)]
@@ -986,7 +964,7 @@ mod tests {
 
     #[test]
     fn flag_names_are_unique() {
-        let names: Vec<_> = all().chain(LEGACY).map(|flag| flag.name).collect();
+        let names: Vec<_> = all().chain(old()).map(|flag| flag.name).collect();
         let distinct: BTreeSet<_> = names.iter().collect();
         assert_eq!(names.len(), distinct.len());
     }

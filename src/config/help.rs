@@ -146,7 +146,6 @@ fn render_flag(text: &mut String, flag: &Flag) {
     match flag.honour {
         Support::Full => {}
         Support::Ignored(reason) => wrap(text, &format!("Has no effect: {reason}.")),
-        Support::Removed(reason) => wrap(text, &format!("No longer supported: {reason}.")),
     }
     if flag.name == "feature-gates" {
         for gate in &GATES {

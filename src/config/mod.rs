@@ -23,6 +23,7 @@ pub mod go_parse;
 pub mod help;
 #[doc(hidden)]
 pub mod ids;
+mod legacy;
 mod list;
 mod log;
 #[doc(hidden)]

@@ -53,7 +53,6 @@ fn render_row(flag: &Flag) -> String {
     let support = match flag.honour {
         Support::Full => String::new(),
         Support::Ignored(reason) => format!(" *Has no effect: {reason}.*"),
-        Support::Removed(reason) => format!(" *No longer supported: {reason}.*"),
     };
     format!("| `--{}` | {} | {}{} |\n", flag.name, escape_cell(&default), escape_cell(flag.help), escape_cell(&support))
 }

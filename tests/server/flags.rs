@@ -28,10 +28,6 @@ fn refuse(args: &[&str]) -> Error {
     parse_with(args, &[]).expect_err("refused")
 }
 
-fn usage(text: &str) -> Error {
-    Error::Usage(text.into())
-}
-
 fn invalid(text: &str) -> Error {
     Error::Invalid(text.into())
 }
@@ -109,8 +105,8 @@ fn parse_errors_name_the_flag_and_exit_with_2() {
         (&["--listen-peer-urls=,"], "invalid value \",\" for flag -listen-peer-urls: no valid URLs given"),
         (&["---name=a"], "bad flag syntax: ---name=a"),
         (
-            &["--v2-deprecation=not-yet"],
-            "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"; expected one of write-only",
+            &["--v2-deprecation=never"],
+            "invalid value \"never\" for flag -v2-deprecation: invalid value \"never\"; expected one of not-yet",
         ),
         (&["--cors=x"], "invalid value \"x\" for flag -cors: URL scheme must be http, https, unix, or unixs: x"),
         (&["--max-wals=-1"], "invalid value \"-1\" for flag -max-wals: expected an integer"),
@@ -140,7 +136,7 @@ fn validation_errors_exit_with_1() {
             "expected IP in URL for binding (http://example.com:1)",
         ),
         (&["--auto-compaction-mode=foo"], "unknown auto-compaction-mode \"foo\""),
-        (&["--logger=capnslog"], "--logger=capnslog is removed in v3.5"),
+        (&["--logger=x"], "unknown logger option \"x\""),
         (&["--log-format=x"], "unknown log format: x, supported values json, console"),
         (&["--log-outputs=default,stdout"], "multi logoutput for \"default\" is not supported yet"),
         (
@@ -205,11 +201,7 @@ fn initial_cluster_and_discovery_are_mutually_exclusive() {
 }
 
 #[test]
-fn v2_discovery_is_rejected_and_disabled_options_are_accepted() {
-    assert_eq!(refuse(&["--discovery=x"]), usage("flag provided but not defined: -discovery"));
-    assert_eq!(read(&[], &[("ETCD_DISCOVERY", "x")]).1, ["unrecognized environment variable ETCD_DISCOVERY"]);
-    let fallback = "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"";
-    assert_eq!(refuse(&["--discovery-fallback=proxy"]), invalid(fallback));
+fn disabled_options_are_accepted() {
     let switched_off = ["--client-cert-auth=false", "--auto-tls=false", "--cert-file=", "--auth-token=simple"];
     assert_eq!(read(&switched_off, &[]), (Config::default(), vec![]));
     assert_eq!(read(&["--auth-token="], &[]), (Config::default(), vec![]));

@@ -35,6 +35,8 @@ const LENIENT_SETTINGS: &[&str] = &[
 ];
 /// A file whose misplaced name etcd ignores. kelson applies it, because it selects the data directory.
 const MISPLACED_NAME: &str = "client-transport-security: {name: a, snapshot-count: x}";
+/// A file that etcd 3.7 ignores. kelson applies it, as earlier releases of etcd do.
+const OLD_GATE: &str = "experimental-initial-corrupt-check: true";
 /// Parts of requests that etcd rejects and kelson accepts.
 const LENIENT_JSON: &[&str] = &[r#""+7000""#, r#""07000""#, r#""08000""#, r#""YQ=""#, r#""YQ==\n""#, r#""YQ\r\n""#];
 /// Quoted numbers that etcd truncates at the first delimiter, and kelson rejects.
@@ -111,6 +113,9 @@ fn configuration_is_read_as_etcd_reads_it() {
     for case in &cases {
         match (load(case), case["etcd"].as_object()) {
             (Ok(config), Some(_)) if case["file"] == MISPLACED_NAME => assert_eq!(config.name, "a"),
+            (Ok(config), Some(_)) if case["file"] == OLD_GATE => {
+                assert!(config.feature_gates.is_on("InitialCorruptCheck"));
+            }
             (Ok(config), Some(changed)) => {
                 for (key, actual) in settings(config).as_object().unwrap() {
                     let expected = changed.get(key).unwrap_or(&cases[0]["etcd"][key]);

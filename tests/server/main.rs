@@ -54,6 +54,8 @@ mod kv;
 mod leaderless;
 mod leaks;
 mod lease;
+mod legacy_settings;
+mod legacy_tools;
 mod lock;
 mod machine;
 mod maintenance;

@@ -26,6 +26,8 @@ use crate::processes::{KELSON, Member, initial_cluster, tool};
 
 const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/etcd-3.7.3-tools.txt");
 const TOOLS: [&str; 2] = ["etcdctl", "etcdutl"];
+/// etcdctl 3.7 prints its help for this command. kelson runs it, which `legacy_tools` checks.
+const LEGACY_COMMAND: &str = "etcdctl snapshot status ";
 /// Maximum number of mismatching commands shown in a failure.
 const DIFFERENCES_MAX: usize = 10;
 
@@ -229,7 +231,7 @@ async fn write_skips_endpoint_that_only_accepts_connections() {
 }
 
 /// Creates a directory with `etcdctl` and `etcdutl` symlinks to the kelson binary.
-fn ours() -> TempDir {
+pub fn ours() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     for tool in TOOLS {
         symlink(KELSON, directory.path().join(tool)).unwrap();
@@ -237,7 +239,7 @@ fn ours() -> TempDir {
     directory
 }
 
-fn search_path(tools: &Path) -> OsString {
+pub fn search_path(tools: &Path) -> OsString {
     env::join_paths([tools, Path::new("/usr/bin"), Path::new("/bin")]).unwrap()
 }
 
@@ -305,7 +307,11 @@ fn expect_same(who: &str, recorded: &str, said: &str) {
     let split = |text: &str| text.split("\n$ ").map(str::to_owned).collect::<Vec<_>>();
     let (recorded, said) = (split(recorded), split(said));
     assert_eq!(recorded.len(), said.len());
-    let differ: Vec<_> = recorded.iter().zip(&said).filter(|(recorded, said)| recorded != said).collect();
+    let differ: Vec<_> = recorded
+        .iter()
+        .zip(&said)
+        .filter(|(recorded, said)| recorded != said && !recorded.starts_with(LEGACY_COMMAND))
+        .collect();
     let shown = differ.iter().take(DIFFERENCES_MAX).map(|(recorded, said)| {
         let said = said.split_once('\n').map_or("", |(_, said)| said);
         format!("$ {recorded}\n--- {who} says\n{said}\n")

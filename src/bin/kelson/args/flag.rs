@@ -40,10 +40,22 @@ pub struct Flag {
     pub is_hidden: bool,
     /// True if the command fails without the flag.
     pub is_required: bool,
+    /// True if giving the default value is the same as omitting the flag.
+    pub is_unset_by_default_value: bool,
 }
 
 const fn flag(kind: Kind, name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, value_name: "", help, is_hidden: false, is_required: false }
+    Flag {
+        name,
+        short: None,
+        kind,
+        default,
+        value_name: "",
+        help,
+        is_hidden: false,
+        is_required: false,
+        is_unset_by_default_value: false,
+    }
 }
 
 /// Defines a string flag.
@@ -105,6 +117,17 @@ impl Flag {
     /// Makes the flag mandatory.
     pub const fn required(self) -> Self {
         Self { is_required: true, ..self }
+    }
+
+    /// Makes the default value count as not set, for scripts that spell out every flag.
+    pub const fn unset_by_default_value(self) -> Self {
+        Self { is_unset_by_default_value: true, ..self }
+    }
+
+    /// Returns true if `value` is a spelling of the default.
+    pub fn is_default(&self, value: &str) -> bool {
+        value == self.default
+            || self.kind == Kind::Switch && number::parse_switch(value) == number::parse_switch(self.default)
     }
 
     /// Validates a value for this flag. The error message matches pflag's.

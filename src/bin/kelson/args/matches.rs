@@ -131,7 +131,11 @@ impl Matches {
             Err(_) if self.is_lenient() && flag.name != "help" => {}
             checked => checked?,
         }
-        self.values.entry(flag.name).or_default().push(value);
+        if flag.is_unset_by_default_value && flag.is_default(&value) {
+            self.values.remove(flag.name);
+        } else {
+            self.values.entry(flag.name).or_default().push(value);
+        }
         Ok(())
     }
 

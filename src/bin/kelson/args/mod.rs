@@ -55,6 +55,8 @@ pub struct Command {
     pub persistent_flags: &'static [Flag],
     /// The subcommands.
     pub commands: &'static [&'static Command],
+    /// Subcommands of older releases, which help and completion omit.
+    pub legacy_commands: &'static [&'static Command],
     /// The allowed positional arguments; empty allows any.
     pub choices: &'static [&'static str],
     /// The exact number of positional arguments, or `None` if the handler checks them.
@@ -80,6 +82,7 @@ impl Command {
         flags: &[],
         persistent_flags: &[],
         commands: &[],
+        legacy_commands: &[],
         choices: &[],
         args: None,
         run: None,

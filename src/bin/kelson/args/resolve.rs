@@ -83,9 +83,12 @@ fn first_positional(args: &[OsString], flags: &[&Flag]) -> Option<usize> {
 }
 
 /// Returns the subcommand named `word`, or the only subcommand that has `word` as a prefix.
+/// A legacy command never makes the abbreviation of a current one ambiguous.
 fn find_subcommand(command: &Command, word: &str) -> Option<&'static Command> {
-    let exact = command.commands.iter().find(|child| child.name == word);
-    let mut prefixed = command.commands.iter().filter(|child| child.name.starts_with(word));
+    let has_current = command.commands.iter().any(|child| child.name.starts_with(word));
+    let children = if has_current { command.commands } else { command.legacy_commands };
+    let exact = children.iter().find(|child| child.name == word);
+    let mut prefixed = children.iter().filter(|child| child.name.starts_with(word));
     exact.or_else(|| prefixed.next().filter(|_| prefixed.next().is_none())).copied()
 }
 

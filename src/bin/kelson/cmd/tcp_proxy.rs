@@ -48,7 +48,8 @@ pub const FLAGS: &[Flag] = &[
         "insecure-discovery",
         "Trust SRV records without verifying the endpoints' certificates. Required with --discovery-srv.",
     ),
-    option("trusted-ca-file", "FILE", "Not supported: rejected with --discovery-srv, ignored otherwise."),
+    option("trusted-ca-file", "FILE", "Not supported: rejected with --discovery-srv, ignored otherwise.")
+        .unset_by_default_value(),
 ];
 
 /// The upstream endpoints and their load-balancing state.

@@ -1,5 +1,7 @@
 //! etcdctl's maintenance commands: `alarm`, `defrag`, `move-leader`, `downgrade` and `snapshot`.
 
+use std::time::Duration;
+
 use kelson::config::go_parse::go_duration;
 use kelson::internal::base::clock::Clock;
 use kelson::internal::storage::fs::RealDisk;
@@ -11,9 +13,12 @@ use super::client::{self, Client, Settings};
 use super::endpoint::CLUSTER;
 use super::print::Output;
 use super::refresh::{self, Report, WATCH};
-use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr};
+use crate::args::{Command, ExitError, Matches, exit, number, print, print_stderr, text};
 use crate::client::session::{ConnectOptions, Session, Source};
-use crate::snapshot;
+use crate::{etcdutl, snapshot};
+
+/// Time that `defrag --data-dir` waits for etcd to release its database, as in etcdutl.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The `alarm` command.
 pub const ALARM: Command = Command {
@@ -46,6 +51,7 @@ pub const DEFRAG: Command = Command {
     name: "defrag",
     short: "Defragments the storage of the etcd members with given endpoints",
     group: super::GROUP_MAINTENANCE,
+    flags: &[text("data-dir", "", "Defragments a stopped member instead, as before etcdctl 3.6").hidden()],
     persistent_flags: &[CLUSTER],
     run: Some(|matches| Box::pin(defrag(matches))),
     ..Command::EMPTY
@@ -118,6 +124,7 @@ pub const SNAPSHOT: Command = Command {
     short: "Manages etcd node snapshots",
     example: SNAPSHOT_EXAMPLES,
     group: super::GROUP_MAINTENANCE,
+    legacy_commands: &[&etcdutl::RESTORE, &super::legacy::STATUS],
     commands: &[&Command {
         name: "save",
         usage: "<filename>",
@@ -191,6 +198,9 @@ async fn save(matches: Matches) -> Result<(), ExitError> {
 }
 
 async fn defrag(matches: Matches) -> Result<(), ExitError> {
+    if let Some(directory) = matches.value("data-dir").filter(|directory| !directory.is_empty()) {
+        return etcdutl::database::defrag_directory(directory, LOCK_TIMEOUT).await;
+    }
     let settings = Settings::new(&matches).await?;
     let mut has_failed = false;
     for endpoint in settings.target_endpoints().await? {

@@ -14,6 +14,7 @@ mod get;
 pub mod json;
 mod kv;
 mod lease;
+mod legacy;
 mod maintenance;
 mod member;
 mod mirror;
@@ -29,6 +30,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use crate::args::{self, Command, ExitError, Flag, Matches, complete, duration, help, int, list, switch, text};
+use crate::etcdutl::print_version;
+use crate::process::startup::is_invoked_as;
 use auth::{role, user};
 
 /// Group headings in the command list.
@@ -38,9 +41,6 @@ const GROUP_CONCURRENCY: &str = "Concurrency commands";
 const GROUP_AUTH: &str = "Authentication commands";
 const GROUP_UTILITY: &str = "Utility commands";
 
-/// The etcd release whose tools are emulated.
-const VERSION: &str = "3.7.3";
-
 /// The command tree.
 pub const ROOT: Command = Command {
     name: "etcdctl",
@@ -48,6 +48,7 @@ pub const ROOT: Command = Command {
     footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
     flags: &[switch("help", "help for etcdctl").short('h').hidden()],
     persistent_flags: FLAGS,
+    legacy_commands: &[&legacy::MIGRATE],
     commands: &[
         &get::GET,
         &kv::PUT,
@@ -201,13 +202,11 @@ pub fn has_command(name: &str) -> bool {
 
 /// Runs etcdctl with `args`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
+    // Scripts for the v2 API never call `kelson ctl`.
+    if is_invoked_as("etcdctl") && std::env::var_os("ETCDCTL_API").is_some_and(|api| api == "2") {
+        return legacy::run_v2(args);
+    }
     args::run(&ROOT, args)
-}
-
-/// Prints the `version` output of the emulated `tool`.
-pub fn print_version(tool: &str) -> Result<(), ExitError> {
-    let api = VERSION.rsplit_once('.').map_or(VERSION, |(api, _)| api);
-    args::print(format!("{tool} version: {VERSION}\nAPI version: {api}\n"))
 }
 
 async fn options(_: Matches) -> Result<(), ExitError> {

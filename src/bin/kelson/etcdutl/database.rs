@@ -54,7 +54,11 @@ const DEFRAG_FINISHED: &str = "finished defragmenting directory";
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 async fn defrag(matches: Matches) -> Result<(), ExitError> {
-    let directory = matches.text("data-dir");
+    defrag_directory(matches.text("data-dir"), matches.duration("timeout")).await
+}
+
+/// Defragments a stopped member. Waits up to `timeout` for its lock, or indefinitely if that is 0.
+pub async fn defrag_directory(directory: &str, timeout: Duration) -> Result<(), ExitError> {
     let failed = |reason: String| ExitError::error(format!("Failed to defragment etcd data[{directory}] ({reason})"));
     if is_kelson_dir(directory)? {
         print_stderr(&format!(
@@ -63,13 +67,13 @@ async fn defrag(matches: Matches) -> Result<(), ExitError> {
         return Ok(());
     }
     let database =
-        lock_database(directory, &matches).await.map_err(|failure| failed(failure.text.unwrap_or_default()))?;
+        lock_database(directory, timeout).await.map_err(|failure| failed(failure.text.unwrap_or_default()))?;
     etcd_snapshot::rewrite(&database.path, None).map_err(|error| failed(error.to_string()))?;
     print_stderr(&format!("{DEFRAG_FINISHED} {directory}"));
     Ok(())
 }
 
-fn is_kelson_dir(directory: &str) -> Result<bool, ExitError> {
+pub(super) fn is_kelson_dir(directory: &str) -> Result<bool, ExitError> {
     DataDir::has_member(&RealDisk, Path::new(directory)).map_err(ExitError::error)
 }
 
@@ -79,13 +83,13 @@ struct LockedDatabase {
     _lock: File,
 }
 
-async fn lock_database(directory: &str, matches: &Matches) -> Result<LockedDatabase, ExitError> {
+async fn lock_database(directory: &str, timeout: Duration) -> Result<LockedDatabase, ExitError> {
     let path = Path::new(directory).join(ETCD_DB);
     let path_text = path.to_string_lossy();
     require_exists(&path_text)?;
     let file =
         File::open(&path).map_err(|error| ExitError::error(format!("open {path_text}: {}", go_error_text(&error))))?;
-    let (clock, timeout) = (Clock::system(), matches.duration("timeout"));
+    let clock = Clock::system();
     let start = clock.now();
     loop {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -118,7 +122,7 @@ async fn migrate(matches: Matches) -> Result<(), ExitError> {
              export etcd-data-dir`"
         )));
     }
-    let database = lock_database(directory, &matches).await?;
+    let database = lock_database(directory, matches.duration("timeout")).await?;
     let meta = SnapshotReader::open(&database.path).and_then(|file| file.meta()).map_err(ExitError::error)?;
     let current = match meta.storage_version.as_str() {
         "" if meta.term == 0 => return Err(ExitError::error("missing term information")),

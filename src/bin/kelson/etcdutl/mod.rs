@@ -3,7 +3,8 @@
 //! It works on snapshot files and the data directories of stopped members. Output and exit codes
 //! match the original's, but `snapshot restore` creates a kelson data directory.
 
-mod database;
+pub mod database;
+pub mod legacy;
 
 use std::ffi::OsString;
 use std::fs;
@@ -19,15 +20,18 @@ use crate::args::{
     self, Command, ExitError, Flag, Matches, complete, duration, exit, int, print, print_stderr, switch, text, uint,
 };
 use crate::common::go_error_text;
-use crate::etcdctl;
 use crate::snapshot::output::{self, Item};
 use crate::snapshot::{hashkv, restore, status};
+
+/// The etcd release whose tools are emulated.
+const VERSION: &str = "3.7.3";
 
 /// The command tree.
 pub const ROOT: Command = Command {
     name: "etcdutl",
     short: "An administrative command line tool for etcd3.",
     persistent_flags: FLAGS,
+    legacy_commands: &[&legacy::BACKUP, &legacy::CHECK],
     commands: &[
         &database::DEFRAG,
         &database::MIGRATE,
@@ -44,7 +48,7 @@ pub const ROOT: Command = Command {
         &Command {
             name: "version",
             short: "Prints the version of etcdutl",
-            run: Some(|_| Box::pin(async { etcdctl::print_version("etcdutl") })),
+            run: Some(|_| Box::pin(async { print_version("etcdutl") })),
             ..Command::EMPTY
         },
         &Command {
@@ -77,50 +81,9 @@ const SNAPSHOT: Command = Command {
     name: "snapshot",
     usage: "<subcommand>",
     short: "Manages etcd node snapshots",
+    legacy_commands: &[&legacy::SAVE],
     commands: &[
-        &Command {
-            name: "restore",
-            usage: "<filename> --data-dir {output dir} [options]",
-            short: "Restores an etcd member snapshot to an etcd directory",
-            flags: &[
-                text("data-dir", "", "Path to the output data directory"),
-                text("wal-dir", "", "Path to the WAL directory (use --data-dir if none given)"),
-                text(
-                    "initial-cluster",
-                    "default=http://localhost:2380",
-                    "Initial cluster configuration for restore bootstrap",
-                ),
-                text(
-                    "initial-cluster-token",
-                    "etcd-cluster",
-                    "Initial cluster token for the etcd cluster during restore bootstrap",
-                ),
-                text(
-                    "initial-advertise-peer-urls",
-                    "http://localhost:2380",
-                    "List of this member's peer URLs to advertise to the rest of the cluster",
-                ),
-                text("name", "default", "Human-readable name for this member"),
-                switch(
-                    "skip-hash-check",
-                    "Ignore snapshot integrity hash value (required if copied from data directory)",
-                ),
-                uint(
-                    "initial-memory-map-size",
-                    "10737418240",
-                    "Initial memory map size of the database in bytes. It uses the default value if not defined \
-                     or defined to 0",
-                ),
-                uint("bump-revision", "0", "How much to increase the latest revision after restore"),
-                switch(
-                    "mark-compacted",
-                    "Mark the latest revision after restore as the point of scheduled compaction (required if \
-                     --bump-revision > 0, disallowed otherwise)",
-                ),
-            ],
-            run: Some(|matches| Box::pin(restore_snapshot(matches))),
-            ..Command::EMPTY
-        },
+        &RESTORE,
         &Command {
             name: "status",
             usage: "<filename>",
@@ -132,20 +95,69 @@ const SNAPSHOT: Command = Command {
     ..Command::EMPTY
 };
 
+/// The `snapshot restore` command, which etcdctl also had before 3.6.
+pub const RESTORE: Command = Command {
+    name: "restore",
+    usage: "<filename> --data-dir {output dir} [options]",
+    short: "Restores an etcd member snapshot to an etcd directory",
+    flags: &[
+        text("data-dir", "", "Path to the output data directory"),
+        text("wal-dir", "", "Path to the WAL directory (use --data-dir if none given)"),
+        text("initial-cluster", "default=http://localhost:2380", "Initial cluster configuration for restore bootstrap"),
+        text(
+            "initial-cluster-token",
+            "etcd-cluster",
+            "Initial cluster token for the etcd cluster during restore bootstrap",
+        ),
+        text(
+            "initial-advertise-peer-urls",
+            "http://localhost:2380",
+            "List of this member's peer URLs to advertise to the rest of the cluster",
+        ),
+        text("name", "default", "Human-readable name for this member"),
+        switch("skip-hash-check", "Ignore snapshot integrity hash value (required if copied from data directory)"),
+        uint(
+            "initial-memory-map-size",
+            "10737418240",
+            "Initial memory map size of the database in bytes. It uses the default value if not defined \
+             or defined to 0",
+        ),
+        uint("bump-revision", "0", "How much to increase the latest revision after restore"),
+        switch(
+            "mark-compacted",
+            "Mark the latest revision after restore as the point of scheduled compaction (required if \
+             --bump-revision > 0, disallowed otherwise)",
+        ),
+    ],
+    run: Some(|matches| Box::pin(restore_snapshot(matches))),
+    ..Command::EMPTY
+};
+
 /// Runs etcdutl with `args`.
 pub fn run(args: Vec<OsString>) -> ExitCode {
     args::run(&ROOT, args)
 }
 
+/// Prints the `version` output of the emulated `tool`.
+pub fn print_version(tool: &str) -> Result<(), ExitError> {
+    let api = VERSION.rsplit_once('.').map_or(VERSION, |(api, _)| api);
+    print(format!("{tool} version: {VERSION}\nAPI version: {api}\n"))
+}
+
 async fn snapshot_status(matches: Matches) -> Result<(), ExitError> {
+    print_items(&matches, &status_items(&matches)?)
+}
+
+/// Verifies the snapshot that the only argument names, and returns its status.
+pub fn status_items(matches: &Matches) -> Result<[Item; 5], ExitError> {
     let [file] = &matches.args[..] else {
         return Err(ExitError::args("snapshot status requires exactly one argument"));
     };
     let file = String::from_utf8_lossy(file);
     status::reject_stale_db(&file).map_err(ExitError::error)?;
     require_exists(&file)?;
-    check_format(&matches)?;
-    print_items(&matches, &status::items(&RealDisk, Path::new(&*file)).map_err(ExitError::error)?)
+    check_format(matches)?;
+    status::items(&RealDisk, Path::new(&*file)).map_err(ExitError::error)
 }
 
 async fn hash_kv(matches: Matches) -> Result<(), ExitError> {
@@ -173,7 +185,8 @@ fn check_format(matches: &Matches) -> Result<(), ExitError> {
     }
 }
 
-fn print_items(matches: &Matches, items: &[Item]) -> Result<(), ExitError> {
+/// Prints `items` in the format of `--write-out`.
+pub fn print_items(matches: &Matches, items: &[Item]) -> Result<(), ExitError> {
     match matches.text("write-out") {
         "protobuf" => Err(ExitError::new(exit::FEATURE, "protobuf not supported as output format")),
         format => print(output::render(format, items).map_err(ExitError::error)?),

@@ -116,13 +116,13 @@ pub const FLAGS: &[Flag] = &[
     switch("enable-pprof", NO_EFFECT),
     switch("experimental-enable-grpc-logging", NO_EFFECT),
     switch("permit-without-stream", NO_EFFECT),
-    option("discovery-srv", "DOMAIN", UNSUPPORTED),
-    option("discovery-srv-name", "NAME", UNSUPPORTED),
-    option("experimental-leasing-prefix", "PREFIX", UNSUPPORTED),
-    switch("experimental-serializable-ordering", UNSUPPORTED),
-    switch("insecure-discovery", UNSUPPORTED),
-    option("resolver-prefix", "PREFIX", UNSUPPORTED),
-    option("resolver-ttl", "SECONDS", UNSUPPORTED),
+    option("discovery-srv", "DOMAIN", UNSUPPORTED).unset_by_default_value(),
+    option("discovery-srv-name", "NAME", NO_EFFECT),
+    option("experimental-leasing-prefix", "PREFIX", UNSUPPORTED).unset_by_default_value(),
+    switch("experimental-serializable-ordering", UNSUPPORTED).unset_by_default_value(),
+    switch("insecure-discovery", NO_EFFECT),
+    option("resolver-prefix", "PREFIX", UNSUPPORTED).unset_by_default_value(),
+    option("resolver-ttl", "SECONDS", NO_EFFECT),
 ];
 
 /// The gRPC headers that declare and negotiate message compression.
